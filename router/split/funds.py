@@ -19,9 +19,11 @@ from engine.core.split.pools import Bucket, Pull, Side, agree, bound_of, limited
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, fate_unknown, unavailable
 
 STUCK_S: Final = 1.0
-"""So long the next round waits for the moves of the last one. And a proof, which waits for what is under way on the
-account, may after so long wait for a chain that needs a proof itself: then it begins anew for both, and has twice as
-long."""
+"""So long the next round waits for the moves of the last one, and at least so long their callers do. And a proof, which
+waits for what is under way on the account, may after so long wait for a chain that needs a proof itself: then it begins
+anew for both, and has twice as long."""
+MOVE_TIMES: Final = 3
+"""Moves may take so many times as long as it took to find the money."""
 PAUSE_S: Final = 0.005
 """Before a round that only has callers who wait for others; at least, and"""
 IDLE_ONE_IN: Final = 4
@@ -145,6 +147,7 @@ class _Waiting(NamedTuple):
     need: Need
     deadline_s: float
     rulings: "asyncio.Future[list[Ruling]]"
+    since_s: float
 
     def tell(self, rulings: list[Ruling]) -> None:
         """Let the caller have them, if it is still there."""
@@ -172,6 +175,8 @@ class _Account:
         self.late = Late()
         self.proof: asyncio.Task[None] | None = None
         self.pulling = set[asyncio.Task[None]]()
+        self.stuck_s = STUCK_S
+        """So long callers wait for moves: twice as long after some that took longer."""
         self.is_news = asyncio.Event()
         """Set once another round may serve somebody."""
         self.tickets = set[int]()
@@ -203,7 +208,7 @@ class _Account:
         idle_s = asyncio.get_running_loop().time() - self.idle_since_s
         news = asyncio.ensure_future(self.is_news.wait())
         await asyncio.wait(
-            {news, *self.late.asked.values()},
+            {news, *(one for one in self.late.asked.values() if self.waiting or not one.done())},
             timeout=max(PAUSE_S, idle_s / IDLE_ONE_IN),
             return_when=asyncio.FIRST_COMPLETED,
         )
@@ -235,7 +240,8 @@ class Funds:
 
         Call `done` with its ticket once what may ask again has asked. Raises `CallFailed`.
         """
-        waiting = _Waiting(need, deadline_s, asyncio.get_running_loop().create_future())
+        loop = asyncio.get_running_loop()
+        waiting = _Waiting(need, deadline_s, loop.create_future(), loop.time())
         one = self._accounts.get(need.account)
         if one is None:
             self._accounts[need.account] = one = _Account()
@@ -291,9 +297,14 @@ class Funds:
         if state.silent is None:
             one.first = state
         side = waiting[0].need.side  # an account has one limit; callers of other sides are balancing ones, and wait
-        one.waiting += [each for each in waiting if each.need.side is not side]
+        heard = {bucket.group for bucket in state.buckets}
+
+        def is_due(need: Need) -> bool:
+            return need.side is side and (state.silent is None or need.group in heard)  # else nothing can go there
+
+        one.waiting += [each for each in waiting if not is_due(each.need)]
         # What is granted to somebody who has left meanwhile would never be free again.
-        waiting = [each for each in waiting if each.need.side is side and not each.rulings.done()]
+        waiting = [each for each in waiting if is_due(each.need) and not each.rulings.done()]
         plan = _Plan(state, side, self._granted.setdefault(account, {}))
         served = [(each, plan.serve(each.need)) for each in waiting]
         if state.silent is None:
@@ -316,13 +327,23 @@ class Funds:
         served: "list[tuple[_Waiting, list[Ruling | None]]]",
         deadline_s: float,
     ) -> None:
-        """Move money, then tell who was served; who was not waits on, if there are groups that have not answered."""
-        self.pulls += await self._move(state, side, pulls, deadline_s)
+        """Move money, then tell who was served; who was not waits on, if there are groups that have not answered.
+
+        A group may fall silent once it is counted: then moves go on, while their callers find the bucket short again,
+        and are served from what the others have."""
+        moving = asyncio.ensure_future(self._move(state, side, pulls, deadline_s))
+        now_s = asyncio.get_running_loop().time()
+        found_s = max((now_s - each.since_s for each, _ in served), default=0.0)
+        is_moved, _ = await asyncio.wait({moving}, timeout=max(one.stuck_s, MOVE_TIMES * found_s))
+        if pulls:
+            one.stuck_s = STUCK_S if is_moved else 2 * one.stuck_s
         for each, rulings in served:
             if state.silent is not None and _ASK_AGAIN not in rulings:
                 one.waiting.append(each)  # the others may have it
             elif any(rulings):
                 each.tell([ruling or LATER for ruling in rulings])
+        moved = await moving
+        self.pulls += moved
 
     # ---- proofs ----
 

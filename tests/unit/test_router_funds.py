@@ -26,7 +26,7 @@ from router.chains.posting import BatchRun
 from router.chains.sending import StepSender
 from router.chains.unfinished import ROWS_MAX, Unfinished
 from router.split.buckets import Buckets, Held
-from router.split.funds import Funds, Late, Need, Ruling, SplitState, Verdict, Want, Whole
+from router.split.funds import Funds, Late, Need, Ruling, SplitState, Verdict, Want, Whole, _Account
 from router.split.map import Split, SplitMap
 from router.split.short import ChainRelief
 from router.split.short_units import Rests
@@ -388,6 +388,17 @@ def test_a_split_account_pays_what_it_has_and_no_more_however_long_its_groups_ta
         await asyncio.sleep(60)
         assert sum(buckets.money) == 1020 - (amount if is_paid else 0)
         assert not buckets.claims.open
+
+    run(work())
+
+
+def test_a_late_answer_that_nobody_waits_for_does_not_keep_the_router_turning() -> None:
+    async def work() -> None:
+        loop, account = asyncio.get_running_loop(), _Account()
+        account.late.asked[1] = loop.create_future()
+        account.late.asked[1].set_result(None)
+        await account.pause()
+        assert loop.time() > 0, "in virtual time"
 
     run(work())
 
