@@ -6,6 +6,7 @@ costs two barriers in every group, and, while the account is being posted to, mo
 is told so. Each group's reading waits for what was under way there (`engine.service.reading.whole_reads`)."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
@@ -153,18 +154,17 @@ class SplitReading:
         All pages are of one moment: each group has its own "now", and may have got more since its last page."""
         size = page_size_of(request.page_size)
         arguments = (bytes(request.account), int(request.basis), request.from_time, request.to_time)
-        cursors = _cursors_of(request.page_token, arguments)
+        cursors = _cursors_of(request, arguments)
         if cursors is None:
             cursors = {_UNTIL: _END._replace(skipped=await self._moment(request, ask))}
+            if request.page_token:
+                cursors |= await self._begun_at_home(request, cursors[_UNTIL].skipped, ask)
         until_ns = cursors.get(_UNTIL, _END).skipped  # 0: an earlier router began
         if fresh := [group for group in self._groups() if group not in cursors]:  # one may have been added since
             cursors |= await self._openings(fresh, request, until_ns, ask)
         read_at, lines, home = None, dict[int, _Lines](), self._home(request)
         wanted = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
-        bounded = ListEntriesRequest()
-        bounded.CopyFrom(request)
-        if until_ns and request.basis != Basis.BASIS_VALUE:
-            bounded.to_time = min(request.to_time or until_ns + 1, until_ns + 1)
+        bounded = _bounded(request, until_ns)
         asked = {
             group: ask("ListEntries", group, _part(bounded, one, size), ListEntriesResponse) for group, one in wanted
         }
@@ -185,6 +185,17 @@ class SplitReading:
         state = tuple(part for group, one in sorted(after.items()) for part in _packed(group, one))
         token = "" if is_over else make_token(arguments, state)
         return ListEntriesResponse(entries=entries, next_page_token=token, read_at=read_at)
+
+    async def _begun_at_home(self, request: ListEntriesRequest, until_ns: int, ask: Ask) -> "dict[int, _Cursor]":
+        """Return where a statement goes on that its home began alone, before the split. What other groups have came
+        later: by value date that is left out, as all is that came behind the first page."""
+        state = read_token(request.page_token, _as_at_home(request))
+        part = _part(request, _Cursor(request.page_token, 0, 0, False), 1)
+        page: ListEntriesResponse = await ask("ListEntries", self._home(request), part, ListEntriesResponse)
+        balance = sum(_signed(one.running_balance) - _amount_of(one) for one in page.entries)
+        token = make_token(_as_at_home(_bounded(request, until_ns)), tuple(state))
+        others = dict.fromkeys(self._groups(), _END) if request.basis == Basis.BASIS_VALUE else {}
+        return others | {self._home(request): _Cursor(token, 0, balance, False)}
 
     async def _moment(self, request: ListEntriesRequest | GetBalanceAtRequest, ask: Ask) -> int:
         """Return until when all is booked that was answered by now."""
@@ -229,6 +240,20 @@ _NO_BUCKET: Final = frozenset({Reason.PLACED_ELSEWHERE, Reason.ACCOUNT_NOT_FOUND
 def _has_none(answer: object) -> bool:
     """Whether a group says that it has no bucket."""
     return isinstance(answer, Fault) and answer.reason in _NO_BUCKET
+
+
+def _bounded(request: ListEntriesRequest, until_ns: int) -> ListEntriesRequest:
+    """Return a request for what is booked until a moment, if there is one."""
+    bounded = ListEntriesRequest()
+    bounded.CopyFrom(request)
+    if until_ns and request.basis != Basis.BASIS_VALUE:
+        bounded.to_time = min(request.to_time or until_ns + 1, until_ns + 1)
+    return bounded
+
+
+def _as_at_home(request: ListEntriesRequest) -> tuple[object, ...]:
+    """Return what a group binds its own page tokens to."""
+    return bytes(request.account), int(request.basis or Basis.BASIS_BOOKED), request.from_time, request.to_time
 
 
 def _part(whole: ListEntriesRequest, cursor: _Cursor, size: int) -> ListEntriesRequest:
@@ -282,11 +307,15 @@ def _merged(lines: dict[int, _Lines], cursors: dict[int, _Cursor], basis: int, s
             return
         _, group = min(heads, key=lambda head: (_time(head[0], basis), head[1], head[0].position))
         line = lines[group].take()
-        amount = number_of(line.amount) * (1 if line.side == EntrySide.ENTRY_SIDE_CREDIT else -1)
+        amount = _amount_of(line)
         whole += amount
         cursors[group] = cursors[group]._replace(balance=cursors[group].balance + amount)
         line.running_balance.CopyFrom(int128(whole))
         yield line
+
+
+def _amount_of(line: Entry) -> int:
+    return number_of(line.amount) * (1 if line.side == EntrySide.ENTRY_SIDE_CREDIT else -1)
 
 
 def _time(line: Entry, basis: int) -> int:
@@ -297,12 +326,16 @@ def _packed(group: int, cursor: _Cursor) -> tuple[object, ...]:
     return group, cursor.token, cursor.skipped, str(cursor.balance), cursor.is_at_end
 
 
-def _cursors_of(token: str, arguments: tuple[object, ...]) -> dict[int, _Cursor] | None:
-    if not token:
+def _cursors_of(request: ListEntriesRequest, arguments: tuple[object, ...]) -> dict[int, _Cursor] | None:
+    """Read a page token; None without one, and for one of the account's home alone, from before the split."""
+    if not request.page_token:
         return None
-    state = read_token(token, arguments)
+    with suppress(CallFailed):
+        if len(read_token(request.page_token, _as_at_home(request))) == 1:
+            return None
+    state = read_token(request.page_token, arguments)
     width = 1 + len(_Cursor._fields)
-    if len(state) % width:  # of the account's home alone, before the split
+    if len(state) % width:
         raise CallFailed(_not_ours())
     found = dict[int, _Cursor]()
     for at in range(0, len(state), width):
@@ -314,7 +347,7 @@ def _cursors_of(token: str, arguments: tuple[object, ...]) -> dict[int, _Cursor]
 
 
 def _not_ours() -> Fault:
-    message = "page_token is not of this list, or the account was split since: begin again without one"
+    message = "page_token is not of this list: begin again without one"
     return invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token")
 
 
