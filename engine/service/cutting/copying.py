@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import sys
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -50,8 +49,11 @@ def _schedule(policy: str) -> None:
 LOG: Final = logging.getLogger(__name__)
 PAUSE_S: Final = 0.2
 """After an answer that did not come."""
-SHARE_MAX: Final = 0.1
-"""Of the time, for copying a journal that is far ahead: callers need processors and disk too."""
+SHARE_FIRST: Final = 0.1
+"""Of the time, for copying a journal that is far ahead: callers need processors and disk too. Doubled whenever they
+added more than half as much as was copied meanwhile, so that the copy arrives under any load."""
+REST_S_MAX: Final = 0.2
+"""Behind a part. On a full machine a part takes long because others go first already."""
 NEAR_BYTES: Final = 1 << 20
 """Once no more is left, a copy follows closely,"""
 NEAR_S: Final = 0.03
@@ -62,8 +64,6 @@ PART_BYTES: Final = 256 << 10
 """Saved at a time before that, if blocks are so small: others' syncs wait for it."""
 PART_BLOCKS: Final = 64
 """Or so many, whose rows are few: each costs the processor as much as a hundred rows."""
-SHARE_NEARER: Final = 0.4
-"""Of the time, for the many small blocks of what callers posted meanwhile, as long as fewer come each time."""
 
 
 class Copied(NamedTuple):
@@ -88,7 +88,9 @@ class Copying:
         """`log` hands nothing over before the copy is whole."""
         self._replica, self._log, self._read = replica, log, read
         self._task: asyncio.Task[None] | None = None
-        self._rest, self._blocks = b"", sys.maxsize
+        self._rest, self._share = b"", SHARE_FIRST
+        self._before: tuple[int, int] | None = None
+        """The log indexes of the copy and of the other group, before the last step if that rested."""
         self.is_near = False
         """Whether next to nothing is left of what the other group had saved a moment ago."""
         self.hurries = False
@@ -153,9 +155,9 @@ class Copying:
         if found.path and not head.log_index:
             path = (*found.path, self._replica.place.group)
             await asyncio.shield(self._replica.applier.run(lambda: machine.begin_as(path)))
-        is_far, new, before = len(found.data) > NEAR_BYTES, self._cut_off(found.data), self._blocks
-        self._blocks = sys.maxsize if is_far else len(new)
-        share = SHARE_MAX if is_far else SHARE_NEARER if PART_BLOCKS < len(new) < before else 1.0
+        new = self._cut_off(found.data)
+        is_far = len(found.data) > NEAR_BYTES or len(new) > PART_BLOCKS
+        share = self._share_at(head.log_index, found.saved_log_index, is_far=is_far and not self.hurries)
         for blocks in self._parts(new, rests=share < 1):
             began_s = time.monotonic()
             # Behind the cut all is the other group's own.
@@ -163,11 +165,18 @@ class Copying:
             self._note(head.log_index, found.saved_log_index)
             head = machine.head
             if share < 1:
-                await asyncio.sleep((time.monotonic() - began_s) * (1 / share - 1))
+                await asyncio.sleep(min((time.monotonic() - began_s) * (1 / share - 1), REST_S_MAX))
         behind = self._note(head.log_index, found.saved_log_index)
         self.is_near = share == 1 and behind <= NEAR_RECORDS
         if not self.is_done and not self.hurries:
             await asyncio.sleep(NEAR_S)
+
+    def _share_at(self, copied: int, saved: int, *, is_far: bool) -> float:
+        """Return how much of the time to copy in, from a log index of a journal that is saved up to another one."""
+        before, self._before = self._before, (copied, saved) if is_far else None
+        if before is not None and 2 * (saved - before[1]) > copied - before[0] > 0:
+            self._share = min(1.0, 2 * self._share)
+        return self._share if is_far else 1.0
 
     @staticmethod
     def _parts(blocks: list[bytes], *, rests: bool) -> list[list[bytes]]:
