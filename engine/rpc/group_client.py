@@ -166,7 +166,8 @@ class Silence:
 DESCRIBE_CLUSTER: Final = "/postingengine.v1.AdminService/DescribeCluster"
 ATTEMPT_S_MAX: Final = 5.0
 """The first attempt's share of the deadline: a replica that is stopped, not dead, must not eat it all. The next one has
-twice as long. Reads have all of the time: they would begin anew."""
+twice as long, and so has the first one where the group's last answer took longer than half of this. Reads have all of
+the time: they would begin anew."""
 PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.2
 RETIRE_S_MAX: Final = 30.0
@@ -199,6 +200,8 @@ class GroupClient:
     """Whose replicas these are, where that is known: then nobody else is asked anything."""
     _due, _served_s = 0, 0.0
     """Answers that are due (`answers_soon`); when one came last, or the first of them was asked for."""
+    _took_s = 0.0
+    """Of the last answer."""
 
     def __init__(
         self,
@@ -290,7 +293,7 @@ class GroupClient:
         whether anything may have been logged.
         """
         pause_s, unknown, least_s, began_s = PAUSE_S_MIN, False, 0.0, time.monotonic()
-        attempt_s = math.inf if only_reads(method) else ATTEMPT_S_MAX
+        attempt_s = math.inf if only_reads(method) else max(ATTEMPT_S_MAX, 2 * self._took_s)
         late: Fault | None = None
         while True:
             is_sent, sent_s = True, time.monotonic()
@@ -304,6 +307,7 @@ class GroupClient:
             asked = self._leader
             try:
                 answer = await self._watch.answer_of(asked, self._send(asked, method, request, timeout_s, metadata))
+                self._took_s = time.monotonic() - sent_s
                 if self.silence.is_suspected:
                     self.silence.answered()
                 return Answer(answer, unknown)

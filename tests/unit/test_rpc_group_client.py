@@ -171,13 +171,13 @@ async def test_no_later_attempt_denies_what_an_earlier_one_may_have_logged(secon
     told = [faults.fate_unknown("it is on its way"), second]
 
     async def tell(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
-        await faults.abort(context, told.pop(0))
+        await faults.abort(context, told.pop(0) if told else second)
         return b""
 
     async with node(tell) as one:
         client = GroupClient(0, [one])
-        with pytest.raises(CallFailed) as failed:
-            await client.call(METHOD, b"", soon())
+        with pytest.raises(CallFailed) as failed:  # what has moved is asked for again, until the deadline
+            await client.call(METHOD, b"", soon(0.5) if second.reason == Reason.PLACEMENT_STALE else soon())
         await client.close()
     assert failed.value.fault.logged is logged
     assert failed.value.fault.reason != Reason.PLACEMENT_STALE  # or it would be sent elsewhere as if it were new

@@ -1,5 +1,6 @@
 """A new group's copy of another one's journal goes on by another replica where one has it damaged, or is behind."""
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -75,7 +76,12 @@ async def test_accounts_stay_while_the_replica_that_is_copied_is_far_behind_its_
     replica: Any = SimpleNamespace(machine=SimpleNamespace(applied_index=5))
     tell: Any = None
     taking = Taking(replica, 0, None, tell, newest)
-    assert [await taking._has_nearly_all() for _ in range(4)] == [True, True, False, False]
+    assert [await taking._has_nearly_all(0.001) for _ in range(4)] == [True, True, False, False]
+    answers = iter((1000,))
+    waiting = asyncio.create_task(taking._has_nearly_all(60))
+    await asyncio.sleep(0)
+    replica.machine.applied_index = 1000  # however far the leader is by then
+    assert await waiting
 
 
 async def test_a_copy_survives_what_is_no_block_and_is_not_near_while_nobody_answers(
@@ -110,6 +116,18 @@ def test_what_is_sound_before_a_damaged_block_is_taken() -> None:
     assert copy._cut_off(sound + sound[:9]) == [sound]
     assert copy._cut_off(sound[9:] + ENDLESS) == [sound]
     assert copy._cut_off(sound) == [sound]
+
+
+@pytest.mark.parametrize(("arriving", "share"), [(0, 0.1), (40, 0.1), (120, 0.4), (800, 1.0)])
+def test_a_copy_takes_as_much_of_the_time_as_it_needs_to_arrive(arriving: int, share: float) -> None:
+    """It copies 1,000 records a second, and so many come."""
+    replica: Any = None
+    copy, copied, saved, taken = Copying(replica, replica, replica), 0, 20_000, 0.0
+    for _ in range(300):
+        if (part := min(500, saved - copied)) > copying.PART_BLOCKS:
+            taken = copy._share_at(copied, saved, is_far=True)
+            copied, saved = copied + part, saved + int(arriving * part / 1000 / taken)
+    assert (saved - copied <= copying.PART_BLOCKS, taken) == (True, share)
 
 
 def test_a_copy_that_rests_saves_little_at_a_time() -> None:

@@ -98,12 +98,13 @@ async def test_another_cut_is_not_taken_for_the_one_that_is_under_way() -> None:
 @pytest.mark.parametrize("is_sure", [True, False])
 async def test_who_asked_for_a_cut_without_an_answer_does_not_tell_others_that_nothing_moves(is_sure: bool) -> None:
     settings = msgspec.structs.replace(BEFORE, slots=(SlotRange(0, 0, 4000), SlotRange(2, 4001, SLOTS - 1)))
-    told_over = list[int]()
+    asked, told_over = list[int](), list[int]()
 
-    async def tell(group: int, change: Change) -> Fault | None:
+    async def tell(group: int, change: Change, _: float) -> Fault | None:
         if isinstance(change, CutSlots):
+            asked.append(group)
             return fate_unknown("no answer before the deadline")
-        if isinstance(change, AwaitCut) and change.is_over:
+        if isinstance(change, AwaitCut) and change.is_over and asked:
             told_over.append(group)
             return None if is_sure or group else overloaded("accounts are just moving")
         return None

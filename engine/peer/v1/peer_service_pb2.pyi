@@ -143,20 +143,22 @@ class KeepTextsResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ChangeLedgersRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "change", "changed_by", "not_before", "attempt")
+    __slots__ = ("cluster_id", "group", "change", "changed_by", "not_before", "attempt", "patience_ms")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     CHANGED_BY_FIELD_NUMBER: _ClassVar[int]
     NOT_BEFORE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     change: bytes
     changed_by: str
     not_before: int
     attempt: int
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., change: _Optional[bytes] = ..., changed_by: _Optional[str] = ..., not_before: _Optional[int] = ..., attempt: _Optional[int] = ...) -> None: ...
+    patience_ms: int
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., change: _Optional[bytes] = ..., changed_by: _Optional[str] = ..., not_before: _Optional[int] = ..., attempt: _Optional[int] = ..., patience_ms: _Optional[int] = ...) -> None: ...
 
 class ChangeLedgersResponse(_message.Message):
     __slots__ = ("ledgers", "announced", "roles", "days", "begun", "as_of")

@@ -31,7 +31,7 @@ async def change_ledgers(
     """
     change = _read(request.change)
     if isinstance(change, AwaitCut):
-        since_ns = await _await_cut(replica, change, epoch, _identity(request.changed_by, address))
+        since_ns = await _await_cut(replica, change, epoch, _identity(request.changed_by, address), request.patience_ms)
         return ChangeLedgersResponse(as_of=since_ns)
     if epoch is not None:
         require_epoch(epoch, replica)
@@ -58,7 +58,7 @@ async def change_ledgers(
     )
 
 
-async def _await_cut(replica: Replica, change: AwaitCut, epoch: int | None, identity: str) -> int:
+async def _await_cut(replica: Replica, change: AwaitCut, epoch: int | None, identity: str, patience_ms: int) -> int:
     """Begin nothing over groups until accounts have moved, and return since when. New groups get theirs one after
     another, each once all groups know of those before it, so that all have the same placement under one epoch.
 
@@ -69,7 +69,7 @@ async def _await_cut(replica: Replica, change: AwaitCut, epoch: int | None, iden
         raise CallFailed(replica.not_leading())
     source = pause.source_of(new) if change.source is None else change.source
     if change.is_over and source not in (None, replica.place.group):
-        pause.ask_now()
+        pause.ask_now(new)
         return 0
     if not change.is_over and (source is None or pause.source_of(new) is None):
         message = f"cluster.yml of group {replica.place.group} has no group {new} yet: reload it"
@@ -81,6 +81,8 @@ async def _await_cut(replica: Replica, change: AwaitCut, epoch: int | None, iden
     if change.is_over or source is None:
         await end_attempt(replica, new, identity)
         return 0
+    pause.require_free(new)
+    pause.allow(patience_ms / 1000)
     return await await_cut(replica, new, source, identity)
 
 

@@ -21,7 +21,6 @@ async def await_cut(replica: Replica, new: int, source: int, identity: str) -> i
     """Log that accounts are about to go to a new group, and return the time of that once nothing is open between this
     group and others; raises `CallFailed`. The source waits for that when it gives them away."""
     pause, is_source = replica.chain_pause, source == replica.place.group
-    pause.require_free(new)
     async with pause.logging:
         pause.await_anew()
         if not is_source:

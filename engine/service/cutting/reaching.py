@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 from itertools import cycle
 from typing import Final
 
@@ -15,7 +16,7 @@ from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
 from engine.rpc.group_client import by_epoch
 from engine.service.cutting.copying import Copied, Copying, ReadJournal
 from engine.service.cutting.making import Asking
-from engine.service.cutting.taking import Newest, Taking, Tell, own_cut
+from engine.service.cutting.taking import ANSWER_S_MAX, Newest, Taking, own_cut
 from engine.service.recovery.neighbours import Neighbours
 from engine.service.replica import Replica
 from engine.settings.ledgers import CHANGE_LEDGERS
@@ -29,9 +30,9 @@ from postingengine.v1.admin_service_pb2 import (
 
 MARK_TIME: Final = "/postingengine.v1.AdminService/MarkTime"
 READ_JOURNAL: Final = "/postingengine.v1.AdminService/ReadJournal"
-TELL_S_MAX: Final = 2.0
 LOOK_S_MAX: Final = 0.3
 READ_S_MAX: Final = 5.0
+"""For a part of the journal; or twice as long as the last one was waited for, up to `ANSWER_S_MAX`."""
 
 
 def takers_of(
@@ -52,10 +53,10 @@ def takers_of(
 def _reader(replica: Replica, neighbours: Neighbours, source: int) -> ReadJournal:
     config = replica.place.config
     addresses = cycle([one.grpc for one in reversed(group_config(config, source).replicas)])  # mostly `a` leads
-    address, served = next(addresses), Place(-1)
+    address, served, within_s = next(addresses), Place(-1), READ_S_MAX
 
     async def read(place: Place) -> Copied | None:
-        nonlocal address, served
+        nonlocal address, served, within_s
         if place == served:  # what came was of no use
             address = next(addresses)
         request = ReadJournalRequest(
@@ -66,12 +67,14 @@ def _reader(replica: Replica, neighbours: Neighbours, source: int) -> ReadJourna
             skip_bytes=place.skip_bytes,
             until_log_index=place.log_index + 1,
         )
-        data = request.SerializeToString()
+        data, asked_s = request.SerializeToString(), time.monotonic()
         try:
-            answer = await neighbours.client(source).call_replica(address, READ_JOURNAL, data, READ_S_MAX)
+            answer = await neighbours.client(source).call_replica(address, READ_JOURNAL, data, within_s)
         except grpc.aio.AioRpcError:
             address = next(addresses)
             return None
+        finally:
+            within_s = min(max(READ_S_MAX, 2 * (time.monotonic() - asked_s)), ANSWER_S_MAX)
         page = ReadJournalResponse.FromString(answer)
         if page.blocks and not place.skip_bytes:
             served = place
@@ -86,16 +89,16 @@ def _newest(replica: Replica, neighbours: Neighbours, source: int) -> Newest:
     request = MarkTimeRequest(cluster_id=replica.place.config.cluster_id, group=source).SerializeToString()
 
     async def newest() -> int:
-        answer = await neighbours.client(source).call(MARK_TIME, request, time.monotonic() + TELL_S_MAX)
+        answer = await neighbours.client(source).call(MARK_TIME, request, time.monotonic() + ANSWER_S_MAX)
         return MarkTimeResponse.FromString(answer).log_index
 
     return newest
 
 
-def _teller(replica: Replica, neighbours: Neighbours) -> Tell:
+def _teller(replica: Replica, neighbours: Neighbours) -> Callable[..., Awaitable[Fault | None]]:
     place, cut_ns, attempts = replica.place, 0, dict[int, int]()
 
-    def message(group: int, change: Change) -> bytes:
+    def message(group: int, change: Change, within_s: float = 0.0) -> bytes:
         is_cut = isinstance(change, CutSlots)
         return ChangeLedgersRequest(
             cluster_id=place.config.cluster_id,
@@ -104,6 +107,7 @@ def _teller(replica: Replica, neighbours: Neighbours) -> Tell:
             changed_by=f"group {place.group}, which is new",
             not_before=max(cut_ns, replica.machine.book.last_timestamp_ns) if is_cut else 0,
             attempt=attempts.get(group, 0) if is_cut else 0,
+            patience_ms=int(1000 * within_s),
         ).SerializeToString()
 
     async def older_in(group: int, change: AwaitCut) -> str:
@@ -116,14 +120,15 @@ def _teller(replica: Replica, neighbours: Neighbours) -> Tell:
         found = (one for one, answer in zip(others, answers, strict=True) if _is_unread(answer))
         return next(found, "")
 
-    async def tell(group: int, change: Change) -> Fault | None:
+    async def tell(group: int, change: Change, within_s: float = ANSWER_S_MAX) -> Fault | None:
         nonlocal cut_ns
         is_cut, is_begun = isinstance(change, CutSlots), isinstance(change, AwaitCut) and not change.is_over
         if isinstance(change, AwaitCut) and is_begun and (older := await older_in(group, change)):
             return unavailable(Reason.CALL_UNKNOWN, _OLDER.format(group, older))
-        placed, until_s = () if is_cut else by_epoch(replica.placement_epoch), time.monotonic() + TELL_S_MAX
+        placed, until_s = () if is_cut else by_epoch(replica.placement_epoch), time.monotonic() + within_s
+        data = message(group, change, within_s)
         try:
-            answer = await neighbours.client(group).call(CHANGE_LEDGERS, message(group, change), until_s, placed)
+            answer = await neighbours.client(group).call(CHANGE_LEDGERS, data, until_s, placed)
         except CallFailed as failed:
             return failed.fault
         as_of = ChangeLedgersResponse.FromString(answer).as_of

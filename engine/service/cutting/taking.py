@@ -6,7 +6,7 @@ whoever dies. All other steps may be repeated, by whichever replica leads.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
 import numpy as np
@@ -18,6 +18,7 @@ from engine.core.settings_change import AwaitCut, Change, CutSlots
 from engine.rpc.faults import CallFailed, Fault
 from engine.service.cutting.copying import Copying
 from engine.service.replica import Replica
+from engine.service.writing.chain_pause import ASKED_S
 
 LOG: Final = logging.getLogger(__name__)
 LOOK_S: Final = 0.01
@@ -29,9 +30,15 @@ AGAIN_S: Final = (1.0, 30.0)
 
 BEHIND_RECORDS_MAX: Final = 1 << 8
 """Of the source's log that a copy may lack when the accounts are cut over: what comes while it is saved and sent."""
+ANSWER_S_MAX: Final = 20.0
+"""So long a group may take for what holds up nobody."""
+ROUNDS: Final = 10
+"""What holds up callers gets so many times as long as the slowest group took for that; at least `ASKED_S`,"""
+REPEATED_S_MAX: Final = 8.0
+"""and twice as long after each attempt that failed though all groups were there, up to this."""
 
-Tell = Callable[[int, Change], Awaitable[Fault | None]]
-"""Asks a group's leader for a change, and returns why it did not come about."""
+Tell = Callable[[int, Change, float], Awaitable[Fault | None]]
+"""Asks a group's leader for a change within some seconds, and returns why it did not come about."""
 Newest = Callable[[], Awaitable[int]]
 """Asks the source's leader how far its log is; raises `CallFailed`."""
 
@@ -45,7 +52,7 @@ class Taking:
         """`source`: the group that is split; without `copying` it was, and it is left to tell the others. Without
         `newest` the copy is as near as it says."""
         self._replica, self._source, self._copying, self._tell = replica, source, copying, tell
-        self._newest = newest
+        self._newest, self._least_s = newest, ASKED_S
         self._task: asyncio.Task[None] | None = None
         self._telling: asyncio.Task[bool] | None = None
 
@@ -77,32 +84,49 @@ class Taking:
         """Ask the source for the cut; return whether it may have made it."""
         settings = self._replica.machine.book.settings
         cut = None if settings is None else await self._replica.applier.run(self._proposal)
-        if settings is None or cut is None or not await self._has_nearly_all():
+        if settings is None or cut is None:
             return False
         others = sorted({one.group for one in settings.slots} - {self._source})
         awaits, over = (AwaitCut(cut.group, is_over=is_over, source=self._source) for is_over in (False, True))
-        fault = await self._tell(self._source, awaits)  # else they may hear that it knows of none
-        if fault is None:
-            faults = await asyncio.gather(*(self._tell(group, awaits) for group in others))
-            fault = next((one for one in faults if one is not None), None)
-        fault = fault or await self._tell(self._source, CutSlots(cut))
+        now_s = asyncio.get_running_loop().time
+        began_s = now_s()
+        if fault := await self._tell_all((self._source, *others), over, ANSWER_S_MAX):  # nobody pauses in vain
+            LOG.warning("group %d does not get its accounts yet: %s", cut.group, fault.message)
+            return False
+        within_s = max(self._least_s, ROUNDS * (now_s() - began_s))
+        self._least_s = min(2 * self._least_s, REPEATED_S_MAX)
+        if not await self._has_nearly_all(within_s / 4):
+            return False
+        fault = (
+            await self._tell(self._source, awaits, within_s)  # first: else they may hear that it knows of none
+            or await self._tell_all(others, awaits, within_s)
+            or await self._tell(self._source, CutSlots(cut), within_s)
+        )
         if fault is None:
             self._telling = asyncio.create_task(self._tell_others(settings, cut), name="telling of a cut")
             return True
         LOG.warning("group %d does not get its accounts yet: %s", cut.group, fault.message)
-        if await self._tell(self._source, over) is None:  # else it may log the cut yet: the others ask it later
-            await asyncio.gather(*(self._tell(group, over) for group in others))
+        if await self._tell(self._source, over, within_s) is None:  # else it may log the cut yet: they ask it later
+            await self._tell_all(others, over, within_s)
         return False
 
-    async def _has_nearly_all(self) -> bool:
-        """Whether the copy is near the source's leader: the replica that it reads may be far behind, and callers would
-        wait for accounts that have moved until all the rest is copied."""
+    async def _tell_all(self, groups: Iterable[int], change: Change, within_s: float) -> Fault | None:
+        """Ask several groups at once; return the first fault."""
+        faults = await asyncio.gather(*(self._tell(group, change, within_s) for group in groups))
+        return next(filter(None, faults), None)
+
+    async def _has_nearly_all(self, within_s: float) -> bool:
+        """Whether the copy soon has nearly all that the source's leader has now: the replica that it reads may be far
+        behind, and callers would wait for accounts that have moved until all the rest is copied."""
         try:
             newest = 0 if self._newest is None else await self._newest()
-        except CallFailed as failed:
-            LOG.info("group %d cannot say how far it is: %s", self._source, failed)
+            async with asyncio.timeout(within_s):
+                while newest - self._replica.machine.applied_index > BEHIND_RECORDS_MAX:
+                    await asyncio.sleep(LOOK_S)
+        except (CallFailed, TimeoutError) as failed:
+            LOG.info("the copy may be far behind group %d: %r", self._source, failed)
             return False
-        return newest - self._replica.machine.applied_index <= BEHIND_RECORDS_MAX
+        return True
 
     def _proposal(self) -> Cut | None:
         """Return half of the source's slots, but for those of split accounts. On the apply thread."""
@@ -131,8 +155,7 @@ class Taking:
     async def _tell_others(self, settings: Settings, cut: Cut) -> bool:
         """Tell the groups of a cut that hold up callers for it; return whether all of them know."""
         groups = {one.group for one in settings.slots} - {self._source, cut.group}
-        faults = await asyncio.gather(*(self._tell(group, CutSlots(cut)) for group in sorted(groups)))
-        return all(one is None for one in faults)
+        return await self._tell_all(sorted(groups), CutSlots(cut), ANSWER_S_MAX) is None
 
 
 def own_cut(settings: Settings, group: int) -> Cut | None:

@@ -27,6 +27,11 @@ PAUSE_S_MAX: Final = 3.0
 away. That one is asked whether it did (`ChainPause.due`)."""
 DRAIN_S_MAX: Final = 0.7
 """What is open ends within milliseconds, unless a group is away: then accounts move another time."""
+ASKED_S: Final = 2.0
+"""Both hold where the new group waits so long for an answer, as it does where all groups are quick. Else they are as
+many times as long as it waits,"""
+TIMES_MAX: Final = 50.0
+"""but no more than this."""
 LOOK_S: Final = 0.005
 COMING_S_MAX: Final = 0.5
 """How long a new group's leader keeps callers for accounts that it does not have yet."""
@@ -45,6 +50,7 @@ class ChainPause:
         self.know_groups(config)
         self._machine, self._applier = machine, applier
         self._until_s = self._settles_until_s = self._ask_from_s = 0.0
+        self._times = 1.0
         self._new: int | None = None
         """The group for which it was begun last."""
         self.making: asyncio.Task[None] | None = None
@@ -118,19 +124,25 @@ class ChainPause:
         """Return the group that is to give accounts to a new one; None if the file does not say."""
         return self._sources.get(new)
 
+    def allow(self, patience_s: float) -> None:
+        """Give the attempt that begins as much time as the new group does, which has found out how slow groups are."""
+        self._times = min(max(1.0, patience_s / ASKED_S), TIMES_MAX)
+
     def await_anew(self) -> None:
         """Wait before it is asked whether what is awaited is over: it has just been announced, or this leader has taken
         over from one that awaited it."""
-        self._ask_from_s = asyncio.get_running_loop().time() + PAUSE_S_MAX
+        self._ask_from_s = asyncio.get_running_loop().time() + self._times * PAUSE_S_MAX
 
     def due(self) -> Awaited | None:
         """Return what has been awaited for so long that its source is to be asked."""
         is_due = asyncio.get_running_loop().time() >= self._ask_from_s and not self.is_making
         return self._machine.book.awaited if is_due else None
 
-    def ask_now(self) -> None:
-        """It is probably over."""
-        self._ask_from_s = 0.0
+    def ask_now(self, new: int) -> None:
+        """What is awaited for this new group is probably over."""
+        awaited = self._machine.book.awaited
+        if awaited is not None and awaited.group == new:
+            self._ask_from_s = 0.0
 
     def require_known(self, submission: StepSubmission, settings: Settings) -> None:
         """Raise `CallFailed` for plans with a new group of which this one has not logged yet whose accounts it has, and
@@ -182,7 +194,7 @@ class ChainPause:
         """Begin nothing more, and return once nothing is open; raises `CallFailed` if that takes long. group: the new
         one."""
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + DRAIN_S_MAX
+        until_s = loop.time() + self._times * DRAIN_S_MAX
         self._stop(group)
         self._under_way.append([0])
         while any(one for (one,) in self._under_way[:-1]) or await self._are_open():
@@ -197,7 +209,7 @@ class ChainPause:
 
     def _stop(self, group: int) -> None:
         self._new, now_s = group, asyncio.get_running_loop().time()
-        self._until_s = self._ask_from_s = now_s + PAUSE_S_MAX
+        self._until_s = self._ask_from_s = now_s + self._times * PAUSE_S_MAX
         self._over.clear()
 
     def resume(self) -> None:
