@@ -60,18 +60,6 @@ class StepwiseViews(Views):
         return self._covered.log_index >= log_index
 
 
-class InPlace:
-    """An executor without threads."""
-
-    def submit(self, work: Any, *arguments: Any) -> Any:
-        done: Any = asyncio.get_running_loop().create_future()
-        try:
-            done.set_result(work(*arguments))
-        except Exception as error:
-            done.set_exception(error)
-        return done
-
-
 class Replica(Node):
     """A group's only replica, with its read models."""
 
@@ -80,7 +68,6 @@ class Replica(Node):
     def statements(self, replica: Any, folder: Path) -> Statements:  # type: ignore[override]
         """Open them in the store's folder."""
         self._models = Statements(replica, folder)
-        self._models._threads = InPlace()  # type: ignore[assignment]
         self._models.resume()
         return self._models
 

@@ -1,7 +1,7 @@
 """Plays one history wherever its accounts may live, finds where the answers part, and makes the history small."""
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import fields, replace
 from functools import partial
 from itertools import accumulate
@@ -57,9 +57,9 @@ def plain(told: str) -> str:
 def differ(lines: Sequence[Line], together: Layout, apart: Layout, seed: int) -> Difference | None:
     """The first difference between two layouts, if there is one; but for words that are known to differ still."""
     one, other = play(lines, together, seed), play(lines, apart, seed)
-    linked = linked_ids(lines)
+    linked, astray = linked_ids(lines), astray_ids(lines)
     for at, (expected, found) in enumerate(zip(one, other, strict=True)):
-        if not is_alike(lines[at].act, expected, re.sub(WORDS, "", found), linked):
+        if not is_alike(lines[at].act, expected, re.sub(WORDS, "", found), linked, astray):
             return Difference(tuple(lines), at, expected, found, apart)
     return None
 
@@ -70,15 +70,24 @@ def linked_ids(lines: Sequence[Line]) -> set[str]:
     return {leg.id for chain in chains for leg in chain if len(chain) > 1}
 
 
-def is_alike(act: Act, one: str, other: str, linked: set[str]) -> bool:
+def astray_ids(lines: Sequence[Line]) -> set[str]:
+    """The ids of legs that name other accounts than what they follow: the groups of that one note their refusals."""
+    legs = [leg for line in lines if isinstance(line.act, Batch) for chain in line.act.chains for leg in chain]
+    return {
+        leg.id for leg in legs for it in legs if it.id == leg.of and (it.debit, it.credit) != (leg.debit, leg.credit)
+    }
+
+
+def is_alike(act: Act, one: str, other: str, linked: set[str], astray: Collection[str] = ()) -> bool:
     """Whether two answers are the same, but for the reason of a refused chain, and for groups that are silent. linked:
-    the ids of all chains' legs."""
+    the ids of all chains' legs; astray: of refusals that an account's list may lack (`open_differences`)."""
     if other == f"no answer: {SILENT}":
         return True
     if isinstance(act, Transfer) and act.id in linked and "POSTED" not in one + other:
         return True
     if isinstance(act, List | History):
-        return without_reasons(one, linked) == without_reasons(other, linked)
+        left_out = astray if isinstance(act, List) and act.name != "-" else ()
+        return without_reasons(one, linked, left_out) == without_reasons(other, linked, left_out)
     if not isinstance(act, Batch) or one.count(", ") != other.count(", "):
         return one == other
     told = list(zip(one.split(", "), other.split(", "), strict=True))
@@ -89,12 +98,13 @@ def is_alike(act: Act, one: str, other: str, linked: set[str]) -> bool:
     return all(len(set(map(one_fault_of_many, zip(*chain, strict=True)))) == 1 for chain in chains)
 
 
-def without_reasons(told: str, linked: set[str]) -> tuple[list[str], list[str]]:
+def without_reasons(told: str, linked: set[str], left_out: Collection[str]) -> tuple[list[str], list[str]]:
     """What a list tells that took effect, in its order; and refusals, which each group notes by itself: of legs of
     chains the ids alone."""
     found = [(one.partition(" ")[0], one) for one in told.split("; ")]
     posted = [one for _, one in found if "POSTED" in one]
-    return posted, sorted(name if name in linked else one for name, one in found if "POSTED" not in one)
+    refused = [(name, one) for name, one in found if "POSTED" not in one and name not in (*left_out, "nothing")]
+    return posted, sorted(name if name in linked else one for name, one in refused)
 
 
 def unexplained(lines: Sequence[Line], where: Layout, seed: int) -> Difference | None:

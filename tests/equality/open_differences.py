@@ -21,5 +21,6 @@ OPEN = (
     Open("a-chain-follows-what-lives-elsewhere", (".*CHAIN_OF_SEVERAL_DECIDERS",)),
     Open("a-chain-takes-what-is-left", (".*BALANCING_IN_CHAIN",)),
     Open("what-is-followed-is-far-away", (r"post: (FOLLOWED|CREDIT_ACCOUNT|DEBIT_ACCOUNT)_\w+ \| FOLLOWED_MISSING",)),
+    Open("a-refusal-is-listed-where-it-follows"),
     Open("a-batch-is-booked-in-its-order"),
 )

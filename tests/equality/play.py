@@ -104,6 +104,8 @@ class Player:
         self._patience_s = CALL_S
         """How long callers wait."""
         self._split_by_now = set[str]()
+        self._changing_s = 0.0
+        """Spent between pages, while no caller waited."""
 
     async def play(self, lines: Sequence[Line]) -> list[str]:
         """Play line after line; those that stand beside one another at once."""
@@ -131,12 +133,13 @@ class Player:
         if isinstance(act, Close):
             self._clock_s = max(self._clock_s, CLOSES_S)
             await asyncio.sleep(self._clock_s - loop.time())
-        began_s = loop.time()
+        began_s = loop.time() - self._changing_s
         try:
             answer = await self._answer(act)
         except grpc.aio.AioRpcError as error:
             fault = fault_of_error(error)
             answer = f"no answer: {self._why(fault) if fault else error.code().name}"
+        began_s += self._changing_s
         if isinstance(act, Grow | Close) or self.cluster.wire.late:
             began_s = loop.time()
         raised, self.cluster.raised = self.cluster.raised, []
@@ -195,11 +198,14 @@ class Player:
 
     async def _change(self, then: str) -> None:
         """Add a group, or split an account, unless that was done before."""
+        began_s = self.cluster.loop.time()
         if then == "grow":
             await self.cluster.grow()
         elif then not in self._split_by_now:
             self._split_by_now.add(then)
-            await self._split(Split(then))
+            if "closed" not in await self._read(Read(then)):
+                await self._split(Split(then))
+        self._changing_s += self.cluster.loop.time() - began_s
 
     async def _late(self, act: Slow | Away | Back) -> str:
         """Let a group be slow, silent or well, where there are several."""
@@ -257,7 +263,9 @@ class Player:
         if groups > 1:
             request = admin_service_pb2.SplitAccountRequest(account=id_of(act.name), buckets=groups)
             router = OTHER_ROUTER if act.by == "other" else ROUTER
-            await self.cluster.call(SPLIT_ACCOUNT, request, admin_service_pb2.SplitAccountResponse, CALL_S, router)
+            await self.cluster.call(
+                SPLIT_ACCOUNT, request, admin_service_pb2.SplitAccountResponse, self._patience_s, router
+            )
         return ""
 
     async def _grow(self, _: Grow) -> str:

@@ -1,7 +1,5 @@
 """What balances a split account and is refused for the other side's limit is judged alike by who verifies it."""
 
-import logging
-
 import pytest
 
 from tests.equality.acts import read_lines
@@ -22,13 +20,6 @@ post payer full 40 id=t1 flags=BALANCING_DEBIT => CREDIT_LIMIT_EXCEEDED
 post poor taker 40 id=t2 flags=BALANCING_CREDIT => INSUFFICIENT_FUNDS
 post payer taker 40 id=t3 flags=BALANCING_DEBIT => POSTED
 """
-
-
-@pytest.fixture(autouse=True)
-def quiet():
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 @pytest.mark.parametrize("groups", [2, 3])

@@ -1,7 +1,5 @@
 """Chains that have reserved each other's money: one of them ends, and the others go on."""
 
-import logging
-
 import pytest
 
 from tests.equality.acts import read_lines
@@ -39,13 +37,6 @@ read p
 read q
 read r
 """
-
-
-@pytest.fixture(autouse=True)
-def quiet():
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 @pytest.mark.parametrize(("text", "chains"), [(OF_TWO, 2), (OF_THREE, 3)])

@@ -1,10 +1,8 @@
 """A group that is away while others change where accounts are keeps no payment from taking place once it is back."""
 
 import asyncio
-import logging
 
 import numpy as np
-import pytest
 
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
@@ -26,13 +24,6 @@ AFTER = f"""
 reserve {GOES} stays 5 id=hold => POSTED
 commit {GOES} stays 5 id=paid of=hold + post payer payee 1 id=beside => POSTED, POSTED
 """
-
-
-@pytest.fixture(autouse=True)
-def quiet():
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 def has(one: Cluster, group: int, name: str) -> bool:

@@ -1,7 +1,5 @@
 """Nobody can tell that a group was added: random histories go on over it as if nothing had happened."""
 
-import logging
-
 import pytest
 
 from engine.core.records import Kind
@@ -12,13 +10,6 @@ from tests.equality.play import play
 from tests.seeds import seeds
 
 ACTS = 30
-
-
-@pytest.fixture(autouse=True)
-def quiet():
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 @pytest.mark.parametrize("seed", seeds(2, 20, first=1))

@@ -1,9 +1,6 @@
 """What was booked before a group was added is told as it was before."""
 
-import logging
 from typing import TypeAlias
-
-import pytest
 
 from engine.core.days import NEVER, ClosedDay
 from engine.storage.sums.day_books import Window, accounts_of, day_books
@@ -24,13 +21,6 @@ post a b 10 id=t1
 post c d 3 id=t2 + post b c 1 id=t3
 post a b 10 id=t1
 """
-
-
-@pytest.fixture(autouse=True)
-def quiet():
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 def test_routers_that_have_not_heard_of_a_new_group_tell_the_same_of_its_accounts():

@@ -1,20 +1,11 @@
 """Random histories end the same way wherever their accounts live."""
 
-import logging
-
 import pytest
 
 from tests.equality.comparing import first_difference
 from tests.seeds import seeds
 
 ACTS = 12
-
-
-@pytest.fixture(autouse=True)
-def quiet():
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 @pytest.mark.parametrize("seed", seeds(6, 100, first=1))

@@ -1,7 +1,6 @@
 """A caller waits longer than one call: what a group has to pay that is away for some seconds is not refused."""
 
 import asyncio
-import logging
 
 import pytest
 
@@ -17,13 +16,6 @@ account away
 account shop
 """
 CHAIN = "post here shop 5 id=first + post away shop 5 id=second => POSTED, POSTED"
-
-
-@pytest.fixture(autouse=True)
-def quiet():
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 def test_a_chain_waits_for_a_group_that_is_away_longer_than_a_call(monkeypatch: pytest.MonkeyPatch) -> None:

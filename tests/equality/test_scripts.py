@@ -1,7 +1,5 @@
 """Small histories with the right answers written in them, wherever their accounts live."""
 
-import logging
-
 import pytest
 
 from tests.equality.acts import read_lines
@@ -13,13 +11,6 @@ SCRIPTS = [
     pytest.param(path.stem, marks=[pytest.mark.xfail(strict=True)] if path.stem in STILL_OPEN else [])
     for path in sorted(FOLDER.glob("*.txt"))
 ]
-
-
-@pytest.fixture(autouse=True)
-def quiet():
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 @pytest.mark.parametrize("name", SCRIPTS)

@@ -1,7 +1,5 @@
 """Whatever callers look at is told as one group would, by pages too, while groups are slow, and while others come."""
 
-import logging
-
 import pytest
 
 from tests.equality.acts import read_lines
@@ -50,13 +48,6 @@ history t1 => POSTED, moved 3, expired; t1 3
 accounts 1 => a posted 2/0; b posted 0/2
 day 1 => 1/1 0 2 0 -2 0, 1/2 0 0 2 2 0
 """
-
-
-@pytest.fixture(autouse=True)
-def quiet():
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 @pytest.mark.parametrize("layout", [Layout(1), APART], ids=["together", "apart"])

@@ -1,7 +1,5 @@
 """Random histories of split accounts end as if nothing was ever split, and nobody waits for long."""
 
-import logging
-
 import pytest
 
 from tests.equality.comparing import first_difference
@@ -11,13 +9,6 @@ from tests.seeds import seeds
 ACTS = 14
 A_CHAIN_DRAWS_ON_TWO_BUCKETS = 405, 24
 """One leg runs where the transfer was posted that it gives back, another at the account's home."""
-
-
-@pytest.fixture(autouse=True)
-def quiet():
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 @pytest.mark.parametrize("seed", [*seeds(4, 60, first=1), A_CHAIN_DRAWS_ON_TWO_BUCKETS])

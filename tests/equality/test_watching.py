@@ -1,7 +1,6 @@
 """Who reads while others post finds nothing half done, wherever the accounts live."""
 
 import asyncio
-import logging
 
 import pytest
 
@@ -23,13 +22,6 @@ LAYOUTS = (
 )
 PAYMENTS = 15
 PRICE, FEE = 9, 1
-
-
-@pytest.fixture(autouse=True)
-def quiet():
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 class Watched:

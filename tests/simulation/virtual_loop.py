@@ -32,6 +32,15 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.virtual_s
 
+    def run_in_executor(self, _: Any, work: Any, *arguments: Any) -> Any:  # type: ignore[override]
+        """Do it at once: time would race ahead of a thread, by as much as the machine is busy."""
+        done = self.create_future()
+        try:
+            done.set_result(work(*arguments))
+        except Exception as error:
+            done.set_exception(error)
+        return done
+
 
 def virtually(work: Coroutine[Any, Any, T], *, to_the_end: bool = False) -> T:
     """Run it in virtual time; `to_the_end`: and whatever goes on behind."""

@@ -193,6 +193,7 @@ class RouterNode:
     async def _run(self, process: Process) -> None:
         directory = Directory(self.config)
         buckets = Buckets(directory, StepSenders(directory), BackgroundCommits())
+        self.funds = buckets.funds
         posting = self.posting = Posting(directory, self.config.limits, buckets)
         self.calls = Calls(self.config.limits.calls_max)
         reading = Reading(directory, self.config.limits, buckets)

@@ -14,7 +14,6 @@ CLOCKED = (
     "router.local_posts",
     "router.posting",
     "engine.rpc.group_client",
-    "engine.rpc.group_client",
     "engine.service.recovery.neighbours",
     "engine.service.cutting.copying",
     "engine.service.cutting.reaching",

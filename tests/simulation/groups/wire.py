@@ -154,7 +154,10 @@ class Wire:
         weather, rng = self.weather, self.rng
         await asyncio.sleep(rng.uniform(0.0001, weather.delay_s))
         if start in self.late:
-            await asyncio.sleep(min(self.late[start], max(0.0, until_s - self.loop.time())))
+            left_s = max(0.0, until_s - self.loop.time())
+            await asyncio.sleep(min(late_s := self.late[start], left_s))
+            if late_s >= left_s:  # whatever rounding makes of the clock
+                raise failed(grpc.StatusCode.DEADLINE_EXCEEDED, "deadline")
         if rng.random() < weather.late:
             await asyncio.sleep(min(rng.uniform(0.0, weather.late_s), max(0.0, until_s - self.loop.time())))
         if self.loop.time() >= until_s:
