@@ -204,6 +204,6 @@ async def run_router(
     loop.add_signal_handler(LET_IN, let_in, listening())
     settle_memory()
     if before is not None:
-        before.end()
+        await before.end(listening())
     await stopped.wait()
     await router.stop()

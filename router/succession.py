@@ -1,15 +1,18 @@
 """A router in the place of a running one: for a moment both listen at its ports, so that no caller finds nobody there.
 
-The running one lets the new one in, which ends it as soon as it serves itself.
+The running one lets the new one in, which ends it as soon as it serves itself. Linux resets the connections that wait
+at a socket when that closes: so none is to come to a socket that is about to.
 """
 
 import asyncio
 import contextlib
+import ctypes
 import os
 import select
 import signal
 import socket
-from collections.abc import Iterable, Iterator
+import struct
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -21,7 +24,11 @@ LET_IN: Final = signal.SIGUSR2
 """Asks a router to let its successor listen at its ports."""
 LET_IN_S_MAX: Final = 2.0
 LOOK_S: Final = 0.01
+ACCEPTS_S: Final = 0.25
+"""For the connections that were on their way to the one that ends: a round trip, and its turn at a processor."""
 _PROCESSES: Final = Path("/proc")
+_SO_ATTACH_REUSEPORT_CBPF: Final = 51
+_BPF_RETURN: Final = 6
 
 
 class Predecessor:
@@ -51,12 +58,15 @@ class Predecessor:
                         while not await _is_open(address):
                             await asyncio.sleep(LOOK_S)
                 return True
-        self.end()
+        self._send(signal.SIGTERM)
         await asyncio.to_thread(select.select, [self._file], [], [], end_s_max)
         return False
 
-    def end(self) -> None:
-        """Have it answer what it was asked, and end."""
+    async def end(self, files: Iterable[int]) -> None:
+        """Take all new connections, by the files at which this process listens; then have it answer what it was asked,
+        and end."""
+        _steer(files, place=1)
+        await asyncio.sleep(ACCEPTS_S)
         self._send(signal.SIGTERM)
 
     def _send(self, number: signal.Signals) -> None:
@@ -83,11 +93,23 @@ def listening() -> list[int]:
     return found
 
 
-def let_in(files: Iterable[int]) -> None:
+def let_in(files: Sequence[int]) -> None:
     """Let other processes of this user listen at the same ports from now on."""
+    _steer(files, place=0)  # it may have followed another one itself
     for file in files:
         with contextlib.suppress(OSError), _socket(file) as one:
             one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+
+
+def _steer(files: Iterable[int], place: int) -> None:
+    """Have all connections to shared ports go to one listener, by the order in which they came. Where there is none at
+    that place, or the system cannot do this, it chooses by itself."""
+    program = ctypes.create_string_buffer(struct.pack("HBBI", _BPF_RETURN, 0, 0, place))
+    for file in files:
+        with contextlib.suppress(OSError), _socket(file) as one:
+            one.setsockopt(
+                socket.SOL_SOCKET, _SO_ATTACH_REUSEPORT_CBPF, struct.pack("HP", 1, ctypes.addressof(program))
+            )
 
 
 @contextlib.contextmanager
@@ -101,9 +123,9 @@ def _socket(file: int) -> Iterator[socket.socket]:
 
 
 async def _is_open(address: str) -> bool:
-    """Whether one can listen at an address, beside who does."""
+    """Whether one can listen at an address, beside who does. It is not tried out: callers would come."""
     try:
-        sockets = await bound(*split_address(address), joins=True)
+        sockets = await bound(*split_address(address), joins=True, listens=False)
     except OSError:
         return False
     for one in sockets:

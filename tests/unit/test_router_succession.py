@@ -1,6 +1,8 @@
 """A router lets its successor listen at its ports, and nobody before it is asked to."""
 
+import select
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,6 +13,7 @@ import pytest
 from engine.config import RouterConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.doors import bound
+from router import succession
 from router.succession import Predecessor, let_in, listening
 from tests.ports import free_address
 
@@ -43,6 +46,47 @@ async def test_a_port_is_shared_once_others_are_let_in() -> None:
             await bound(*address)
 
 
+def takers(address: tuple[str, int], *listeners: socket.socket) -> set[socket.socket]:
+    """Return the listeners to which connections come."""
+    found = set()
+    for _ in range(40):
+        with socket.create_connection(address):
+            (one,), _, _ = select.select(listeners, [], [], END_S_MAX)
+            one.accept()[0].close()
+            found.add(one)
+    return found
+
+
+async def test_no_connection_comes_to_a_socket_that_is_about_to_close(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would be reset."""
+    monkeypatch.setattr(succession, "ACCEPTS_S", 0)
+    monkeypatch.setattr(Predecessor, "_send", lambda *_: None)
+    named = free_address()
+    address = split_address(named)
+    (before,) = await bound(*address)
+    for has_followed in (False, True, True):
+        let_in([before.fileno()])
+        with monkeypatch.context() as probing:
+            probing.setattr(socket.socket, "listen", lambda *_: pytest.fail("who looks whether it may, listens"))
+            assert await succession._is_open(named)
+        (after,) = await bound(*address, joins=True)
+        assert not has_followed or takers(address, before, after) == {before}
+        with sleeping("router") as process:
+            await Predecessor(process.pid).end([after.fileno()])
+        assert takers(address, before, after) == {after}
+        before.close()
+        before = after
+        assert takers(address, after) == {after}
+    before.close()
+
+
+async def test_a_port_at_which_nobody_is_let_in_is_not_open() -> None:
+    address = free_address()
+    (own,) = await bound(*split_address(address))
+    with own:
+        assert not await succession._is_open(address)
+
+
 async def test_a_router_that_knows_of_no_successors_is_ended_first() -> None:
     with sleeping("router") as before:
         assert not await Predecessor(before.pid).lets_in(RouterConfig(grpc=free_address()), END_S_MAX)
@@ -55,7 +99,7 @@ async def test_one_that_has_ended_needs_nothing() -> None:
         before.wait()
         predecessor = Predecessor(before.pid)
         assert not await predecessor.lets_in(RouterConfig(grpc=free_address()), END_S_MAX)
-        predecessor.end()
+        await predecessor.end([])
 
 
 def test_a_process_that_is_no_router_is_left_alone() -> None:

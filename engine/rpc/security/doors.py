@@ -133,10 +133,10 @@ def _hang_up(connection: socket.socket) -> None:
     connection.close()
 
 
-async def bound(host: str, port: int, *, joins: bool = False) -> list[socket.socket]:
+async def bound(host: str, port: int, *, joins: bool = False, listens: bool = True) -> list[socket.socket]:
     """Return sockets that listen at all addresses of a host; raises OSError.
 
-    joins: also beside a process that lets others in.
+    joins: also beside a process that lets others in; listens: else they only hold the addresses.
     """
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     made: list[socket.socket] = []
@@ -150,7 +150,8 @@ async def bound(host: str, port: int, *, joins: bool = False) -> list[socket.soc
             if family == socket.AF_INET6:
                 one.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             one.bind(address)
-            one.listen(BACKLOG)
+            if listens:
+                one.listen(BACKLOG)
             one.setblocking(False)
     except OSError:
         for one in made:
