@@ -4,16 +4,14 @@ import ast
 import re
 import shlex
 from collections.abc import Iterator
-from pathlib import Path
 
 import click
 import pytest
 
 from cli.main import posting_engine
+from tests.night import COMMAND, ROOT, alarms_told
 
-ROOT = Path(__file__).parents[2]
 FOLDERS = ("cli", "engine", "router", "matching", "jobs", "chaos")
-COMMAND = re.compile(r"`posting-engine ([^`]+)`")
 VALUE = "111"
 """Stands for what is only known when the sentence is said: one word, or several."""
 
@@ -43,14 +41,6 @@ def named() -> dict[str, str]:
     for alarm in alarms_told().values():
         found |= dict.fromkeys(COMMAND.findall(alarm), "docs/operating/faults.md")
     return found
-
-
-def alarms_told() -> dict[str, str]:
-    """Return what the page for the night says of each alarm."""
-    rows = re.findall(
-        r"^\| (`[A-Z][a-zA-Z`, ]+`) \|(.+)\|$", (ROOT / "docs/operating/faults.md").read_text(), re.MULTILINE
-    )
-    return {name: row for names, row in rows for name in re.findall(r"`([A-Z][a-z]\w+)`", names)}
 
 
 NAMED = named()

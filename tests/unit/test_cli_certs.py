@@ -16,6 +16,7 @@ from cli.security.credentials import shown_to
 from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import CONSOLE, client_name, files_of, node_name, router_name, security_of
+from tests.night import advised
 
 NAMES = ("node-0-a", "node-0-b", "router-0", "console", "client-operator")
 
@@ -31,6 +32,14 @@ def certs(folder: Path, *arguments: str) -> Result:
 
 def stems(folder: Path, suffix: str) -> set[str]:
     return {path.stem for path in (folder / "certificates").glob(f"*{suffix}")}
+
+
+def test_the_page_for_the_night_renews_what_expires(tmp_path: Path, config: ClusterConfig) -> None:
+    certs(tmp_path, "--client", "shop", "--days", "1")
+    assert (
+        CliRunner().invoke(posting_engine, [*advised("CertificateExpires"), "--folder", str(tmp_path)]).exit_code == 0
+    )
+    assert "Nothing was made" in certs(tmp_path).output
 
 
 def test_one_command_makes_all_and_keeps_what_is_there(tmp_path: Path, config: ClusterConfig) -> None:

@@ -17,6 +17,7 @@ from cli.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AsyncClient, Consistency
 from postingengine.v1.transfer_pb2 import TransferKind
+from tests.night import advised
 from tests.running_cluster import routing, running, two_groups, until
 from tests.running_node import running_node, transfer, write_cluster
 
@@ -99,6 +100,26 @@ async def test_what_living_groups_know_is_shown_and_the_one_that_is_away_named(
         assert (life["outcome"], life["missing"], code) == ("POSTED", [1], ExitCode.INCOMPLETE)
         shown = await asyncio.to_thread(CliRunner().invoke, posting_engine, ["transfer", *server, id_text(paid.id)])
         assert "stale: at most" in shown.stdout, "one replica was asked, as a group is away"
+
+
+@pytest.mark.long
+async def test_the_page_for_the_night_leads_to_the_group_that_is_down_and_shows_it_healed(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    who, what = " ".join(advised("GroupDown", "TransfersUnanswered")), " ".join(advised("TransferStuck"))
+    async with running(config) as cluster:
+        (payer,), (there,) = cluster.accounts(0), cluster.accounts(1)
+        await cluster.node.make_accounts(payer, there)
+    async with running_node(config), routing(config) as cluster:
+        with pytest.raises(grpc.aio.AioRpcError):
+            await cluster.node.post(transfer(7, payer, there, 1), timeout=1)
+        server = ("--server", cluster.node.address)
+        assert MISSING[who]((await asked(who, *server))[0]) == [1]
+        stuck, _ = await asked(what, *server)
+        assert (len(stuck), MISSING[what](stuck)) == (2, [1])
+        async with running_node(config, group=1), asyncio.timeout(60):
+            while await asked(what, *server) != ([], ExitCode.OK):
+                await asyncio.sleep(0.1)
+            assert [one["leader"] for one in (await asked(who, *server))[0]["groups"]] == ["a", "a"]
 
 
 async def test_a_payment_to_a_group_that_is_away_keeps_no_command_from_its_payer(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from cli.main import posting_engine
 from engine.replication.interface import ClockReading, ReplicaStatus, ReplicatedLog, Role
 from engine.service.watches import ClockWatch
 from engine.service.writing.clock import BROUGHT_AHEAD_NS_MAX, GroupClock, since_boot_ns
+from tests.night import advised
 from tests.ports import free_address
 from tests.running_node import cluster, identity, running_node, transfer
 from tests.unit.test_node_metrics import figures, with_metrics
@@ -171,7 +172,7 @@ async def test_a_log_that_is_ahead_of_its_clock_is_told_by_describe_and_metrics(
             while (await figures(address))["posting_engine_clock_wrong",] != 1:
                 await asyncio.sleep(0.1)
         told = await figures(address)
-        asked = ["describe", "--server", node.address]
+        asked = [*advised("ClockWrong"), "--server", node.address]
         shown = await asyncio.to_thread(CliRunner().invoke, posting_engine, asked)
         await node.post(transfer(2, one, other))
     assert told["posting_engine_time_ahead_seconds",] == pytest.approx(86_400, abs=60)

@@ -10,6 +10,7 @@ from cli.main import posting_engine
 from engine.config import HotAccountsConfig, HotAccountsPolicy
 from engine.rpc.faults import fault_of
 from postingengine.v1.admin_service_pb2 import ReportHeatRequest
+from tests.night import advised
 from tests.running_node import Node, cluster, identity, running_node, transfer
 
 ALICE, BOB, BANK = identity(0xA11CE), identity(0xB0B), identity(0xBA27)
@@ -61,6 +62,6 @@ async def test_the_command_lists_them_as_a_table_and_as_json(tmp_path: Path) -> 
 
 
 def run_hot(node: Node, *options: str) -> str:
-    done = CliRunner().invoke(posting_engine, ["hot", "--server", node.address, *options])
+    done = CliRunner().invoke(posting_engine, [*advised("Overloaded"), "--server", node.address, *options])
     assert done.exit_code == 0, done.output
     return done.output

@@ -7,8 +7,10 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
+from click.testing import CliRunner
 from prometheus_client.parser import text_string_to_metric_families
 
+from cli.main import posting_engine
 from engine.config import ClusterConfig, metrics_address, parse_config
 from engine.core.book import Book
 from engine.exit_codes import EngineStopped, ExitCode
@@ -22,6 +24,7 @@ from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, NoteBackupRequest
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, SubscriptionAction
 from postingengine.v1.transfer_pb2 import TransferKind
+from tests.night import advised
 from tests.ports import free_address
 from tests.running_node import Node, cluster, identity, running_node, transfer, write_cluster
 
@@ -192,9 +195,14 @@ async def test_how_old_the_last_backup_is_is_told_and_without_any_how_long_there
         async with asyncio.timeout(60):  # the space on the disk is measured beside what is served
             while ("posting_engine_disk_free_bytes",) not in (after := await figures(address)):
                 await asyncio.sleep(0.02)
+        words = [str(tmp_path / one) if one == "ARCHIVE" else one for one in advised("BackupLate")]
+        done = await asyncio.to_thread(CliRunner().invoke, posting_engine, [*words, "--server", node.address])
+        assert "holds the cluster up to" in done.output
+        healed = await figures(address)
     age = ("posting_engine_backup_age_seconds",)
     assert before[age] == before["posting_engine_uptime_seconds",] < 600
     assert 3600 <= after[age] < 3600 + 600
+    assert healed[age] < 600
     assert after["posting_engine_disk_free_bytes",] > 1 << 20
 
 

@@ -29,6 +29,7 @@ from postingengine import AsyncClient, Client
 from postingengine.v1.admin_service_pb2 import AuditRequest
 from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, Transfer, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Uint128
+from tests.night import advised
 from tests.running_cluster import Running, running, two_groups
 from tests.running_node import identity, transfer
 
@@ -54,7 +55,7 @@ async def until_pairs(cluster: Running, *, there: bool) -> None:
 
 
 async def reconciled(cluster: Running) -> tuple[Any, ExitCode]:
-    arguments = ["reconcile", "--json", "--server", cluster.node.address]
+    arguments = [*advised("ReusedId"), "--json", "--server", cluster.node.address]
     done = await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments, standalone_mode=False)
     code = done.exception.code if isinstance(done.exception, EngineStopped) else ExitCode.OK
     return json.loads(done.stdout)["reused_ids"], code
