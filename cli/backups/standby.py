@@ -39,7 +39,7 @@ from cli.options import (
     routers_option,
 )
 from cli.output import say
-from cli.security.certs import say_how_to_start, secure_cluster, was_secure, with_section
+from cli.security.certs import certify_new_groups, say_how_to_start, was_secure, with_section
 from cli.values import NS_PER_S, restored_text, time_text
 from engine.config import ClusterConfig, SecurityConfig, load_config, parse_config
 from engine.exit_codes import EngineStopped, ExitCode, require
@@ -123,8 +123,7 @@ def _add_groups(folder: Path, config: ClusterConfig, archive: Path, manifest: "M
         prepare_standby(archive, manifest.of((one.group,)), until_ns, {one.group: folders}, _tell)
         write_group(path, one.group, replicas)
         say(f"group {one.group} is in {path}, and has all up to {time_text(until_ns)}")
-    if isinstance(config.security, SecurityConfig):
-        secure_cluster(path)
+    certify_new_groups(config, folder)
     say(f"now run `posting-engine up --reload --folder {folder}`, or start it")
 
 
@@ -184,14 +183,17 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, plain: bool) -> None:
     words = f"{folder / FILE_NAME} is no standby's: make one by `posting-engine standby ARCHIVE --to FOLDER`"
     require(config.standby is not None, ExitCode.REFUSED, words)
     compile_in_sight()
-    if not is_alone and not is_sure:
-        _require_lost(Path(config.standby or ""))
+    # What can be refused is so while the standby still answers reads.
+    if is_alone:
+        words = "only the archive can bring several groups to one moment: bring a copy of it back, and promote by that"
+        require(len(config.groups) == 1, ExitCode.REFUSED, words)
+    else:
+        _archive_of(folder, config)
+        if not is_sure:
+            _require_lost(Path(config.standby or ""))
     _stop(folder / LOGS_FOLDER, config.limits.drain_ms_max / 1000 + STOP_SLACK_S)
     with only_supervisor(folder / LOGS_FOLDER, "no address, as it is being promoted"):
-        if is_alone:
-            made = _promote_alone(folder, config, plain=plain)
-        else:
-            made = _promote(folder, config, Path(config.standby or ""), plain=plain)
+        made = (_promote_alone if is_alone else _promote)(folder, config, plain=plain)
     say(f"{folder} is a cluster of its own, with {restored_text(made.until_ns, beyond=made.beyond)}.")
     say("What was acknowledged later is missing: let callers send again, with the same ids, what they sent since then.")
     say_how_to_start(folder, secure=made.secure, plain=plain)
@@ -217,17 +219,11 @@ def _require_lost(kept: Path) -> None:
         time.sleep(LOOK_S)
 
 
-def _promote(folder: Path, config: ClusterConfig, kept: Path, *, plain: bool) -> Promoted:
-    """Bring the standby to the last moment that the archive has."""
-    from engine.service.restoring import promote as promote_groups
-    from engine.service.restoring import sound_first
-    from engine.storage.archive.manifest import (
-        is_archive,
-        newest_archive,
-        read_manifest,
-    )
-    from engine.storage.archive.tail import read_tails, with_tails
+def _archive_of(folder: Path, config: ClusterConfig) -> tuple[Path, "Manifest"]:
+    """Return the archive that a standby follows; raises `EngineStopped` unless it has the same groups."""
+    from engine.storage.archive.manifest import is_archive, newest_archive, read_manifest
 
+    kept = Path(config.standby or "")
     archive = newest_archive(kept)
     words = f"{kept} holds no archive: bring it back, or, if that is lost too, add --without-archive"
     require(is_archive(archive), ExitCode.DATA_MISSING, words)
@@ -235,8 +231,17 @@ def _promote(folder: Path, config: ClusterConfig, kept: Path, *, plain: bool) ->
     if added := manifest.added_to({one.group for one in config.groups}):
         words = f"group {added.group} was added to the cluster after this standby was made, which lacks its accounts"
         raise EngineStopped(ExitCode.REFUSED, f"{words}: run `posting-engine standby {kept} --to {folder}`, then this")
-    layout = _layout_of(config)
-    _require_newest(layout.keys() <= {one.group for one in manifest.groups})
+    _require_newest({one.group for one in config.groups} <= {one.group for one in manifest.groups})
+    return archive, manifest
+
+
+def _promote(folder: Path, config: ClusterConfig, *, plain: bool) -> Promoted:
+    """Bring the standby to the last moment that the archive has."""
+    from engine.service.restoring import promote as promote_groups
+    from engine.service.restoring import sound_first
+    from engine.storage.archive.tail import read_tails, with_tails
+
+    (archive, manifest), layout = _archive_of(folder, config), _layout_of(config)
     tails = read_tails(archive, manifest)
     whole = with_tails(manifest, tails)
     until_ns = whole.whole_at(whole.last_ns)
@@ -256,8 +261,6 @@ def _promote_alone(folder: Path, config: ClusterConfig, *, plain: bool) -> Promo
     from engine.service.restoring import sound_first
     from engine.storage.archive.manifest import ArchivedGroup, Manifest
 
-    words = "only the archive can bring several groups to one moment: bring a copy of it back, and promote by that"
-    require(len(config.groups) == 1, ExitCode.REFUSED, words)
     manifest = Manifest(config.cluster_id, tuple(ArchivedGroup(one.group) for one in config.groups))
     layout, stands = sound_first(manifest, _layout_of(config), furthest=True)
     begun = _begun(folder, max(one.time_ns for one in stands.values()), stands)

@@ -18,12 +18,13 @@ from cli.cluster.cluster_file import FILE_NAME, REPLICA_NAMES, config_of, free_p
 from cli.cluster.kernels import compile_in_sight
 from cli.cluster.supervisor import write_atomically
 from cli.cluster_reader import ClusterReader, cluster_reader
+from cli.operating.ledgers import unfinished
 from cli.options import TIME, Target, server_options, with_cluster, with_server
 from cli.output import json_option, print_json, print_table, say
-from cli.security.certs import secure_cluster
+from cli.security.certs import certify_new_groups
 from cli.server import Server, require_complete
 from cli.values import NS_PER_S, id_text, time_text
-from engine.config import ClusterConfig, SecurityConfig, group_config, load_config, parse_config
+from engine.config import ClusterConfig, group_config, load_config, parse_config
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, Client, EventKind, Unavailable
 from postingengine.following import Wanted
@@ -198,9 +199,8 @@ def add(target: Target, replicas: int | None, split: int | None) -> None:
         source = _source(config, cluster, split)
     replicas = replicas or len(group_config(config, source).replicas)
     group = add_group(target.folder / FILE_NAME, source, replicas)
-    if isinstance(config.security, SecurityConfig):
-        secure_cluster(target.folder / FILE_NAME)
     say(f"group {group} is in {target.folder / FILE_NAME}, and will take over half of group {source}'s accounts")
+    certify_new_groups(config, target.folder)
     say(f"now run `posting-engine up --reload --folder {target.folder}`")
     say(f"`posting-engine groups list --folder {target.folder}` shows when it has them")
 
@@ -271,7 +271,8 @@ def _crossing_json(one: Crossing) -> dict[str, object]:
 def _source(config: ClusterConfig, cluster: ClusterReader, wanted: int | None) -> int:
     """Return the group to split; raises `EngineStopped` if none may be now."""
     described = {one.group: one for one in cluster.description.groups}
-    require_complete(cluster.lacking)
+    if cluster.lacking:
+        raise unfinished("no group is added", cluster.lacking)
     if cluster.description.cluster_id != config.cluster_id:
         raise EngineStopped(ExitCode.CLUSTER_MISMATCH, "the server is of another cluster than the folder's cluster.yml")
     if not config.routers:

@@ -43,6 +43,16 @@ def secure_cluster(path: Path) -> ClusterConfig:
     return config
 
 
+def certify_new_groups(config: ClusterConfig, folder: Path) -> None:
+    """Make the certificates of replicas that a secure cluster's file has got, or say how to get them: the authority's
+    key is best kept elsewhere."""
+    if isinstance(config.security, SecurityConfig):
+        try:
+            secure_cluster(folder / FILE_NAME)
+        except EngineStopped as error:
+            say(f"first get certificates for the new replicas, by `posting-engine certs --folder {folder}`: {error}")
+
+
 def with_section(text: str) -> str:
     """Return the text of a cluster.yml that has no section `security` with one."""
     return text.rstrip("\n") + "\n" + _SECTION

@@ -8,6 +8,7 @@ import pytest
 from cli.cluster import cluster_file
 from cli.cluster.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, write_new_cluster
 from cli.operating.groups import PORTS_A_REPLICA, add_group
+from cli.security.certs import certify_new_groups, secure_cluster
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
 
@@ -45,3 +46,14 @@ def test_a_file_of_another_style_is_left_alone_and_the_section_told(tmp_path: Pa
         add_group(path, splits=0, replicas=1)
     assert refused.value.code == ExitCode.CONFIG_INVALID
     assert path.read_text() == text
+
+
+def test_a_group_is_added_where_the_key_of_the_authority_is_kept_elsewhere(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(1, 1))
+    config = secure_cluster(tmp_path / FILE_NAME)
+    (tmp_path / "certificates" / "ca.key").unlink()
+    add_group(tmp_path / FILE_NAME, splits=0, replicas=1)
+    certify_new_groups(config, tmp_path)
+    assert f"by `posting-engine certs --folder {tmp_path}`" in capsys.readouterr().out

@@ -14,6 +14,7 @@ from click.testing import CliRunner, Result
 from cli.backups import standby as promote_command
 from cli.backups.standby import BEGUN_FILE
 from cli.main import posting_engine
+from cli.operating.groups import write_group
 from cli.security.credentials import own_credentials
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
@@ -169,6 +170,17 @@ def test_what_a_group_logged_without_a_majority_is_promoted(machine: StateMachin
     with open_archive(tmp_path / "archive", CLUSTER, PART_BYTES) as writer:
         writer.commit({0: tail})
     assert promoted(tmp_path / "standby") == len(RECORDS)
+
+
+def test_a_standby_that_cannot_be_promoted_is_not_stopped(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cli.backups.standby._stop", lambda *_: pytest.fail("it answers no reads any more"))
+    (tmp_path / "archive").rename(tmp_path / "lost")
+    assert "add --without-archive" in refused(tmp_path / "standby", ExitCode.DATA_MISSING)
+    write_group(tmp_path / "standby" / "cluster.yml", 1, 1)
+    done = asked("promote", "--folder", tmp_path / "standby", "--without-archive")
+    assert "only the archive can bring several groups to one moment" in str(done.exception)
 
 
 def test_a_standby_whose_archive_is_lost_too_is_promoted_by_its_furthest_replica(
