@@ -8,14 +8,23 @@ from pathlib import Path
 from typing import Final
 
 import click
+from click.core import ParameterSource
 
-from cli.options import process_config_option, with_server
+from cli.cluster.cluster_file import FILE_NAME
+from cli.cluster.running import supervisor_of
+from cli.cluster.up import LOGS_FOLDER
+from cli.options import folder_option, process_config_option, with_server
 from cli.output import say
 from cli.server import Server
 from engine.config import group_config, load_config, replica_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.shown import as_text
-from postingengine.v1.admin_service_pb2 import ChangeReplicasRequest, TransferLeadershipRequest
+from postingengine.v1.admin_service_pb2 import (
+    ChangeReplicasRequest,
+    DescribeClusterRequest,
+    ReplicaDescription,
+    TransferLeadershipRequest,
+)
 
 PAUSE_S: Final = 0.1
 
@@ -31,6 +40,7 @@ def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
     theirs one by one, while the group serves. Interrupted, or ended early, it goes on when it is run again. Refused
     where too few of REPLICAS are up.
     """
+    _replicas_of(server, group)
     request = ChangeReplicasRequest(group=group, replicas=replicas)
     voters: tuple[str, ...] = ()
     waits_for, moved_s = "", time.monotonic()
@@ -40,6 +50,8 @@ def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
         if now != voters:
             say(f"group {group} is decided by {', '.join(now)}")
         if not change.waits_for:
+            if len(now) == 2:
+                say("note: two replicas are no better than one, as both must acknowledge")
             return
         if (now, change.waits_for) != (voters, waits_for):
             voters, waits_for, moved_s = now, change.waits_for, time.monotonic()
@@ -47,6 +59,15 @@ def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
             message = f"group {group} waits for {waits_for}: see to that, then run this command again"
             raise EngineStopped(ExitCode.REFUSED, message)
         time.sleep(PAUSE_S)
+
+
+def _replicas_of(server: Server, group: int) -> list[ReplicaDescription]:
+    """Return what a group's replicas say; raises `EngineStopped` for a standby's, as no leader will ever answer."""
+    described = server.ask(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
+    found = [one for each in described.groups if each.group == group for one in each.replicas]
+    if any(one.HasField("standby") for one in found):
+        raise EngineStopped(ExitCode.REFUSED, "nobody leads or votes in a standby: promote it first")
+    return found
 
 
 # `posting-engine lead`: let another replica lead its group.
@@ -64,8 +85,11 @@ def lead(server: Server, replica: str, group: int) -> None:
     It takes over within milliseconds once it can serve. Until then the present leader leads on, and this command says
     what it waits for. It ends when that has not changed for as long as --deadline.
     """
+    named = next((one for one in _replicas_of(server, group) if one.replica == replica), ReplicaDescription())
     hand_over(server, replica, group)
     say(f"Replica {replica} leads group {group}.")
+    if unfit := named.shortage or named.clock_warning:
+        say(f"note: it hands over again as soon as another one is better off: {unfit}")
 
 
 def hand_over(server: Server, replica: str, group: int) -> None:
@@ -79,7 +103,7 @@ def hand_over(server: Server, replica: str, group: int) -> None:
                 click.echo(as_text(f"Group {group} waits for {waits_for}."), err=True)
         elif time.monotonic() + LEADER_PAUSE_S - moved_s > server.deadline_s:
             who = f"replica {told.leader} leads on" if told.leader else "nobody is known to lead"
-            why = f"which waits for {waits_for}" if waits_for else "look at both with `describe`"
+            why = f"the group waits for {waits_for}" if waits_for else "look at both with `describe`"
             message = f"replica {replica} of group {group} did not take over, and {who}: {why}"
             raise EngineStopped(ExitCode.REFUSED, message)
         time.sleep(LEADER_PAUSE_S)
@@ -92,16 +116,18 @@ OF_A_NEW_DISK: Final = "lost+found"
 
 
 @click.command()
+@folder_option
 @process_config_option
 @click.option("--group", type=click.IntRange(0), default=0, show_default=True, help="The group.")
 @click.option("--replica", required=True, help="The replica whose data folder is lost.")
-def replace(config_path: Path, group: int, replica: str) -> None:
+def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
     """Make the empty data folder of a replica the successor of the one that was lost.
 
     Only where the old folder is gone for good, and the group's other replicas are there. The replica then joins as a
     learner and gets everything from the leader; until it has it all, it neither votes nor counts. A folder that holds
     anything is refused, unless it is what a start left there that ended with DATA_MISSING.
     """
+    config_path = _file_meant(folder, config_path)
     config = load_config(config_path)
     section = replica_config(config, group, replica)
     replicas = tuple(one.id for one in group_config(config, group).replicas)
@@ -131,6 +157,17 @@ def replace(config_path: Path, group: int, replica: str) -> None:
     prepare_replacement(Placement(config.cluster_id, group, replica, replicas), folder / LOG_FOLDER)
     click.echo(f"{folder} stands in for the lost folder of replica {replica}: start the node now.")
     click.echo(f"It gets its data from the rest of group {group}: if most of that is lost, too, `restore` a backup.")
+
+
+def _file_meant(folder: Path, config_path: Path) -> Path:
+    """Return the file that is named. Where none is, that of the usual folder, as for other commands, if `up` runs it or
+    there is no other: a checkout has an example at the usual place of --config, with the same data folders."""
+    context = click.get_current_context()
+    if context.get_parameter_source("config_path") is not ParameterSource.DEFAULT:
+        return config_path
+    is_named = context.get_parameter_source("folder") is not ParameterSource.DEFAULT
+    is_meant = (folder / FILE_NAME).exists() and (not config_path.exists() or supervisor_of(folder / LOGS_FOLDER))
+    return folder / FILE_NAME if is_named or is_meant else config_path
 
 
 def is_listening(address: str) -> bool:

@@ -29,6 +29,7 @@ def test_a_leader_without_room_lets_one_lead_that_has_some(cluster: Cluster) -> 
 
     led = run("lead", "a", *server)
     assert led.returncode == 0, led.stderr + cluster.outputs()
+    assert "note: it hands over again" in led.stdout
     posted = run("post", "name:a", "name:b", "1.00", *server)
     assert posted.returncode == 0, posted.stderr + cluster.outputs()
     assert cluster.leader() != "a"

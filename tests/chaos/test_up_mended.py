@@ -11,6 +11,7 @@ import pytest
 
 from tests.chaos.processes import run
 from tests.chaos.test_cli_up import Up
+from tests.night import advised
 from tests.ports import free_address
 
 pytestmark = pytest.mark.long
@@ -32,11 +33,14 @@ def test_a_replaced_replica_is_started_by_itself(tmp_path: Path) -> None:
         shutil.rmtree(lost["folder"], ignore_errors=True)
         path, moved = tmp_path / "c" / "cluster.yml", free_address()
         path.write_text(path.read_text().replace(lost["address"], moved).replace(lost["peer"], free_address()))
-        replaced = run("replace", "--config", str(path), "--replica", lost["replica"])
+        replaced = run(*advised("ProcessDown", "DataDamaged"), "--folder", str(path.parent))
         assert replaced.returncode == 0, replaced.stderr
         up.wait_for(lambda: "node-0-b is started again: its folder was replaced" in up.output.read_text())
         up.wait_for(lambda: _levels(server) == 3)  # the router has found it, too
         assert up.state()["nodes"][1]["address"] == moved
+        led = run(*advised("ReplicaBehind", "SlowDisk"), *server)
+        assert led.returncode == 0, led.stderr
+        assert json.loads(run("describe", "--json", *server).stdout)["groups"][0]["leader"] == "b"
         up.process.send_signal(signal.SIGTERM)
         assert up.process.wait(60) == 0, up.output.read_text()
     finally:

@@ -1,14 +1,17 @@
 """What is not to be replaced is refused at once, with what to do instead; of two operators one hears of the other."""
 
 import socket
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
+from cli.cluster.running import only_supervisor
 from cli.main import posting_engine as command
 from engine.config import load_config, replica_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
+from tests.night import advised
 
 
 def test_of_two_operators_who_replace_a_replica_at_once_one_is_refused(
@@ -38,3 +41,24 @@ def test_a_replica_that_runs_is_not_replaced(tmp_path: Path) -> None:
     assert isinstance(asked.exception, EngineStopped) and asked.exception.code == ExitCode.REFUSED
     assert "replica c of group 0 runs, at " in str(asked.exception)
     assert not Path(replica.folder).exists()
+
+
+@pytest.mark.parametrize(
+    ("has_example", "runs", "options", "meant"),
+    [
+        (False, False, (), "data"),
+        (True, True, (), "data"),
+        (True, False, ("--folder", "data"), "data"),
+        (True, False, (), "."),
+        (True, True, ("--config", "cluster.yml"), "."),
+    ],
+)
+def test_the_cluster_is_found_as_by_other_commands(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, has_example: bool, runs: bool, options: tuple[str], meant: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for folder in ("data", ".") if has_example else ("data",):
+        assert CliRunner().invoke(command, ["init", "--folder", folder]).exit_code == 0
+    with only_supervisor(Path("data/logs"), "nowhere") if runs else nullcontext():
+        assert CliRunner().invoke(command, [*advised("ProcessDown"), *options]).exit_code == 0
+    assert list(Path().glob("**/group-0/b")) == [Path(meant, "group-0/b")]

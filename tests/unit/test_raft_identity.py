@@ -18,7 +18,7 @@ from tests.raft_bench import CLUSTER, FOLDER, GROUP, hello
         (hello("a"), "is not a peer", "check cluster.yml"),
         (hello("d" * 256), "is not a peer", "check cluster.yml"),
         (hello("b", protocol=2), "speaks protocol 2", "run the same release"),
-        (hello("b", incarnation=b"w" * 16), "another data folder", "posting-engine replace --replica b"),
+        (hello("b", incarnation=b"w" * 16), "another data folder", "replace --group 3 --replica b"),
     ],
 )
 def test_a_stranger_is_refused_in_one_sentence_that_says_what_to_do(make_bench, greeting, reason, advice):

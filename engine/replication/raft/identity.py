@@ -195,7 +195,7 @@ class Membership:
         known = self._identity.peers.get(hello.replica)
         if known is not None and known.incarnation != hello.incarnation:
             if not hello.replaces or hello.made_at_ns <= known.made_at_ns:
-                return Refusal(_another_folder(hello.replica)[:HELLO_TEXT_MAX], hello.incarnation, wiped=True)
+                return Refusal(_another_folder(hello)[:HELLO_TEXT_MAX], hello.incarnation, wiped=True)
             known = None
         if known is None:
             self._remember(hello)
@@ -266,10 +266,10 @@ class Membership:
         self._identity = identity
 
 
-def _another_folder(replica: str) -> str:
+def _another_folder(hello: Hello) -> str:
     return (
-        f"{replica} came with another data folder than the one known here; if it lost its disk, it is let in by "
-        f"`posting-engine replace --replica {replica}`: by itself it may not vote under its old name"
+        f"{hello.replica} came with another data folder than the one known here; if it lost its disk, it is let in by "
+        f"`posting-engine replace --group {hello.group} --replica {hello.replica}`: by itself it may not vote"
     )
 
 
