@@ -5,7 +5,7 @@ import fcntl
 import os
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -87,6 +87,10 @@ class Reloaded(msgspec.Struct, frozen=True):
     """By the machine's monotonic clock; 0: none yet."""
     fault: str = ""
     """What did not go as it should."""
+    doing: str = ""
+    """What a later one, which has not ended, is at."""
+    loads_anew: bool = False
+    """Whether the supervisor restarts processes with what is installed by then: earlier versions do not."""
 
 
 def note_reloaded(logs: Path, reloaded: Reloaded) -> None:
@@ -104,10 +108,21 @@ def tells_of_reloads(logs: Path, process: int) -> bool:
     return noted is not None and noted.process == process
 
 
-def until_reloaded(logs: Path, process: int, asked_ns: int, seconds: float) -> None:
-    """Wait for a reload that began after `asked_ns` to end; raises `EngineStopped` where not all went well."""
-    until_s = time.monotonic() + seconds
+def loads_anew(logs: Path, process: int) -> bool:
+    """Whether a supervisor can upgrade its processes."""
+    noted = _noted(logs)
+    return noted is not None and noted.process == process and noted.loads_anew
+
+
+def until_reloaded(
+    logs: Path, process: int, asked_ns: int, seconds: float, tell: Callable[[str], None] = lambda _: None
+) -> None:
+    """Wait for a reload that began after `asked_ns` to end, and `tell` what it is at; raises `EngineStopped` where not
+    all went well."""
+    until_s, told = time.monotonic() + seconds, ""
     while (noted := _noted(logs)) is None or noted.process != process or noted.begun_ns < asked_ns:
+        if noted is not None and noted.doing not in {"", told}:
+            tell(told := noted.doing)
         if supervisor_of(logs) != process:
             raise EngineStopped(
                 ExitCode.UNREACHABLE, "the `posting-engine up` that ran the cluster has ended: start it"

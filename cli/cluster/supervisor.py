@@ -24,6 +24,7 @@ from engine.config import (
     ClusterConfig,
     GroupConfig,
     ReplicaConfig,
+    SecurityConfig,
     load_config,
     metrics_address,
     replica_config,
@@ -64,9 +65,9 @@ def _room(_: Path, config: ClusterConfig, replica: ReplicaConfig) -> object:
     return True if disk_bytes_free(Path(replica.folder)) > config.limits.disk_free_bytes_min else None
 
 
-def _file(config_path: Path, _: ClusterConfig, __: ReplicaConfig) -> object:
-    found = config_path.stat()
-    return found.st_ino, found.st_mtime_ns
+def _files(config_path: Path, config: ClusterConfig, _: ReplicaConfig) -> object:
+    certificates = Path(config.security.folder).glob("*") if isinstance(config.security, SecurityConfig) else ()
+    return {(found.st_ino, found.st_mtime_ns) for found in map(Path.stat, (config_path, *certificates))}
 
 
 class Way(NamedTuple):
@@ -79,7 +80,7 @@ class Way(NamedTuple):
 
 
 _REPLACED: Final = Way("its folder was replaced", _successor)
-_EDITED: Final = Way("cluster.yml was changed", _file)
+_EDITED: Final = Way("cluster.yml or a certificate was changed", _files)
 WAYS: Final = {
     ExitCode.CONFIG_INVALID: _EDITED,
     ExitCode.MAP_FULL: _EDITED,
@@ -181,7 +182,8 @@ LOOK_S: Final = 0.1
 """How often to look whether a process that does not serve will be started again."""
 RELOAD: Final = READ_AGAIN
 KNOWS_S_MAX: Final = 5.0
-"""A process that does not know a new group by then is restarted, and reads of it so."""
+"""A process that does not know a new group by then is restarted, and reads of it so; one that does not answer
+is down."""
 TELL_AGAIN_S: Final = 2.0
 STOP_SLACK_S: Final = 10
 """Beyond the time that a process may take to drain."""
@@ -213,6 +215,7 @@ class Supervisor:
         self.nodes, self.routers = self._children_of(config)
         self._reloading: asyncio.Task[None] | None = None
         self._reload_again = False
+        self._reloaded = Reloaded(os.getpid(), begun_ns=0, loads_anew=True)
         self._serving: set[Child] = set()
         """Those that have served once."""
         self._over = asyncio.Event()
@@ -321,6 +324,7 @@ class Supervisor:
             time.monotonic(),
         )
         led_s = begun_s
+        self._note(doing=f"{child.name} gets what it has missed")
         try:
             while not caught_up.done() and time.monotonic() < min(led_s + LEADERLESS_S_MAX, begun_s + START_S_MAX):
                 await asyncio.wait({caught_up}, timeout=LOOK_S)
@@ -344,6 +348,7 @@ class Supervisor:
             self._reload_again, begun_ns = False, time.monotonic_ns()
             try:
                 config = load_config(self._config_path)
+                self._require_found(config)
                 self.credentials = own_credentials(config)
             except EngineStopped as wrong:
                 said = fault = f"the cluster runs on as it was: {wrong}"
@@ -354,14 +359,32 @@ class Supervisor:
                     words = f"{failed.name} does not serve by {self._config_path} as it is now"
                     said = fault = f"{words}, so all not restarted yet run on as they were: see {failed.log}"
                 elif silent := ", ".join(child.name for child in self.silent):
-                    said = fault = f"{silent} does not serve, all else goes by {self._config_path}: see {self._logs}"
+                    said = fault = f"all go by {self._config_path} but {silent}, which cannot serve: see {self._logs}"
             self._announce(said)
-            note_reloaded(self._logs, Reloaded(os.getpid(), begun_ns, fault))
+            self._note(begun_ns=begun_ns, fault=fault, doing="")
+
+    def _require_found(self, config: ClusterConfig) -> None:
+        """Refuse a file that moves several running replicas of a group: the first one to go by it would look for the
+        others where they are not yet, and they for it where it is no more."""
+        wanted = _replicas_of(config)
+        for group in config.groups:
+            moved = [
+                now.id
+                for child in self.nodes
+                if child.group == group.group and child.pid is not None and child in self._serving
+                if (now := wanted.get(child.name)) is not None
+                and (now.grpc, now.peer) != (child.address, self._replicas[child.name].peer)
+            ]
+            if len(moved) > 1:
+                words = f"replicas {' and '.join(moved)} of group {group.group} have other addresses in cluster.yml"
+                mend = "change one replica's with each reload, or stop `up` and start it again"
+                raise EngineStopped(ExitCode.REFUSED, f"{words}, and would not find each other meanwhile: {mend}")
 
     async def _go_by(self, config: ClusterConfig) -> Child | None:
         """Start what the file names anew, and restart all else one by one, what is down first, so that no caller misses
         it; what it names no longer ends. Return the process that served before and does not now, if there is one: what
-        ends it may end the others, too, which are left as they are.
+        ends it may end the others, too, which are left as they are. Likewise one that is down, where its group would
+        stop without the next one.
 
         Where the file has new groups, and is else as it was, who hears of them need not be restarted."""
         informed = await self._inform(config) if only_adds_groups(self.config, config) else set()
@@ -380,6 +403,10 @@ class Supervisor:
             known = [child for child in named if child not in new and child.name not in informed]
             while known:
                 child = await self._next_of(known, running)
+                kept = [one for one in self.nodes if one not in new and any(one.name == each.name for each in nodes)]
+                if (lacking := await self._lacking_without(running[child.name], kept)) is not None:
+                    return lacking
+                self._note(doing=f"{child.name} is being restarted")
                 known.remove(child)
                 before = running.pop(child.name)
                 has_served = before.pid is not None and before in self._serving
@@ -405,25 +432,43 @@ class Supervisor:
     async def _inform(self, config: ClusterConfig) -> set[str]:
         """Have all that serves read the file again; return the names of those that know its groups now."""
         asked = [child for child in self.children if child in self._serving and child.pid is not None]
-
-        async def is_informed(child: Child) -> bool:
+        for child in asked:
             child.read_again()
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(until_serving(child.address, self.credentials, knows(config)), KNOWS_S_MAX)
-                return True
-            return False
-
-        answers = await asyncio.gather(*map(is_informed, asked))
+        answers = await asyncio.gather(*(self._holds_soon(child, knows(config)) for child in asked))
         return {child.name for child, answer in zip(asked, answers, strict=True) if answer}
 
     async def _next_of(self, known: Sequence[Child], running: Mapping[str, Child]) -> Child:
-        """Return which process to restart next: one that is down, else one that leads no group. So each group gets
-        another leader once, and not with each of its replicas."""
-        for child in sorted(known, key=lambda one: running[one.name].pid is not None):
-            before = running[child.name]
-            if before.pid is None or not await holds(before.address, self.credentials, LEADS):
+        """Return which process to restart next: one that is down or frozen, else one that leads no group. So each group
+        gets another leader once, and not with each of its replicas."""
+        answer = await asyncio.gather(*(self._holds(running[one.name]) for one in known))
+        if not all(answer):
+            return known[answer.index(False)]
+        for child in known:
+            if not await self._holds(running[child.name], LEADS):
                 return child
         return known[0]
+
+    async def _lacking_without(self, child: Child, nodes: Iterable[Child]) -> Child | None:
+        """Return a replica that is down, if for that its group has a majority only with this one. Groups of one or two
+        never do without any."""
+        group = [one for one in nodes if one.group == child.group]
+        if len(group) <= 2:
+            return None
+        answer = await asyncio.gather(*map(self._holds_soon, group))
+        down = [one for one, serves in zip(group, answer, strict=True) if not serves]
+        return down[0] if child not in down and len(group) - len(down) == len(group) // 2 + 1 else None
+
+    async def _holds_soon(self, child: Child, what: str = "") -> bool:
+        """The same as `_holds`, with patience for a process that is busy."""
+        if child.pid is not None:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(until_serving(child.address, self.credentials, what), KNOWS_S_MAX)
+                return True
+        return False
+
+    async def _holds(self, child: Child, what: str = "") -> bool:
+        """Ask a process whether it serves, or whether something else holds."""
+        return child.pid is not None and await holds(child.address, self.credentials, what)
 
     async def _replace(self, before: Child, child: Child) -> bool:
         """Start a process in the place of another one. A router's serves before the other one ends: there may be no
@@ -444,7 +489,11 @@ class Supervisor:
 
     def note_reloads(self) -> None:
         """Let `up --reload` know that it will be told."""
-        note_reloaded(self._logs, Reloaded(os.getpid(), begun_ns=0))
+        self._note()
+
+    def _note(self, **changed: int | str) -> None:
+        self._reloaded = msgspec.structs.replace(self._reloaded, **changed)
+        note_reloaded(self._logs, self._reloaded)
 
     @property
     def _stop_s(self) -> float:

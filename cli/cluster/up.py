@@ -161,7 +161,7 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
         return
     processes = sum(len(group.replicas) for group in config.groups) + len(config.routers)
     _say(f"{processes} processes take up the file one after the other; for new groups alone none is restarted.")
-    until_reloaded(logs, process, asked_ns, RELOAD_S_MAX * (processes + 1))
+    until_reloaded(logs, process, asked_ns, RELOAD_S_MAX * (processes + 1), lambda doing: _say(doing, err=True))
     _say(f"All go by {folder / FILE_NAME}.")
 
 

@@ -5,21 +5,22 @@ import shlex
 import subprocess
 import time
 from collections.abc import Iterator
-from importlib.metadata import version
 from typing import Final, NamedTuple
 
 import click
 
 from cli.cluster.cluster_file import config_of
-from cli.cluster.running import supervisor_of
+from cli.cluster.running import loads_anew, supervisor_of
 from cli.cluster.up import LOGS_FOLDER, reload_cluster
 from cli.cluster_reader import cluster_reader
+from cli.operating.describe import voters_of
 from cli.operating.replicas import hand_over
 from cli.options import Target, server_options
 from cli.output import say
 from cli.server import Server, until_serving
 from engine.config import ClusterConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.process.process import installed_version
 from engine.rpc.server import CAUGHT_UP
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,
@@ -56,9 +57,18 @@ def upgrade(target: Target, only_checks: bool, restart: str | None) -> None:
     the next one is restarted when the last has what its group has. Interrupted, or ended by a process that does not
     start, the rest runs on as it was: run it again.
     """
-    config, installed = config_of(target.folder), version("posting-engine")
+    config, installed = config_of(target.folder), installed_version()
+    supervisor = supervisor_of(target.folder / LOGS_FOLDER)
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         found = look_over(cluster.description, installed)
+    by_nobody = (
+        f"no `posting-engine up` runs the cluster of {target.folder} here: say by --restart what restarts a process"
+    )
+    if supervisor is not None and not loads_anew(target.folder / LOGS_FOLDER, supervisor):
+        words = f"the `up` that runs it, process {supervisor}, is of a version that starts processes with its own code"
+        found.refused.append(f"{words}: stop it, and start it again, which upgrades all at once")
+    elif supervisor is None and restart is None:
+        (found.notes if only_checks else found.refused).append(by_nobody)
     for note in found.notes:
         say(f"note: {note}")
     if found.refused:
@@ -66,20 +76,20 @@ def upgrade(target: Target, only_checks: bool, restart: str | None) -> None:
     if only_checks:
         say(f"Nothing stands in the way: all would be restarted with version {installed}.")
         return
-    if supervisor_of(target.folder / LOGS_FOLDER) is not None:
+    if supervisor is not None:
         began_s = time.monotonic()
         reload_cluster(target.folder)
         with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
-            left = not_restarted(cluster.description, time.monotonic() - began_s)
-        if left:
+            described = cluster.description
+        if left := not_restarted(described, time.monotonic() - began_s):
             words = f"{' and '.join(left)} ran on, as where cluster.yml had new groups, which need no restart"
             raise EngineStopped(ExitCode.INCOMPLETE, f"{words}: run this again")
-    elif restart is not None:
-        with target.connect() as server:
-            _restart_all(server, target, config, shlex.split(restart))
+        for group in described.groups:
+            for one in group.replicas:
+                require_version(one, group.group, installed)
     else:
-        words = f"no `posting-engine up` runs the cluster of {target.folder} here"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}: say by --restart what restarts a process")
+        with target.connect() as server:
+            _restart_all(server, target, config, shlex.split(restart or ""), installed)
     say(f"All processes run version {installed}.")
 
 
@@ -88,7 +98,7 @@ def look_over(described: DescribeClusterResponse, version: str) -> Found:
     found = Found([], [])
     for group in described.groups:
         found.refused.extend(_in_the_way(group))
-        if (count := len(group.replicas)) <= 2:
+        if (count := len(_deciding(group))) <= 2:
             has = "one replica" if count == 1 else "two replicas, and needs both"
             found.notes.append(f"group {group.group} has {has}: its callers wait while one restarts")
         for one in group.replicas:
@@ -108,19 +118,34 @@ def not_restarted(described: DescribeClusterResponse, passed_s: float) -> list[s
     ]
 
 
+def require_version(replica: ReplicaDescription, group: int, installed: str) -> None:
+    """Raise `EngineStopped` if a replica that was restarted runs other code than this command."""
+    if replica.version not in {"", installed}:
+        words = f"replica {replica.replica} of group {group} was restarted with version {replica.version}"
+        mend = "install that for whatever starts it, then run this again"
+        raise EngineStopped(ExitCode.INCOMPLETE, f"{words}, and this command is of {installed}: {mend}")
+
+
+def _deciding(group: GroupDescription) -> list[str]:
+    """Return the replicas of which a majority is needed; by their addresses those that nobody has heard yet."""
+    return voters_of(group) or [one.replica or one.address for one in group.replicas]
+
+
 def _in_the_way(group: GroupDescription) -> Iterator[str]:
-    name = f"group {group.group}"
-    silent = [one.replica for one in group.replicas if not one.version]
-    if silent and 2 * (len(group.replicas) - len(silent) - 1) <= len(group.replicas):
-        yield f"{name} would stop with one more replica down, as {' and '.join(silent)} is silent: start that first"
-    elif not group.leader:
+    name, deciding = f"group {group.group}", _deciding(group)
+    silent = [one for one in deciding if not any(each.version for each in group.replicas if each.replica == one)]
+    if silent and 2 * (len(deciding) - len(silent) - 1) <= len(deciding):
+        who = f"{' and '.join(silent)} {'is' if len(silent) == 1 else 'are'} silent"
+        yield f"{name} would stop with one more replica down, as {who}: start that first"
+    elif not group.leader and not any(one.HasField("standby") for one in group.replicas):
         yield f"nobody leads {name}: see `posting-engine describe`"
     for one in group.replicas:
         whose = f"replica {one.replica} of {name}"
         if one.copying:
             yield f"{whose} {one.copying}: wait until the new group has its accounts"
         if one.damage:
-            yield f"{whose} is damaged, and may not start again: run `posting-engine replace --replica {one.replica}`"
+            words = f"{whose} is damaged, and may not start again: stop it, name an empty folder in cluster.yml"
+            yield f"{words}, and run `posting-engine replace --group {group.group} --replica {one.replica}`"
         if one.shortage:
             yield f"{whose} lacks room: {one.shortage}"
 
@@ -130,7 +155,7 @@ def _numbers(version: str) -> tuple[int, ...]:
     return tuple(int(one) for one in version.split("+", maxsplit=1)[0].split(".") if one.isdigit())
 
 
-def _restart_all(server: Server, target: Target, config: ClusterConfig, command: list[str]) -> None:
+def _restart_all(server: Server, target: Target, config: ClusterConfig, command: list[str], installed: str) -> None:
     """Restart a cluster whose processes somebody else keeps running."""
     for section in config.groups:
         names = [one.id for one in section.replicas]
@@ -143,8 +168,10 @@ def _restart_all(server: Server, target: Target, config: ClusterConfig, command:
             replica = next(one for one in section.replicas if one.id == name)
             began_s = time.monotonic()
             _run([*command, "node", str(section.group), name, split_address(replica.grpc)[0]])
-            _until_restarted(server, section.group, name, began_s)
-            _until_there(replica.grpc, target, CAUGHT_UP)
+            started = _until_restarted(server, section.group, name, began_s)
+            # A standby's is as far as its archive, which may stand still.
+            _until_there(replica.grpc, target, CAUGHT_UP if config.standby is None else "")
+            require_version(started, section.group, installed)
             restarted.append(name)
             say(f"replica {name} of group {section.group} is restarted")
     for number, router in enumerate(config.routers):
@@ -163,13 +190,13 @@ def _run(command: list[str]) -> None:
         raise EngineStopped(ExitCode.REFUSED, f"{words}: all not restarted yet run on as they were")
 
 
-def _until_restarted(server: Server, group: int, name: str, began_s: float) -> None:
+def _until_restarted(server: Server, group: int, name: str, began_s: float) -> ReplicaDescription:
     """Wait until a replica answers that runs for less time than this asks for it."""
     while True:
         found = next((one for one in _group(server, group).replicas if one.replica == name), ReplicaDescription())
         passed_s = time.monotonic() - began_s
         if found.version and found.uptime_ms / 1000 < passed_s:
-            return
+            return found
         if passed_s > RESTART_S_MAX:
             words = f"replica {name} of group {group} was not started again"
             raise EngineStopped(ExitCode.REFUSED, f"{words}: see its log; all not restarted yet run on as they were")

@@ -162,7 +162,7 @@ def _warnings(group: GroupDescription) -> list[str]:
 
 def _without_vote(group: GroupDescription) -> list[str]:
     """Name the replicas that decide nothing, by their leader's word."""
-    voters, names = _voters(group), [one.replica for one in group.replicas]
+    voters, names = voters_of(group), [one.replica for one in group.replicas]
     return [
         f"replica {name} of group {group.group} has no vote: it gets one by "
         f"`posting-engine replicas {' '.join([*voters, name])} --group {group.group}`"
@@ -174,16 +174,16 @@ def _without_vote(group: GroupDescription) -> list[str]:
 def _vote_without_replica(group: GroupDescription) -> list[str]:
     """Name those that still decide though cluster.yml has them no longer: the group needs them as if they were down."""
     names = [one.replica for one in group.replicas]
-    others = " ".join(name for name in names if name in _voters(group))
+    others = " ".join(name for name in names if name in voters_of(group))
     return [
         f"replica {voter} of group {group.group} has a vote and is not in cluster.yml: put it back, or run "
         f"`posting-engine replicas {others} --group {group.group}`"
-        for voter in _voters(group)
+        for voter in voters_of(group)
         if all(names) and voter not in names
     ]
 
 
-def _voters(group: GroupDescription) -> list[str]:
+def voters_of(group: GroupDescription) -> list[str]:
     """Return who decides, by the leader's word; nobody where that is not known."""
     return next((list(one.voters) for one in group.replicas if one.replica == group.leader), [])
 

@@ -49,6 +49,9 @@ def test_a_standby_follows_and_takes_over(cluster: Cluster, tmp_path: Path) -> N
         assert (described.returncode, described.stderr) == (0, ""), "it has no leader, and needs none"
         assert "follows the archive of another one" in described.stdout
         assert "replica b of group 0 has all that was logged until 20" in described.stdout
+        for words in (("lead", "a"), ("replicas", "a")):
+            assert "promote it first" in run(*words, "--server", standby.router, "--deadline", "5").stderr
+        assert run("upgrade", "--check", "--folder", str(folder)).returncode == 0
 
         cluster.close()
         assert set(standby.stop("router", *standby.nodes)) == {0}, standby.outputs()

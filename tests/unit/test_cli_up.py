@@ -411,8 +411,7 @@ async def test_a_reload_restarts_who_leads_a_group_last(tmp_path: Path, monkeypa
     leading = {config.groups[0].replicas[0].grpc, config.groups[1].replicas[1].grpc}
 
     async def holds(address: str, _: object, what: str) -> bool:
-        assert what == LEADS
-        return address in leading
+        return address in leading if what == LEADS else True
 
     async def nothing(*_: object) -> bool:
         return True
@@ -458,6 +457,88 @@ async def test_a_file_by_which_a_node_does_not_start_takes_no_majority_down(
     assert "node-0-b does not serve by" in said[0]
     assert "all not restarted yet run on as they were" in said[0]
     assert len(one.nodes) == 6
+
+
+async def reloaded(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, *, frozen: str = "", lost: str = "", moved: str = ""
+) -> tuple[list[str], str]:
+    """Reload a cluster with faults in group 0, by its replicas' names; return who was started, and what was said."""
+    config, did, said = two_groups_of_three(folder), list[str](), list[str]()
+    silent = {one.grpc for one in config.groups[0].replicas if one.id in frozen + lost}
+
+    async def nothing(*_: object) -> bool:
+        return True
+
+    async def holds(address: str, _: object, what: str = "") -> bool:
+        return address not in silent and not what
+
+    async def until_serving(address: str, *_: object) -> None:
+        await asyncio.sleep(60 if address in silent else 0)
+
+    def start(child: Child, *_: object, after: int | None = None) -> None:
+        did.append(child.name)
+        if child.name == f"node-0-{frozen}":
+            silent.clear()
+
+    monkeypatch.setattr(Child, "pid", property(lambda child: None if child.name == f"node-0-{lost}" else 7))
+    monkeypatch.setattr(Child, "start", start)
+    for name in ("stop", "until_followed"):
+        monkeypatch.setattr(Child, name, nothing)
+    monkeypatch.setattr(supervising, "until_settled", lambda child, _: holds(child.address, None))
+    monkeypatch.setattr(supervising, "until_serving", until_serving)
+    monkeypatch.setattr(supervising, "holds", holds)
+    path = write_cluster(config, folder)
+    one = Supervisor(config, path, folder / "logs", said.append)
+    one._serving.update(one.children)
+    for replica in config.groups[0].replicas:
+        if replica.id in moved:
+            path.write_text(path.read_text().replace(replica.peer, free_address()))
+    one.reload_soon()
+    assert one._reloading is not None
+    await one._reloading
+    return did, said[0]
+
+
+async def test_a_reload_restarts_a_frozen_replica_before_those_that_its_group_needs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    did, said = await reloaded(tmp_path, monkeypatch, frozen="c")
+    assert (did[:4], len(did)) == (["router-0", "node-0-c", "node-0-a", "node-0-b"], 7)
+    assert said.startswith("all processes go by")
+
+
+async def test_a_reload_takes_no_majority_from_a_group_whose_replica_stays_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    did, said = await reloaded(tmp_path, monkeypatch, lost="c")
+    assert did == ["router-0", "node-0-c"]
+    assert said.startswith("node-0-c does not serve by")
+
+
+@pytest.mark.parametrize(("moved", "started"), [("b", 7), ("ab", 0), ("abc", 0)])
+async def test_a_reload_moves_no_replicas_that_would_not_find_each_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moved: str, started: int
+) -> None:
+    did, said = await reloaded(tmp_path, monkeypatch, moved=moved)
+    assert len(did) == started
+    assert ("change one replica's with each reload" in said) == (not started)
+
+
+def test_a_replica_without_its_certificate_is_started_once_that_is_there(tmp_path: Path) -> None:
+    path = write_cluster(two_groups(tmp_path), tmp_path)
+    config = secure_cluster(path)
+    (tmp_path / "certificates" / "node-0-a.pem").unlink()
+    before = mending._seen(mending.WAYS[ExitCode.CONFIG_INVALID].look, mending.Place(path, 0, "a"))
+    assert secure_cluster(path) == config
+    assert mending._seen(mending.WAYS[ExitCode.CONFIG_INVALID].look, mending.Place(path, 0, "a")) not in (None, before)
+
+
+def test_an_up_that_starts_processes_with_its_own_code_is_known(tmp_path: Path) -> None:
+    assert not sole.loads_anew(tmp_path, os.getpid())
+    (tmp_path / sole.RELOADED_FILE).write_text(json.dumps({"process": os.getpid(), "begun_ns": 0, "fault": ""}))
+    assert not sole.loads_anew(tmp_path, os.getpid())
+    Supervisor(cluster(tmp_path), tmp_path / "cluster.yml", tmp_path, lambda _: None).note_reloads()
+    assert sole.loads_anew(tmp_path, os.getpid())
 
 
 async def test_a_file_without_a_group_that_has_accounts_is_not_gone_by(tmp_path: Path) -> None:

@@ -1,10 +1,13 @@
 """Before anything is restarted, `upgrade` says what stands in the way."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from cli.cluster.upgrade import look_over, not_restarted
+from cli.cluster.upgrade import look_over, not_restarted, require_version
+from engine.exit_codes import EngineStopped
+from engine.rpc.process import process
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, ReplicaDescription
 
 
@@ -29,7 +32,10 @@ SILENT: dict[str, Any] = {"version": ""}
         (group({}, {}, {}, {}, SILENT), ""),
         (group({}, {}, SILENT), "would stop with one more replica down, as c is silent: start that first"),
         (group({}, {}, {}, leader=""), "nobody leads group 0"),
-        (group({}, {"damage": "a block is damaged"}, {}), "`posting-engine replace --replica b`"),
+        (group({}, {"damage": "a block is damaged"}, {}), "`posting-engine replace --group 0 --replica b`"),
+        (group(*[{"standby": {}}] * 3, leader=""), ""),
+        (group({}, *[{**SILENT, "replica": "", "address": f"h:{port}"} for port in (1, 2)]), "h:1 and h:2 are silent"),
+        (group({"voters": "abc"}, {}, SILENT, {}, {}), "as c is silent"),
         (group({}, {"shortage": "free 1 MB"}, {}), "replica b of group 0 lacks room: free 1 MB"),
         (group({"copying": "copies group 1"}, {}, {}), "wait until the new group has its accounts"),
         (group({}, {"version": "1.10"}, {}), "runs version 1.10, and 1.3 is installed here"),
@@ -45,3 +51,15 @@ def test_what_would_be_refused_is_said_with_its_reason(described: DescribeCluste
 def test_who_runs_for_longer_than_the_upgrade_took_was_not_restarted() -> None:
     described = group({"uptime_ms": 4_000}, {"uptime_ms": 6_000}, SILENT)
     assert not_restarted(described, 5.0) == ["replica b of group 0"]
+
+
+def test_who_was_restarted_with_other_code_of_the_same_number_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(process, "__file__", str(tmp_path / "engine/rpc/process/process.py"))
+    (tmp_path / "router").mkdir()
+    running = ReplicaDescription(replica="b", version=process.installed_version())
+    require_version(running, 1, process.installed_version())
+    (tmp_path / "router" / "new.py").write_text("pass")
+    with pytest.raises(EngineStopped, match="replica b of group 1 was restarted with version"):
+        require_version(running, 1, process.installed_version())

@@ -3,12 +3,15 @@
 import asyncio
 import contextlib
 import gc
+import hashlib
 import logging
 import os
 import resource
 import signal
 import sys
 from collections.abc import Coroutine
+from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
 from typing import Final, NoReturn
 
 import uvloop
@@ -16,6 +19,19 @@ import uvloop
 from engine import failpoints
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process import logs as log_file
+
+
+def installed_version() -> str:
+    """Return the version of nodes and routers that start now, such as 0.1.0+5f3a9c1e: many commits share a number, and
+    the digest of their sources tells them apart."""
+    root, digest = Path(__file__).parents[3], hashlib.sha256()
+    for path in sorted(path for package in ("engine", "router") for path in (root / package).rglob("*.py")):
+        digest.update(path.read_bytes())
+    try:
+        return f"{version('posting-engine')}+{digest.hexdigest()[:8]}"
+    except PackageNotFoundError:  # a wheel is being built, and compiles what its modules have
+        return "not installed"
+
 
 # How many files a process may open: connections are files too, and must leave enough for the log and the store.
 

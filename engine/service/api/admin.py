@@ -1,7 +1,6 @@
 """AdminService of a node: its own group, as this replica sees it."""
 
 from collections.abc import Callable
-from importlib.metadata import PackageNotFoundError, version
 from math import ceil
 from typing import Final
 
@@ -23,6 +22,7 @@ from engine.rpc.faults import (
     unavailable,
 )
 from engine.rpc.group_client import GroupClient, by_epoch
+from engine.rpc.process.process import installed_version
 from engine.rpc.security.callers import asker_of
 from engine.rpc.security.certificates import unprotected
 from engine.rpc.server import Context, deadline_s
@@ -131,15 +131,8 @@ def _message(advice: Advice, window: Window) -> HotAccount:
 # Which version of the engine this process runs: that which was installed when it started.
 
 
-def _installed() -> str:
-    try:
-        return version("posting-engine")
-    except PackageNotFoundError:  # a wheel is being built, and compiles what its modules have
-        return "not installed"
-
-
-VERSION: Final = _installed()
-"""Read once: it takes the event loop most of a millisecond, and an upgrade changes what is installed, not what runs."""
+VERSION: Final = installed_version()
+"""Read once: it takes some milliseconds, and an upgrade changes what is installed, not what runs."""
 
 
 ROLES = {
