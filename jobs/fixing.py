@@ -11,7 +11,7 @@ from typing import Final
 
 from jobs.transfers import Ids, Job
 from matching.lines import Refused
-from postingengine import Account, AccountFlag, AsyncClient
+from postingengine import Account, AccountFlag, AsyncClient, as_id
 from postingengine.accounts import AccountState
 from postingengine.ids import IdBytes
 from postingengine.results import Result
@@ -81,6 +81,21 @@ async def stopped_before(client: AsyncClient, job: Job, told: str, accounts: Ids
     return None
 
 
+async def require_refused(client: AsyncClient, job: Job, transfers: Ids, accounts: Ids) -> None:
+    """Raise `Refused` unless a list that names its transfers is of a payroll's payments that were refused.
+
+    Numbers that a spreadsheet has under that title would be the same next month, and count as paid. Fees would be paid
+    to those who owe them.
+    """
+    stored = await client.transfers([id.tobytes() for id in transfers[:READ_AT_ONCE]])
+    if any(one and as_id(one.transfer.debit) == id.tobytes() for one, id in zip(stored, accounts, strict=False)):
+        words = "these accounts were to be debited, and a payroll would credit them"
+        raise Refused(f"{words}; nothing was posted: mend them, and run the job again that wrote this file")
+    if not any(stored) and not await is_begun(client, job):
+        words = f"its column 'transfer' names none that was refused, and the {job} was not begun; nothing was posted"
+        raise Refused(f"{words}: take the options of the run that wrote it, or give the column another title")
+
+
 async def fix(client: AsyncClient, job: Job, told: str, digest: str) -> bool:
     """Keep what the job is to do, and return whether this is its first start; raises `Refused` if it was another list.
 
@@ -94,7 +109,8 @@ async def fix(client: AsyncClient, job: Job, told: str, digest: str) -> bool:
         known = (await client.account(job.key(LIST))).description
         if not known.endswith(digest):  # else it is the same, told by a ledger's other name
             words = f"it was started as {known!r}, and this is {described!r}"
-            raise Refused(f"{words}: take the list of then, or give this one a --name of its own")
+            how = "go on with the list of then; under a --name of its own all of this one is posted on top of that"
+            raise Refused(f"{words}; nothing was posted: {how}")
     await _note(client, job, AGAIN, f"{job} was started again")
     return False
 

@@ -1,7 +1,7 @@
 """Reads whom to pay from a CSV file, as spreadsheets save it: all of it, or nothing where a line cannot be read."""
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -9,8 +9,9 @@ import numpy as np
 from engine.core.records import ID, Words
 from jobs.transfers import Ids, Job, as_amounts, as_ids, transfers
 from matching.lines import Refused, Wanted
-from matching.numbers import SHORTENED, THOUSAND_DIGITS, Amounts
-from matching.tables import Titles, possible_titles, rows_below
+from matching.numbers import DIGITS, SHORTENED, SYMBOLS, THOUSAND_DIGITS, Amounts
+from matching.tables import Row, Titles, possible_titles, rows_below
+from postingengine.amounts import whole_units
 from postingengine.ids import NO_ID
 from postingengine.texts import with_texts
 
@@ -19,9 +20,38 @@ CURRENCY, TRANSFER = "currency", "transfer"
 """That of the accounts; what was refused, and is to be tried again."""
 TITLES: Final = (*NEEDED, "reference", "description", CURRENCY, TRANSFER)
 """Of the columns that are read; others may be there."""
-OTHER_TITLES: Final = dict.fromkeys(
-    ["ccy", "cur", "curr", "währung", "waehrung", "devise", "divisa", "moneda", "valuta", "moeda", "waluta"], CURRENCY
+OTHER_TITLES: Final = {
+    word: title
+    for title, words in {
+        "account": "konto, kontonummer, compte, cuenta, conto, conta, rekening, rachunek",
+        "amount": "net pay, net amount, betrag, auszahlungsbetrag, montant, net à payer, importe, monto, importo, "
+        "valor, montante, bedrag, kwota, belopp, beløb, beløp",
+        "reference": "referenz, référence, referencia, riferimento, referência, referentie",
+        "description": "verwendungszweck, libellé, concepto, causale, descrição, omschrijving, tytuł",
+        CURRENCY: "ccy, cur, curr, währung, waehrung, devise, divisa, moneda, valuta, moeda, waluta",
+    }.items()
+    for word in words.split(", ")
+}
+TITLE: Final = re.compile(
+    r"(?P<word>.*?)(?:[ _-](?:id|code|no|nr|number))?[.:*]?(?:(?: in | ?[(\[]|[ _])(?P<unit>[a-z]{3}|[€$£¥])[)\]]?)?"
 )
+"""In small letters, such as `account no.` and `amount (eur)`."""
+TITLE_CHARACTERS_MAX: Final = 64
+CURRENCIES: Final = frozenset(
+    " ".join([*DIGITS.values(), "CHF SEK NOK DKK PLN CZK HUF RON BGN TRY RUB UAH INR IDR THB ZAR AED SAR ILS"]).split()
+).union(*SYMBOLS.values())
+"""A column of nothing but these is that of the currency, in whatever language its title is."""
+DATE: Final = re.compile(r"[0-9]+[./-][0-9]+.*")
+"""What German files have below `Valuta`."""
+TOTAL: Final = re.compile(
+    r"(?:grand )?(?:totale?|totaal|totalt|sum|summe|summa|suma|somme|soma|gesamt|gesamtsumme|razem|итого|合计|合計):?",
+    re.IGNORECASE,
+)
+CUT: Final = re.compile(r"[0-9]+(?:\.[0-9]{3})*,[0-9]{1,2}|[0-9]{1,3},[0-9]{3}(?:\.[0-9]+)?")
+"""An amount and the next cell that may be one amount, whose comma had no quotes around it."""
+WITH_CENTS: Final = re.compile(r".*(?:,[0-9]{2}|,[0-9]{3}\.[0-9]+)")
+UNSEEN: Final = "\u200b\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2060\ufeff \t"
+"""What comes along with an account or an amount that is copied from a page."""
 WRITTEN: Final = ("reason",)
 """Of a column that only our own files have."""
 MARKED: Final = re.compile(r"'\s*[=+\-@＝＋－＠]")
@@ -57,6 +87,8 @@ class Payroll(NamedTuple):
     """What stands before decimals in the file."""
     unread: list[str]
     """The titles of columns that are not read."""
+    total: int | None = None
+    """The line that is the sum of the others, and no payment."""
 
     def spelled(self, amount: str) -> str:
         """Return an amount as the same options read it. Three decimals may be taken for thousands, and four are not."""
@@ -93,8 +125,9 @@ def read_payroll(
     decimal: what stands before decimals, where the file leaves that open. told: the description of lines without one.
     repeated: whether lines may say the same as others.
     """
-    found, titles = _titles(text)
+    found, titles = _titles(text, wanted)
     lines = list(_lines(text, found, titles))
+    total = lines.pop() if lines and _is_total(lines) else None
     if not lines:
         raise Refused("it has no lines below its titles")
     accounts = [_id(line, "account", parse_id) for line in lines]
@@ -106,35 +139,138 @@ def read_payroll(
             raise Refused("it has a transfer twice that was refused once: take one of the two lines out")
     texts = {name: text for name, text in named if text}
     references = as_ids(name for name, _ in named)
-    reading = _reading(lines, wanted, decimal)
+    reading = _reading([*lines, total] if total else lines, wanted, decimal)
     amounts = [_amount(line, reading) for line in lines]
+    if total and _amount(total, reading) != sum(amounts):
+        words = f"line {total.number} has the total {total.cells['amount']}, and the lines above it add up to"
+        raise Refused(f"{words} {whole_units(sum(amounts), wanted.scale):f}: is one missing, or hidden by a filter?")
     if not repeated and refused is None:
         _require_single(lines, zip(accounts, amounts, (line.cells.get("reference", "") for line in lines), strict=True))
     unread = [one for one in titles if one and one not in TITLES and one not in WRITTEN]
-    return Payroll(lines, as_ids(accounts), amounts, references, texts, refused, reading.decimal, unread)
+    summed = total.number if total else None
+    return Payroll(lines, as_ids(accounts), amounts, references, texts, refused, reading.decimal, unread, summed)
 
 
-def _titles(text: str) -> tuple[Titles, list[str]]:
+def _titles(text: str, wanted: Wanted) -> tuple[Titles, list[str]]:
     """Return the row of the titles, and these as they are named here; a heading may stand above."""
     lacking = NEEDED[0]
     for one in possible_titles(text):
-        titles = [OTHER_TITLES.get(cell.lower(), cell.lower()) for cell in one.cells]
+        titles = _as_named_here(one)
         lacks = [need for need in NEEDED if need not in titles]
         if not lacks:
             if twice := next((title for title in TITLES if titles.count(title) > 1), None):
-                raise Refused(f"it has two columns {twice!r}: rename one")
+                both = " and ".join(cell for cell, title in zip(one.cells, titles, strict=True) if title == twice)
+                raise Refused(f"it has two columns {twice!r}, {both}: rename one")
+            title = one.cells[titles.index("amount")]
+            if (unit := _meaning(title.lower())[1]) and not _is_currency(unit, wanted):
+                raise Refused(f"its column {title!r} is in {unit.upper()}, and the accounts in {wanted.currency}")
             return one, titles
         lacking = lacks[0] if len(lacks) < len(NEEDED) else lacking
     words = f"none of its first lines has the title {lacking!r}"
     raise Refused(f"{words}: one must name the columns account and amount; reference and description may follow")
 
 
+def _as_named_here(found: Titles) -> list[str]:
+    """Return the titles of a row. One that is spelled as here goes before others that mean the same. Where account and
+    amount are, texts are read by our titles alone: a list that was begun stays the same list."""
+    titles = [cell.lower() for cell in found.cells]
+    wanted = {CURRENCY} if all(need in titles for need in NEEDED) else {*OTHER_TITLES.values()}
+    wanted.difference_update(titles)
+    for place, title in enumerate(titles):
+        meant = _meaning(title)[0]
+        cells = [row[place] for row in found.below if place < len(row) and row[place]]
+        if meant in wanted and not (meant == CURRENCY and any(map(DATE.fullmatch, cells))):
+            titles[place] = meant
+    for place, title in enumerate(titles if CURRENCY not in titles else ()):
+        cells = [row[place] for row in found.below if place < len(row) and row[place]]
+        if cells and title not in TITLES and CURRENCIES.issuperset(cells):
+            titles[place] = CURRENCY
+            break
+    return titles
+
+
+def _meaning(title: str) -> tuple[str, str]:
+    """Return a title in small letters as it is named here, and the currency that it names."""
+    parts = TITLE.fullmatch(" ".join(title[:TITLE_CHARACTERS_MAX].split()))
+    unit = (parts and parts["unit"]) or ""
+    if parts is None or title in OTHER_TITLES or (unit and unit not in SYMBOLS and unit.upper() not in CURRENCIES):
+        return OTHER_TITLES.get(title, title), ""
+    return OTHER_TITLES.get(parts["word"], parts["word"]), unit
+
+
+def _is_currency(told: str, wanted: Wanted) -> bool:
+    """Whether a code, a sign or the euro's name is that of the accounts' currency."""
+    code = wanted.currency.upper()
+    return code in SYMBOLS.get(told, ()) or code in (told.upper(), told.upper().replace("EURO", "EUR"))
+
+
 def _lines(text: str, found: Titles, titles: Sequence[str]) -> Iterator[Line]:
-    """Yield the lines below the titles that have anything in them."""
-    for row in rows_below(text, found, titles, str.strip, may_lack=True):
+    """Yield the lines below the titles that have anything in them, but for the titles again."""
+    keys = [title if title in TITLES else str(place) for place, title in enumerate(titles)]
+    commas = _Commas(keys) if found.separator == "," and titles[-1] != "amount" and TRANSFER not in titles else None
+    for row in rows_below(text, found, keys, str.strip, may_lack=True):
         if row.place > LINES_MAX:
             raise Refused(f"it has more than {LINES_MAX} lines: divide it, and give each part a --name")
-        yield Line(row.place, {title: row.cells[title] for title in TITLES if row.cells.get(title)})
+        cells = {title: cell for title in TITLES if (cell := _bare(title, row.cells.get(title, "")))}
+        if any(cells.get(need) != found.cells[titles.index(need)] for need in NEEDED):
+            if commas:
+                commas.see(row)
+            yield Line(row.place, cells if "account" in cells else _with_label(cells, row.cells))
+    if commas:
+        commas.require_whole()
+
+
+def _bare(title: str, cell: str) -> str:
+    """Take off what makes a spreadsheet keep a cell as text, and what nobody sees."""
+    cell = cell.strip(UNSEEN) if title in NEEDED else cell
+    return cell[2:-1] if cell.startswith('="') and cell.endswith('"') and title != "description" else cell
+
+
+def _with_label(cells: dict[str, str], every: Mapping[str, str]) -> dict[str, str]:
+    """Let a line without an account have the word Total there, in whichever column that stands."""
+    label = next((one for one in every.values() if TOTAL.fullmatch(one)), None)
+    return cells | {"account": label} if label else cells
+
+
+def _is_total(lines: Sequence[Line]) -> bool:
+    """Whether the last line says that it is the sum of the others."""
+    return "amount" in lines[-1].cells and TOTAL.fullmatch(lines[-1].cells.get("account", "")) is not None
+
+
+class _Commas:
+    """Finds amounts that a comma cut in two: without quotes `1,234.50` is an amount of 1, and a reference."""
+
+    def __init__(self, titles: Sequence[str]) -> None:
+        self._behind, self._shortest = titles[titles.index("amount") + 1], len(titles)
+        self._longest: Row | None = None
+        self._with_cents: Row | None = None
+        """Of the rows that may be cut."""
+        self._has_numbers = False
+        """Whether the next column has a number that is no part of an amount."""
+
+    def see(self, row: Row) -> None:
+        """Look at the next row."""
+        both = self._both(row)
+        self._shortest = min(self._shortest, row.length)
+        if not CUT.fullmatch(both):
+            self._has_numbers |= row.cell(self._behind).replace(".", "").isdecimal()
+            return
+        if self._longest is None or row.length > self._longest.length:
+            self._longest = row
+        self._has_numbers |= len(row.cell(self._behind)) == 1  # lines that are counted
+        if self._with_cents is None and WITH_CENTS.fullmatch(both):
+            self._with_cents = row
+
+    def require_whole(self) -> None:
+        """Refuse a row that may be cut, and is longer than others, or has cents in a column without numbers."""
+        is_longer = self._longest is not None and self._longest.length > self._shortest
+        row = self._longest if is_longer else None if self._has_numbers else self._with_cents
+        if row is not None:
+            words = f"line {row.place}: {self._both(row)} could be one amount, or two cells"
+            raise Refused(f"{words}: put it in quotes if it is one, and give all amounts decimals")
+
+    def _both(self, row: Row) -> str:
+        return f"{row.cell('amount')},{row.cell(self._behind)}"
 
 
 def _require_single(lines: Sequence[Line], told: Iterable[tuple[bytes, int, str]]) -> None:
@@ -156,7 +292,8 @@ def _id(line: Line, title: str, parse_id: ParseId) -> bytes:
     try:
         return parse_id(line.cells[title])
     except KeyError as error:
-        raise Refused(f"line {line.number} has no {title}") from error
+        how = ": if it is the sum of the others, write Total there" if title == "account" else ""
+        raise Refused(f"line {line.number} has no {title}{how}") from error
     except ValueError as error:
         raise Refused(f"line {line.number}, {title}: {error}") from error
 
@@ -165,7 +302,7 @@ def _reading(lines: Sequence[Line], wanted: Wanted, decimal: str | None) -> Amou
     for line in lines:
         if "amount" not in line.cells:
             raise Refused(f"line {line.number} has no amount")
-        if line.cells.get(CURRENCY, wanted.currency).upper() != wanted.currency.upper():
+        if CURRENCY in line.cells and not _is_currency(line.cells[CURRENCY], wanted):
             raise Refused(f"line {line.number} is in {line.cells[CURRENCY]}, and the accounts in {wanted.currency}")
     try:
         amounts = ((line.number, line.cells["amount"]) for line in lines)

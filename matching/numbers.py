@@ -25,7 +25,11 @@ _FIRST_GROUP: Final = re.compile(r"[1-9][0-9]{0,2}", re.ASCII)
 _FIX: Final = "write it with two decimals, or say --decimal . or --decimal ,"
 _CURRENCY: Final = re.compile(r"[A-Z]{3}")
 _PLAIN_SIGNED: Final = re.compile(r"[-+0-9.,]*", re.ASCII)
-_NAMED: Final = re.compile(r"(?:([A-Z]{3})\s*)?([^A-Za-z]*?)\s*([A-Z]{3})?")
+_NAMED: Final = re.compile(r"([A-Z]{3})?([^A-Za-z]*)([A-Z]{3})?")
+_LAKHS: Final = re.compile(r"[1-9][0-9]?(?:,[0-9]{2})+,[0-9]{3}", re.ASCII)
+"""As India groups digits: 1,23,456."""
+_NO_CENTS: Final = frozenset({"-", "--", "–", "—"})
+"""Behind the decimal sign, as in 12.- and 12,–."""
 _DOLLARS: Final = (
     "USD ARS AUD BBD BMD BND BRL BSD BZD CAD CLP COP FJD GYD HKD JMD KYD LRD MXN NAD NZD SBD SGD SRD TTD TWD UYU XCD"
 )
@@ -72,11 +76,11 @@ def signed_units(text: str, scale: int, decimal: str) -> int:
         bare = next(part for part in negative.groups() if part is not None)
     thousands = SIGNS[decimal == "."]
     whole, _, rest = bare.removeprefix("+").partition(decimal)
-    groups = whole.split(thousands)
+    groups = [whole.replace(thousands, "")] if _LAKHS.fullmatch(whole) else whole.split(thousands)
     is_grouped = len(groups) == 1 or _FIRST_GROUP.fullmatch(groups[0])
     if thousands in rest or not is_grouped or any(len(group) != THOUSAND_DIGITS for group in groups[1:]):
         raise ValueError(f"{text!r} is not an amount whose decimals stand behind {decimal!r}")
-    units = units_of("".join(groups) + (f".{rest}" if rest else ""), scale)
+    units = units_of("".join(groups) + (f".{rest}" if rest and not (whole and rest in _NO_CENTS) else ""), scale)
     return -units if negative else units
 
 

@@ -30,6 +30,8 @@ class Row(NamedTuple):
     """Its line in the file."""
     cells: dict[str, str]
     """By title, in small letters."""
+    length: int = 0
+    """How many cells it has, empty ones beyond the titles too."""
 
     def cell(self, title: str) -> str:
         """Return what stands in a column; empty where there is none."""
@@ -59,7 +61,7 @@ def rows_below(
             continue
         if len(cells) > len(titles) and any(cells[len(titles) :]):
             raise Refused(f"line {place} has more cells than there are titles: is a text without quotes?")
-        yield Row(place, dict(zip(titles, map(tidy, cells), strict=False)))
+        yield Row(place, dict(zip(titles, map(tidy, cells), strict=False)), len(cells))
     if not is_whole and len(cells) < len(titles):
         raise Refused(f"line {place} ends within a row: the file is torn")
 

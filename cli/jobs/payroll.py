@@ -17,7 +17,7 @@ from cli.values import amount_text, parse_id
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.settings.days import FIRST, LAST
 from engine.shown import as_text
-from jobs.fixing import stopped_before
+from jobs.fixing import require_refused, stopped_before
 from jobs.payroll import Payroll, read_payroll
 from jobs.transfers import Ids, Job
 from matching.decoding import text_of
@@ -69,6 +69,9 @@ def command(
     """Pay everybody in FILE, a CSV file with the columns account and amount, and, if you like, reference, description
     and currency.
 
+    Titles may be in another language (Konto, Montant), and name the currency: Amount (EUR). A last line Total must be
+    the sum of the others.
+
     A line that cannot be read refuses the whole file, as does one that stands twice. Stopped anywhere and started
     again, it pays everybody once. The list is fixed at the first start: another one of the same --day needs a --name.
     What was begun goes on after its day was closed.
@@ -86,9 +89,13 @@ def command(
         )
     if found.unread:
         click.echo(as_text(f"{file}: not read: {', '.join(found.unread)}"), err=True)
+    if found.total:
+        click.echo(as_text(f"{file}: line {found.total} is the total of the others, and is not paid"), err=True)
     job = Job("payroll", day, ledger, name)
     total = f"{amount_text(sum(found.amounts), server.scale(ledger))} {server.code(ledger)}"
     told = f"{len(found.lines)} payments of {total}"
+    if (refused := found.refused) is not None:
+        with_client(server, lambda client: require_refused(client, job, refused, found.accounts))
     if not late:
         require_day(server, job)
         if found.refused is None:
@@ -111,7 +118,7 @@ def _require_none_stopped(server: Server, job: Job, told: str, accounts: Ids) ->
 def _read(file: Path, encoding: str | None, read: Callable[[str], Payroll]) -> Payroll:
     try:
         data = read_given(file)
-        require_short(data)
+        require_short(data, b"\n" if b"\n" in data else b"\r")
         return read(text_of(data, encoding))
     except (Refused, NotRead) as refused:
         raise Refused(f"{file}: {refused}; nothing was posted") from refused

@@ -135,6 +135,12 @@ async def test_who_was_not_served_is_paid_by_the_file_of_those_with_the_same_opt
         with pytest.raises(EngineStopped, match="1 of 2 could not be served"):
             await said(cluster, "payroll", str(listed), *options, "--unserved", str(left))
         await cluster.node.make_accounts(ben)
+        charge = cluster.pay(ben, cluster.accounts(0, 3)[2], 1)
+        await cluster.post(charge)
+        for transfer, why in ((id_text(charge.id), "were to be debited"), ("1", "names none that was refused")):
+            listed.write_text(f"account;amount;transfer\n{id_text(ben)};1;{transfer}\n")
+            with pytest.raises(EngineStopped, match=why):
+                await said(cluster, "payroll", str(listed), *options, "--name", "other")
         await said(cluster, "payroll", str(left), *options)
         assert [await cluster.balance(one) for one in (ann, ben)] == [5_50, 1_250_75]
 

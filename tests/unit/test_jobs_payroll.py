@@ -30,6 +30,19 @@ def read(text: str, decimal: str | None = None, told: str = "") -> Payroll:
         ("Account;Amount\r\nname:a;1.234,50\r\nname:b;99,00", [123450, 9900]),
         ("sep=;\nAMOUNT;IBAN;account\n1234,50 €;x;name:a\n;;\n7;;name:b\n\n", [123450, 700]),
         ("account\tamount\nname:a\t1'234.50\nname:b\t0.01\n", [123450, 1]),
+        (
+            "Konto;Betrag (€);Währung;Name\nname:a;1.234,50;Euro;\nname:b;2.000,–;€;\n;3.234,50;;Summe\n",
+            [123450, 200000],
+        ),
+        ("Account No.;Net Pay (EUR);Gross\nname:a;1'234.50;2000\nname:b;12.-;20\nTotal:;1246.50;\n", [123450, 1200]),
+        (
+            "account;amount;Valuta;Betrag\nname:a;5;01.04.2026;9\naccount;amount;Valuta\nname:b;6;01.04.2026\n",
+            [500, 600],
+        ),
+        ('account,amount\n="name:a","1,23,456.50"\n\ufeffname:b\u200b,\u202a7\u202c\n', [12345650, 700]),
+        ("account,amount,reference\nname:a,100,9\nname:b,200,10\n", [10000, 20000]),
+        ("account,amount,reference\nname:a,100,101\nname:b,200,102\n", [10000, 20000]),
+        ("account,amount,tax\nname:a,900,120.50\nname:b,950.25,130.10\n", [90000, 95025]),
         ('account,amount,description\nname:a,"1,234.50","two\nlines, it seems"\nname:b,1.00,\n', None),
     ],
 )
@@ -52,11 +65,24 @@ def test_amounts_are_read_as_spreadsheets_save_them(text: str, amounts: list[int
         ("account,amount,amount\nname:a,1,2\n", "two columns 'amount'"),
         ("account,amount\nname:a,5\n,6\n", "line 3 has no account"),
         ("account,amount\nname:a,5\nname:b\n", "line 3 has no amount"),
-        ("account,amount\nname:a,5\nTotal,5\n", "line 3, account: 'Total' is not an id"),
+        ("account,amount\nname:a,5\nTotal,5\nname:b,5\n", "line 3, account: 'Total' is not an id"),
+        ("account,amount\nname:a,5\nTotal,5.10\n", "line 3 has the total 5.10, and the lines above it add up to 5.00"),
+        ("account,amount\nname:a,5\n,5\n", "line 3 has no account: if it is the sum of the others, write Total"),
+        ("account,amount,reference\nname:a,1234,50\nname:b,2000,00\n", "line 2: 1234,50 could be one amount"),
+        ("account,amount,reference\nname:a,1.234,50\n", "line 2: 1.234,50 could be one amount"),
+        ("account,amount,description\nname:a,1,500\nname:b,1,234.50\n", "line 3: 1,234.50 could be one amount"),
+        ("account,amount,reference,x\nname:a,9.50,7,\nname:b,1,500,8,\n", "line 3: 1,500 could be one amount"),
+        ("account,Amount (USD)\nname:a,5\n", "its column 'Amount .USD.' is in USD, and the accounts in EUR"),
+        ("account,amount in £\nname:a,5\n", "is in £, and the accounts in EUR"),
+        ("account,amount (cents)\nname:a,5\n", "has the title 'amount'"),
+        ("Konto;Betrag;Auszahlungsbetrag\nname:a;5;4\n", "two columns 'amount', Betrag and Auszahlungsbetrag"),
+        ("account,amount,Currency Code\nname:a,5,US Dollar\n", "line 2 is in US Dollar, and the accounts in EUR"),
+        ("account,amount,Měna\nname:a,5,EUR\nname:b,5,CZK\n", "line 3 is in CZK, and the accounts in EUR"),
+        pytest.param(f"account,amount\nname:a,1{' ' * 100_000}x\n", "is not an amount", id="blanks"),
         ("account,amount\nname:a,5\nname:b,-5\n", "line 3: the amount -5 is not above zero"),
         ("account,amount\nname:a,5\nname:b,0.00\n", "line 3: the amount 0.00 is not above zero"),
         ("account,amount\nname:a,5\nname:b,5.0015\n", "line 3, amount: .*2 decimal places"),
-        ("account,amount\nname:a,5\nname:b,12.-\n", "line 3, amount: '12.-' is not an amount"),
+        ("account,amount\nname:a,5\nname:b,.-\n", "line 3, amount: '.-' is not an amount"),
         ("account,amount\nname:a,5\nname:b,12.00-\n", "line 3: the amount 12.00- is not above zero"),
         ("account,amount\nname:a,5\nname:b,five\n", "line 3, amount: 'five' is not an amount"),
         ("account,amount\nname:a,1.234,50\n", "line 2 has more cells"),
@@ -87,6 +113,11 @@ def test_a_line_may_stand_twice_if_somebody_says_so() -> None:
 def test_a_heading_is_skipped_and_columns_that_are_not_read_are_named() -> None:
     found = read("Salaries of December\n\nAccount,Amount,Currency,Dept\nname:a,5 EUR,EUR,Sales\n")
     assert (found.amounts, found.lines[0].number, found.unread) == ([500], 4, ["dept"])
+
+
+def test_texts_are_read_by_other_titles_only_where_account_and_amount_are() -> None:
+    assert read("Konto;Betrag;Verwendungszweck\nname:a;5;Lohn\n").told(0)["description"] == "Lohn"
+    assert read("account;amount;Verwendungszweck\nname:a;5;Lohn\n").unread == ["verwendungszweck"]
 
 
 def test_who_runs_it_can_say_what_a_file_leaves_open() -> None:
