@@ -35,6 +35,8 @@ _OTHER_BASE: Final = re.compile(r"[-+]?0[0-9_]+|.*:.*")
 
 DEPTH_MAX: Final = 32
 """Of lists and sections within each other: readers call themselves for each, and end the process at some thousands."""
+VALUES_MAX: Final = 1 << 21
+"""With all that aliases stand for: `<<` copies it, and forty lines of that never end."""
 
 
 def misreadings(data: bytes) -> Iterator[str]:
@@ -49,12 +51,19 @@ def misreadings(data: bytes) -> Iterator[str]:
 
 
 def _require_flat(events: Iterable[Any]) -> None:
-    depth = 0
+    begun, sizes, values = list[tuple[str, int]](), dict[str, int](), 0
     for one in events:
-        depth += isinstance(one, yaml.CollectionStartEvent) - isinstance(one, yaml.CollectionEndEvent)
-        if depth > DEPTH_MAX:
-            line = one.start_mark.line + 1
+        if isinstance(one, yaml.CollectionStartEvent):
+            begun.append((one.anchor or "", values))
+        elif isinstance(one, yaml.CollectionEndEvent):
+            anchor, before = begun.pop()
+            sizes[anchor] = values - before
+        values += sizes.get(one.anchor or "", 1) if isinstance(one, yaml.AliasEvent) else 1
+        line = one.start_mark.line + 1
+        if len(begun) > DEPTH_MAX:
             raise ValueError(f"line {line}: its lists and sections are nested more than {DEPTH_MAX} deep")
+        if values > VALUES_MAX:
+            raise ValueError(f"line {line}: its aliases stand for more than {VALUES_MAX} values")
 
 
 def _within(node: Any, seen: set[int]) -> Iterator[str]:

@@ -59,6 +59,11 @@ def test_security_that_no_port_would_give_is_refused_and_not_ignored() -> None:
     assert "there is no tls section: write `security: {}` instead" in refused(f"{TEXT}\n{asked}\n")
 
 
+def test_aliases_that_stand_for_ever_more_are_refused() -> None:
+    merged = (f"a{n}: &a{n} {{<<: [*a{n - 1}, *a{n - 1}]}}" for n in range(1, 20))
+    assert "its aliases stand for more than" in refused("\n".join(["a0: &a0 {x: 1}", *merged]))
+
+
 @pytest.mark.parametrize("deep", ["a: " + "[" * 100_000, "- " * 100_000 + "a", "{a: " * 100_000])
 def test_what_is_nested_too_deep_is_refused_and_ends_no_process(deep: str) -> None:
     assert "line 1: its lists and sections are nested more than 32 deep" in refused(deep)
