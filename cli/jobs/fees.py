@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import click
 
+from cli.books.accounts import ledger_of
 from cli.books.post import CODE_MAX
 from cli.jobs.paying import Chosen, Fixed, List, name_option, paying, run_list, with_client
 from cli.options import ID, with_router
@@ -83,6 +84,8 @@ def command(
     first = date.fromisoformat(days.closed[0].date) if days.closed else date.min
     period = closed_month(month, days, earlier_days(server, days) if month <= first else ())
     known = server.ledger(ledger)
+    if (other := ledger_of(server, to)) != known.number:  # before the terms are fixed with it
+        raise EngineStopped(ExitCode.REFUSED, f"the account --to is in {server.code(other)}, and fees in {known.code}")
     terms = Terms(
         to, tuple(sorted(codes)), _units(amount, "--amount", known), _units(per_payment, "--per-payment", known)
     )

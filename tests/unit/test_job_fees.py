@@ -48,6 +48,7 @@ async def test_each_account_of_the_month_pays_once_as_soon_as_it_can(tmp_path: P
         (await client.create_accounts([Account(999_999, 1, 7)])).results()  # of the next month
         assert (await client.post_transfer(Transfer(rich, other, 5, 1))).posted
         terms = ("--amount", "2.50", "--per-payment", "0.10")
+        assert "there is no account" in (await charge(cluster, b"mistyped account", *terms))[1], "and nothing is fixed"
         told, why = await charge(cluster, fees, *terms)
         assert (told["paid"], told["unserved"], "mend the reasons" in why) == (1, 1, True)
         (item,) = told["items"]
