@@ -9,6 +9,7 @@ from typing import Final
 import click
 
 from cli.values import id_of_name, id_text
+from engine.core.beside import composed
 from engine.exit_codes import EngineStopped
 from postingengine.ids import NAME_PREFIX
 
@@ -16,10 +17,35 @@ ACCOUNT_COLUMNS: Final = frozenset({"account", "debit", "credit", "other account
 IDS_PER_CALL_MAX: Final = 1000
 PAIR: Final = 2
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+UNKNOWN: Final = re.compile("there is no account|ACCOUNT_UNKNOWN")
+TYPED: Final = "posting-engine.typed"
+"""Where a command keeps what was typed for ids, by these."""
 _READ: Final = "posting-engine names"
 
 ReadNames = Callable[[Sequence[bytes]], Mapping[bytes, str]]
 """Returns the names of some accounts, at most `IDS_PER_CALL_MAX`, by their ids."""
+FindNamed = Callable[[str], Sequence[bytes]]
+"""Returns some of the accounts that have a name."""
+
+
+def renamed(typed: str, find: FindNamed) -> str:
+    """Say which accounts were given the name that somebody typed for an id; nothing if none was.
+
+    `name:TEXT` is the id that follows from the text, for ever: else a renaming would send money elsewhere.
+    """
+    name, others = typed.removeprefix(NAME_PREFIX), list[str]()
+    with suppress(EngineStopped):
+        if name != typed:
+            others = [id_text(one) for one in find(composed(name)) if one != id_of_name(name)]
+    return f"; {name} is the name of {' and '.join(others)}: write that id" if others else ""
+
+
+def tell_renamed(stopped: EngineStopped, find: FindNamed) -> None:
+    """Where a command ends for want of an account, add which one may be meant."""
+    ctx = click.get_current_context(silent=True)
+    if ctx is not None and UNKNOWN.search(str(stopped)):
+        told = dict.fromkeys(renamed(typed, find) for typed in ctx.meta.pop(TYPED, {}).values())
+        stopped.args = (str(stopped) + "".join(told),)
 
 
 def read_names_by(read: ReadNames | None) -> None:

@@ -12,6 +12,7 @@ import grpc
 
 from cli.cluster.cluster_file import FILE_NAME, LEDGER_PATTERN, REPLICA_NAMES, config_of
 from cli.cluster_reader import ReadingServer, WholeServer, cluster_reader
+from cli.names import TYPED
 from cli.output import member_sentences
 from cli.security.credentials import shown_to
 from cli.server import Server
@@ -41,8 +42,6 @@ SHOWN: Final = {
     "key": "Its key.",
     "token": "Instead of a certificate: a file with your token.",
 }
-TYPED: Final = "posting-engine.typed"
-"""Where a command's context keeps ids as they were typed."""
 GRPC_SCHEMES: Final = ("dns:", "ipv4:", "ipv6:", "unix:")
 """Of addresses that are gRPC's own."""
 

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 from grpc_health.v1 import health_pb2
 
-from cli.names import read_names_by
+from cli.names import read_names_by, tell_renamed
 from cli.security.credentials import speaks_tls
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import (
@@ -35,6 +35,7 @@ from postingengine import NotAllowed
 from postingengine.certificates import Shown, refused_by_grpc
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
+from postingengine.v1.finding_pb2 import ListAccountsRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, ListLedgersRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from postingengine.v1.types_pb2 import Consistency, Int128, ReadPoint, Uint128
@@ -135,6 +136,8 @@ class Server:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         """Close the connection."""
         read_names_by(None)
+        if isinstance(error, EngineStopped):
+            tell_renamed(error, self.named)
         for one in (self, self._leader):
             if one is not None:
                 one._channel.close()
@@ -144,6 +147,12 @@ class Server:
         request = GetAccountsRequest(ids=accounts, consistency=Consistency(stale=Consistency.Stale()))
         found = (one.state.account for one in self.ask(self.posting.GetAccounts, request).accounts)
         return {one.id: one.name for one in found if one.name}
+
+    def named(self, name: str) -> list[bytes]:
+        """Return the first few accounts of a name."""
+        request = ListAccountsRequest(name=name, page_size=3, return_partial_success=True)
+        found = (one.state.account for one in self.ask(self.posting.ListAccounts, request).accounts)
+        return [one.id for one in found if one.name == name]
 
     def ask(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
         """Call a method; ask again within the deadline where a server says that this can help."""

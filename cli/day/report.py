@@ -351,8 +351,7 @@ def report_page(report: Report) -> str:
         )
     for heading, found, count in listed(report):
         rows = [late_cells(one, report.ledgers) for one in found]
-        named = with_names(LATE_COLUMNS, rows)
-        parts.append(_section(f"{heading}: {count}", _table(LATE_COLUMNS, named) if rows else ""))
+        parts.append(_section(f"{heading}: {count}", _table(LATE_COLUMNS, rows) if rows else ""))
     if report.unmatched:
         parts.append(_section(UNMATCHED, _table(UNMATCHED_COLUMNS, map(unmatched_cells, report.unmatched))))
     parts.append(_section("The cut", _table(CUT_COLUMNS, map(cut_cells, report.groups))))
@@ -372,7 +371,7 @@ def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     head = "".join(f"<th{which}>{_text(column)}</th>" for which, column in zip(classes, columns, strict=True))
     body = "".join(
         f"<tr>{''.join(f'<td{which}>{_text(cell)}</td>' for which, cell in zip(classes, row, strict=True))}</tr>\n"
-        for row in rows
+        for row in with_names(columns, list(rows))
     )
     return f"<table><thead><tr>{head}</tr></thead><tbody>\n{body}</tbody></table>"
 

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import click
 
+from cli.names import UNKNOWN, renamed
 from cli.options import Command
 from cli.output import json_option, print_json, print_table, progress_told, say
 from cli.server import Server
@@ -178,10 +179,14 @@ def run_list(
     else:
         in_, out = (f"{one} {currency}" if one.strip("0.") else "" for one in (credited, debited))
         moved = Moved(counts["paid"], in_, out, counts["paid_before"])
+        for one in unserved[:SHOWN_MAX]:
+            one["reason"] += renamed(one["account"], server.named) if UNKNOWN.search(one["reason"]) else ""
         _print(job, summary(moved), counts, unserved)
     if unserved:
         words = f"{len(unserved)} of {len(wanted.rows)} could not be served"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}: mend the reasons, and run the same again, which pays the rest")
+        how = "mend the reasons, and run the same again, which pays the rest"
+        lines = "; wrong lines are mended in the file that --unserved writes" if job.kind == "payroll" else ""
+        raise EngineStopped(ExitCode.REFUSED, f"{words}: {how}{lines}")
 
 
 def with_client(server: Server, ask: "Callable[[AsyncClient], Any]") -> Any:

@@ -28,6 +28,7 @@ from cli.statements.reading import (
     interest_accounts,
     ledgers_at,
     read_statement,
+    with_names,
 )
 from cli.statements.sheet import csv_of
 from cli.values import id_text
@@ -63,6 +64,7 @@ class How(NamedTuple):
     form: str
     write: Write
     values: ValueDates
+    has_names: bool
 
 
 class Made(NamedTuple):
@@ -87,6 +89,7 @@ class Made(NamedTuple):
 @click.option("--ledger", help="Only accounts of this ledger, by code; without it, all but what `match` keeps.")
 @click.option("--code", "codes", type=click.IntRange(0, CODE_MAX), multiple=True, help="Only of this code; repeatable.")
 @click.option("--account", "accounts", type=ID, multiple=True, help="Only this account; repeat it for more.")
+@click.option("--no-names", is_flag=True, help="Leave accounts' names out, which are those of today.")
 @json_option
 @with_router
 def command(
@@ -97,12 +100,14 @@ def command(
     ledger: str | None,
     codes: tuple[int, ...],
     accounts: tuple[bytes, ...],
+    no_names: bool,
     as_json: bool,
 ) -> None:
     """Write a statement of each account for a month: opening balance, what was booked, closing balance.
 
-    The same command writes the same bytes, for ever. Accounts that had nothing and moved nothing get
-    none, unless --account names them. An account whose reference is an IBAN has that in camt.053.
+    The same command writes the same bytes until an account is renamed; with --no-names for ever. Accounts that had
+    nothing and moved nothing get none, unless --account names them. An account whose reference is an IBAN has that in
+    camt.053.
     """
     if accounts and (ledger or codes):
         raise click.UsageError("--account goes without --ledger and --code")
@@ -115,7 +120,7 @@ def command(
     try:
         to.mkdir(parents=True, exist_ok=True)
         with _writer(form) as write:
-            how = How(to, form, write, values)
+            how = How(to, form, write, values, not no_names)
             made: Made = with_client(server, lambda client: _write_all(client, period, wanted, how, ledgers))
     except OSError as error:
         raise EngineStopped(ExitCode.USAGE, f"{to} cannot be written: {error.strerror}") from error
@@ -159,9 +164,9 @@ async def _write_all(
     ledgers: Mapping[int, Ledger],
 ) -> Made:
     """Read and write statements, several at a time. ledgers: as they were then."""
-    folder, form, write, values = how
+    folder, form, write, values, has_names = how
     turns, accrued = asyncio.Semaphore(AT_ONCE), dict[tuple[int, int], bytes]()
-    written, failed = list[bool](), dict[str, str]()
+    written, failed, names = list[bool](), dict[str, str](), dict[bytes, str]()
 
     async def make(account: AccountState) -> None:
         async with turns:
@@ -172,6 +177,7 @@ async def _write_all(
                 statement = await read_statement(client, account, ledgers[account.ledger], period, values, payer)
                 is_wanted = bool(wanted.accounts) or not statement.is_empty
                 if is_wanted:
+                    statement = await with_names(client, statement, names) if has_names else statement
                     path = folder / f"{period.month}_{id_text(account.id)}.{ENDINGS[form]}"
                     await asyncio.to_thread(write, path, statement)
                 written.append(is_wanted)

@@ -46,8 +46,8 @@ def camt_of(statement: Statement) -> bytes:
     holder = SubElement(told, "Acct")
     _account(SubElement(holder, "Id"), account.id, account.reference.text)
     _put(holder, Ccy=ledger.code)
-    if account.description:
-        _put(holder, Nm=account.description[:NAME_CHARACTERS_MAX])
+    if called := ", ".join(dict.fromkeys(filter(None, (statement.names.get(account.id), account.description)))):
+        _put(holder, Nm=called[:NAME_CHARACTERS_MAX])
     _balance(told, "OPBD", statement.opening, ledger, period.first)
     _balance(told, "CLBD", statement.closing, ledger, period.last)
     _summary(told, statement)
@@ -74,6 +74,8 @@ def _entry(told: Element, entry: Entry, statement: Statement) -> None:
     _amount(detail, signed(entry), ledger)
     other = SubElement(SubElement(detail, "RltdPties"), "DbtrAcct" if signed(entry) > 0 else "CdtrAcct")
     _account(SubElement(other, "Id"), entry.counter_account, "")
+    if called := statement.names.get(entry.counter_account):
+        _put(other, Nm=called[:NAME_CHARACTERS_MAX])
     words = textwrap.wrap(f"{'' if fits else reference} {entry.description}".strip(), LINE_CHARACTERS_MAX)
     if words:
         remittance = SubElement(detail, "RmtInf")

@@ -208,6 +208,7 @@ class _Page(FPDF):
         reference = account.reference.text or (id_text(account.reference) if any(account.reference) else "")
         period = f"{statement.period.first} to {statement.period.last}, in {statement.ledger.code}"
         for words, style in (
+            (statement.names.get(account.id, ""), "B"),
             (account.description, "B"),
             (reference, ""),
             (f"account {id_text(account.id)}", ""),
@@ -325,28 +326,29 @@ def font_files() -> list[Path]:
 def pdf_of(statement: Statement, fonts: Fonts | None = None) -> bytes:
     """Return the file. fonts: loaded for this one alone."""
     fonts, account = fonts or Fonts(), statement.account
-    fonts.fit("".join([account.description, account.reference.text, *map(_words, statement.entries)]))
+    texts = [_words(entry, statement.names.get(entry.counter_account, "")) for entry in statement.entries]
+    fonts.fit("".join([account.description, account.reference.text, *statement.names.values(), *texts]))
     page, period, scale = _Page(statement, fonts), statement.period, statement.ledger.scale
     page.add_page()
     page.write_row([str(period.first), "", "opening balance", "", "", amount_text(statement.opening, scale)], style="B")
     balance = statement.opening
     sums = [0, 0]
-    for entry in statement.entries:
+    for entry, words in zip(statement.entries, texts, strict=True):
         amount = signed(entry)
         balance += amount
         sums[amount > 0] += entry.amount
         moved = [amount_text(entry.amount, scale), ""] if amount < 0 else ["", amount_text(entry.amount, scale)]
         dates = [str(period.day_of(entry.timestamp)), time_text(entry.effective_at)[:10]]
-        page.write_row([*dates, _words(entry), *moved, amount_text(balance, scale)])
+        page.write_row([*dates, words, *moved, amount_text(balance, scale)])
     totals = [amount_text(one, scale) for one in sums]
     page.write_row([str(period.last), "", "closing balance", *totals, amount_text(statement.closing, scale)], style="B")
     return bytes(page.output())
 
 
-def _words(entry: Entry) -> str:
+def _words(entry: Entry, other: str) -> str:
     reference = entry.reference.text or (id_text(entry.reference) if any(entry.reference) else "")
     words = [one for one in (entry.description, reference) if one]
-    return "\n".join(words) or f"transfer {id_text(entry.transfer_id)}"
+    return "\n".join([*filter(None, [other]), *(words or [f"transfer {id_text(entry.transfer_id)}"])])
 
 
 @cache

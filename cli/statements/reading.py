@@ -3,7 +3,7 @@
 import calendar
 import re
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import date
 from typing import Any, Final, NamedTuple
 
@@ -226,7 +226,9 @@ class ValueDates:
 
 PAGE_ENTRIES: Final = 8190
 READ_AT_ONCE: Final = 8190
-"""Transfers."""
+"""Transfers, or accounts."""
+NAMES_MAX: Final = 1 << 17
+"""So many are kept from one statement to the next."""
 
 
 class Statement(NamedTuple):
@@ -239,6 +241,8 @@ class Statement(NamedTuple):
     entries: list[Entry]
     """Each with its value date."""
     closing: int
+    names: Mapping[bytes, str] = {}
+    """Of the account and of the other ones of its entries, those that have any, as they are today."""
 
     @property
     def is_empty(self) -> bool:
@@ -273,6 +277,19 @@ async def read_statement(
         words = f"the lines of {id_text(account.id)} do not add up to its balance"
         raise EngineStopped(ExitCode.CHECK_FAILED, f"{words}: run `posting-engine reconcile`")
     return Statement(account, ledger, period, opening, entries, closing)
+
+
+async def with_names(client: AsyncClient, statement: Statement, known: dict[bytes, str]) -> Statement:
+    """Give a statement its names. known: those that were read before, by account; some are added."""
+    names: dict[bytes, str] = {statement.account.id: statement.account.name}
+    others = list({one.counter_account for one in statement.entries if any(one.counter_account)})
+    names |= {one: known[one] for one in others if one in known}
+    asked = [one for one in others if one not in names]
+    for start in range(0, len(asked), READ_AT_ONCE):
+        names |= {one.id: one.name for one in await client.accounts(asked[start : start + READ_AT_ONCE]) if one}
+    if len(known) < NAMES_MAX:
+        known |= names
+    return statement._replace(names={bytes(id): name for id, name in names.items() if name})
 
 
 async def with_texts_of_holds(client: AsyncClient, entries: list[Entry]) -> list[Entry]:

@@ -3,6 +3,7 @@
 import csv
 import io
 from collections.abc import Iterable
+from datetime import date
 from typing import Final
 
 from cli.server import from_int128, from_uint128
@@ -67,11 +68,20 @@ STATEMENT_COLUMNS: Final = (
 
 
 def csv_of(statement: Statement) -> bytes:
-    """Return the file; with a mark by which spreadsheets know its encoding."""
+    """Return the file; with a mark by which spreadsheets know its encoding. Where there are names, a last column has
+    that of the other account, and beside the balances the account's own."""
     written, scale, currency = io.StringIO(newline=""), statement.ledger.scale, as_cell(statement.ledger.code)
     rows, period = csv.writer(written), statement.period
-    rows.writerow(STATEMENT_COLUMNS)
-    rows.writerow([period.first, "", "", "", amount_text(statement.opening, scale), currency, "", "opening balance"])
+
+    def named(account: bytes) -> list[str]:
+        return [as_cell(statement.names.get(account, ""))] if statement.names else []
+
+    def write_balance(day: date, amount: int, words: str) -> None:
+        own = ["", "", *named(statement.account.id)] if statement.names else []
+        rows.writerow([day, "", "", "", amount_text(amount, scale), currency, "", words, *own])
+
+    rows.writerow([*STATEMENT_COLUMNS, *(["name"] if statement.names else [])])
+    write_balance(period.first, statement.opening, "opening balance")
     balance = statement.opening
     for entry in statement.entries:
         balance += signed(entry)
@@ -88,7 +98,8 @@ def csv_of(statement: Statement) -> bytes:
                 as_cell(entry.description),
                 id_text(entry.counter_account),
                 id_text(entry.transfer_id),
+                *named(entry.counter_account),
             )
         )
-    rows.writerow([period.last, "", "", "", amount_text(statement.closing, scale), currency, "", "closing balance"])
+    write_balance(period.last, statement.closing, "closing balance")
     return written.getvalue().encode("utf-8-sig")

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cli.main import posting_engine as posting_engine_command
-from cli.values import id_of_name, id_text
+from cli.values import id_of_name, id_text, parse_id
 from engine.exit_codes import ExitCode
 from postingengine import Account, new_id
 from postingengine.testing import Engine
@@ -140,6 +140,10 @@ def test_accounts_are_shown_and_found_by_their_names(engine: Engine) -> None:
     (found,) = told(engine, "accounts", "list", "--name", cash)
     assert (found["name"], found["id"]) == (cash, id_text(id_of_name(cash)))
     assert len(told(engine, "accounts", "list", "--name", "drawer*")) == 1
+    new = f"drawer {ALICE[-12:]}"
+    meant = f"; {new} is the name of {id_text(parse_id(till))}: write that id"
+    for words in (("balance", f"name:{new}"), ("statement", f"name:{new}"), ("post", ALICE, f"name:{new}", "1.00")):
+        assert str(run(engine, *words).exception).endswith(meant)
 
 
 def test_what_commands_made_for_themselves_is_listed_if_asked_for(engine: Engine) -> None:

@@ -89,6 +89,20 @@ async def test_statements_add_up_and_are_the_same_bytes_whatever_happens_later(
     assert {row["value date"] for row in rows[1:-1]} == {str(LAST)}, "from when on it earns interest"
 
 
+async def test_statements_have_the_names_of_today_unless_they_are_left_out(cluster: Running, tmp_path: Path) -> None:
+    (alice,), (shop,) = cluster.accounts(0, 1), cluster.accounts(1, 1)
+    async with AsyncClient(cluster.node.address) as client:
+        (await client.create_accounts([Account(alice, 1, name="Alice"), Account(shop, 1, name="shop")])).results()
+    await cluster.post(cluster.pay(alice, shop, 5))
+    await close_now(cluster, time.time_ns(), LAST)
+    bare = await statements(cluster, tmp_path / "bare", "csv", "--no-names")
+    await cluster.command("accounts", "update", id_text(shop), "--name", "=Bakery")
+    assert await statements(cluster, tmp_path / "bare", "csv", "--no-names") == bare
+    sheet, camt = [(await statements(cluster, tmp_path / form, form))[id_text(alice)] for form in ("csv", "camt.053")]
+    assert [row["name"] for row in csv.DictReader(io.StringIO(sheet.decode()))] == ["Alice", "'=Bakery", "Alice"]
+    assert re.findall(rb"<Nm>(.*)</Nm>", camt) == [b"Alice", b"=Bakery"]
+
+
 async def test_chosen_accounts_have_a_statement_although_nothing_was_moved(cluster: Running, tmp_path: Path) -> None:
     idle, other = cluster.accounts(0, 2)
     await cluster.node.make_accounts(idle, other, code=7)
@@ -190,6 +204,14 @@ def test_a_page_takes_any_text_and_any_amount(monkeypatch: pytest.MonkeyPatch, h
 def pages_of(statement: Statement) -> list[bytes]:
     """What is drawn on each."""
     return [*map(zlib.decompress, re.findall(rb"stream\n(.*?)\nendstream", page.pdf_of(statement), re.DOTALL))]
+
+
+def test_a_page_has_the_names_of_both_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(page, "_folder", lambda: None)
+    bare = filled("", 1, 2)
+    named = bare._replace(names={bytes(16): "Alice"})
+    assert b"".join(pages_of(named)).count(b"Alice") == 3
+    assert page.identity_of(named, []) != page.identity_of(bare, [])
 
 
 def test_a_text_that_looks_like_the_number_of_pages_stays_a_text(monkeypatch: pytest.MonkeyPatch) -> None:
