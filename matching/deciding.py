@@ -199,6 +199,10 @@ class Suggestions:
         """Yield a few lines that an entry may be."""
         return _offered(self._line_of.get(entry), self._lines.get(self._of.amounts[entry], []), self._of.days[entry])
 
+    def is_first(self, entry: int) -> bool:
+        """Whether an entry is the first that is offered to some line."""
+        return entry in self._line_of
+
     def has_line(self, entry: int) -> bool:
         """Whether an entry may be one of the lines."""
         return self._of.amounts[entry] in self._lines and next(self.lines_for(entry), None) is not None
@@ -329,6 +333,10 @@ class _Dated:
         return place < len(days) and days[place] <= day + NEAR_DAYS
 
 
+def _places(parts: Iterable[Part]) -> tuple[int, ...]:
+    return tuple(place for one in parts for place in one.places)
+
+
 class _Deciding:
     def __init__(self, lines: Sequence[Stored], entries: Entries, accepted: Accepted) -> None:
         self._lines, self._entries = lines, entries
@@ -369,7 +377,7 @@ class _Deciding:
         again = [place for one in self._open if not one.lines for place in one.entries]
         lacking = self._lacking()
         found = Suggestions(lacking, self._days, self._entries, [*loose, *again])
-        items = self._with_sums([self._with_suggestions(one, found) for one in self._open], [*loose, *again])
+        items = self._with_sums([self._with_suggestions(one, found) for one in self._open], [*loose, *again], found)
         self._judge_by_date(loose, found, grace_days, told_until)
         payouts = ((batch, line) for line, batch in self._told_twice.items() if line in lacking)
         sums = {batch: line for batch, line in payouts if next(found.entries_for(line), None) is not None}
@@ -395,40 +403,46 @@ class _Deciding:
         self._line_states[item.lines[0]] = State.AMBIGUOUS
         return item._replace(state=State.AMBIGUOUS, suggested=entries)
 
-    def _with_sums(self, items: Sequence[Item], free: Sequence[int]) -> list[Item]:
+    def _with_sums(self, items: Sequence[Item], free: Sequence[int], offered: Suggestions) -> list[Item]:
         """Return what is open with what explains it together, where no entry does alone: a repair would book it again.
 
         free: entries that no line has. Those that are linked with too little count for the rest of them.
         """
         amounts, days = self._entries.amounts, self._entries.days
-        rests = [one for one in items if one.lines and one.entries]
-        ours = [Part(days[place], amounts[place], (place,)) for place in free]
-        ours += [Part(self._days[one.lines[0]], -one.difference, one.entries) for one in rests]
-        if not ours:
-            return list(items)
         lacking = {one.lines[0]: one for one in items if one.lines and not one.suggested}
-        names, sums = Names(self._entries, free), Sums(ours)
+        rests = [one for one in items if one.lines and one.entries]
+        if not lacking or not (free or rests):
+            return list(items)
+        ours = [Part(days[place], amounts[place], (place,)) for place in free]
+        since = min(self._days) - WITHIN_DAYS
+        spare = [one for one in ours if one.day >= since and not offered.is_first(one.places[0])]
+        """What is looked among further, where chance would find too much among all."""
+        ours += [Part(self._days[one.lines[0]], -one.difference, one.entries) for one in rests]
+        names, sums, far = Names(self._entries, free, _places(spare)), Sums(ours), Sums(spare)
         parts = Sums(Part(self._days[place], one.difference, (place,)) for place, one in lacking.items())
         part_of = dict[int, tuple[int, ...]]()
         for one in ours if len(lacking) > 1 else ():
             for part in parts.of(one.amount, one.day):
                 part_of.setdefault(part.places[0], one.places)
-        found = []
-        for item in items:
-            place = item.lines[0] if item.lines else -1
-            if place not in lacking:
-                found.append(item)
-                continue
-            line, own = self._lines[place], set(item.entries)
+        found = dict[int, tuple[int, ...]]()
+        for place, item in lacking.items():
+            line, own, day = self._lines[place], set(item.entries), self._days[place]
             named = tuple(one for one in names.within(f"{line.reference} {line.text}") if one not in own)
-            summed = sums.of(item.difference, self._days[place], several=False)
-            together = tuple(one for part in summed for one in part.places)
+            together = _places(sums.of(item.difference, day, several=False))
             if own & set(together):
                 together = ()
             if named and (not together or sum(amounts[one] for one in named) == item.difference):
                 together = named
-            found.append(self._explained(item, together or part_of.get(place, ())))
-        return found
+            found[place] = (
+                together
+                or part_of.get(place)
+                or _places(far.of_any_day(item.difference) or far.of_many(item.difference, day))
+                or _places(() if own else far.nearly(item.difference, day))
+            )
+        left = [place for place, together in found.items() if not together]
+        if len(left) > 1 and (total := sum(lacking[place].difference for place in left)):  # several for several
+            found |= dict.fromkeys(left, _places(far.of(total, self._days[left[-1]])))
+        return [self._explained(one, found.get(one.lines[0], ())) if one.lines else one for one in items]
 
     def _explained(self, item: Item, together: tuple[int, ...]) -> Item:
         if not together:

@@ -7,16 +7,28 @@ import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import combinations
+from functools import cached_property
+from itertools import accumulate, combinations, groupby
 from math import comb
 from typing import Final, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
 from matching.entries import WORD_CHARACTERS_MIN, Entries
 
 WITHIN_DAYS: Final = 10
 """How far apart the two sides of a payment may be booked, where no reference says that they are."""
+RUN_DAYS_MAX: Final = 31
+"""Of how many days in a row all amounts may be booked as one sum: a provider's fees of a month."""
+KEPT_PERCENT_MAX: Final = 3
+"""What a payer takes off for paying early, or banks on the way."""
+SEARCHED_MAX: Final = 28
+"""Of how many amounts each sum is tried, the nearest by their days."""
+SEARCH_STEPS_MAX: Final = 1 << 24
+"""Of all such searches for one account: a third of a second."""
+STEPS_OF_A_PART, STEPS_OF_A_SEARCH = 32, 4096
+SEARCHED_UNITS_MAX: Final = (1 << 63) // SEARCHED_MAX
 SUMS_MAX: Final = 5000
 """How many sums of amounts near a day are kept: all of 12 amounts, those of three of 30, of two of 100."""
 PAIRED_MAX: Final = 1000
@@ -26,6 +38,8 @@ SLOT: Final = (1 << 20) - 1
 NAMING_WORDS_MAX: Final = 8
 _PIECE: Final = re.compile(r"[^\W\d_]+|[0-9]+")
 _DIGIT: Final = re.compile(r"[0-9]")
+_SERIAL: Final = re.compile(r"(?<![0-9])(?!20[0-9]{2}(?![0-9]))[0-9]{4,}")
+"""A number by which a payer may name an invoice, and no year."""
 
 
 class Part(NamedTuple):
@@ -45,41 +59,132 @@ class Sums:
         self._parts = sorted(parts)
         self._days = [one.day for one in self._parts]
         self._near: dict[tuple[int, int], _Near] = {}
+        self._runs: dict[int, dict[int, tuple[list[Part], int, int]]] = {}
+        self._steps = SEARCH_STEPS_MAX
 
     def of(self, amount: int, day: int, *, several: bool = True) -> tuple[Part, ...]:
         """Return amounts from about a day that add up to another one; nothing if none do. several: not one alone."""
-        start = bisect_left(self._days, day - WITHIN_DAYS)
-        end = bisect_right(self._days, day + WITHIN_DAYS)
-        if end - start <= several:
+        start, end = self._about(day)
+        if start == end:
             return ()
-        near = self._near.get((start, end))
-        if near is None:
-            near = self._near[start, end] = _Near(self._parts[start:end])
-        return near.of(amount, several=several)
+        return self._among(start, end).of(amount, several=several) or self._run(amount, day)
+
+    def of_any_day(self, amount: int) -> tuple[Part, ...]:
+        """Likewise, one or several, however late the other side is."""
+        return self._among(0, len(self._parts)).of(amount, several=False)
+
+    def of_many(self, amount: int, day: int) -> tuple[Part, ...]:
+        """Likewise, any number of them that went the same way: some of all, or all of a day but some."""
+        start, end = self._about(day)
+        if self._steps < end - start:
+            return ()
+        self._steps -= STEPS_OF_A_PART * (end - start)
+        near = [one for one in self._parts[start:end] if 0 < one.amount * amount < amount * amount]
+        near.sort(key=lambda one: (abs(one.day - day), one.day))
+        days = [list(some) for _, some in groupby(near, lambda one: one.day)]
+        for some in [*days, near] if len(days) > 1 else days:
+            rest = sum(one.amount for one in some) - amount
+            if rest * amount < 0:
+                continue
+            if abs(rest) >= abs(amount):
+                if found := self._searched(some, amount):
+                    return found
+            elif (others := set(self._searched(some, rest))) or not rest:
+                return tuple(one for one in some if one not in others)
+        return ()
+
+    def nearly(self, amount: int, day: int) -> tuple[Part, ...]:
+        """Return one from about a day of which a little was kept on its way."""
+        start, end = self._about(day)
+        found = self._among(start, end).above(amount)
+        return (found,) if found and (found.amount - amount) * 100 <= abs(found.amount) * KEPT_PERCENT_MAX else ()
+
+    def _about(self, day: int) -> tuple[int, int]:
+        return bisect_left(self._days, day - WITHIN_DAYS), bisect_right(self._days, day + WITHIN_DAYS)
+
+    def _among(self, start: int, end: int) -> "_Near":
+        if (start, end) not in self._near:
+            self._near[start, end] = _Near(self._parts[start:end])
+        return self._near[start, end]
+
+    @cached_property
+    def _ways(self) -> list[tuple[list[Part], list[int], list[int]]]:
+        """What came in, what went out, and both: each with its days, and its sums up to each place."""
+        ways = [[one for one in self._parts if one.amount * sign >= 0] for sign in (1, -1, 0)]
+        return [
+            (way, [one.day for one in way], list(accumulate((one.amount for one in way), initial=0))) for way in ways
+        ]
+
+    def _run(self, amount: int, day: int) -> tuple[Part, ...]:
+        """Return what is often booked as one sum: all of a day, or of days in a row that end about this one."""
+        if day not in self._runs:
+            runs = self._runs[day] = {}
+            for way, days, sums in self._ways:
+                ends = {last: bisect_right(days, last) for last in range(day - RUN_DAYS_MAX * 2, day + RUN_DAYS_MAX)}
+                for last in range(day - WITHIN_DAYS, day + WITHIN_DAYS + 1):
+                    end = ends[last]
+                    for before in range(last - 1, last - RUN_DAYS_MAX - 1, -1) if end > ends[last - 1] else ():
+                        if end - ends[before] > 1:
+                            runs.setdefault(sums[end] - sums[ends[before]], (way, ends[before], end))
+        way, start, end = self._runs[day].get(amount, ([], 0, 0))
+        return tuple(way[start:end])
+
+    def _searched(self, parts: Sequence[Part], amount: int) -> tuple[Part, ...]:
+        """Return the fewest that add up to an amount: each sum of one half meets what it lacks among the other's."""
+        if alone := next((one for one in parts if one.amount == amount), None):
+            return (alone,)
+        some = [one for one in parts if abs(one.amount) < abs(amount) < SEARCHED_UNITS_MAX][:SEARCHED_MAX]
+        half = len(some) // 2
+        if not half or self._steps < 0:
+            return ()
+        self._steps -= STEPS_OF_A_SEARCH + (4 << half)
+        (left, left_sizes), (right, right_sizes) = _all_sums(some[:half]), _all_sums(some[half:])
+        order = np.lexsort((right_sizes, right))
+        met = order[np.searchsorted(right[order], amount - left).clip(max=len(order) - 1)]
+        found = np.flatnonzero(left + right[met] == amount)
+        if not len(found):
+            return ()
+        best = found[np.argmin(left_sizes[found] + right_sizes[met[found]])]
+        chosen = int(best) | int(met[best]) << half
+        return tuple(one for place, one in enumerate(some) if chosen >> place & 1)
+
+
+def _all_sums(parts: Sequence[Part]) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+    """Return the sum of each choice of amounts, and how many it has; the bits of its place say which."""
+    sums, sizes = np.zeros(1, np.int64), np.zeros(1, np.int64)
+    for one in parts:
+        sums, sizes = np.concatenate((sums, sums + one.amount)), np.concatenate((sizes, sizes + 1))
+    return sums, sizes
 
 
 class _Near:
-    """The open amounts about a day, and what they add up to."""
+    """The open amounts about a day, and what few of them add up to."""
 
     def __init__(self, parts: Sequence[Part]) -> None:
         self._alone = {one.amount: one for one in reversed(parts)}
         self._parts = parts
-        self._sums = dict[int, tuple[Part, ...]]()
-        for day in self._natural():
-            self._sums.setdefault(sum(one.amount for one in day), tuple(day))
-        tried, size = 0, 2
-        while size <= len(parts) and (tried := tried + comb(len(parts), size)) <= SUMS_MAX:
-            for some in combinations(parts, size):
-                self._sums.setdefault(sum([one.amount for one in some]), some)
-            size += 1
-        self._pairing = None if size > 2 else _Pairing(self._alone)
 
-    def _natural(self) -> Iterator[list[Part]]:
-        """Yield what a bank often tells in one line: all of a day that came in, or went out."""
-        by_day: dict[tuple[int, bool], list[Part]] = defaultdict(list)
-        for one in self._parts:
-            by_day[one.day, one.amount > 0].append(one)
-        yield from (some for some in by_day.values() if len(some) > 1)
+    @cached_property
+    def _sums(self) -> dict[int, tuple[Part, ...]]:
+        found, tried, size = dict[int, tuple[Part, ...]](), 0, 2
+        while size <= len(self._parts) and (tried := tried + comb(len(self._parts), size)) <= SUMS_MAX:
+            for some in combinations(self._parts, size):
+                found.setdefault(sum([one.amount for one in some]), some)
+            size += 1
+        return found
+
+    @cached_property
+    def _pairing(self) -> "_Pairing | None":
+        return _Pairing(self._alone) if comb(len(self._parts), 2) > SUMS_MAX else None
+
+    @cached_property
+    def _ordered(self) -> list[int]:
+        return sorted(self._alone)
+
+    def above(self, amount: int) -> Part | None:
+        """Return the next greater one."""
+        place = bisect_right(self._ordered, amount)
+        return self._alone[self._ordered[place]] if place < len(self._ordered) else None
 
     def of(self, amount: int, *, several: bool) -> tuple[Part, ...]:
         """Return the fewest that add up to an amount."""
@@ -113,7 +218,12 @@ class _Pairing:
 class Names:
     """Open entries by their references, however a text writes these: `inv 1006` for INV-1006, ORDER-5 for ORDER-5/2."""
 
-    def __init__(self, entries: Entries, free: Iterable[int]) -> None:
+    def __init__(self, entries: Entries, free: Iterable[int], recent: Iterable[int]) -> None:
+        """recent: those of them that their last number names too, 1007 for RE-2026-1007."""
+        self._serials: dict[str, list[int]] = defaultdict(list)
+        for place in recent:
+            if isinstance(key := entries.keys[place], str) and (numbers := _SERIAL.findall(key)):
+                self._serials[numbers[-1].lstrip("0")].append(place)
         self._whole: dict[str, list[int]] = defaultdict(list)
         self._begins: dict[str, list[int]] = defaultdict(list)
         for place in free:
@@ -128,7 +238,7 @@ class Names:
 
     def within(self, text: str) -> list[int]:
         """Return the entries that a text names."""
-        if not (self._whole or self._begins):
+        if not (self._whole or self._begins or self._serials):
             return []
         found = dict[int, None]()
         pieces = _pieces(text)
@@ -139,6 +249,8 @@ class Names:
                 found |= dict.fromkeys(self._whole.get(name, ()))
         for word in text.split() if self._begins else ():
             found |= dict.fromkeys(self._begins.get("".join(_pieces(word)), ()))
+        for number in _SERIAL.findall(text):
+            found |= dict.fromkeys(self._serials.get(number.lstrip("0"), ()))
         return list(found)
 
 

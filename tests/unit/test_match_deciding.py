@@ -278,6 +278,8 @@ def test_a_payout_that_is_booked_as_one_sum_without_a_reference_is_offered_the_b
 def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
     """Else a repair would book money that is there."""
     both = [(2, 3000, "INV-1006"), (2, 5000, "INV-1007")]
+    many = [(1 + one % 8, 100000 + 14 * one**3, "") for one in range(40)]
+    pay = [(9, 250000 + 2 * one**2, "") for one in range(90)]
     cases: dict[str, tuple[list[tuple[int, int, str]], str, list[tuple[int, int, str]], list[State]]] = {
         "several invoices in one word": ([(2, 8000, "")], "INV-1006/INV-1007", both, [G]),
         "the bank writes in capitals": ([(2, 3000, "")], "INV-1006 THANKS", [(2, 3000, "Inv-1006")], [M]),
@@ -292,6 +294,19 @@ def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
         "an invoice in two payments": ([(2, 3000, ""), (3, 5000, "")], "", [(2, 8000, "INV-1")], [MAYBE, MAYBE]),
         "one of them with its name": ([(2, 3000, "INV-1"), (3, 5000, "X")], "", [(2, 8000, "INV-1")], [DIFFERS, MAYBE]),
         "other amounts": ([(2, 8000, "INV-1009")], "", both[:1], [HERE]),
+        "paid late": ([(1, 1, ""), (28, 8000, "")], "", [(2, 3000, "cash"), (2, 5000, "rest")], [HERE, MAYBE]),
+        "booked late": ([(2, 8000, "")], "", [(28, 8000, "cash")], [MAYBE]),
+        "by their numbers, less a discount": ([(2, 7840, "")], "Rechnungen 1006, 1007", both, [MAYBE]),
+        "a year names nothing": ([(2, 7840, "")], "fees 2027", [(2, 3000, "RENT/2027")], [HERE]),
+        "less what banks kept": ([(2, 98500, "")], "", [(2, 100000, "INV-1")], [MAYBE]),
+        "with their charges": ([(2, -101500, "")], "", [(2, -100000, "INV-1")], [MAYBE]),
+        "more than was asked": ([(2, 101500, "")], "", [(2, 100000, "INV-1")], [HERE]),
+        "seven of twenty": ([(9, sum(one[1] for one in many[:20:3]), "")], "", many[:20], [MAYBE]),
+        "none of twenty": ([(9, sum(one[1] for one in many[:20:3]) + 1, "")], "", many[:20], [HERE]),
+        "a payroll but two, among others": ([(9, sum(one[1] for one in pay[2:]), "")], "", [*many, *pay], [MAYBE]),
+        "two for two": ([(2, 2000, ""), (3, 6000, "")], "", both, [MAYBE, MAYBE]),
+        "a month's fees": ([(day, -35, "") for day in range(1, 29)], "", [(28, -980, "FEES")], [MAYBE] * 28),
+        "a day's, less fees": ([(2, 1000, ""), (2, -35, "")] * 20, "", [(3, 19300, "DAY")], [MAYBE] * 40),
         "long ago": ([(28, 8000, "")], "", [(2, 3000, "cash"), (2, 5000, "rest")], [HERE]),
     }
     for name, (told, text, ours, expected) in cases.items():
