@@ -28,7 +28,8 @@ CURRENCY: Final = "USD"
 """Where a file names none."""
 FUNDS: Final = {"V": 2, "S": 3}
 """How many fields follow a funds type; D says it itself."""
-_WHOLE: Final = re.compile(r"[+-]?[0-9]+", re.ASCII)
+_WHOLE: Final = re.compile(r"[+-]?[0-9]{1,60}", re.ASCII)
+_COUNT: Final = re.compile(r"[0-9]{1,60}", re.ASCII)
 _JOINED: Final = re.compile(r"/\s+(?=(?:02|03|16|49|88|98|99),)", re.ASCII)
 """Between records that share a line."""
 _BEGINS: Final = re.compile(r"\s*[0-9]{2},", re.ASCII)
@@ -171,12 +172,13 @@ def _at(fields: list[str], place: int) -> str:
 def _account(fields: list[str], currency: str, wanted: Wanted, where: str) -> _Account:
     """Read an account's balances and sums: type, amount, items, funds type, again and again. currency: of the group."""
     found, amounts, other = dict[str, int](), list[int](), None
-    told = _at(fields, 1) or currency
+    has_currency = not _TYPE.fullmatch(_at(fields, 1))  # else a comma is missing
+    told = (has_currency and _at(fields, 1)) or currency
     try:
         require_currency(told or CURRENCY, wanted, where if told else f"{where} names no currency, so it")
     except OtherCurrency as why:
         other = why
-    at = 2
+    at = 1 + has_currency
     while at < len(fields):
         code, amount = _at(fields, at), _at(fields, at + 1)
         if not code:  # a comma too many
@@ -210,7 +212,7 @@ def _behind_funds(fields: list[str], at: int, where: str) -> int:
     kind = _at(fields, at)
     if kind != "D":
         return at + 1 + FUNDS.get(kind, 0)
-    if not (days := _at(fields, at + 1)).isdecimal():
+    if not _COUNT.fullmatch(days := _at(fields, at + 1)):
         raise Refused(f"{where}: funds type D without the number of its days")
     return at + 2 + 2 * int(days)
 
@@ -222,7 +224,8 @@ def _require_total(record: _Record, total: int, records: int, where: str) -> Non
     if told.strip() and _units(told, where) != total:
         raise Refused(f"{where}: the {what} adds up to {total}, and its control total says {int(told)}")
     counts = [one.strip() for one in rest if one.strip()]  # there may be a comma too many
-    if counts and counts[-1].isdecimal() and int(counts[-1]) != records:
+    is_counted = len(counts) > (record.code != ACCOUNT_ENDS)  # else it is the number of accounts or groups alone
+    if is_counted and _COUNT.fullmatch(counts[-1]) and int(counts[-1]) != records:
         raise Refused(f"{where}: the {what} has {records} records, and its control total counts {int(counts[-1])}")
 
 

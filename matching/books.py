@@ -9,18 +9,19 @@ from datetime import date
 from typing import Final, NamedTuple
 
 from matching.deciding import Decision, Item
-from matching.entries import PAGE_ENTRIES, Columns, Entries, ReadPage, pages_of
+from matching.entries import PAGE_ENTRIES, WORDS_MAX, Columns, Entries, ReadPage, keys_of, keys_within, pages_of
 from matching.lines import Refused, Stored, unspent, with_earlier
 from matching.ordering import Numbered
 from matching.placing import Files, lines_in_spans, spans_of
-from postingengine import Account, Client, Entry, Result, Side, Transfer, id_of_name
+from matching.summing import Part, Sums
+from postingengine import Account, Client, Entry, Result, Side, StoredTransfer, Transfer, id_of_name
 from postingengine.ids import NO_ID, IdBytes, as_id, custom
 from postingengine.texts import fitted
 
 BATCH_TRANSFERS: Final = 1500
+"""With their texts they fit into a call."""
 KEPT_BY: Final = "match"
 """Whose the accounts here are."""
-"""With their texts they fit into a call."""
 _ACCEPTED: Final = b"posting-engine accepted\0"
 _TAKEN_BACK: Final = b"posting-engine taken back\0"
 _NUMBERED: Final = b"posting-engine number of a statement\0"
@@ -387,6 +388,23 @@ def _summed(decision: Decision, item: Item) -> Item | None:
     if line is None:
         return item if item.together else None
     return next(one for one in decision.linked if line in one.lines)
+
+
+def reserved_for(
+    line: Stored, lacking: int, holds: Sequence[StoredTransfer], account: bytes, comes_in: Side
+) -> list[bytes]:
+    """Return the reservations of an account that a line names, or that add up to what it lacks, by ids."""
+    named = {*keys_of(line.reference), *keys_within(f"{line.reference} {line.text}", WORDS_MAX)}
+    parts, found = list[Part](), list[int]()
+    for place, one in enumerate(holds):
+        is_in = (as_id(one.transfer.debit) == account) == (comes_in is Side.DEBIT)
+        parts.append(Part(0, one.remaining if is_in else -one.remaining, (place,)))
+        reference = one.transfer.reference
+        key = reference if isinstance(reference, str) else getattr(reference, "text", "") or as_id(reference)
+        if is_in == (lacking > 0) and named & {as_id(one.transfer.id), key.casefold() if isinstance(key, str) else key}:
+            found.append(place)
+    found = found or [one.places[0] for one in Sums(parts).of_any_day(lacking)]
+    return [as_id(holds[place].transfer.id) for place in found]
 
 
 def knows(lines: list[Stored], entries: Entries, id: bytes) -> bool:

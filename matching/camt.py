@@ -12,7 +12,12 @@ from matching.days import day_of
 from matching.lines import Line, OtherCurrency, Refused, Statement, Wanted, clean, of_another, require_currency
 from matching.numbers import units_of
 
-ROOT: Final = re.compile(r"urn:iso:std:iso:20022:tech:xsd:(camt\.[0-9]{3})\.001\.[0-9]{2}\}Document")
+MESSAGE: Final = re.compile(r"\b[a-z]{4}\.[0-9]{3}\b")
+"""Within a namespace: countries have their own."""
+OTHER_MESSAGES: Final = {"camt.052": "an interim report", "camt.054": "which tells of single bookings"}
+STATEMENTS: Final = "BkToCstmrStmt"
+MORE_WORDS: Final = ("RfrdDocInf/Nb", "AddtlRmtInf")
+"""Of structured remittances: the invoices that are paid, and the payer's message."""
 REFERENCES: Final = ("EndToEndId", "UETR", "TxId", "InstrId", "ChqNb", "PmtInfId", "MsgId", "AcctSvcrRef")
 NO_REFERENCE: Final = frozenset({"", "NOTPROVIDED", "NONREF"})
 CLOSED_BEFORE: Final = "PRCD"
@@ -125,7 +130,7 @@ def _require_no_dtd(data: bytes) -> None:
         raise Refused("it has a DTD, which no statement needs and which could make the reader fetch or grow")
 
     def end(tag: str, _: object) -> None:
-        _require_statement(tag)
+        _require_statement(tag, data)
         raise _RootSeen
 
     parser = expat.ParserCreate(namespace_separator="}")
@@ -153,12 +158,13 @@ def _in_utf8(data: bytes) -> bytes:
         raise Refused(f"it is not in the encoding that it names: {error}") from error
 
 
-def _require_statement(tag: str) -> None:
-    found = ROOT.search(tag)
-    if not found:
-        raise Refused("it is XML, but no camt.053")
-    if found[1] != "camt.053":
-        raise Refused(f"it is {found[1]}, which tells of single bookings: take the statement of the day, camt.053")
+def _require_statement(tag: str, data: bytes) -> None:
+    """Look at the first element, which may be an envelope, or have no namespace."""
+    found = MESSAGE.search(tag)
+    if found and found[0] in OTHER_MESSAGES:
+        raise Refused(f"it is {found[0]}, {OTHER_MESSAGES[found[0]]}: take the statement of the day, camt.053")
+    if not (found[0] == "camt.053" if found else STATEMENTS.encode() in data):
+        raise Refused(f"it is {found[0] if found else 'XML'}, but no camt.053")
 
 
 def _statement(parts: Element, lines: list[Line], place: int, wanted: Wanted) -> Statement:
@@ -212,12 +218,15 @@ def _lines(entry: Element, number: int, statement: int, wanted: Wanted, until: s
     details = _all(entry, "NtryDtls/TxDtls")
     parts = [_part(one, amount, wanted) for one in details] if len(details) > 1 else []
     if parts and None not in parts and sum(part or 0 for part in parts) == amount:
-        return [
-            Line(day, part or 0, _references([one], common), " ".join([_words(one), told]).strip())
-            for one, part in zip(details, parts, strict=True)
-        ]
-    text = " ".join([*map(_words, details), told]).strip()
-    return [Line(day, amount, _references(details, common), text)]
+        return [_line(day, part or 0, [one], common, told) for one, part in zip(details, parts, strict=True)]
+    return [_line(day, amount, details, common, told)]
+
+
+def _line(day: date, amount: int, details: list[Element], common: list[str], told: str) -> Line:
+    references, text = _references(details, common), " ".join([*map(_words, details), told]).strip()
+    remitted = [one for detail in details for one in _all(detail, "RmtInf/Strd")]
+    more = [_text(one) for each in remitted for path in MORE_WORDS for one in _all(each, path)]
+    return Line(day, amount, references, " ".join([text, *more]).strip(), before=(references, text) if more else None)
 
 
 def _part(detail: Element, total: int, wanted: Wanted) -> int | None:

@@ -158,6 +158,8 @@ def pairs(
 
 NEAR_DAYS: Final = 5
 """So far apart the same payment may be booked on both sides; what has its reference and amount later is another one."""
+EARLY_DAYS: Final = 21
+"""So long before a line an entry from before the first statement may be it; last month's fee is not this month's."""
 SHOWN_MAX: Final = 3
 Dated = list[tuple[int, int]]
 """(day, place), in order."""
@@ -414,9 +416,10 @@ class _Deciding:
         if not lacking or not (free or rests):
             return list(items)
         ours = [Part(days[place], amounts[place], (place,)) for place in free]
-        since = min(self._days) - WITHIN_DAYS
-        spare = [one for one in ours if one.day >= since and not offered.is_first(one.places[0])]
-        """What is looked among further, where chance would find too much among all."""
+        first = min(self._days)
+        # Among all of them, a further search would find too much by chance.
+        spare = [one for one in ours if one.day >= first - EARLY_DAYS and not offered.is_first(one.places[0])]
+        since = Sums(one for one in spare if one.day >= first)
         ours += [Part(self._days[one.lines[0]], -one.difference, one.entries) for one in rests]
         names, sums, far = Names(self._entries, free, _places(spare)), Sums(ours), Sums(spare)
         parts = Sums(Part(self._days[place], one.difference, (place,)) for place, one in lacking.items())
@@ -433,10 +436,13 @@ class _Deciding:
                 together = ()
             if named and (not together or sum(amounts[one] for one in named) == item.difference):
                 together = named
+            late = far.of_any_day(item.difference) if day <= first + EARLY_DAYS else ()
+            if not late or late[0].day < day - EARLY_DAYS:
+                late = since.of_any_day(item.difference)
             found[place] = (
                 together
                 or part_of.get(place)
-                or _places(far.of_any_day(item.difference) or far.of_many(item.difference, day))
+                or _places(late or far.of_many(item.difference, day))
                 or _places(() if own else far.nearly(item.difference, day))
             )
         left = [place for place, together in found.items() if not together]

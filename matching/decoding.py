@@ -40,7 +40,7 @@ NAMED: Final = {
 
 def format_of(name: str, start: str) -> str:
     """Return the format of a file's beginning; raises `Refused` if its name says another one."""
-    text = start.lstrip()
+    text = start.lstrip().lstrip("\x01\x02").lstrip()
     if text.startswith("<"):
         found = CAMT
     elif text.startswith("01,"):

@@ -55,6 +55,8 @@ class Line(NamedTuple):
     before: tuple[tuple[str, ...], str] | None = None
     """Its references and text as earlier versions read them, where that was otherwise: lines that they took are known
     by these."""
+    key: str = ""
+    """What its provider calls it, in each report and language; one of its references."""
 
 
 class Statement(NamedTuple):

@@ -6,23 +6,32 @@ line.
 
 import re
 from calendar import monthrange
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date, timedelta
-from itertools import chain, zip_longest
+from itertools import chain
 from typing import Final, NamedTuple
 
 from matching.lines import Line, OtherCurrency, Refused, Statement, Wanted, clean, of_another, require_currency
 from matching.numbers import units_of
 from matching.remittance import NO_REFERENCE, NO_REFERENCE_BEFORE, read_before, read_remittance, width_of
 
-_TAG: Final = re.compile(r":([0-9]{2}[A-Z]?):(.*)", re.ASCII)
-_BALANCE: Final = re.compile(r"([CD]) *([0-9]{6}) *([A-Z]{3})? *([0-9,.]+)", re.ASCII)
+_TAG: Final = re.compile(r"(?:(?:\{1:.*)?\{4:)?:([0-9]{2}[A-Z]?):(.*)", re.ASCII)
+_BALANCE: Final = re.compile(r"([CD]) *+([0-9]{6}) *+([A-Z]{3})? *+([0-9,.]+)", re.ASCII)
 _BOOKING: Final = re.compile(
-    r"(?P<value>[0-9]{6}) ?(?P<booked>[0-9]{4}| {4})? *(?P<side>R?[CD]) *(?P<funds>[A-Z])? *(?P<amount>[0-9,]+) *"
-    r"(?:(?P<type>[A-Z][A-Z0-9 ]{3})(?P<ours>.*?)(?://(?P<theirs>.*))?)?",
+    r"(?P<value>[0-9]{6}) *+(?P<booked>[0-9]{4})? *+(?P<side>R? ?[CD]) *+(?P<funds>[A-Z])? *+(?P<amount>[0-9,.]++) *+"
+    r"(?:(?P<type>(?!NONREF)[A-Z][A-Z0-9 ]{3}|(?=NONREF|//))(?P<ours>.*?)(?://(?P<theirs>.*))?)?",
     re.ASCII,
 )
+_GOES_ON: Final = re.compile(r"[0-9,]* *+[NFS][A-Z0-9]{3}", re.ASCII)
+"""What is left of a booking whose line ended within its amount, or behind it."""
+_POINT: Final = re.compile(r"[0-9]+\.[0-9]{0,2}", re.ASCII)
+"""An amount whose point can only be meant as the comma."""
+_HOUR: Final = re.compile(r"[ T][0-2][0-9]")
+_MINUTES: Final = re.compile(r":[0-5][0-9]:[0-5][0-9](?![0-9A-Za-z/])")
+"""A time that the end of a line cuts looks like a tag."""
+_FRAMING: Final = " \t\0\x01\x02\x03\ufeff"
+"""What may stand before a tag."""
 NO_DAY: Final = "000000"
 """What banks write before the first statement of an account."""
 _OPENS, _CLOSES = frozenset({"60F", "60M"}), frozenset({"62F", "62M"})
@@ -47,10 +56,10 @@ class _Field(NamedTuple):
 
     def matched(self, pattern: re.Pattern[str]) -> re.Match[str] | None:
         """Return its first line as a pattern reads it, or the first two where a line ended too early."""
-        first, *more = self.text.split("\n")
-        return pattern.fullmatch(first.strip()) or (
-            pattern.fullmatch(first.strip() + more[0].strip()) if more else None
-        )
+        first, second, *_ = [*map(str.strip, self.text.split("\n", 2)), ""]
+        found = pattern.fullmatch(first)
+        is_cut = found is None or (found.lastgroup == "amount" and _GOES_ON.match(second))
+        return (is_cut and pattern.fullmatch(first + second)) or found
 
 
 def read_mt940(text: str, wanted: Wanted) -> Iterator[Statement]:
@@ -70,12 +79,14 @@ def read_mt940(text: str, wanted: Wanted) -> Iterator[Statement]:
 
 def _fields(text: str) -> Iterator[_Field]:
     tag, lines, place = "", list[str](), 0
-    all_lines = text.splitlines()
+    all_lines = (text if "\n:" in text else text.replace("@@", "\n")).splitlines()  # as German banks once ended them
     if all(line.endswith(" ") for line in all_lines if line):  # padded; else a blank at the end parts two words
         all_lines = [line.rstrip() for line in all_lines]
     for number, line in enumerate(all_lines, 1):
-        found = _TAG.match(line.removeprefix("{4:"))
-        ends = line.startswith(("-}", "{1:")) or line.rstrip() == "-"  # SWIFT's trailer may follow
+        found = _TAG.match(line.lstrip(_FRAMING).removeprefix("-}{5:}").removeprefix("-}"))
+        if tag == "86" and found and _MINUTES.match(line) and _HOUR.fullmatch(lines[-1][-3:]):
+            found = None
+        ends = line.startswith(("-}", "{1:")) or line.strip(_FRAMING) == "-"  # SWIFT's trailer may follow
         if not found and not ends:
             lines.append(line)
             continue
@@ -110,16 +121,23 @@ def _statement(fields: list[_Field], wanted: Wanted, width: int) -> Statement:
         if which not in balances:
             raise Refused(f"{first} has no {which} balance: the file is torn")
     (opening, day), (closing, last_day) = balances["opening"], balances["closing"]
-    booked = [(one, after) for one, after in zip_longest(fields, fields[1:]) if one.tag == "61"]
     days = day or last_day, last_day or day
-    lines = [
-        _line(one, after.text if after and after.tag == "86" else "", wanted, days, width) for one, after in booked
-    ]
+    lines = [_line(one, about, wanted, days, width) for one, about in _bookings(fields)]
     told = [one.day for one in lines]
     last_day = last_day or max(chain(told, filter(None, [day])), default=None)
     day = day or min(chain(told, filter(None, [last_day])), default=None)
     is_over = day is not None and last_day is not None and day < last_day and all(one > day for one in told)
     return Statement(first, account, opening, closing, lines, day, last_day, sequence, is_over)
+
+
+def _bookings(fields: Sequence[_Field]) -> Iterator[tuple[_Field, list[str]]]:
+    """Yield each booking with its :86:, of which some banks write one for each line."""
+    for place, field in enumerate(fields):
+        if field.tag == "61":
+            end = place + 1
+            while end < len(fields) and fields[end].tag == "86":
+                end += 1
+            yield field, [one.text for one in fields[place + 1 : end]]
 
 
 def _balance(field: _Field, wanted: Wanted, known: str) -> tuple[int, date | None]:
@@ -130,11 +148,13 @@ def _balance(field: _Field, wanted: Wanted, known: str) -> tuple[int, date | Non
     if not found or not (found[3] or known):
         raise Refused(f"{where}: {field.first!r} is not a balance")
     require_currency(found[3] or known, wanted, where)
-    day = None if found[2] == NO_DAY else _day(found[2], where)
+    day = None if found[2] == NO_DAY else _value_day(found[2], where)
     return (1 if found[1] == "C" else -1) * _units(found[4], wanted, where), day
 
 
-def _line(field: _Field, told: str, wanted: Wanted, between: tuple[date | None, date | None], width: int) -> Line:
+def _line(
+    field: _Field, told: Sequence[str], wanted: Wanted, between: tuple[date | None, date | None], width: int
+) -> Line:
     """Return a booking. told: its :86:; between: the days of the balances; width: of full lines."""
     where = f"line {field.place}"
     found = field.matched(_BOOKING)
@@ -147,7 +167,7 @@ def _line(field: _Field, told: str, wanted: Wanted, between: tuple[date | None, 
     if found["side"][0] == "R":  # RC takes back a credit
         comes_in = not comes_in
     ours, theirs = (found["ours"] or "").strip(), (found["theirs"] or "").strip()
-    remittance, before = read_remittance(told, width), read_before(told)
+    remittance, before = read_remittance("\n".join(told), width), read_before("".join(told[:1]))
     references = _unique([ours, *remittance.references, theirs], NO_REFERENCE)
     references_before = _unique([ours, *before.references, theirs], NO_REFERENCE_BEFORE)
     text, text_before = (clean(" ".join(filter(None, [one.text, *more]))) for one in (remittance, before))
@@ -168,10 +188,12 @@ def _unique(references: Iterable[str], none: Collection[str]) -> tuple[str, ...]
 def _booked(month_day: str, value: date, between: tuple[date | None, date | None], where: str) -> date:
     """Return the booking date, which has no year: the one nearest to the value date among those about the time of the
     statement, for what the bank corrects may be of long ago."""
-    if not month_day:
+    if not month_day.strip("0"):
         return value
     first, last = (between[0] or value) - _ABOUT, (between[1] or value) + _ABOUT
-    days = _days_named(month_day, range(first.year, last.year + 1))
+    days = list(_days_named(month_day, range(first.year, last.year + 1)))
+    if month_day in ("0229", "0230") and value.month == 2:
+        days = [_value_day(f"{value.year % 100:02}{month_day}", where)]
     if likely := [day for day in days if first <= day <= last]:
         return min(likely, key=lambda day: abs(day - value))
     month = int(month_day[:2])
@@ -202,6 +224,6 @@ def _day(text: str, where: str) -> date:
 
 def _units(text: str, wanted: Wanted, where: str) -> int:
     try:
-        return units_of(text, wanted.scale, ",")
+        return units_of(text, wanted.scale, "." if _POINT.fullmatch(text) else ",")
     except ValueError as error:
         raise Refused(f"{where}: {error}") from error

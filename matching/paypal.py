@@ -1,9 +1,11 @@
-"""PayPal's reports in any language: their columns are known by what stands in them, and what moved by the balance."""
+"""PayPal's reports in any language: columns are known by their titles or their cells, and what moved by the balance."""
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import pairwise
+from functools import lru_cache
+from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
 from matching.days import day_of
@@ -14,8 +16,32 @@ NAME: Final = "paypal"
 DATE, NAMED, TYPE, STATUS = "date", "name", "type", "status"
 MONEY: Final = ("currency", "gross", "fee", "net")
 ID, FOLLOWS, INVOICE, BALANCE = "transaction id", "reference txn id", "invoice number", "balance"
+IMPACT: Final = "balance impact"
+TITLES: Final = {
+    DATE: "datum|fecha|data|dato|päiväys|dátum",
+    NAMED: "nom|nombre|nome|naam|nazwa|namn|navn",
+    TYPE: "typ|tipo|description|beschreibung|descripción|descrizione|descrição|omschrijving|opis",
+    STATUS: "état|estado|stato|stan",
+    "currency": "währung|devise|divisa|moneda|moeda|valuta|waluta",
+    "gross": "brutto|bruto|brut|avant commission|lordo",
+    "fee": "gebühr|entgelt|commission|frais|comisión|tarifa|tariffa|kosten|opłata|avgift|gebyr",
+    "net": "netto|neto|líquido",
+    ID: "transaktionscode|numéro de transaction|id\\.? de transacción|codice transazione|transactiereferentie"
+    "|id da transação|numer transakcji|transaktions-id",
+    FOLLOWS: "zugehöriger transaktionscode|numéro de la transaction de référence|id\\.? de referencia de trans.*"
+    "|codice transazione di riferimento|pomocniczy numer transakcji",
+    INVOICE: "invoice id|rechnungsnummer|(numéro|identifiant) de facture|(número|id\\.?) de factura|numero fattura"
+    "|n° ordine commerciante|n\\. fattura pro-forma|factuurnummer|numer faktury",
+    BALANCE: "guthaben|solde|saldo",
+    IMPACT: "auswirkung auf guthaben|(impact|impatto|impacto|repercusi|effect|wpływ).* (solde|saldo)",
+}
+"""In languages whose files are read with their columns in any order."""
+_MEMO: Final = re.compile(r"m[eé]mo|promemoria|nota", re.IGNORECASE)
+_MOVES: Final = re.compile(r"cr[eé]dit|d[eé]b[ie]t|soll|haben|addebito|accredito|abono|cargo", re.IGNORECASE)
+"""Of a row's impact on the balance."""
 ACTIVITY_BEFORE_MIN: Final = 4
 """So many columns stand before the currency where a row has a type and a status; a monthly statement describes it."""
+WORDS_KEPT: Final = 1000
 TIME_COLUMNS: Final = 3
 """Date, time and time zone: the first ones."""
 _CURRENCY: Final = re.compile(r"[A-Z]{3}")
@@ -31,7 +57,8 @@ EVENT_CODE: Final = re.compile(r"T[0-9]{4}", re.ASCII)
 _HOLD_CODE: Final = re.compile(r"T1105|T15[0-9]{2}|T21[0-9]{2}", re.ASCII)
 """Transaction event codes of money that is held, and given back."""
 _HOLD: Final = re.compile(
-    r"\bhold\b|\brelease\b|einbehalt|blocage|retenue|retenci|retenid|retenç|trattenut|vastgehouden|inhouding",
+    r"\bhold\b|\brelease\b|einbehalt|zahlungsfreigabe|blocage|retenue|suspension de compte|retenci|retenid|retenç"
+    r"|trattenut|blocco|vastgehouden|inhouding|wstrzyman",
     re.IGNORECASE,
 )
 """In their types."""
@@ -40,13 +67,33 @@ _HOLD: Final = re.compile(
 def in_english(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str] | None:
     """Return the titles that a report has in English, in small letters, or None if it is none of PayPal's. rows: the
     first ones below."""
-    if not rows or any(len(row) < len(titles) for row in rows) or any(map(_DIGITS.fullmatch, titles)):
+    named = _by_titles(titles)
+    if {DATE, ID, *MONEY} <= set(named):
+        placed = _by_places(titles, rows) or {}
+        more = {at: one for at, one in placed.items() if one not in named and named[at] not in TITLES}
+        return [more.get(at, one) for at, one in enumerate(named)]
+    found = _by_places(titles, rows)
+    return None if found is None else [found.get(at, one.lower()) for at, one in enumerate(titles)]
+
+
+def _by_titles(titles: Sequence[str]) -> list[str]:
+    found = [one.lower() for one in titles]
+    for english, others in TITLES.items():
+        at = next((at for at, one in enumerate(found) if re.fullmatch(others, one)), None)
+        if at is not None and english not in found:
+            found[at] = english
+    return found
+
+
+def _by_places(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[int, str] | None:
+    """Return the English titles of those columns that their order and their cells tell."""
+    rows = [row for row in rows if len(row) >= len(titles)]
+    if not rows or any(map(_DIGITS.fullmatch, titles)):
         return None
     at = next((place for place in range(3, len(titles) - len(MONEY)) if _is_money(rows, place)), None)
     if at is None or not all(map(_is_day, (row[0] for row in rows))):
         return None
-    found = dict(enumerate(one.strip().lower() for one in titles))
-    found |= dict(enumerate(MONEY, at))
+    found = dict(enumerate(MONEY, at))
     before: tuple[str, ...] = (NAMED, TYPE, STATUS) if at > ACTIVITY_BEFORE_MIN else (TYPE,)
     before = before[max(0, len(before) + TIME_COLUMNS - at) :]  # somebody may have left the name out
     found |= dict(enumerate(before, at - len(before))) | {0: DATE}
@@ -61,18 +108,23 @@ def in_english(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str
             found[place] = ID
         elif _INVOICE.search(titles[place]) and INVOICE not in found.values():
             found[place] = INVOICE
-        elif cells and cells <= known and FOLLOWS not in found.values():
+        elif cells & known and FOLLOWS not in found.values():
             found[place] = FOLLOWS
         elif _BALANCE.search(titles[place]) and BALANCE not in found.values() and _are_amounts(rows, place):
             found[place] = BALANCE
-    return [found[place] for place in range(len(titles))]
+    return found
 
 
 def _is_money(rows: Sequence[Sequence[str]], at: int) -> bool:
     """Whether a currency stands in a column, and behind it an amount, its fee, and what both add up to."""
-    return all(_CURRENCY.fullmatch(row[at]) for row in rows) and any(
-        all(one is not None and one[0] + one[1] == one[2] for one in _units(rows, range(at + 1, at + 4), sign))
-        for sign in SIGNS
+    told = [row for row in rows if row[at + 3]]  # items of a cart have no net amount
+    return (
+        bool(told)
+        and all(_CURRENCY.fullmatch(row[at]) for row in rows)
+        and any(
+            all(one is not None and one[0] + one[1] == one[2] for one in _units(told, range(at + 1, at + 4), sign))
+            for sign in SIGNS
+        )
     )
 
 
@@ -98,7 +150,8 @@ def _is_month_first(cell: str) -> bool:
 
 
 def _are_ids(cells: Iterator[str]) -> bool:
-    found = list(cells)
+    """Whether cells are ids; the items of a cart follow their payment, and have its own."""
+    found = [cell for cell, _ in groupby(cells)]
     return len(set(found)) == len(found) and all(map(_ID.fullmatch, found))
 
 
@@ -116,26 +169,64 @@ class Row(NamedTuple):
     moved: int
     balance: int | None
     """After it."""
+    has_impact: bool | None
+    """On the balance, where a column says so."""
     is_open: bool
-    """Whether it is pending or failed, or a hold, as far as its words are known."""
+    """Whether it is pending or failed, as far as its words are known."""
+    is_hold: bool
+    """Likewise: whether it holds money, or gives that back."""
 
 
 def unmoved(rows: Sequence[Row]) -> set[int]:
     """Return the places of rows that moved nothing: those that left the balance as it was, and what is held, and given
-    back."""
-    found = {place for place, one in enumerate(rows) if one.is_open}
-    for places in (range(len(rows)), range(len(rows) - 1, -1, -1)):  # the newest may come first
-        if all(_step(rows[one], rows[other]) in (0, rows[other].moved) for one, other in pairwise(places)):
-            found |= {
-                other for one, other in pairwise(places) if rows[other].moved and not _step(rows[one], rows[other])
-            }
-            break
-    open_ = {rows[place].id: rows[place].status for place in found}
-    found |= {place for place, one in enumerate(rows) if one.follows and open_.get(one.follows) == one.status}
-    held = {rows[place].id: rows[place].moved for place in found}
-    return found | {place for place, one in enumerate(rows) if one.follows and held.get(one.follows) == -one.moved != 0}
+    back. What is pending did move where the balance did, as withdrawals and deposits do."""
+    steps = _steps(rows)
+    is_whole = all(step in (0, rows[place].moved) for place, step in steps.items())
+    found = set[int]()
+    for place, one in enumerate(rows):
+        step = steps.get(place, one.moved if one.balance == one.moved or one.has_impact else None)
+        is_still = one.has_impact is None and is_whole and step == 0 and one.moved
+        is_moved = one.balance is not None and (step == one.moved or (one.has_impact and step))
+        if one.has_impact is False or is_still or (one.is_open and not is_moved):
+            found.add(place)
+    return found | _held(rows, found)
 
 
+def _steps(rows: Sequence[Row]) -> dict[int, int | None]:
+    """Return by how much the balance moved with each row but the oldest; the newest may come first."""
+    orders = (range(len(rows)), range(len(rows) - 1, -1, -1))
+    both = [{other: _step(rows[one], rows[other]) for one, other in pairwise(places)} for places in orders]
+    return max(both, key=lambda steps: sum(step in (0, rows[place].moved) for place, step in steps.items()))
+
+
+def _held(rows: Sequence[Row], still: set[int]) -> set[int]:
+    """Return the places of holds, and of what gives them back. Whatever its words, a hold follows an authorisation, and
+    is pending as that is; the payment follows it too, and is done as others are."""
+    moving = {place: one for place, one in enumerate(rows) if place not in still}
+    ids = {one.id for one in moving.values()}
+    asked = {(rows[place].id, rows[place].status) for place in still if rows[place].id not in ids}
+    following = {place for place, one in moving.items() if one.follows and (one.follows, one.status) in asked}
+    done = {one.status for place, one in moving.items() if place not in following and not one.is_open}
+    found = {place for place, one in moving.items() if one.is_hold}
+    found |= {place for place in following if rows[place].is_open or (done and rows[place].status not in done)}
+    back: dict[tuple[str, int], list[int]] = defaultdict(list)
+    for place in sorted(moving, key=lambda place: rows[place].is_hold):
+        back[rows[place].follows, -rows[place].moved].append(place)
+    for place, one in enumerate(rows):
+        if one.moved >= 0 or one.has_impact is False or (place in still and not one.is_open):
+            continue
+        same = back.get((one.id, one.moved)) or (place in found and one.follows and back.get((one.follows, one.moved)))
+        if same and (place in found or one.is_open or (one.follows and one.status != rows[same[-1]].status)):
+            found |= {place, same.pop()}
+    return found
+
+
+def has_impact(cell: str) -> bool | None:
+    """Whether a row moved the balance, by the column that says so; None where there is none, or a word is unknown."""
+    return False if _MEMO.match(cell) else True if _MOVES.match(cell) else None
+
+
+@lru_cache(WORDS_KEPT)
 def is_hold(kind: str, code: str) -> bool:
     """Whether a row only holds money, or gives it back, by its type or its transaction event code."""
     return bool(_HOLD.search(kind) or _HOLD_CODE.fullmatch(code))

@@ -5,7 +5,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import date, timedelta
-from itertools import accumulate, chain, zip_longest
+from itertools import accumulate, zip_longest
 from typing import Final, NamedTuple
 
 from matching.lines import (
@@ -64,29 +64,12 @@ def new_lines(
         if fits or (is_late and _is_between(new, banks, held, opening)):
             return numbered(account, new, ids, gone)
     words = f"{statements[0].name} opens with {wanted.shown(opening)}, and the last one that was matched closed with"
-    raise Refused(f"{words} {wanted.shown(held[-1])}: one is missing in between, or this is older than the first")
-
-
-def as_taken(
-    account: bytes, statements: Sequence[Statement], known: Iterable[Stored], gone: Iterable[Stored]
-) -> list[Statement]:
-    """Return statements whose lines say what the same ones do that earlier versions took, or took back: these read some
-    of them otherwise, and they would be there twice."""
-    if not any(line.before for one in statements for line in one.lines):
-        return list(statements)
-    days = {line.day for one in statements for line in one.lines}
-    left = Counter(digest_of(account, one) for one in chain(known, gone) if one.day in days)
-
-    def known_as(line: Line) -> Line:
-        if line.before is None:
-            return line
-        for one in (line, line._replace(references=line.before[0], text=line.before[1])):
-            if left[digest := digest_of(account, stored(one))] > 0:
-                left[digest] -= 1
-                return one
-        return line
-
-    return [one._replace(lines=list(map(known_as, one.lines))) for one in statements]
+    why = "one is missing in between, or this is older than the first"
+    if lines and any(
+        place < len(banks) and banks[place].day == lines[0].day for place in places_of(lines, banks, held, opening)
+    ):
+        why = f"other lines of {lines[0].day} were taken from that balance on: --forget their file, or begin behind it"
+    raise Refused(f"{words} {wanted.shown(held[-1])}: {why}")
 
 
 def lines_in(statements: Iterable[Statement]) -> list[Stored]:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from matching.bai2 import read_bai2
 from matching.camt import Misread, read_camt, read_text
@@ -13,6 +13,9 @@ from matching.mt940 import read_mt940
 from matching.ordering import in_order
 from matching.settlement import READY, Mapping, Spelling, read_settlement, ready_mapping
 from postingengine.given import NotRead, read_given, require_short
+
+SHOWN_MAX: Final = 500
+"""Characters at each end of a reason, which may quote a field of any length."""
 
 
 class Told(NamedTuple):
@@ -32,7 +35,10 @@ def read_file(path: Path, wanted: Wanted, told: Told) -> list[Statement]:
         found = _statements(path.name, read_given(path), wanted, told)
         return _checked(_oldest_first(_of_one_account(found, told.number)), wanted)
     except (Refused, NotRead) as refused:
-        raise Refused(f"{path}: {refused}") from refused
+        why = str(refused)
+        if len(why) > 2 * SHOWN_MAX:
+            why = f"{why[:SHOWN_MAX]} ... {why[-SHOWN_MAX:]}"
+        raise Refused(f"{path}: {why}") from refused
 
 
 def _statements(name: str, data: bytes, wanted: Wanted, told: Told) -> list[Statement]:

@@ -96,26 +96,27 @@ def _words(fields: Sequence[str]) -> str:
 
 def _parts(plain: str) -> dict[str, str]:
     """Return what a text says by its keys, in capitals; what has none first, by the key `text`."""
-    found: dict[str, str] = {}
+    found: dict[str, list[str]] = defaultdict(list)
     start, key = 0, "text"
 
     def end(at: int) -> None:
         if value := plain[start:at].strip(" /\n"):
-            found[key] = f"{found[key]} {value}" if key in found else value
+            found[key].append(value)
 
     marks = [(one.start(), one.end(), (one[1] or one[2]).upper()) for one in _PLUS.finditer(plain)]
     marks += [(one.start(), one.end(), one[1].upper()) for one in _SLASHED.finditer(plain)]
     for begins, ends, name in sorted(marks):
-        if begins < start or (name not in _KNOWN and plain[begins] == "/" and not _ends_by(key, name)):
+        is_word = name not in _KNOWN and plain[begins] == "/" and not _ends_by(key, name, plain[begins - 1 : begins])
+        if begins < start or is_word:
             continue
         end(begins)
         start, key = (ends if name in _KNOWN else begins), name
     end(len(plain))
-    return found
+    return {name: " ".join(values) for name, values in found.items()}
 
 
-def _ends_by(key: str, name: str) -> bool:
-    return key in ANY_REFERENCE and len(name) == 4
+def _ends_by(key: str, name: str, before: str) -> bool:
+    return key in ANY_REFERENCE and (len(name) == 4 or before == "/")
 
 
 _FIELD_BEFORE: Final = re.compile(r"\?([0-9]{2})")

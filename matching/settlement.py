@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from matching import paypal
 from matching.days import day_of, day_order
 from matching.lines import FEE_OF, Kind, Line, Refused, Statement, Wanted
-from matching.numbers import SHORTENED, Amounts
+from matching.numbers import SHORTENED, SYMBOLS, Amounts
 from matching.tables import Row, Titles, possible_titles, rows_below
 from postingengine.given import NotRead, read_given, require_short
 
@@ -20,9 +20,9 @@ from postingengine.given import NotRead, read_given, require_short
 
 FOLDER: Final = Path(__file__).parent / "mappings"
 READY: Final = tuple(sorted(path.stem for path in FOLDER.glob("*.toml")))
-ONE: Final = frozenset({"date", "currency", "gross", "net", "credit", "debit", "type", "batch", "payout_date"})
+ONE: Final = frozenset({"date", "currency", "gross", "net", "credit", "debit", "side", "type", "batch", "payout_date"})
 SEVERAL: Final = frozenset({"fees", "references", "text"})
-KEYS: Final = f"{', '.join(sorted(ONE | SEVERAL))}; one signed amount is `net`"
+KEYS: Final = f"{', '.join(sorted(ONE | SEVERAL))}; one signed amount is `net`, or its sign is in `side`"
 """What a mapping may say of columns, for people."""
 BESIDE: Final = ("kinds", "skip", "batch_has_payout", "several_currencies")
 KINDS: Final = {"payment": Kind.PAYMENT, "refund": Kind.REFUND, "fee": Kind.FEE, "payout": Kind.PAYOUT}
@@ -130,7 +130,12 @@ def _told_table(told: dict[str, Any], name: str, path: Path) -> dict[str, Any]:
 GROUPED: Final = re.compile(r"[0-9]{1,3}([., ][0-9]{3}){2,}|[0-9]+\.0")
 """Likewise: a number with its thousands apart, or with a decimal."""
 NO_REFERENCE: Final = frozenset({"", "<auto>"})
-CURRENCY_NAMED: Final = re.compile(r"(?:\(|\[|\bin |, ?)([A-Z]{3})(?:\)|\]|$)")
+CURRENCY_NAMED: Final = re.compile(
+    r"(?:\(|\[|\bin |, ?|[ _](?=EUR|USD|GBP|CHF|JPY|CAD|AUD|PLN|CZK|HUF|[SND][EOK]K))([A-Z]{3})(?:\)|\]|$)"
+)
+SIDES: Final = dict.fromkeys(("c", "cr", "crdt", "credit", "crédit", "h", "haben", "bij", "in", "+"), 1)
+SIDES.update(dict.fromkeys(("d", "dr", "db", "dbit", "debit", "débit", "s", "soll", "af", "out", "-"), -1))
+"""Cells of the column `side`, in small letters, and the sign that they give an amount."""
 
 
 class Spelling(NamedTuple):
@@ -147,6 +152,8 @@ class _Known(NamedTuple):
 
     amounts: Amounts
     day_order: str
+    debit_sign: int
+    """Of what went out, under `debit`: some banks write it below zero."""
 
 
 class _Money(NamedTuple):
@@ -167,19 +174,22 @@ class _Near(NamedTuple):
 def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spelling: Spelling) -> Iterator[Statement]:
     """Yield the batches of a file, or all of it where it has none; raises `Refused`."""
     mapping, told = _table(text, mappings)
-    rows = [row for row in told if not _is_skipped(row, mapping)]
-    if not rows:
-        raise Refused("it has no rows below its titles")
+    is_paypal = mapping.name == paypal.NAME
+    rows = [row for row in told if is_paypal or not _is_skipped(row, mapping)]
     known = _known(rows, mapping, wanted, spelling)
-    if mapping.name == paypal.NAME:
+    if is_paypal:
         still = _unmoved(told, mapping, known)
         rows = [row for row in rows if row.place not in still]
+    if not rows:
+        raise Refused("none of its rows moved money" if told else "it has no rows below its titles")
     batches: dict[str, list[Row]] = {}
     other: Refused | None = None
     others = Counter[str]()
     ours = _currency_of(mapping) or wanted.currency
     for row in rows:
         currency = row.cell(mapping.column["currency"]) if "currency" in mapping.column else ours
+        if wanted.currency.upper() in SYMBOLS.get(currency, ()):
+            currency = wanted.currency
         others[currency.upper()] += 1
         if currency.upper() == wanted.currency.upper():
             batch = _number(row.cell(mapping.column.get("batch", "")))
@@ -211,7 +221,7 @@ def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, list[Row]]:
             lacking = mapping.lacking(titles)
             if not lacking:
                 return mapping, list(rows_below(text, one, titles))
-            if len(lacking) < len(mapping.titles) or len(mappings) == 1:
+            if 2 * len(lacking) <= len(mapping.titles) or len(mappings) == 1:
                 nearest = min(nearest, _Near(len(lacking), mapping.name, lacking))
     if any(one.name == paypal.NAME for one in mappings) and (found := _paypal(text, possible)) is not None:
         return found
@@ -231,7 +241,7 @@ def _paypal(text: str, possible: Iterable[Titles]) -> tuple[Mapping, list[Row]] 
     return None
 
 
-def _unmoved(rows: Iterable[Row], mapping: Mapping, known: _Known) -> set[int]:
+def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known) -> set[int]:
     """Return the lines of a report of PayPal's that moved nothing."""
 
     def units(row: Row, title: str) -> int | None:
@@ -254,7 +264,9 @@ def _unmoved(rows: Iterable[Row], mapping: Mapping, known: _Known) -> set[int]:
                 row.cell(paypal.STATUS),
                 units(row, mapping.column["net"]) or 0,
                 units(row, paypal.BALANCE),
-                _is_skipped(row, mapping) or paypal.is_hold(row.cell(paypal.TYPE), row.cell(code)),
+                paypal.has_impact(row.cell(paypal.IMPACT)),
+                _is_skipped(row, mapping),
+                paypal.is_hold(row.cell(paypal.TYPE), row.cell(code)),
             )
             for row in some
         ]
@@ -288,7 +300,9 @@ def _known(rows: Sequence[Row], mapping: Mapping, wanted: Wanted, given: Spellin
         first = next(row for row in rows if day_order([row.cell(date_of)]) is None)
         words = f"line {first.place}: {first.cell(date_of)!r} could begin with the day or the month"
         raise Refused(f"{words}: say --dates dmy or --dates mdy")
-    return _Known(found, order)
+    known, title = _Known(found, order, 1), mapping.column.get("debit", "")
+    is_signed = title and "batch" not in mapping.column and all(_units(row, title, known) <= 0 for row in rows)
+    return known._replace(debit_sign=-1) if is_signed else known
 
 
 def _batch(batch: str, rows: Sequence[Row], mapping: Mapping, known: _Known) -> list[Line]:
@@ -303,12 +317,13 @@ def _batch(batch: str, rows: Sequence[Row], mapping: Mapping, known: _Known) -> 
         kind = mapping.kinds.get(row.cell(mapping.column.get("type", "")).lower())
         if kind is None:
             kind = Kind.PAYMENT if money.gross > 0 and not mapping.kinds.get("payment") else Kind.OTHER
+        key = _number(row.cell(paypal.ID)) if mapping.name == paypal.NAME else ""
         if money.gross:
-            lines.append(Line(day, money.gross, references, text, kind, batch))
+            lines.append(Line(day, money.gross, references, text, kind, batch, key=key))
         if batch:
             fees += money.fee
         elif money.fee:
-            lines.append(Line(day, -money.fee, references, f"{FEE_OF}{text}", Kind.FEE))
+            lines.append(Line(day, -money.fee, references, f"{FEE_OF}{text}", Kind.FEE, key=key))
     if fees:
         day = lines[-1].day if lines else _day(rows[-1], mapping.column["date"], known)
         lines.append(Line(day, -fees, (), f"fees of {len(rows)} rows", Kind.FEE, batch))
@@ -323,12 +338,17 @@ def _batch(batch: str, rows: Sequence[Row], mapping: Mapping, known: _Known) -> 
 
 def _money(row: Row, mapping: Mapping, known: _Known) -> _Money:
     def units(name: str) -> int:
-        return _units(row, mapping.column[name], known) if name in mapping.column else 0
+        found = _units(row, mapping.column[name], known) if name in mapping.column else 0
+        if not found or name not in ("gross", "net") or not (title := mapping.column.get("side")):
+            return found
+        if row.cell(title).lower() not in SIDES:
+            raise Refused(f"line {row.place}, {title}: {row.cell(title)!r} is no side, as are {', '.join(SIDES)}")
+        return abs(found) * SIDES[row.cell(title).lower()]
 
     told = [title for name in ("gross", "net") if (title := mapping.column.get(name)) and row.cell(title)]
     if len(told) == 1 and {"gross", "net"} <= mapping.column.keys():  # else the rest would be told as a fee
         raise Refused(f"line {row.place} has an amount under {told[0]} alone: a cell was lost")
-    net = units("net") + units("credit") - units("debit")
+    net = units("net") + units("credit") - units("debit") * known.debit_sign
     if "gross" in mapping.column:
         return _Money(units("gross"), units("gross") - net)
     fee = sum(_units(row, title, known) for title in mapping.columns.get("fees", ()))

@@ -6,7 +6,7 @@ Found is what keeps money from being booked twice, so in doubt too much is.
 import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from itertools import accumulate, combinations, groupby
 from math import comb

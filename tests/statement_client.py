@@ -42,6 +42,7 @@ class ListedClient:
         self.made: dict[bytes, Account] = {}
         self.posted: dict[bytes, Transfer] = {}
         self._near: dict[bytes, bytes] = {}
+        self.reserved: list[SimpleNamespace] = []
         self.asked: list[int] = []
         """From which time on entries were read."""
 
@@ -105,6 +106,9 @@ class ListedClient:
         self.asked.append(request.from_time)
         found = [message_of(one) for one in self.statement(request.account, from_time=request.from_time)]
         return ListEntriesResponse(entries=found)
+
+    def holds(self, _account: Id) -> list[SimpleNamespace]:
+        return self.reserved
 
     def balances(self, accounts: Iterable[Id]) -> list[SimpleNamespace | None]:
         found = []

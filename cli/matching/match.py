@@ -147,12 +147,12 @@ def files(
     """Take the statements in FILES, oldest first, and show what is open; without FILES only that.
 
     Reads camt.053, MT940, BAI2, and settlement files of payment providers. Each line is taken once, however files
-    overlap; a file that does not add up, or whose balances say that one lacks before it, is refused whole.
-    `--forget` takes back a wrong one.
+    overlap, in another format or language too; a file that does not add up, whose balances say that one lacks before
+    it, or that may only repeat another one, is refused whole. `--forget` takes back a wrong one.
 
     References decide: a line's own, or one within its text that has a digit and 5 characters or more, is the reference
     or the id of one of our transfers. An amount alone only suggests (`perhaps`), as does one that several open entries
-    add up to, or a text that names them otherwise: `match accept` decides then.
+    add up to, one that is up to 3 % short, or a text that names them otherwise: `match accept` decides then.
 
     \b
     Each line, and each entry of ours, has one state:
@@ -219,7 +219,8 @@ def repair(
     """Post what ITEM lacks, an open line or entry, so that both sides are the same: once, however often it is asked.
 
     The transfer is an ordinary one on the account, and names ITEM as its reference. Where `match` shows what ITEM may
-    be (`perhaps`), nothing is posted, or it could be booked twice: `match accept` says that they are the same.
+    be (`perhaps`), nothing is posted, or it could be booked twice: `match accept` says that they are the same. Nor
+    while an open reservation may be it.
     """
     with faults_told(server), client_of(server) as client:
         session = Session(server, client, Chosen(account, _side(money_in), grace_days))

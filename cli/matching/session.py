@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import date
 from functools import partial
-from itertools import pairwise
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -21,13 +21,14 @@ from engine.core.outcomes import is_conflict
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.shown import as_text
-from matching.books import LEDGER_SUFFIX, Books, better_accepted, repair_of
+from matching.books import LEDGER_SUFFIX, Books, better_accepted, repair_of, reserved_for
 from matching.deciding import Decision, Item, State, decide, taken
 from matching.entries import Entries
 from matching.lines import Kind, Refused, Statement, Stored, Wanted, is_fee_of, is_of_bank
 from matching.ordering import Gap, gaps, in_order, new_number, numbers_of, told_until
-from matching.placing import as_taken, covered, file_id, is_told, new_lines, own_lines
+from matching.placing import covered, file_id, is_told, new_lines, own_lines
 from matching.reading import Told, read_file
+from matching.retelling import as_taken, require_untold
 from postingengine import Client, Fault, Side, Transfer
 
 # What `posting-engine match` shows: counts by state, payouts, and what is open.
@@ -178,6 +179,8 @@ def _row(found: Matched, item: Item) -> list[str]:
     return [item.state.value, day, amount, found.amount(item.difference), id, reference, text, perhaps]
 
 
+HOLDS_MAX: Final = 100_000
+"""Of an account, that a repair looks at."""
 LATE_NS: Final = 60_000_000_000
 """An entry from between two groups may be booked so long after its time, and behind later ones. What is later yet, as
 after an outage of the group that decided it, is found by the balance."""
@@ -283,13 +286,14 @@ class Session:
             self.banks_accounts.clear()
 
     def _as_taken(self, statements: list[Statement]) -> list[Statement]:
-        return as_taken(self.books.statements, statements, self.lines, self.books.gone.values())
+        return as_taken(self.books.statements, statements, self.lines, self.books.gone.values(), self.numbers)
 
     def _take(self, statements: list[Statement]) -> list[Stored]:
         account, gone = self.books.statements, self.books.gone
         statements = self._as_taken(statements)
         number = new_number(statements, self.banks_accounts, chosen=self._told.number is not None)
         new = new_lines(account, statements, self.lines, self.wanted, gone, self.numbers)
+        require_untold(account, statements, new, self.lines)
         if new:
             self.books.take(new, self._statements_ledger())
             self.lines += new
@@ -356,6 +360,9 @@ class Session:
                 f"{words}, which no other line has; `posting-engine match accept {accept}` says so, and --anyway posts"
                 " all the same"
             )
+        if not anyway and (held := self._reserved(found, item)):
+            words = f"nothing was posted: it may be what {' and '.join(map(id_text, held))} reserved"
+            raise Refused(f"{words}; a commit would book it once more: commit first, or --anyway posts all the same")
         accounts = (self._chosen.account, other)
         transfer = repair_of(item, found.lines, found.entries, accounts, self.ledger, self.comes_in)
         result = self._client.post_transfer(transfer)
@@ -366,13 +373,20 @@ class Session:
             raise refused_transfer(result.id, result.outcome)
         return transfer
 
+    def _reserved(self, found: Matched, item: Item) -> list[bytes]:
+        """Return the open reservations that a line may be, by ids: they are no entries yet."""
+        if not item.lines:
+            return []
+        holds = list(islice(self._client.holds(self._chosen.account), HOLDS_MAX))
+        return reserved_for(found.lines[item.lines[0]], item.difference, holds, self._chosen.account, self.comes_in)
+
     def book_differences(self, tolerance: int, other: bytes) -> None:
         """Post each difference of linked amounts up to a tolerance, minor units."""
         found = self.matched()
         for item in list(found.decision.items()):
             is_small = item.state is State.AMOUNT_DIFFERS and abs(item.difference) <= tolerance
             if is_small and better_accepted(found.decision, found.lines, found.entries, item) is None:
-                self.repair(found, item, other)
+                self.repair(found, item, other, anyway=True)
                 click.echo(as_text(f"a difference of {found.amount(item.difference)} is booked"), err=True)
 
     def _read_entries(self) -> None:

@@ -295,6 +295,8 @@ def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
         "one of them with its name": ([(2, 3000, "INV-1"), (3, 5000, "X")], "", [(2, 8000, "INV-1")], [DIFFERS, MAYBE]),
         "other amounts": ([(2, 8000, "INV-1009")], "", both[:1], [HERE]),
         "paid late": ([(1, 1, ""), (28, 8000, "")], "", [(2, 3000, "cash"), (2, 5000, "rest")], [HERE, MAYBE]),
+        "before the first statement": ([(20, 8000, "")], "", [(2, 3000, "cash"), (3, 5000, "rest")], [MAYBE]),
+        "last month's fee": ([(3, 1, ""), (30, -450, "")], "", [(1, -450, "")], [HERE, HERE]),
         "booked late": ([(2, 8000, "")], "", [(28, 8000, "cash")], [MAYBE]),
         "by their numbers, less a discount": ([(2, 7840, "")], "Rechnungen 1006, 1007", both, [MAYBE]),
         "a year names nothing": ([(2, 7840, "")], "fees 2027", [(2, 3000, "RENT/2027")], [HERE]),

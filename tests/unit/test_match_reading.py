@@ -99,6 +99,7 @@ TOLD: dict[str, tuple[str, tuple[str, ...], str]] = {
         ("INV/2026/7",),
         "M-5 NL9ZZ 9999000000000001",
     ),
+    "of any length": ("/EREF/INV/2026/7//TAXRF/x/", ("INV/2026/7",), "TAXRF/x"),
     "parts to come": ("/EREF/INV-7//ABCD/x//REMI/Order/ABCD/9/", ("INV-7",), "ABCD/x Order/ABCD/9"),
     "short lines": ("RE-2026-0817\nDANKE", (), "RE-2026-0817 DANKE"),
     "fields with other signs": ("020~00VE02~20INV-7~21THANKS~32A. B.", (), "A. B. INV-7 THANKS"),
@@ -255,6 +256,50 @@ def test_paypal_is_read_in_each_language_and_what_is_held_is_given_back(tmp_path
         assert next(one.text for one in read(tmp_path, bare)[0].lines) == words.split()[-3], "without names"
 
 
+MOVES: dict[str, tuple[str, list[int]]] = {
+    # rows: status, net amount, id, the one that it follows, balance -> what moved
+    "a withdrawal that is pending": ("done 90 1 - 90; Pending -50 2 - 40; Pending 7 3 - 40", [90, -50]),
+    "a purchase and its deposit": ("done -20 1 - -20; Pending 20 2 1 0", [-20, 20]),
+    "an authorisation that is done": ("done 90 1 - 90; done -20 2 - 90; done -20 3 2 70", [90, -20]),
+    "a cart, and its refund": ("done 90 1 - 90; done 90 1 - 90; done -90 2 1 0", [90, -90]),
+    "a hold alone": ("done 90 1 - 90; open -20 3 2 70; done 20 4 3 90; done -20 5 2 70", [90, -20]),
+    "one that stays": ("done 90 1 - 90; open -20 2 - 90; open -20 3 2 70", [90]),
+    "given back to its authorisation": ("done 90 1 - 90; open -20 2 - 90; open -20 3 2 70; done 20 4 2 90", [90]),
+    "a purchase and its refund": ("done 90 1 - 90; done -20 3 2 70; done 20 4 3 90", [90, -20, 20]),
+}
+
+
+def test_paypal_s_balance_says_what_moved(tmp_path: Path) -> None:
+    known = "Datum,Uhrzeit,Zeitzone,Name,Typ,Status,Währung,Brutto,Gebühr,Netto,Transaktionscode"
+    known += ",Zugehöriger Transaktionscode,Rechnungsnummer,Guthaben"
+    for name, (told, moved) in MOVES.items():
+        rows = [
+            f"14.12.2026,10:00,CET,A,B,{status},EUR,{net},0,{net},T{id},{f'T{follows}'.removesuffix('T-')},,{balance}"
+            for status, net, id, follows, balance in map(str.split, told.split(";"))
+        ]
+        turned = [",".join(reversed(row.split(","))) for row in (known, *rows)]
+        for lines in ([known, *rows], ["a,b,c,d,e,f,g,h,i,j,k,l,Faktura,Saldo", *rows], turned):
+            assert [one.amount / 100 for one in read(tmp_path, "\n".join(lines))[0].lines] == moved, name
+
+
+def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None:
+    mapping = tmp_path / "own.toml"
+
+    def amounts(columns: str, content: str) -> list[int]:
+        mapping.write_text(f'[columns]\ndate = "Day"\n{columns}')
+        told = f"Day;{content}".replace("|", "\n04.01.2027;")
+        return [one.amount for one in read(tmp_path, told, told=Told(mapping=read_mapping(mapping)))[0].lines]
+
+    for out in ("5,00", "-5,00"):
+        assert amounts('debit = "Out"\ncredit = "In"', f"Out;In|{out};|;7,00") == [-500, 700]
+        assert amounts('net = "Sum"\nside = "S/H"', f"Sum;S/H|{out};S|7,00;H") == [-500, 700]
+    assert amounts('net = "Sum"\ncurrency = "In"', "Sum;In|5,00;€") == [500]
+    with pytest.raises(Refused, match="line 2, S/H: 'X' is no side"):
+        amounts('net = "Sum"\nside = "S/H"', "Sum;S/H|5,00;X")
+    with pytest.raises(Refused, match="line 2 is in USD"):
+        amounts('net = "Sum USD"', "Sum USD|5,00")
+
+
 def test_a_bank_s_csv_may_have_no_currency_and_a_file_several(tmp_path: Path) -> None:
     mapping = tmp_path / "own.toml"
     mapping.write_text('[columns]\ndate = "Day"\nnet = "Amount (EUR)"\nreferences = "Ref"\n')
@@ -272,6 +317,7 @@ def test_a_bank_s_csv_may_have_no_currency_and_a_file_several(tmp_path: Path) ->
 def test_a_column_is_found_by_each_title_that_it_may_have(tmp_path: Path) -> None:
     (booked,), (created,) = read(tmp_path, ADYEN), read(tmp_path, ADYEN.replace("Booking Date", "Creation Date"))
     assert created.lines == booked.lines
+    assert read(tmp_path, STRIPE.replace("created", "created_utc").replace("_at", "_at_utc")) == read(tmp_path, STRIPE)
     both = ADYEN.replace("Booking Date", "Booking Date,Creation Date").replace(":00\n", ":00,2026-01-01\n")
     assert read(tmp_path, both)[0].lines == booked.lines
 
@@ -371,6 +417,8 @@ def test_bai2_is_read_as_banks_write_it(tmp_path: Path) -> None:
     for name, content in {
         "commas too many": BAI2.replace("10800,/", "10800,,,,/").replace(",6/", ",6,,/"),
         "commas too few": BAI2.replace("10000,,,015,10800,/", "10000,,015,10800/"),
+        "no count of records": BAI2.replace(",1,8/", ",1/").replace(",1,10/", ",1,/"),
+        "no comma for the currency": BAI2.replace("4711,EUR,", "4711,"),
         "blank control totals": BAI2.replace("49,22500,6/", "49,,/").replace("98,22500,1,8/", "98/"),
         "records that share a line": BAI2.replace("/\n16,698", "/   16,698").replace("/\n49,", "/ 49,"),
         "a text that was broken": BAI2.replace("RENT, JANUARY/", "RENT,\nJANUARY/"),
@@ -411,6 +459,37 @@ def test_mt940_is_read_as_banks_write_it(tmp_path: Path) -> None:
     assert read(tmp_path, below) == [one._replace(name="the statement at line 1") for one in plain]
     (line, fee) = read(tmp_path, MT940.replace("2612310102D", "270102    DR").replace("NMSCNONREF", "S   X"))[0].lines
     assert (line, fee.day, fee.amount, fee.references) == (plain[0].lines[0], date(2027, 1, 2), -450, ("X",))
+
+
+def test_mt940_that_can_mean_nothing_else_is_read_the_same(tmp_path: Path) -> None:
+    (plain,) = read(tmp_path, MT940)
+    for name, content in {
+        "points": MT940.replace(",", "."),
+        "a line ends behind the amount": MT940.replace("12,50N", "12,50\nN"),
+        "within it": MT940.replace("12,50N", "12,\n50N"),
+        "no type": MT940.replace("NMSCNONREF", "NONREF"),
+        "blanks before tags": MT940.replace("\n:6", "\n :6"),
+        "signs of transmission": f"\x01{MT940}-\x03",
+        "an envelope in the first line": "{1:F01BANK}{2:O940}{4:" + MT940,
+        "line ends of old": MT940.replace("\n", "@@"),
+        "no booking date": MT940.replace("2612310102", "2701020000"),
+    }.items():
+        assert read(tmp_path, content) == [plain], name
+    for told, text in {
+        "fee\n:86:INV-1006": "fee INV-1006",
+        "fee at 16\n:26:37 INV-7": "fee at 16 :26:37 INV-7",
+    }.items():
+        assert read(tmp_path, MT940.replace("monthly fee", told))[0].lines[1].text == text
+
+
+def test_camt_may_have_any_namespace_and_name_invoices_apart(tmp_path: Path) -> None:
+    standard, plain = "urn:iso:std:iso:20022:tech:xsd:camt.053.001.08", read(tmp_path, CAMT)
+    enveloped = CAMT.replace("<Document", "<Envelope><Document") + "</Envelope>"
+    for content in (CAMT.replace(standard, "ISO:camt.053.001.02:APC:003"), CAMT.replace(standard, ""), enveloped):
+        assert read(tmp_path, content) == plain
+    more = "<Strd><RfrdDocInf><Nb>INV-6</Nb></RfrdDocInf></Strd><Strd><AddtlRmtInf>INV-7</AddtlRmtInf></Strd></RmtInf>"
+    line, before = read(tmp_path, CAMT.replace("</RmtInf>", more))[0].lines[0], plain[0].lines[0]
+    assert (line.text, line.before) == ("rent for January INV-6 INV-7", (before.references, before.text))
 
 
 @pytest.mark.parametrize(("told", "day"), [("270230", 28), ("270229", 28), ("280230", 29), ("280229", 29)])
@@ -468,7 +547,11 @@ DTD = '<!DOCTYPE Document [<!ENTITY a "b">]>'
         ("a.xml", CAMT[:-200], "line [0-9]+: the XML is torn or damaged"),
         ("a.xml", CAMT.replace("camt.053", "camt.054"), "it is camt.054"),
         ("a.xml", MT940, "its name says camt.053 and its content MT940"),
-        ("a.sta", MT940.replace("D4,5", "D4.5"), "line 8: .* is not a booking"),
+        ("a.sta", MT940.replace("D4,5", "D4;5"), "line 8: .* is not a booking"),
+        ("a.sta", MT940.replace("D4,5", "D4.500"), "line 8: '4.500' is not an amount"),
+        ("a.xml", CAMT.replace("camt.053", "camt.052"), "it is camt.052, an interim report"),
+        ("a.xml", CAMT.replace("camt.053", "pain.001"), "it is pain.001, but no camt.053"),
+        ("a.bai", BAI2.replace("16,698,450", "16,698," + "4" * 5000), "line 7: '4{491} ... 4+' is not an amount"),
         ("a.sta", MT940.replace("D4,5", "D4,555"), "line 8: 4.555 is not exact"),
         ("a.sta", MT940.replace(":61:261231", ":61:261331"), "line 5: 261331 is not a date"),
         ("a.sta", MT940.partition(":62F:")[0], "has no closing balance: the file is torn"),

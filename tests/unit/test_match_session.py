@@ -16,13 +16,15 @@ from cli.matching.session import Chosen, Session
 from cli.server import Server
 from cli.values import id_text
 from engine.exit_codes import EngineStopped
+from matching import reading
 from matching.books import Books, better_accepted, item_of
 from matching.deciding import State
 from matching.lines import Line, Refused, Statement
+from matching.settlement import read_mapping
 from postingengine import Client, Fault, Side, Transfer, as_id, id_of_name
 from postingengine.faults import Told
 from tests.statement_client import DAY_NS, ListedClient
-from tests.statement_files import ADYEN, CAMT, camt, entry, payment
+from tests.statement_files import ADYEN, CAMT, MT940, camt, entry, payment
 
 OURS, OTHER = id_of_name("ours").bytes, id_of_name("other").bytes
 DAY = (date(2027, 1, 2) - date(1970, 1, 1)).days * DAY_NS
@@ -225,6 +227,68 @@ def as_read_before(_account: bytes, statements: list[Statement], *_: object) -> 
         return line._replace(references=line.before[0], text=line.before[1]) if line.before else line
 
     return [one._replace(lines=list(map(before, one.lines))) for one in statements]
+
+
+def test_a_statement_is_known_again_in_another_format(session: Session, tmp_path: Path) -> None:
+    assert session.take_all([saved(tmp_path, "a.xml", CAMT)]) == {}
+    longer = MT940.replace(":62F:C270102EUR108,00", ":61:270103C1,NTRFF-9\n:62F:C270103EUR109,00")
+    other = saved(tmp_path, "other.sta", longer.replace("INVOICE-17", "INVOICE-18"))
+    assert "other lines of 2027-01-02 were taken from that balance on" in str(session.take_all([other])[other])
+    for content, new in ((MT940, []), (longer, [100]), (CAMT, [100]), (longer, [100])):
+        assert session.take_all([saved(tmp_path, "b.txt", content)]) == {}
+        assert [one.amount for one in session.books.lines()] == [10000, 1250, -450, *new]
+
+
+def test_the_same_amounts_behind_a_missing_statement_are_not_taken_for_known(session: Session, tmp_path: Path) -> None:
+    assert session.take_all([saved(tmp_path, "a.sta", MT940)]) == {}
+    assert session.take_all([saved(tmp_path, "b.sta", MT940.replace("12/1", "14/1").replace("fee", "charge"))])
+
+
+def test_a_statement_that_adds_up_to_nothing_is_known_again_by_its_number(session: Session, tmp_path: Path) -> None:
+    swept = MT940.replace("D4,5", "D12,5").replace("108,00", "100,00")
+    for content, count in ((swept, 3), (swept.replace("monthly fee", "swept"), 3), (swept.replace("-17", "-18"), 5)):
+        assert session.take_all([saved(tmp_path, "a.sta", content)]) == {}
+        assert len(session.lines) == count
+
+
+def test_a_provider_s_row_is_known_again_in_any_language_and_time_zone(session: Session, tmp_path: Path) -> None:
+    english = "Date,Type,Status,Currency,Gross,Fee,Net,Transaction ID,Invoice Number\n"
+    english += "2027-01-02,General Withdrawal,Completed,EUR,-9.00,-1.00,-10.00,1AB23C,INV-1\n"
+    french = "Date,Type,Devise,Brut,Frais,Net,Numéro de transaction\n2027-01-01,Retrait,EUR,-9.00,-1.00,-10.00,1AB23C\n"
+    for content, count in ((english, 2), (french, 2), (french.replace("1AB23C", "2AB23C"), 4)):
+        assert session.take_all([saved(tmp_path, "a.csv", content)]) == {}
+        assert len(session.lines) == count
+
+
+@pytest.mark.parametrize(("first", "second"), [("a.xml", "b.csv"), ("b.csv", "a.xml"), ("b.csv", "c.csv")])
+def test_a_bank_s_csv_is_refused_where_another_file_told_its_days(
+    session: Session, tmp_path: Path, first: str, second: str
+) -> None:
+    mapping = saved(tmp_path, "own.toml", '[columns]\ndate = "Day"\nnet = "Sum"\ntext = "Text"\n')
+    session._told = reading.Told(mapping=read_mapping(mapping))
+    rows = "Day,Sum,Text\n2027-01-02,12.50,rent\n2027-01-02,-4.50,fee\n"
+    files = {"a.xml": CAMT, "b.csv": rows, "c.csv": rows.replace("rent", "RENT")}
+    assert session.take_all([saved(tmp_path, first, files[first])]) == {}
+    (why,) = session.take_all([saved(tmp_path, second, files[second])]).values()
+    assert "lines of 2027-01-02 with the same amounts were taken from another file" in str(why)
+    assert session.take_all([saved(tmp_path, "d.csv", rows.replace("01-02", "01-03"))]) == {}
+
+
+@pytest.mark.parametrize(
+    ("amount", "reference", "is_it"), [(1250, "", True), (1300, "invoice-17", True), (1300, "", False)]
+)
+def test_a_line_is_not_repaired_while_it_is_reserved(
+    session: Session, client: ListedClient, tmp_path: Path, amount: int, reference: str, *, is_it: bool
+) -> None:
+    assert session.take_all([saved(tmp_path, "a.xml", CAMT)]) == {}
+    held = Transfer(OURS, OTHER, amount, 1, reference=reference or bytes(16))
+    client.reserved.append(SimpleNamespace(transfer=held, remaining=amount))
+    found = session.matched()
+    item = next(found.decision.items())
+    if is_it:
+        with pytest.raises(Refused, match=f"nothing was posted: it may be what {id_text(as_id(held.id))} reserved"):
+            session.repair(found, item, OTHER)
+    assert session.repair(found, item, OTHER, anyway=is_it).amount == 1250
 
 
 def test_a_repair_is_posted_once(session: Session, client: ListedClient, tmp_path: Path) -> None:

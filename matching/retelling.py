@@ -1,0 +1,139 @@
+"""Lines that were taken, and that a file tells in other words: in another format, language or time zone, or read by
+another version. Taken again they would be missing here, and a repair would book them twice."""
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from datetime import date
+from itertools import chain
+from typing import Final
+
+from matching.lines import DAY_CHARACTERS, Kind, Line, Refused, Statement, Stored, digest_of, is_of_bank, stored
+from matching.numbers import counted_number
+from matching.ordering import Numbered, numbers_of
+from matching.placing import held_by, lines_in
+
+ZONE_DAYS_MAX: Final = 1
+"""By how much time zones move a row."""
+
+
+def as_taken(
+    account: bytes,
+    statements: Sequence[Statement],
+    known: Sequence[Stored],
+    gone: Collection[Stored],
+    numbers: Collection[Numbered] = (),
+) -> list[Statement]:
+    """Return statements whose lines say what the same ones do that were taken, or taken back."""
+    if not (known or gone):
+        return list(statements)
+    lines = [line for one in statements for line in one.lines]
+    left = _told_about(account, lines, chain(known, gone))
+    new = list[int]()
+    for place, line in enumerate(lines):
+        earlier = [line._replace(references=line.before[0], text=line.before[1])] if line.before else []
+        for one in (line, *earlier) if left else ():
+            if same := left.get(digest_of(account, stored(one))):
+                lines[place] = one
+                same.pop()
+                break
+        else:
+            new += [place] if line.amount else []
+    if statements[0].opening is None:
+        taken_back = {one.id for one in gone}
+        found = _by_keys(lines, new, (one for same in left.values() for one in same if one.id not in taken_back))
+    else:
+        found = _by_balances(statements, lines, new, known, numbers) if new else iter(())
+    for place, was in list(found):
+        lines[place] = Line(was.day, was.amount, (was.reference,), was.description[DAY_CHARACTERS:], Kind(was.kind))
+    told = iter(lines)
+    return [one._replace(lines=[next(told) for _ in one.lines]) for one in statements]
+
+
+def _told_about(account: bytes, lines: Iterable[Line], known: Iterable[Stored]) -> dict[bytes, list[Stored]]:
+    """Return what is known of about the days of some lines, by digests."""
+    told = {line.day.toordinal() for line in lines}
+    days = {day + by for day in told for by in range(-ZONE_DAYS_MAX, ZONE_DAYS_MAX + 1)}
+    found: dict[bytes, list[Stored]] = defaultdict(list)
+    for one in known:
+        if one.day.toordinal() in days:
+            found[digest_of(account, one)].append(one)
+    return found
+
+
+def _by_keys(lines: Sequence[Line], new: Sequence[int], others: Iterable[Stored]) -> Iterator[tuple[int, Stored]]:
+    """Yield the places of a provider's lines with the known ones that have their key and their amount."""
+    wanted = {(lines[place].key, lines[place].amount): place for place in new if lines[place].key}
+    for one in others if wanted else ():
+        if is_of_bank(one) or one.batch:
+            continue
+        for word in (one.reference, *one.text.split()):
+            place = wanted.get((word, one.amount))
+            if place is not None and abs((one.day - lines[place].day).days) <= ZONE_DAYS_MAX:
+                del wanted[word, one.amount]
+                yield place, one
+                break
+
+
+def _by_balances(
+    statements: Sequence[Statement],
+    lines: Sequence[Line],
+    new: Sequence[int],
+    known: Iterable[Stored],
+    numbers: Collection[Numbered],
+) -> Iterator[tuple[int, Stored]]:
+    """Yield the places of a bank's lines with the known ones of their days and amounts, from their opening balance on.
+
+    Where the file could also be one more statement, its number must say that it is none.
+    """
+    banks = [one for one in known if is_of_bank(one)]
+    held, opening = held_by(banks), statements[0].opening or 0
+    own, last = numbers_of(statements[:1]), max(numbers, default=None)
+    skips = last and any(one > last and one.number > last.number + 1 for one in own)
+    is_past = opening not in (held[-1], statements[-1].closing) and not skips
+    if not is_past and own.isdisjoint(numbers):
+        return
+    moving = [*sorted({place for place, line in enumerate(lines) if line.amount} - {*new}), *new]
+    days = {line.day for line in lines}
+    for start, first in enumerate(banks):
+        if held[start] != opening or first.kind == Kind.OPENING or first.day not in days:
+            continue
+        free: dict[tuple[date, int], list[int]] = defaultdict(list)
+        for place in reversed(moving):
+            free[lines[place].day, lines[place].amount].append(place)
+        run = banks[start : start + len(moving)]
+        found = [(same.pop(), one) for one in run if (same := free[one.day, one.amount])]
+        if len(found) == len(run) and all(_is_named(stored(lines[place]), one) for place, one in found):
+            yield from found
+            return
+
+
+def _is_named(line: Stored, other: Stored) -> bool:
+    """Whether no reference says that two lines are different ones."""
+    return any(one.reference in f"{its.reference} {its.text}" for one, its in ((line, other), (other, line)))
+
+
+def require_untold(
+    account: bytes, statements: Sequence[Statement], new: Sequence[Stored], known: Sequence[Stored]
+) -> None:
+    """Raise `Refused` where new lines look like what other files told of their days, and no balance can decide: a
+    bank's CSV beside its statement, or a CSV whose texts were changed."""
+    lines = [line for one in statements for line in one.lines]
+    new = [one for one in new if one.kind != Kind.OPENING and not one.batch]
+    if not new or not known or any(line.key for line in lines):
+        return
+    days = {one.day for one in new}
+    others = [one for one in known if one.kind != Kind.OPENING and one.day in days and not one.batch]
+    if is_of_bank(new[0]):
+        others = [one for one in others if not is_of_bank(one)]
+    told = {digest_of(account, one) for one in lines_in(statements)} if others else set()
+    for of_bank in (True, False):
+        same = [one for one in others if is_of_bank(one) == of_bank and digest_of(account, one) not in told]
+        is_alike = of_bank == is_of_bank(new[0])  # then references are in the same place
+        here, there = (
+            Counter((one.day, one.amount, is_alike and counted_number(one.reference)) for one in some)
+            for some in (same, new)
+        )
+        if same and (here <= there if is_alike else 2 * (here & there).total() > len(same)):
+            words = f"lines of {same[0].day} with the same amounts were taken from another file, in other words"
+            how = "begin behind them, or take that file back with --forget"
+            raise Refused(f"{words}, and would be there twice: {how}")
