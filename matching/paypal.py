@@ -48,7 +48,8 @@ _CURRENCY: Final = re.compile(r"[A-Z]{3}")
 _DIGITS: Final = re.compile(r"[0-9.,:/ -]+")
 _ID: Final = re.compile(r"(?=.*[0-9])[0-9A-Z]{2,}")
 _INVOICE: Final = re.compile(
-    r"invoice|rechnung|fa[ck]t|fatt|fatura|lasku|számla|αρ.*τιμολ|сч[её]т|发票|發票|請求書", re.IGNORECASE
+    r"invoice|rechnung|fa[ck]t|fatt|fatura|lasku|számla|αρ.*τιμολ|сч[её]т|发票|账单|帳單|חשבונית|發票|請求書",
+    re.IGNORECASE,
 )
 _BALANCE: Final = re.compile(
     r"balance|guthaben|sald|solde|stand|saldo|баланс|остат|残高|余额|餘額|bakiye", re.IGNORECASE
@@ -187,7 +188,8 @@ def unmoved(rows: Sequence[Row]) -> set[int]:
         step = steps.get(place, one.moved if one.balance == one.moved or one.has_impact else None)
         is_still = one.has_impact is None and is_whole and step == 0 and one.moved
         is_moved = one.balance is not None and (step == one.moved or (one.has_impact and step))
-        if one.has_impact is False or is_still or (one.is_open and not is_moved):
+        is_sent = one.balance is None and one.has_impact and one.moved < 0
+        if one.has_impact is False or is_still or (one.is_open and not (is_moved or is_sent)):
             found.add(place)
     return found | _held(rows, found)
 
@@ -216,7 +218,7 @@ def _held(rows: Sequence[Row], still: set[int]) -> set[int]:
         if one.moved >= 0 or one.has_impact is False or (place in still and not one.is_open):
             continue
         same = back.get((one.id, one.moved)) or (place in found and one.follows and back.get((one.follows, one.moved)))
-        if same and (place in found or one.is_open or (one.follows and one.status != rows[same[-1]].status)):
+        if same and (place in found or place in still or (one.follows and one.status != rows[same[-1]].status)):
             found |= {place, same.pop()}
     return found
 

@@ -17,7 +17,8 @@ LONG_LINE_CHARACTERS_MIN: Final = 60
 TAG_CHARACTERS: Final = 4
 """Some banks count them with the first line."""
 _PLUS: Final = re.compile(
-    r"(?:^|\n)([A-Z]{4})\+|\b(EREF|KREF|SVWZ|MREF|CRED|DEBT|IBAN|BIC|ABWA|ABWE|PURP|COAM|OAMT|BREF|RREF|PREF)[+:]",
+    r"(?:^|\n)([A-Z]{4})\+|(?:\b|(?-i:(?=[A-Z]{4}\+)))"
+    r"(EREF|KREF|SVWZ|MREF|CRED|DEBT|IBAN|BIC|ABWA|ABWE|PURP|COAM|OAMT|BREF|RREF|PREF)[+:]",
     re.IGNORECASE,
 )
 """SEPA's parts in Germany: any where a field begins, and those that are known anywhere."""

@@ -88,6 +88,7 @@ TOLD: dict[str, tuple[str, tuple[str, ...], str]] = {
         ("INV-7",),
         "M1 DE98ZZZ GDDS 1,00 2,00 B R Max",
     ),
+    "glued together": ("166?20EREF+INV-7MREF+M1SVWZ+all", ("INV-7",), "M1 all"),
     "without fields": ("EREF: INV-7 SVWZ: Rechnung 5", ("INV-7",), "Rechnung 5"),
     "Dutch parts": (
         "/EREF/ORDER-88812//CNTP/NL32INGB0000012346/INGBNL2A/J JANSEN///REMI/\nUSTD//Bestelling/",
@@ -259,6 +260,7 @@ def test_paypal_is_read_in_each_language_and_what_is_held_is_given_back(tmp_path
 MOVES: dict[str, tuple[str, list[int]]] = {
     # rows: status, net amount, id, the one that it follows, balance -> what moved
     "a withdrawal that is pending": ("done 90 1 - 90; Pending -50 2 - 40; Pending 7 3 - 40", [90, -50]),
+    "in another currency": ("done 90 1 - 90; Pending -50 2 - 40; done 50 3 2 90", [90, -50, 50]),
     "a purchase and its deposit": ("done -20 1 - -20; Pending 20 2 1 0", [-20, 20]),
     "an authorisation that is done": ("done 90 1 - 90; done -20 2 - 90; done -20 3 2 70", [90, -20]),
     "a cart, and its refund": ("done 90 1 - 90; done 90 1 - 90; done -90 2 1 0", [90, -90]),
@@ -280,6 +282,7 @@ def test_paypal_s_balance_says_what_moved(tmp_path: Path) -> None:
         turned = [",".join(reversed(row.split(","))) for row in (known, *rows)]
         for lines in ([known, *rows], ["a,b,c,d,e,f,g,h,i,j,k,l,Faktura,Saldo", *rows], turned):
             assert [one.amount / 100 for one in read(tmp_path, "\n".join(lines))[0].lines] == moved, name
+    assert read(tmp_path, PAYPAL.replace('l","Completed', 'l","Pending')) == read(tmp_path, PAYPAL), "without balances"
 
 
 def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None:
