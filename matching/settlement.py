@@ -221,7 +221,7 @@ def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, list[Row]]:
             lacking = mapping.lacking(titles)
             if not lacking:
                 return mapping, list(rows_below(text, one, titles))
-            if 2 * len(lacking) <= len(mapping.titles) or len(mappings) == 1:
+            if 3 * len(lacking) <= 2 * len(mapping.titles) or len(mappings) == 1:
                 nearest = min(nearest, _Near(len(lacking), mapping.name, lacking))
     if any(one.name == paypal.NAME for one in mappings) and (found := _paypal(text, possible)) is not None:
         return found
