@@ -46,11 +46,11 @@ class Line:
         try:
             async with asyncio.timeout(WAIT_S_MAX):
                 await turn
-        except TimeoutError:
-            raise self._turned_away() from None
-        except BaseException:
-            if turn.done() and not turn.cancelled():  # it came just as the caller gave up
+        except BaseException as ended:
+            if turn.done() and not turn.cancelled():  # it came just as the time was over, or the caller gave up
                 self.let_next()
+            if isinstance(ended, TimeoutError):
+                raise self._turned_away() from None
             raise
         return Place(self)
 

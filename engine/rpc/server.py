@@ -50,6 +50,9 @@ CALLERS_FEW: Final = 800
 """The usual limit of 1024 open files leaves more."""
 OPTIONS: Final = (
     ("grpc.max_concurrent_streams", CONCURRENT_STREAMS_MAX),
+    # Calls that Python has not taken yet: from 1000 on gRPC would end some as CANCELLED, without a word.
+    ("grpc.server.max_pending_requests", CONCURRENT_STREAMS_MAX),
+    ("grpc.server.max_pending_requests_hard_limit", 2 * CONCURRENT_STREAMS_MAX),
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     ("grpc.http2.ping_timeout_ms", PING_MS_MAX),
     ("grpc.http2.max_pings_without_data", 0),

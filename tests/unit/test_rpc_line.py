@@ -54,6 +54,17 @@ async def test_a_read_that_takes_long_leaves_its_place_and_who_waits_too_long_he
     assert line._free == 1
 
 
+async def test_a_turn_that_comes_as_the_time_is_over_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lines, "WAIT_S_MAX", 0.0)
+    line = Line(1)
+    first = await line.enter()
+    late = asyncio.create_task(line.enter())
+    asyncio.get_running_loop().call_soon(first.leave)  # behind its first step, and before the loop looks at the time
+    with pytest.raises(CallFailed):
+        await late
+    assert line._free == 1
+
+
 async def test_a_payment_goes_past_the_line_and_a_request_that_no_server_takes_is_refused_at_once() -> None:
     assert line_of("PostTransfers") is line_of("CreateAccounts") is None
     assert line_of("ListEntries") is not None
