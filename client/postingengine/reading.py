@@ -1,9 +1,11 @@
 """Reads: accounts, transfers, statements, balances of the past, ledgers. Nothing is cached but the ledgers."""
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from enum import Enum
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 import grpc
 from google.rpc.status_pb2 import Status
@@ -21,13 +23,22 @@ from postingengine.transfers import Time, time_ns
 from postingengine.v1 import posting_service_pb2 as messages
 from postingengine.v1 import types_pb2
 
-if TYPE_CHECKING:
-    pass
-
 Answer = TypeVar("Answer")
 Value = TypeVar("Value")
 
 PAGE_ENTRIES: Final = 1000
+READS_MAX: Final = 128
+"""Of one method at a time. Others wait here, which costs nobody anything: as calls they would hold up payments."""
+HELD_S_MAX: Final = 2.0
+"""A read that takes longer, as where a group is silent, leaves its place to the next one."""
+WAITED_MAX: Final = 0.8
+"""Of the time that a read has: sent later it would only cost the servers, and end as if they were silent."""
+_NO_TURN: Final = Told(
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    "too many reads were asked of this client at once, and this one's turn did not come in time: ask for fewer"
+    " at a time, or wait longer",
+    logged="no",
+)
 
 
 class Consistency(Enum):
@@ -45,6 +56,28 @@ Freshness = Consistency | Mapping[int, int]
 """Or, by group, the log index that a read must at least include."""
 
 
+@asynccontextmanager
+async def _turn(line: asyncio.Semaphore, attempts: Attempts) -> AsyncIterator[None]:
+    """Wait for a place in a line; raises `DeadlineExceeded`."""
+    try:
+        async with asyncio.timeout(attempts.left_s() * WAITED_MAX if line.locked() else None):
+            await line.acquire()
+    except TimeoutError:
+        raise fault_of(_NO_TURN, outcome_unknown=False, attempts=attempts.count) from None
+    held = [line]
+
+    def leave() -> None:
+        if held:
+            held.pop().release()
+
+    timer = asyncio.get_running_loop().call_later(HELD_S_MAX, leave)
+    try:
+        yield
+    finally:
+        timer.cancel()
+        leave()
+
+
 class Reads:
     """The reads of one client; deadlines are on the loop's clock. Each raises `Fault`."""
 
@@ -52,6 +85,7 @@ class Reads:
         """`own_writes` gives, by group, the highest log index that this client knows to be applied."""
         self._endpoints, self._own_writes = endpoints, own_writes
         self.known_ledgers: Ledgers = {}
+        self._lines = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(READS_MAX))
 
     async def accounts(self, ids: Iterable[Id], freshness: Freshness, deadline_s: float) -> list[AccountState | None]:
         """Read accounts in the order of the ids; None where there is no such account."""
@@ -220,7 +254,8 @@ class Reads:
         """Ask until no item has a fault that another attempt may help; raises any fault but "not found"."""
         attempts, rounds = Attempts(self._endpoints, deadline_s, changes=False), 0
         while True:
-            answer = read(await attempts.call(path, request))
+            async with _turn(self._lines[path], attempts):
+                answer = read(await attempts.call(path, request))
             told = [told_by(status) for status in faults_in(answer)]
             serious = [one for one in told if one.code != grpc.StatusCode.NOT_FOUND]
             if not serious:

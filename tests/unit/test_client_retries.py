@@ -24,6 +24,7 @@ from postingengine import (
     Transfer,
     Unavailable,
     new_id,
+    reading,
 )
 from postingengine import (
     Fault as ClientFault,
@@ -328,3 +329,27 @@ async def test_a_fault_that_logged_nothing_names_no_id_to_ask_again_with() -> No
         with pytest.raises(NotAdmitted) as caught:
             await client.post(A, B, 5, ledger=1)
     assert (caught.value.ids, caught.value.outcome_unknown) == ((), False)
+
+
+async def test_reads_wait_in_the_client_where_posts_pass_them_and_who_gets_no_turn_hears_why(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(reading, "READS_MAX", 1)
+    monkeypatch.setattr(reading, "HELD_S_MAX", 3600.0)
+    has_come, may_end = asyncio.Event(), asyncio.Event()
+
+    class Slow(FakePosting):
+        async def ListLedgers(self, request: Any, context: Any) -> Any:  # noqa: N802 - the contract names it
+            has_come.set()
+            await may_end.wait()
+            return await super().ListLedgers(request, context)
+
+    async with serving(Slow()) as address, AsyncClient(address) as client:
+        first, second = (asyncio.create_task(client.ledgers()) for _ in range(2))
+        await has_come.wait()
+        with pytest.raises(DeadlineExceeded, match="too many reads were asked of this client") as failed:
+            await client.ledgers(timeout_s=0.01)
+        assert failed.value.retryable
+        assert (await client.post(A, B, 1, ledger=1)).posted
+        may_end.set()
+        assert await first == await second
