@@ -23,7 +23,7 @@ from postingengine.sending.batch import Batch, Waiter
 from postingengine.sending.bulk import Items, Settling
 from postingengine.sending.coalescer import CALLS_IN_FLIGHT_MAX, QUEUE_TRANSFERS_MAX, Coalescer
 from postingengine.sending.endpoints import Endpoints, addresses_of
-from postingengine.sending.items import NewAccounts, PackedTransfers, Updates
+from postingengine.sending.items import CREATE, UPDATE, AccountItems, PackedTransfers
 from postingengine.shared import items_of
 from postingengine.statements import Basis, Entry, Listed, PostedBalance, StoredTransfer
 from postingengine.subscriptions import Subscription
@@ -183,7 +183,7 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
         """Create up to 8190 accounts; one `Result` or `Fault` per account, in order."""
         until_s = self._deadline_s(timeout_s)
         asked = each(account_message, *await self._measured(accounts, until_s))
-        return await self._settle(NewAccounts(asked), until_s)
+        return await self._settle(AccountItems(asked, CREATE), until_s)
 
     async def create_account(self, account: Account, *, timeout_s: float | None = None) -> Result:
         """Create one account."""
@@ -195,7 +195,7 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
         """Change limits, freeze, thaw or close up to 8190 accounts; one `Result` or `Fault` per update, in order."""
         until_s = self._deadline_s(timeout_s)
         asked = each(update_message, *await self._measured(updates, until_s))
-        return await self._settle(Updates(asked), until_s)
+        return await self._settle(AccountItems(asked, UPDATE), until_s)
 
     async def update_account(self, update: AccountUpdate, *, timeout_s: float | None = None) -> Result:
         """Change one account's limit, freeze, thaw or close it."""

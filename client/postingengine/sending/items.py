@@ -1,7 +1,9 @@
 """What is asked item by item: packed transfers, accounts to create, accounts to update."""
 
-from collections.abc import Collection, Sequence
-from typing import Final
+from collections.abc import Callable, Collection, Sequence
+from typing import Final, NamedTuple
+
+from google.protobuf.message import Message
 
 from postingengine import wire
 from postingengine.faults import invalid
@@ -10,9 +12,23 @@ from postingengine.results import PackedIds
 from postingengine.sending.bulk import Answers
 from postingengine.sending.endpoints import Endpoint
 from postingengine.transfers import BATCH_TRANSFERS_MAX, RECORD_BYTES, chain_of
-from postingengine.v1 import account_pb2, posting_service_pb2
+from postingengine.v1 import account_pb2
+from postingengine.v1 import posting_service_pb2 as api
 
 ODD: Final = "BATCH_LENGTH_ODD"
+
+
+class Method(NamedTuple):
+    """A call about accounts, and the field of its request that has the items."""
+
+    path: str
+    field: str
+    request: Callable[..., Message]
+    response: type[api.CreateAccountsResponse | api.UpdateAccountsResponse]
+
+
+CREATE: Final = Method(wire.CREATE_ACCOUNTS, "accounts", api.CreateAccountsRequest, api.CreateAccountsResponse)
+UPDATE: Final = Method(wire.UPDATE_ACCOUNTS, "updates", api.UpdateAccountsRequest, api.UpdateAccountsResponse)
 
 
 class PackedTransfers:
@@ -39,41 +55,19 @@ class PackedTransfers:
         return chain_of(self._packed, item)
 
 
-class NewAccounts:
-    """Accounts to create."""
+class AccountItems:
+    """Accounts to create, or updates of accounts."""
 
-    def __init__(self, accounts: Sequence[account_pb2.Account]) -> None:
-        _require_count(len(accounts), "accounts")
-        self._accounts = accounts
-        self.ids: Sequence[bytes] = [account.id for account in accounts]
-
-    async def ask(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> Answers:
-        """Create these."""
-        accounts = [self._accounts[item] for item in items]
-        request = posting_service_pb2.CreateAccountsRequest(accounts=accounts, attempt=attempt).SerializeToString()
-        answer = await endpoint.call(wire.CREATE_ACCOUNTS, request, timeout_s)
-        response = posting_service_pb2.CreateAccountsResponse.FromString(answer)
-        return account_answers(response.results, response.log_indexes)
-
-    def chain_of(self, item: int) -> range:
-        """Each item stands alone."""
-        return range(item, item + 1)
-
-
-class Updates:
-    """Updates of accounts."""
-
-    def __init__(self, updates: Sequence[account_pb2.AccountUpdate]) -> None:
-        _require_count(len(updates), "updates")
-        self._updates = updates
-        self.ids: Sequence[bytes] = [update.id for update in updates]
+    def __init__(self, items: Sequence[account_pb2.Account | account_pb2.AccountUpdate], method: Method) -> None:
+        _require_count(len(items), method.field)
+        self._items, self._method = items, method
+        self.ids: Sequence[bytes] = [item.id for item in items]
 
     async def ask(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> Answers:
-        """Make these."""
-        updates = [self._updates[item] for item in items]
-        request = posting_service_pb2.UpdateAccountsRequest(updates=updates, attempt=attempt).SerializeToString()
-        answer = await endpoint.call(wire.UPDATE_ACCOUNTS, request, timeout_s)
-        response = posting_service_pb2.UpdateAccountsResponse.FromString(answer)
+        """Ask for these."""
+        path, field, asked, answered = self._method
+        request = asked(**{field: [self._items[item] for item in items]}, attempt=attempt).SerializeToString()
+        response = answered.FromString(await endpoint.call(path, request, timeout_s))
         return account_answers(response.results, response.log_indexes)
 
     def chain_of(self, item: int) -> range:
