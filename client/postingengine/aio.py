@@ -306,7 +306,6 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
         """Close the connections, and make none before `go_on`; what is under way is asked again then."""
         if self._running is not None:
             await self._running.endpoints.let_go()
-            await forking.calls_ended()
 
     def go_on(self) -> None:
         """Connect again as needed."""

@@ -28,7 +28,7 @@ from postingengine.following import Following
 from postingengine.ids import ID_BYTES
 from postingengine.posting import Posting
 from postingengine.results import Result, results_of_chain
-from postingengine.sending import forking
+from postingengine.sending import forking, greenlets
 from postingengine.sending.coalescer import CALLS_IN_FLIGHT_MAX, CLOSED, QUEUE_TRANSFERS_MAX
 from postingengine.sending.direct import RECORDS_MAX, Direct, Submission, Tried, places_of
 from postingengine.sending.endpoints import addresses_of
@@ -154,23 +154,26 @@ class Client(Following):
         self._inbox: deque[Submission] = deque()
         self._is_woken = False
         self._waiting_for_room: set[asyncio.Task[None]] = set()
-        self._starting = threading.Lock()
+        self._thread: threading.Thread | None = None
+        """None also where the loop is that of all clients."""
         self._running_loop: asyncio.AbstractEventLoop | None = None
         """The background thread's; None until it is needed."""
-        self._asking = threading.RLock()  # a signal may come while it is held
+        # A signal may come while it is held; and so may another greenlet, if threads have become such since.
+        self._asking = threading.RLock()
         self._asked: set[Future[Any]] = set()
-        """What threads wait for, other than posts. `_asking` is held to add to it, and to close the loop."""
+        """What threads wait for, other than posts. `_asking` is held to add to it, and to start or close the loop."""
 
     @property
     def _loop(self) -> asyncio.AbstractEventLoop:
         """The background thread's loop, which this starts."""
         if self._running_loop is None:
-            with self._starting:
-                if self._running_loop is None:
+            with self._asking:
+                loop = self._running_loop or greenlets.shared_loop()
+                if loop is None:
                     loop = asyncio.new_event_loop()
-                    self._thread = threading.Thread(target=loop.run_forever, name="posting-engine-client", daemon=True)
+                    self._thread = threading.Thread(target=loop.run_forever, name=greenlets.THREAD, daemon=True)
                     self._thread.start()
-                    self._running_loop = loop
+                self._running_loop = loop
         return self._running_loop
 
     def __enter__(self) -> "Client":
@@ -195,6 +198,7 @@ class Client(Following):
                 futures.wait(tuple(self._asked), LAST_S_MAX)
                 self._cut_off()
                 self._run(self._client.close(), STOP_S_MAX)  # what they have opened again
+        if self._running_loop is not None and self._thread is not None:
             self._run(forking.calls_ended(), STOP_S_MAX)
             self._running_loop.call_soon_threadsafe(self._running_loop.stop)
             self._thread.join(STOP_S_MAX)
@@ -219,12 +223,16 @@ class Client(Following):
 
     def let_go(self, until_s: float) -> None:
         """See `forking.Forkable`."""
+        self._before_fork(self._client.let_go, until_s)
+
+    def leave_grpc(self, until_s: float) -> None:
+        """See `forking.Forkable`."""
+        self._before_fork(forking.calls_ended, until_s)
+
+    def _before_fork(self, step: Callable[[], Coroutine[Any, Any, None]], until_s: float) -> None:
         if self._running_loop is not None and not self._running_loop.is_closed():
-            # The second returns when the thread is out of gRPC, which ends with the last reference to a channel: a lock
-            # that is held there at the fork would be held in the child for ever.
-            for step in (self._client.let_go, forking.calls_ended):
-                done = asyncio.run_coroutine_threadsafe(step(), self._running_loop)
-                futures.wait([done], max(until_s - time.monotonic(), 0))
+            done = asyncio.run_coroutine_threadsafe(step(), self._running_loop)
+            futures.wait([done], max(until_s - time.monotonic(), 0))
 
     def go_on(self) -> None:
         """See `forking.Forkable`."""

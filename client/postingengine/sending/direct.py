@@ -111,8 +111,13 @@ class Direct:
         """Let a post that is under way end, disconnect, and let nobody in any more. Idempotent."""
         if self._thread == threading.get_ident():
             return  # a signal's handler closes in the midst of a post, which ends behind it
-        if self._one_at_a_time.acquire(timeout=timeout_s):
-            self.leave()
+        until_s = time.monotonic() + timeout_s
+        # Not by the lock: made before threads became greenlets, it would hold up the one that has it.
+        while not self._one_at_a_time.acquire(blocking=False):
+            if time.monotonic() >= until_s:
+                return
+            time.sleep(forking.LOOK_S)
+        self.leave()
 
     def leave(self) -> None:
         """Disconnect; a forked child does so of what it has from its parent, which keeps the connection."""

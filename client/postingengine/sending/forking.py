@@ -46,6 +46,10 @@ class Forkable(Protocol):
     def let_go(self, until_s: float) -> None:
         """Close the connections, at the latest by then on the monotonic clock, and make none before `go_on`."""
 
+    def leave_grpc(self, until_s: float) -> None:
+        """Once all have let go: return when the thread is out of gRPC, which ends with the last reference to a channel.
+        A lock that is held there at the fork would be held in the child for ever."""
+
     def go_on(self) -> None:
         """In the parent: connect again as needed."""
 
@@ -71,6 +75,8 @@ class _Forks:
         self._held = list(self.clients)
         for client in self._held:
             client.let_go(until_s)
+        for client in self._held:
+            client.leave_grpc(until_s)
 
     def before(self) -> None:
         self._one_at_a_time.acquire()

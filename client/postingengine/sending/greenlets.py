@@ -3,13 +3,20 @@
 All of the client but gRPC is plain Python, which gevent and eventlet patch: its event loop runs in a greenlet of its
 own, and waits as they do. gRPC for asyncio has one thread that waits within C code. As a greenlet, that would hold up
 every other one for ever; so here it is given a thread of the operating system.
+
+To asyncio all greenlets are one thread, which runs one loop at most. So all clients share theirs, and while it waits it
+does not count as running: Django would refuse its database to every greenlet, and `asyncio.run` to start.
 """
 
+import asyncio
 import importlib
+import os
+import selectors
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from types import ModuleType
 from typing import Any, Final
 
@@ -17,6 +24,7 @@ import grpc
 
 from postingengine.faults import Told, Unavailable
 
+THREAD: Final = "posting-engine-client"
 _PATCHING: Final = threading.RLock()
 _NOT_SERVED: Final = Told(
     grpc.StatusCode.UNAVAILABLE,
@@ -68,6 +76,48 @@ class _Thread:
     def join(self, timeout: float | None = None) -> None:
         if self._ended.acquire(True, -1 if timeout is None else timeout):
             self._ended.release()
+
+
+def shared_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the loop of all clients, which runs for ever; None in a process whose threads are threads."""
+    if _native() is None:
+        return None
+    shared = _shared(os.getpid())
+    shared.start()
+    return shared.loop
+
+
+class _Shared:
+    """An event loop in a greenlet, which other greenlets do not notice."""
+
+    def __init__(self, pid: int) -> None:
+        selector: Any = selectors.DefaultSelector()
+        self._select, selector.select = selector.select, self._wait
+        self.loop, self._pid, self._is_started = asyncio.SelectorEventLoop(selector), pid, False
+        self._others: asyncio.AbstractEventLoop | None = None
+        """The loop that ran when this one's turn began."""
+
+    def start(self) -> None:
+        if not self._is_started:
+            self._is_started = True  # first: other greenlets get their turn while this one starts
+            threading.Thread(target=self._run, name=THREAD, daemon=True).start()
+
+    def _run(self) -> None:
+        self._others = asyncio._get_running_loop()
+        asyncio._set_running_loop(None)
+        self.loop.run_forever()
+
+    def _wait(self, timeout: float | None = None) -> Any:
+        asyncio._set_running_loop(self._others)
+        ready = self._select(timeout)
+        if os.getpid() != self._pid:  # greenlets live on behind a fork: this one would take its parent's wake-ups
+            threading.Event().wait()
+        self._others = asyncio._get_running_loop()
+        asyncio._set_running_loop(self.loop)
+        return ready
+
+
+_shared: Final = cache(_Shared)
 
 
 def is_polling() -> bool:
