@@ -311,7 +311,8 @@ def kafka(
 ) -> None:
     """Send each event to the Kafka brokers at SERVERS (HOST:PORT,...), as a CloudEvent in JSON.
 
-    It arrives at least once: the `id` and `source` of its envelope tell repeats.
+    Before it goes on after a failure the relay reads the topic's last messages, and leaves out what is there. Where it
+    may not read, or one lands late, an event comes again: the `id` and `source` of its envelope tell repeats.
     """
     module = _module("kafka", "kafka")
     sink = module.KafkaSink(servers, topic, properties, by_reference=order_by == "reference")
@@ -344,7 +345,8 @@ def nats(
 ) -> None:
     """Send each event to JetStream of the NATS servers at SERVERS (nats://HOST:PORT,...), as a CloudEvent in JSON.
 
-    They arrive in order. A stream drops what comes again within its duplicate window, by default two minutes.
+    They arrive in order, each once. A stream drops what comes again within its duplicate window, by default two
+    minutes; for longer outages the relay reads its last messages before it goes on, and leaves out what is there.
     """
     sink = _module("nats", "nats").NatsSink(servers, subject, credentials)
     _follow(server, sink, subscription, chosen, once=once)
@@ -381,16 +383,17 @@ def _wanted(server: Server, chosen: Chosen, subscription: str | None, *, once: b
 
 def _carry(server: Server, client: Client, sink: Sink, begin: Begin, *, once: bool, **wanted: Unpack[Wanted]) -> None:
     relay = Relay(
-        client, partial(_cluster_of, server, wanted.get("subscription")), sink, begin, say_on_stderr, **wanted
+        client, partial(_cluster_of, server, sink, wanted.get("subscription")), sink, begin, say_on_stderr, **wanted
     )
     relay.run(once=once, patience_s=server.deadline_s)
 
 
-def _cluster_of(server: Server, subscription: str | None, begins_now: bool) -> str:
+def _cluster_of(server: Server, sink: Sink, subscription: str | None, begins_now: bool) -> str:
     """Return the id of the cluster; say so if another relay, to another target perhaps, had the subscription before, or
     if nobody had it, and the relay `begins_now`. Raises `EngineStopped`."""
     told = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
     if any(one.subscription == subscription for group in told.groups for one in group.subscriptions):
+        sink.may_have_more = True
         words = f"goes on where the subscription {subscription} was left"
         say_on_stderr(f"{words}: for another target than then, name another --subscription")
     elif begins_now:

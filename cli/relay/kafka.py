@@ -1,18 +1,24 @@
 """The Kafka sink: an idempotent producer, which keeps the order of each key; the engine keeps the place."""
 
 import logging
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from time import monotonic
-from typing import Any, Final
+from time import monotonic, sleep
+from typing import Any, Final, TypeVar
 
-from confluent_kafka import KafkaError, KafkaException, Message, Producer
+from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from cli.books.following import ACCOUNTS
-from cli.relay.envelope import CONTENT_TYPE, envelope
-from cli.relay.running import Sink, SinkAway
+from cli.relay.broker import PAGE, Broker
+from cli.relay.envelope import CONTENT_TYPE
+from cli.relay.running import SinkAway
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Event, EventBatch, EventKind
 from postingengine.ids import NO_ID
+
+Value = TypeVar("Value")
 
 SILENT_S_MAX: Final = 20.0
 """Once no event was acknowledged for so long, the batch comes again."""
@@ -24,10 +30,18 @@ LOGGER: Final = logging.getLogger("posting-engine.kafka")
 """Takes what the library says of each connection; the relay tells what matters."""
 TOPIC_MS_MAX: Final = 10_000
 """A topic that brokers do not know for so long is none: that is said before `SILENT_S_MAX` is over."""
+READING: Final = {
+    "enable.auto.commit": False,
+    "enable.partition.eof": True,
+    "auto.offset.reset": "earliest",
+    "fetch.wait.max.ms": 50,
+    "queued.min.messages": PAGE,
+}
+"""Of who looks at the last messages. It joins no group, though the library wants the name of one."""
 HEADERS: Final[list[tuple[str, str | bytes | None]]] = [("content-type", CONTENT_TYPE.encode())]
 
 
-class KafkaSink(Sink):
+class KafkaSink(Broker[int]):
     """Sends events to one topic, by the key of their reference or of the account debited."""
 
     def __init__(self, servers: str, topic: str, properties: Path | None, *, by_reference: bool) -> None:
@@ -42,6 +56,7 @@ class KafkaSink(Sink):
         }
         self._servers, self._topic, self._by_reference = servers, topic, by_reference
         self._producer: Producer | None = None
+        self._consumer: Consumer | None = None
         self._failed: KafkaError | None = None
         self._trouble = ""
         """What the library said last of a broker."""
@@ -50,7 +65,7 @@ class KafkaSink(Sink):
 
     def open(self) -> str | None:
         """See `Sink`."""
-        self._failed, self._trouble = None, ""
+        self._failed, self._trouble, self._seen = None, "", None
         try:
             self._producer = Producer(self._settings, logger=LOGGER)
         except (KafkaException, ValueError) as error:
@@ -64,11 +79,15 @@ class KafkaSink(Sink):
         if producer is None:
             raise SinkAway("Kafka is not connected")
         try:
-            for event in batch:
-                self._produce(producer, event)
+            for event, value in self._unsent(batch):
+                self._produce(producer, self._key(event), value)
             self._settle(producer)
         except KafkaException as error:
             raise SinkAway(f"Kafka at {self._servers} takes nothing: {why(error)}") from error
+        finally:
+            consumer, self._consumer = self._consumer, None
+            if consumer is not None:
+                consumer.close()
 
     def close(self) -> None:
         """See `Sink`."""
@@ -93,8 +112,52 @@ class KafkaSink(Sink):
             if monotonic() >= until_s:
                 raise SinkAway(f"Kafka at {self._servers} takes nothing: {self._trouble or said}")
 
-    def _produce(self, producer: Producer, event: Event) -> None:
-        key, value = self._key(event), envelope(event, self.cluster)
+    def _logs(self) -> dict[int, range]:
+        """See `Broker`."""
+        with self._looking() as consumer:
+            found = dict[int, range]()
+            for number in _asked(partial(consumer.list_topics, self._topic)).topics[self._topic].partitions:
+                found[number] = range(
+                    *_asked(partial(consumer.get_watermark_offsets, TopicPartition(self._topic, number)))
+                )
+            return found
+
+    def _read(self, wanted: Mapping[int, range]) -> dict[int, list[bytes]]:
+        """See `Broker`."""
+        found, left = {number: list[bytes]() for number in wanted}, set(wanted)
+        with self._looking() as consumer:
+            consumer.incremental_assign(
+                [TopicPartition(self._topic, number, one.start) for number, one in wanted.items()]
+            )
+            until_s = monotonic() + REACHED_S_MAX
+            while left:
+                if monotonic() >= until_s:
+                    raise KafkaException(f"partition {min(left)} is silent")
+                message = consumer.poll(SLICE_S)
+                if message is None:
+                    continue
+                number, error = message.partition(), message.error()
+                if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+                    raise KafkaException(error)
+                if number in left and (error is None or error.code() == KafkaError._PARTITION_EOF):
+                    until_s = monotonic() + REACHED_S_MAX
+                    found[number] += [message.value() or b""] if error is None else []
+                    if error is not None or (message.offset() or 0) >= wanted[number][-1]:
+                        left.remove(number)
+                        consumer.incremental_unassign([TopicPartition(self._topic, number)])
+        return found
+
+    @contextmanager
+    def _looking(self) -> Iterator[Consumer]:
+        """Yield who reads the topic until the batch is written; raises `SinkAway`."""
+        try:
+            if self._consumer is None:
+                self._consumer = Consumer({"group.id": self._topic, **self._settings, **READING}, logger=LOGGER)
+            yield self._consumer
+        except KafkaException as error:
+            raise SinkAway(f"Kafka at {self._servers} does not show the last messages: {why(error)}") from error
+
+    def _produce(self, producer: Producer, key: bytes | None, value: bytes) -> None:
         while True:
             try:
                 producer.produce(self._topic, value, key, headers=HEADERS, on_delivery=self._delivered)
@@ -135,6 +198,19 @@ class KafkaSink(Sink):
     def _note(self, error: KafkaError) -> None:
         if error.code() != KafkaError._ALL_BROKERS_DOWN:  # which says less than those before it
             self._trouble = error.str().partition(" (after")[0]
+
+
+def _asked(ask: Callable[..., Value]) -> Value:
+    """Ask until a broker answers, each time for a little longer; raises `KafkaException`."""
+    until_s, timeout_s = monotonic() + REACHED_S_MAX, SLICE_S
+    while True:
+        try:
+            return ask(timeout=timeout_s)
+        except KafkaException:
+            if monotonic() >= until_s:
+                raise
+        sleep(SLICE_S)
+        timeout_s += SLICE_S
 
 
 def read_properties(path: Path) -> dict[str, str]:

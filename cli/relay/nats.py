@@ -1,29 +1,36 @@
 """The NATS sink: events go to JetStream one after the other, each under its own message id, so that repeats vanish."""
 
 import asyncio
+import json
+from collections.abc import Coroutine, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
 
 import nats
 from nats.aio.client import Client as Connection
 from nats.errors import Error as NatsError
+from nats.errors import NoRespondersError
 from nats.js.errors import NoStreamResponseError, NotFoundError, ServiceUnavailableError
 
-from cli.relay.envelope import CONTENT_TYPE, envelope, name_of
-from cli.relay.running import Sink, SinkAway, say_on_stderr
+from cli.relay.broker import Broker
+from cli.relay.envelope import CONTENT_TYPE, name_of
+from cli.relay.running import SinkAway, say_on_stderr
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import EventBatch, EventKind
+from postingengine import Event, EventBatch, EventKind
+
+Value = TypeVar("Value")
 
 ANSWER_S_MAX: Final = 10.0
 EACH_ONCE: Final = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_time_wait": 0.1}
 """How the library connects: the relay itself waits and comes again."""
 STREAMS_S_MAX: Final = 2.0
 """For the names of streams, which a user may not be allowed to ask for: then nobody answers."""
+STREAM_NAMES: Final = "$JS.API.STREAM.NAMES"
 WILDCARDS: Final = frozenset({"*", ">"})
 
 
-class NatsSink(Sink):
+class NatsSink(Broker[str]):
     """Publishes to SUBJECT.LEDGER.KIND, and waits for each acknowledgement: what comes later stands behind it."""
 
     def __init__(self, servers: str, subject: str, credentials: Path | None) -> None:
@@ -41,7 +48,7 @@ class NatsSink(Sink):
 
     def open(self) -> str | None:
         """See `Sink`."""
-        self._runner, self._trouble = asyncio.Runner(), None
+        self._runner, self._trouble, self._seen = asyncio.Runner(), None, None
         try:
             self._connection = self._runner.run(self._connect())
             if not (self._is_told or self._runner.run(self._is_taken(self._connection))):
@@ -56,7 +63,7 @@ class NatsSink(Sink):
         if self._runner is None or self._connection is None:
             raise SinkAway("NATS is not connected")
         try:
-            self._runner.run(self._publish(self._connection, batch))
+            self._runner.run(self._publish(self._connection, self._unsent(batch)))
         except NoStreamResponseError as error:
             raise SinkAway(self._no_stream) from error
         except (NatsError, OSError) as error:
@@ -90,16 +97,53 @@ class NatsSink(Sink):
             return True
         return True
 
-    async def _publish(self, connection: Connection, batch: EventBatch) -> None:
+    async def _publish(self, connection: Connection, unsent: list[tuple[Event, bytes]]) -> None:
         stream = connection.jetstream(timeout=ANSWER_S_MAX)
-        for event in batch:
+        for event, body in unsent:
             ledger = "all" if event.kind is EventKind.SETTINGS else event.ledger
             subject = f"{self._subject}.{ledger}.{event.kind.name.lower()}"
             # A stream may take several subjects, each with all events: only what comes again under one is a repeat.
             headers = {"Nats-Msg-Id": f"{self._subject}:{name_of(event, self.cluster)}", "content-type": CONTENT_TYPE}
-            await stream.publish(subject, envelope(event, self.cluster), headers=headers)
-        if not batch:
+            await stream.publish(subject, body, headers=headers)
+        if not unsent:
             await connection.flush(int(ANSWER_S_MAX))  # the connection lives only while this runs
+
+    def _logs(self) -> dict[str, range]:
+        """See `Broker`."""
+        return self._looked(self._streams())
+
+    def _read(self, wanted: Mapping[str, range]) -> dict[str, list[bytes]]:
+        """See `Broker`."""
+        return {stream: self._looked(self._messages(stream, numbers)) for stream, numbers in wanted.items()}
+
+    def _looked(self, look: Coroutine[Any, Any, Value]) -> Value:
+        try:
+            return cast(asyncio.Runner, self._runner).run(look)
+        except (NatsError, OSError) as error:
+            words = f"NATS at {self._servers} does not show the last messages"
+            raise SinkAway(f"{words}: {why(self._trouble or error)}") from error
+
+    async def _streams(self) -> dict[str, range]:
+        """Return those that have any of the subjects, each up to the last such message."""
+        connection, subjects, found = cast(Connection, self._connection), f"{self._subject}.*.*", dict[str, range]()
+        manager = connection.jsm(timeout=STREAMS_S_MAX)
+        with suppress(NoRespondersError):  # no JetStream is seen from here
+            named = await connection.request(STREAM_NAMES, json.dumps({"subject": subjects}).encode(), STREAMS_S_MAX)
+            for name in json.loads(named.data).get("streams") or ():
+                with suppress(NotFoundError):
+                    last = await manager.get_last_msg(name, subjects)
+                    found[name] = range((await manager.stream_info(name)).state.first_seq, (last.seq or 0) + 1)
+        return found
+
+    async def _messages(self, stream: str, numbers: range) -> list[bytes]:
+        manager = cast(Connection, self._connection).jsm(timeout=ANSWER_S_MAX)
+        found = list[bytes]()
+        for number in numbers:  # one after the other: those of others may be large
+            with suppress(NotFoundError):
+                message = await manager.get_msg(stream, number)
+                if message.data and (message.subject or "").rsplit(".", 2)[0] == self._subject:
+                    found.append(message.data)
+        return found
 
     async def _note(self, error: Exception) -> None:
         self._trouble = error

@@ -61,6 +61,9 @@ class Sink(Protocol):
     awaits_mark: bool = False
     """Whether it holds events back until more come, or an empty batch says that none do."""
 
+    may_have_more: bool = False
+    """Whether it may have taken events behind the place that the engine keeps: this is no first start."""
+
     def open(self) -> str | None:
         """Connect, and return the cursor behind which to go on; None if there is none, or the engine keeps the place.
 
@@ -157,6 +160,8 @@ class Relay:
             if self._sink.taken > before:
                 self._failures, self._progress_s = 0, monotonic()
             raise
+        finally:
+            self._sink.may_have_more |= bool(batch)
 
     def _cluster(self, *, begins_now: bool) -> str:
         try:

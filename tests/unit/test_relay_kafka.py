@@ -15,9 +15,9 @@ from click.testing import CliRunner, Result
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 
 from cli.main import posting_engine as command
-from cli.relay import kafka, running
+from cli.relay import broker, kafka, running
 from engine.exit_codes import EngineStopped
-from postingengine import Account, Client, Event, EventKind, new_id
+from postingengine import Account, Client, Event, EventKind, Transfer, new_id
 from postingengine.testing import Engine
 from tests.ports import free_address
 
@@ -80,6 +80,33 @@ def test_events_of_one_key_stay_in_order_and_come_once(posting_engine: Engine, c
 
     relay(posting_engine, brokers, "invoices", "--order-by", "reference", *named, "--kind", "post")
     assert {key for _, key, _ in told(brokers, "invoices", 20)} == {str(invoice).encode()}
+
+
+def test_what_brokers_took_of_a_batch_that_failed_is_not_sent_again_and_gaps_are_filled(
+    posting_engine: Engine, client: Client, brokers: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    payers, shop = [new_id() for _ in range(4)], new_id()
+    client.create_accounts([Account(one, 1) for one in (*payers, shop)])
+    client.post_batch([Transfer(payers[amount % 4], shop, amount, 1) for amount in range(1, 25)])
+    whole, failed = kafka.KafkaSink._produce, list[bytes]()
+
+    def produce(sink: kafka.KafkaSink, producer: Producer, key: bytes, value: bytes) -> None:
+        amount = json.loads(value)["data"]["amount"]
+        if failed or amount != "7":  # which a broker turns away
+            whole(sink, producer, key, value)
+        if amount == "20" and not failed:
+            failed.append(value)
+            producer.produce("again", b"{}", key)
+            producer.flush(WAIT_S_MAX)
+            raise running.SinkAway("no acknowledgement came")
+
+    monkeypatch.setattr(kafka.KafkaSink, "_produce", produce)
+    monkeypatch.setattr(broker, "PAGE", 3)
+    monkeypatch.setattr(running, "sleep", lambda pause_s: None)
+    done = relay(posting_engine, brokers, "again", "--account", str(shop), "--kind", "post")
+    assert done.exit_code == 0, done.output
+    found = told(brokers, "again", 25)
+    assert sorted(int(event["data"]["amount"]) for *_, event in found if event) == [*range(1, 25)]
 
 
 def test_brokers_that_are_away_get_all_later(
@@ -207,7 +234,7 @@ def test_what_is_too_large_for_a_broker_is_said_and_comes_once_it_is_taken(
     client.create_accounts([Account(alice, 1), Account(shop, 1)])
     for amount in (5, 6):
         client.post(alice, shop, amount, ledger=1)
-    properties, whole = tmp_path / "kafka.properties", kafka.envelope
+    properties, whole = tmp_path / "kafka.properties", broker.envelope
     properties.write_text("message.max.bytes=1000")
 
     def large(event: Event, cluster: str) -> bytes:
@@ -215,7 +242,7 @@ def test_what_is_too_large_for_a_broker_is_said_and_comes_once_it_is_taken(
         return whole(event, cluster) + b" " * (1000 if event.kind is EventKind.CREATE_ACCOUNT and not slept else 0)
 
     slept = list[float]()
-    monkeypatch.setattr(kafka, "envelope", large)
+    monkeypatch.setattr(broker, "envelope", large)
     monkeypatch.setattr(running, "sleep", slept.append)
     done = relay(posting_engine, brokers, "large", "--account", str(alice), "--properties", str(properties))
     assert done.exit_code == 0, done.output

@@ -1,5 +1,6 @@
 """`posting-engine relay nats`, against a real server with JetStream."""
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -7,13 +8,15 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cli.main import posting_engine as command
-from cli.relay import running
+from cli.relay import broker, running
 from cli.relay.nats import NatsSink
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import Account, Client, new_id
+from postingengine import Account, Client, Transfer, new_id
+from postingengine.subscriptions import Subscription
 from postingengine.testing import Engine
 from tests.nats_server import NatsServer
 
+WINDOW_S = 0.1
 FEW = 3
 """Messages that the small stream holds."""
 
@@ -53,6 +56,23 @@ def test_events_are_there_once_and_in_order_however_often_they_are_sent(
     told = server.told("bank")
     assert [subject for subject, _ in told] == ["bank.1.create_account", *["bank.1.post"] * 3]
     assert [event["data"].get("amount") for _, event in told] == [None, "1", "2", "3"]
+
+
+def test_what_a_killed_relay_had_sent_is_not_sent_again_behind_the_duplicate_window(
+    posting_engine: Engine, client: Client, server: NatsServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alice, shop = new_id(), new_id()
+    client.create_accounts([Account(alice, 1), Account(shop, 1)])
+    client.post_batch([Transfer(alice, shop, amount, 1) for amount in range(1, 6)])
+    server.add("late", duplicate_window=WINDOW_S)
+    monkeypatch.setattr(broker, "PAGE", 2)
+    with monkeypatch.context() as killed:  # before it kept its place
+        killed.setattr(Subscription, "worked_on", lambda *_: None)
+        relay(posting_engine, server, "late", alice, "late")
+    client.post(alice, shop, 6, ledger=1)
+    time.sleep(3 * WINDOW_S)
+    relay(posting_engine, server, "late", alice, "late")
+    assert [event["data"].get("amount") for _, event in server.told("late")] == [None, *"123456"]
 
 
 def test_a_stream_of_two_subjects_gets_each_event_under_both(
