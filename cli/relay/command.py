@@ -21,7 +21,7 @@ from cli.values import NS_PER_S, id_text, time_text
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Client, Fault
 from postingengine.following import Begin, Wanted
-from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
+from postingengine.v1.admin_service_pb2 import BusinessDay, DescribeClusterRequest, ReadDaysRequest
 
 once_option = click.option(
     "--once",
@@ -73,11 +73,17 @@ def postgres(server: Server, url: str, schema: str, refusals: bool, once: bool) 
     """Keep tables of all accounts, transfers and entries in the PostgreSQL database at URL.
 
     URL is postgresql://USER@HOST/DATABASE; others may see it: keep the password in ~/.pgpass or PGPASSWORD. The tables
-    are made and brought to later versions; each event counts once, and balances equal the engine's.
+    are made and brought to later versions; each event counts once, and balances equal the engine's. The views
+    `balances` and `movements` have whole units, signs, names, and the business day once that is closed. URL may be
+    a pool's, such as PgBouncer's, in any mode but `statement`.
     """
     module = _module("postgres")
+
+    def closed_days() -> list[BusinessDay]:
+        return list(server.ask(server.admin.ReadDays, ReadDaysRequest()).days.closed)
+
     with stopped_by_sigterm(), client_of(server) as client:
-        _carry(server, client, module.Postgres(url, schema, client), 0, once=once, refusals=refusals)
+        _carry(server, client, module.Postgres(url, schema, client, closed_days), 0, once=once, refusals=refusals)
 
 
 @relay.command()
@@ -273,11 +279,12 @@ def parquet(server: Server, files: Path, every: float, ids: str | None, refusals
 
     Files are whole, never change, and have each event once; move or delete them as you like. DuckDB reads
     'FOLDER/transfers/**/*.parquet', pandas FOLDER/transfers, and Spark where the folder began with --ids
-    text. Amounts are minor units; one of 39 digits, which no reader knows, is in `amount_text` alone.
+    text. Amounts are minor units, of `ledger_code` with its `scale`; one of 39 digits, which no reader knows, is in
+    `amount_text` alone. Accounts have the `name` that they had when their file was written.
     """
     module = _module("parquet", "parquet")
     with stopped_by_sigterm(), client_of(server) as client:
-        _carry(server, client, module.ParquetSink(files, every * 60, ids), 0, once=once, refusals=refusals)
+        _carry(server, client, module.ParquetSink(files, every * 60, ids, client), 0, once=once, refusals=refusals)
 
 
 @relay.command()

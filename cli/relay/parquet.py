@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from time import monotonic
 from typing import Any, BinaryIO, Final, NamedTuple, TextIO, TypeAlias
+from uuid import UUID
 
 import msgspec
 import pyarrow as pa
@@ -30,12 +31,14 @@ from cli.relay.rows import (
 from cli.relay.running import Sink, SinkAway
 from cli.relay.state import locked
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import AccountFlag, Event, EventBatch, EventKind
+from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Ledger
 
 ROWS_MAX: Final = 500_000
 """Taken before files are written, about 100 MB."""
 LOOSE_MAX: Final = 8192
 """Rows that are no columns yet: those of a single event would take a hundred times as much memory as in bulk."""
+NAMES_MAX: Final = 2000
+"""Asked for at a time."""
 PLACE: Final = ".place.json"
 NEW: Final = ".new"
 """The folder of files that have no name yet."""
@@ -118,14 +121,16 @@ class Kept(msgspec.Struct):
     """How they are written in this folder, for ever: readers take its files together."""
     names_group_number: bool = False
     """Whether its files have `group_number`, the name of `group` in PostgreSQL, beside that: all of them, or none."""
+    has_names: bool = False
+    """Likewise `ledger_code` and `scale`, and those of accounts `name`."""
 
 
 class ParquetSink(Sink):
     """Writes files below one folder, at the latest `every_s` after what is in them was taken."""
 
-    def __init__(self, folder: Path, every_s: float, ids: str | None = None) -> None:
-        """`ids`: one of `IDS`; None: as the folder has them."""
-        self._folder, self._every_s, self._ids = folder, every_s, ids
+    def __init__(self, folder: Path, every_s: float, ids: str | None = None, client: Client | None = None) -> None:
+        """`ids`: one of `IDS`; None: as the folder has them. `client`: asks the engine for names."""
+        self._folder, self._every_s, self._ids, self._client = folder, every_s, ids, client
         self._lock: TextIO | None = None
         self._kept = Kept()
         self._begin_anew()
@@ -147,7 +152,7 @@ class ParquetSink(Sink):
             self._kept = (
                 msgspec.json.decode(place.read_bytes(), type=Kept)
                 if place.exists()
-                else Kept(ids=self._ids or IDS[0], names_group_number=True)
+                else Kept(ids=self._ids or IDS[0], names_group_number=True, has_names=self._client is not None)
             )
             if self._ids not in (None, self._kept.ids):
                 words = f"{self._folder} has its ids as {self._kept.ids}, and readers take its files together"
@@ -177,12 +182,17 @@ class ParquetSink(Sink):
         """See `Sink`."""
         number, files = self._kept.number + 1, dict[str, str]()
         self._pack()
+        client = self._client if self._kept.has_names and self._taken else None
+        ledgers = {} if client is None else client.ledgers()
         try:
             for at, ((table, ledger, day), parts) in enumerate(self._taken.items()):
                 aside = f"{number}-{at}"
                 files[aside] = f"{table}/ledger={ledger}/day={day}/{number:08d}.parquet"
+                rows = pa.concat_tables(parts)
+                if client is not None:
+                    rows = _with_names(rows, ledgers.get(ledger), client)
                 with (self._folder / NEW / aside).open("wb") as file:
-                    parquet.write_table(pa.concat_tables(parts), file)
+                    parquet.write_table(rows, file)
                     _sync(file)
             self._kept = msgspec.structs.replace(self._kept, cursor=self._cursor, files=files, number=number)
             place = self._folder / NEW / "place"
@@ -252,6 +262,18 @@ def _table(table: Table, rows: list[tuple[Any, ...]], kept: Kept) -> pa.Table:
             if name == "group" and kept.names_group_number:
                 made["group_number"] = made[name]
     return pa.table(made)
+
+
+def _with_names(rows: pa.Table, ledger: Ledger | None, client: Client) -> pa.Table:
+    """Add what no event says, as it is now. ledger: None where a refusal names an unknown one. Raises `Fault`."""
+    rows = rows.append_column("ledger_code", pa.repeat(pa.scalar(ledger and ledger.code, pa.string()), len(rows)))
+    rows = rows.append_column("scale", pa.repeat(pa.scalar(ledger and ledger.scale, pa.int32()), len(rows)))
+    if "account" not in rows.column_names:
+        return rows
+    ids, names = [UUID(str(one)) for one in rows["account"].to_pylist()], list[str | None]()
+    for first in range(0, len(ids), NAMES_MAX):
+        names += [(one and one.name) or None for one in client.accounts(ids[first : first + NAMES_MAX])]
+    return rows.append_column("name", pa.array(names, pa.string()))
 
 
 def _sync(file: BinaryIO) -> None:

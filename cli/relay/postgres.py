@@ -1,11 +1,11 @@
 """The PostgreSQL sink: events become rows, in one transaction with the place behind them, so that each counts once."""
 
+import math
 import time
-from collections.abc import Iterable, Mapping, Set
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from select import select
 from typing import Any, Final, NamedTuple
 
 import psycopg
@@ -31,14 +31,12 @@ from cli.relay.running import Merger, Sink, SinkAway
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Fault, Flag, IdBytes
 from postingengine.ids import NO_ID
+from postingengine.v1.admin_service_pb2 import BusinessDay
 
 CONNECT_S_MAX: Final = 10
 SILENT_MS_MAX: Final = 25_000
 """For a machine to acknowledge what was sent there. Keepalives are only sent while nothing else is: without this, one
 that is gone would be waited for a quarter of an hour."""
-LOOKS_AT_POOL: Final = 5
-POOL_S_MAX: Final = 2.0
-"""How long to wait for a pool to lend a connection."""
 PATIENCE: Final = {
     "connect_timeout": CONNECT_S_MAX,
     "application_name": "posting-engine relay",
@@ -50,14 +48,20 @@ PATIENCE: Final = {
 }
 """Of a connection, where its URL says nothing else."""
 SESSION: Final = f"""
-    SET lock_timeout = '10s';
-    SET idle_in_transaction_session_timeout = '60s';
     SET tcp_keepalives_idle = 10;
     SET tcp_keepalives_interval = 5;
     SET tcp_keepalives_count = 3;
     SELECT set_config(name, '{SILENT_MS_MAX}', false) FROM pg_settings WHERE name = 'tcp_user_timeout'
 """
 """By these the server lets go of a relay whose machine is gone, and another one takes over."""
+LOCK_SESSION: Final = "SELECT pg_try_advisory_lock(hashtextextended(%s, 0))"
+BEGIN_WORK: Final = """
+    SELECT set_config('lock_timeout', '10s', true), set_config('idle_in_transaction_session_timeout', '60s', true),
+        set_config('search_path', quote_ident(%s) || ', pg_catalog', true), {}(hashtextextended(%s, 0))
+"""
+"""The same lock. Behind a pool it is had for each transaction alone: there the cursor decides between relays."""
+ADD_DAYS: Final = "INSERT INTO closed_days SELECT * FROM unnest(%s::date[], %s::bigint[]) ON CONFLICT DO NOTHING"
+DAYS_AGAIN_S: Final = 60.0
 SET_REMAINING: Final = """
     UPDATE transfers SET remaining = new.remaining
     FROM unnest(%b::uuid[], %b::integer[], %b::numeric[]) AS new(id, group_number, remaining)
@@ -75,6 +79,8 @@ SET_NAMES: Final = """
 FORGET_NAMES: Final = "UPDATE accounts SET name = NULL WHERE id = ANY(%b::uuid[])"
 NAMES_S_MAX: Final = 0.5
 """At a time: with many accounts, events would wait."""
+ASKED_S_MAX: Final = 15.0
+"""For the engine to tell names: a transaction is open meanwhile."""
 GROUP: Final = TRANSFER_COLUMNS.index("group")
 TIMES: Final = slice(TRANSFER_COLUMNS.index("timestamp"), TRANSFER_COLUMNS.index("effective_at") + 1)
 MARKS: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
@@ -240,10 +246,16 @@ class Rows:
 class Postgres(Sink):
     """Keeps tables of accounts, transfers and entries in one schema. Of several relays one writes; the others wait."""
 
-    def __init__(self, url: str, schema: str, client: Client) -> None:
-        """Nothing is connected yet. Raises `EngineStopped` for what is no URL. `client`: asks the engine."""
+    def __init__(
+        self, url: str, schema: str, client: Client, closed_days: Callable[[], Sequence[BusinessDay]] = tuple
+    ) -> None:
+        """Nothing is connected yet. Raises `EngineStopped` for what is no URL. `client`: asks the engine, and
+        so does `closed_days`, which raises `EngineStopped`."""
         self._target = target_of(url)
-        self._schema, self._client = schema, client
+        self._schema, self._client, self._closed_days = schema, client, closed_days
+        self._lock, self._days_due_s = f"posting-engine relay {schema}", math.inf
+        self._was_overtaken = False
+        """Whether another relay moved the cursor: this one stands by for as long as it moves."""
         self._connection: psycopg.Connection[Any] | None = None
         self._order: EntryOrder | None = None
         self._merger = Merger()
@@ -252,20 +264,39 @@ class Postgres(Sink):
 
     def open(self) -> str | None:
         """See `Sink`."""
-        self._merger = Merger()
+        self._merger, known = Merger(), self._cursor
         connection = self._connection = connect(self._target)
         try:
-            require_own(connection, self._target)
-            connection.execute(SESSION)
-            self._be_the_only_one(connection)
-            prepare(connection, self._schema)
-            (self._cursor,) = connection.execute("SELECT cursor FROM relay").fetchone() or (None,)
-            self._write_ledgers(connection)
-            add_times(connection, self._client)
-            self._order = EntryOrder(connection)
+            if connection.execute("SELECT pg_backend_pid()").fetchone() == (connection.info.backend_pid,):  # no pool
+                connection.execute(SESSION)
+                self._require_only(connection.execute(LOCK_SESSION, [self._lock]))
+            with self._working("pg_try_advisory_xact_lock"):
+                prepare(connection, self._schema)
+                (self._cursor,) = connection.execute("SELECT cursor FROM relay").fetchone() or (None,)
+            if self._was_overtaken and self._cursor != known:
+                raise self._stands_by()
+            self._was_overtaken, self._days_due_s = False, -math.inf
+            if self._cursor is None:  # else once the engine has known the cursor: it may be another cluster's
+                self._write_settings()
+            with self._working():
+                add_times(connection, self._client)
+                self._order = EntryOrder(connection)
         except psycopg.Error as error:
             raise self._away(error) from error
         return self._cursor
+
+    @contextmanager
+    def _working(self, lock: str = "pg_advisory_xact_lock") -> Iterator["psycopg.Connection[Any]"]:
+        """Yield the connection within a transaction, which leaves nothing behind: a pool may lend it to others then."""
+        connection = self._connection
+        if connection is None:
+            raise SinkAway("PostgreSQL is not connected")
+        try:
+            with connection.transaction():
+                self._require_only(connection.execute(BEGIN_WORK.format(lock), [self._schema, self._lock]))
+                yield connection
+        except psycopg.Error as error:
+            raise self._away(error) from error
 
     def write(self, batch: EventBatch) -> None:
         """See `Sink`."""
@@ -281,38 +312,32 @@ class Postgres(Sink):
 
     def _write_held(self, *, at_once: bool) -> None:
         """Write what is due; at_once: all that is held, with all entries in order."""
-        connection, order = self._connection, self._order
-        if connection is None or order is None:
+        if self._order is None:
             raise SinkAway("PostgreSQL is not connected")
         events, cursor = self._merger.take(all_of_them=at_once)
         cursor = cursor or self._cursor
-        try:
-            with connection.transaction():
-                moved = "UPDATE relay SET cursor = %s, updated_at = now() WHERE cursor IS NOT DISTINCT FROM %s"
-                if connection.execute(moved, [cursor, self._cursor]).rowcount != 1:
-                    raise SinkAway(f"somebody else wrote to table {self._schema}.relay")
-                order.keep(self._write(connection, events) if events else {}, at_once=at_once)
-            is_changed = any(event.kind is EventKind.SETTINGS for event in events)
-            if is_changed or not {event.ledger for event in events} <= self._ledgers:
-                self._write_ledgers(connection)
-        except psycopg.Error as error:
-            raise self._away(error) from error
+        with self._working() as connection:
+            moved = "UPDATE relay SET cursor = %s, updated_at = now() WHERE cursor IS NOT DISTINCT FROM %s"
+            if connection.execute(moved, [cursor, self._cursor]).rowcount != 1:
+                self._was_overtaken = True
+                raise SinkAway(f"somebody else wrote to table {self._schema}.relay")
+            self._order.keep(self._write(connection, events) if events else {}, at_once=at_once)
         self._cursor = cursor
+        is_changed = any(event.kind is EventKind.SETTINGS for event in events) or time.monotonic() >= self._days_due_s
+        if is_changed or not {event.ledger for event in events} <= self._ledgers:
+            self._write_settings()
 
     def _write_names(self) -> None:
         """Write what accounts are called that are new, or changed. No event says it: told again, they would differ."""
-        connection, until_s = self._connection, time.monotonic() + NAMES_S_MAX
-        try:
-            while connection is not None and time.monotonic() < until_s:
-                ids = [id for (id,) in connection.execute(UNNAMED)]
-                if not ids:
-                    return
-                found = self._client.accounts(ids)
-                connection.execute(SET_NAMES, [ids, ["" if one is None else one.name for one in found]])
-        except psycopg.Error as error:
-            raise self._away(error) from error
-        except Fault:
-            return  # they follow with the next events
+        until_s = time.monotonic() + NAMES_S_MAX
+        with suppress(Fault):  # they follow with the next events
+            while time.monotonic() < until_s:
+                with self._working() as connection:
+                    ids = [id for (id,) in connection.execute(UNNAMED)]
+                    if not ids:
+                        return
+                    found = self._client.accounts(ids, timeout_s=ASKED_S_MAX)
+                    connection.execute(SET_NAMES, [ids, ["" if one is None else one.name for one in found]])
 
     def close(self) -> None:
         """See `Sink`."""
@@ -321,24 +346,28 @@ class Postgres(Sink):
             with suppress(psycopg.Error):
                 connection.close()
 
-    def _be_the_only_one(self, connection: "psycopg.Connection[Any]") -> None:
-        """Take the lock that ends with the connection."""
-        name = f"posting-engine relay {self._schema}"
-        asked = connection.execute("SELECT pg_try_advisory_lock(hashtextextended(%s, 0))", [name])
-        if asked.fetchone() != (True,):
-            raise SinkAway(f"another relay writes to schema {self._schema}, and this one stands by")
+    def _require_only(self, locked: "psycopg.Cursor[Any]") -> None:
+        if (locked.fetchone() or (False,))[-1] is False:
+            raise self._stands_by()
 
-    def _write_ledgers(self, connection: "psycopg.Connection[Any]") -> None:
-        """Write those that the engine has. Whoever is asked may not have heard of the last change yet, but has once
-        something happens in a new ledger."""
+    def _stands_by(self) -> SinkAway:
+        return SinkAway(f"another relay writes to schema {self._schema}, and this one stands by")
+
+    def _write_settings(self) -> None:
+        """Write the ledgers and closed days that the engine has. Whoever is asked may not have heard of the last change
+        yet, but has once something happens in a new ledger."""
         ledgers = self._client.ledgers()
-        rows = [tuple(one) for one in ledgers.values()]
-        with connection.cursor() as cursor:
+        try:
+            days, self._days_due_s = self._closed_days(), math.inf
+        except EngineStopped:  # no event waits for them
+            days, self._days_due_s = [], time.monotonic() + DAYS_AGAIN_S
+        with self._working() as connection, connection.cursor() as cursor:
             cursor.executemany(
                 "INSERT INTO ledgers (ledger, code, scale) VALUES (%s, %s, %s)"
                 " ON CONFLICT (ledger) DO UPDATE SET code = excluded.code, scale = excluded.scale",
-                rows,
+                [tuple(one) for one in ledgers.values()],
             )
+            cursor.execute(ADD_DAYS, [[one.date for one in days], [one.cut for one in days]])
         self._ledgers = ledgers.keys() | {0}
 
     def _write(self, connection: "psycopg.Connection[Any]", events: list[Event]) -> Mapping[bytes, int]:
@@ -385,7 +414,7 @@ def target_of(url: str) -> dict[str, Any]:
 def connect(target: Mapping[str, Any]) -> "psycopg.Connection[Any]":
     """Connect; raises `SinkAway`."""
     try:
-        connection = psycopg.connect(**target, autocommit=True)
+        connection = psycopg.connect(**target, autocommit=True, prepare_threshold=None)  # which a pool would keep
     except psycopg.Error as error:
         raise SinkAway(f"PostgreSQL lets nobody in: {first_line(error)}") from error
     connection.adapters.register_dumper(IdBytes, IdDumper)
@@ -396,36 +425,6 @@ def is_lost(error: psycopg.Error) -> bool:
     """Say whether nobody answers any more, or the server ends: not that it refused something."""
     ended = (psycopg.errors.AdminShutdown, psycopg.errors.CrashShutdown, psycopg.errors.CannotConnectNow)
     return isinstance(error, ended) or (isinstance(error, psycopg.OperationalError) and error.sqlstate is None)
-
-
-def require_own(connection: "psycopg.Connection[Any]", target: Mapping[str, Any]) -> None:
-    """Raise `EngineStopped` where a pool, such as PgBouncer's, lends a connection for each transaction: there the lock
-    of the only relay, and where its tables are, would stay behind for others."""
-    served_by = _backend_of(connection)
-    if served_by == connection.info.backend_pid:
-        return  # PostgreSQL itself said so
-    with closing(connect(target)) as other:
-        for _ in range(LOOKS_AT_POOL):
-            # Of a pool of connections that are lent, the one that was given back last goes out first.
-            if _backend_of(other) == served_by or _backend_of(connection) != served_by:
-                words = "the relay needs a connection of its own, and this pool lends one for each transaction"
-                raise EngineStopped(
-                    ExitCode.USAGE, f"{words}: name PostgreSQL itself, or a pool with pool_mode=session"
-                )
-
-
-def _backend_of(connection: "psycopg.Connection[Any]") -> int | None:
-    """Return the process that serves a connection; None where it waits for one, as only sessions do for long."""
-    asked = connection.pgconn
-    asked.send_query(b"SELECT pg_backend_pid()")
-    while asked.is_busy():
-        if not select([asked.socket], [], [], POOL_S_MAX)[0]:
-            return None
-        asked.consume_input()
-    pid = None
-    while (answer := asked.get_result()) is not None:
-        pid = int(answer.get_value(0, 0) or 0) if answer.ntuples else pid
-    return pid
 
 
 def rows_named(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -> Rows:

@@ -8,6 +8,25 @@ from psycopg import sql
 from cli.relay.running import SinkAway
 from postingengine import AMOUNT_ALL
 
+_MOVEMENTS: Final = """
+    SELECT entries.account, coalesce(nullif(own.name, ''), own.description) AS name,
+        (entries.effective_at AT TIME ZONE 'UTC')::date AS day,
+        CASE side WHEN 'CREDIT' THEN entries.amount ELSE -entries.amount END * unit AS amount,
+        running_balance * unit AS balance, ledgers.code AS ledger, transfers.kind,
+        transfers.reference_text AS reference, transfers.description,
+        counter_account, coalesce(nullif(other.name, ''), other.description) AS counter_name,
+        transfer_id, number, entries."timestamp"{more}
+    FROM entries
+        JOIN accounts AS own ON own.id = entries.account
+        LEFT JOIN accounts AS other ON other.id = counter_account
+        JOIN ledgers ON ledgers.ledger = own.ledger
+        JOIN transfers ON transfers.id = transfer_id AND transfers."timestamp" = entries."timestamp"
+            AND entries.account IN (debit_account, credit_account),
+        LATERAL (SELECT ('1e-' || scale)::numeric AS unit) AS units
+"""
+_BUSINESS_DAY: Final = """,
+    (SELECT day FROM closed_days WHERE until_ns >= timestamp_ns ORDER BY until_ns LIMIT 1) AS business_day
+"""
 MIGRATIONS: Final = (
     """
     CREATE TABLE relay (
@@ -161,7 +180,7 @@ MIGRATIONS: Final = (
     CREATE INDEX IF NOT EXISTS accounts_unnamed ON accounts (id) WHERE name IS NULL;
     CREATE INDEX IF NOT EXISTS accounts_name ON accounts (name text_pattern_ops) WHERE name <> '';
     """,
-    """
+    f"""
     CREATE INDEX IF NOT EXISTS transfers_debit_account ON transfers (debit_account);
     CREATE INDEX IF NOT EXISTS transfers_credit_account ON transfers (credit_account);
     CREATE INDEX IF NOT EXISTS transfers_reference_text ON transfers (reference_text) WHERE reference_text IS NOT NULL;
@@ -179,23 +198,22 @@ MIGRATIONS: Final = (
             COMMENT ON VIEW balances IS 'accounts in whole units; reserved: held to come in, less held to go out';
         END IF;
         IF to_regclass('movements') IS NULL THEN
-            CREATE VIEW movements AS
-            SELECT entries.account, coalesce(nullif(own.name, ''), own.description) AS name,
-                (entries.effective_at AT TIME ZONE 'UTC')::date AS day,
-                CASE side WHEN 'CREDIT' THEN entries.amount ELSE -entries.amount END * unit AS amount,
-                running_balance * unit AS balance, ledgers.code AS ledger, transfers.kind,
-                transfers.reference_text AS reference, transfers.description,
-                counter_account, coalesce(nullif(other.name, ''), other.description) AS counter_name,
-                transfer_id, number, entries."timestamp"
-            FROM entries
-                JOIN accounts AS own ON own.id = entries.account
-                LEFT JOIN accounts AS other ON other.id = counter_account
-                JOIN ledgers ON ledgers.ledger = own.ledger
-                JOIN transfers ON transfers.id = transfer_id AND transfers."timestamp" = entries."timestamp"
-                    AND entries.account IN (debit_account, credit_account),
-                LATERAL (SELECT ('1e-' || scale)::numeric AS unit) AS units;
+            CREATE VIEW movements AS {_MOVEMENTS.format(more="")};
             COMMENT ON VIEW movements IS 'entries in whole units, what goes out below zero; day: the business day';
         END IF;
+    END $$;
+    """,
+    f"""
+    CREATE TABLE IF NOT EXISTS closed_days (day date PRIMARY KEY, until_ns bigint NOT NULL UNIQUE);
+    COMMENT ON TABLE closed_days IS 'business days, each with its last nanosecond of booking';
+    DO $$ BEGIN
+        IF obj_description(to_regclass('movements'), 'pg_class') LIKE 'entries in whole units, %' THEN
+            CREATE OR REPLACE VIEW movements AS {_MOVEMENTS.format(more=_BUSINESS_DAY)};
+            COMMENT ON VIEW movements IS 'entries in whole units, what goes out below zero';
+            COMMENT ON COLUMN movements.day IS 'the date of effective_at, UTC';
+            COMMENT ON COLUMN movements.business_day IS 'whose report has it; null until that day is closed';
+        END IF;
+    EXCEPTION WHEN invalid_table_definition THEN NULL; -- somebody gave it other columns
     END $$;
     """,
 )
@@ -266,6 +284,7 @@ WRITTEN: Final = {
     "transfers": {**TRANSFERS, "expired_at": "timestamptz"},
     "entries": ENTRIES,
     "refusals": REFUSALS,
+    "closed_days": {"day": "date", "until_ns": "bigint"},
     "late_entries": {"account": "uuid", "since_ns": "bigint"},
 }
 """The columns that the relay writes, with their types, by table. Other columns are their owners'."""
@@ -274,21 +293,18 @@ WRITTEN: Final = {
 def prepare(connection: "psycopg.Connection[Any]", schema: str) -> None:
     """Make the tables, or bring them to this version, and look whether they are as they were made.
 
-    Raises `SinkAway`, and leaves the schema first in the session's search path.
+    Within a transaction that has the schema first in its search path. Raises `SinkAway`.
     """
-    named = sql.Identifier(schema)
-    with connection.transaction():
-        if connection.execute("SELECT to_regnamespace(quote_ident(%s))", [schema]).fetchone() == (None,):
-            connection.execute(sql.SQL("CREATE SCHEMA {}").format(named))
-        connection.execute(sql.SQL("SET search_path TO {}, pg_catalog").format(named))
-        version = _version(connection, schema)
-        if version > len(MIGRATIONS):
-            words = f"the tables of schema {schema} are of version {version}, made by a newer posting-engine"
-            raise SinkAway(f"{words}: upgrade this one")
-        for migration in MIGRATIONS[version:]:
-            connection.execute(migration)
-        if version < len(MIGRATIONS):
-            connection.execute("UPDATE relay SET version = %s", [len(MIGRATIONS)])
+    if connection.execute("SELECT to_regnamespace(quote_ident(%s))", [schema]).fetchone() == (None,):
+        connection.execute(sql.SQL("CREATE SCHEMA {}").format(sql.Identifier(schema)))
+    version = _version(connection, schema)
+    if version > len(MIGRATIONS):
+        words = f"the tables of schema {schema} are of version {version}, made by a newer posting-engine"
+        raise SinkAway(f"{words}: upgrade this one")
+    for migration in MIGRATIONS[version:]:
+        connection.execute(migration)
+    if version < len(MIGRATIONS):
+        connection.execute("UPDATE relay SET version = %s", [len(MIGRATIONS)])
     _check(connection, schema)
 
 

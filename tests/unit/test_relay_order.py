@@ -235,7 +235,7 @@ def test_entries_that_an_earlier_version_numbered_as_they_came_are_put_in_order(
     with database.connect() as connection:
         connection.execute("SET search_path TO earlier")
         connection.execute("ALTER TABLE relay DROP untimed_until")
-        connection.execute("ALTER TABLE entries DROP timestamp_ns")
+        connection.execute("ALTER TABLE entries DROP timestamp_ns CASCADE")  # and a view, which came later
         connection.execute("ALTER TABLE accounts DROP last_entry_ns")
         connection.execute("DROP TABLE late_entries")
         connection.execute("UPDATE relay SET version = 5, cursor = %s", [end])

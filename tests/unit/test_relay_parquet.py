@@ -80,6 +80,25 @@ def test_files_have_all_of_a_ledger_and_day_and_add_up_to_the_balances(
     assert abs(datetime.now(UTC) - created["timestamp"]).days <= 1
 
 
+def test_a_new_folder_has_ledgers_and_accounts_by_name_and_an_older_one_keeps_its_columns(
+    posting_engine: Engine, client: Client, tmp_path: Path
+) -> None:
+    alice, shop = new_id(), new_id()
+    client.create_accounts([Account(alice, "EUR", name=f"alice {alice}"), Account(shop, "EUR")])
+    client.post(alice, shop, 1250, ledger="EUR")
+    client.post(alice, shop, 1, ledger=77)
+    (tmp_path / "older").mkdir()
+    (tmp_path / "older" / parquet.PLACE).write_text("{}")
+    for folder in ("new", "older"):
+        relay_once(posting_engine, tmp_path / folder, "--refusals")
+    for table, named in (("transfers", ("EUR", 2)), ("refusals", (None, None))):
+        (told,) = (one for one in rows(tmp_path / "new", table) if one["debit_account"] == alice)
+        assert (told["ledger_code"], told["scale"]) == named
+    names = {one["account"]: one["name"] for one in rows(tmp_path / "new", "accounts")}
+    assert (names[alice], names[shop]) == (f"alice {alice}", None)
+    assert not {"name", "scale"} & rows(tmp_path / "older", "accounts")[0].keys()
+
+
 class Killed(BaseException):
     """Ends a relay at once."""
 

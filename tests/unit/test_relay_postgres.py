@@ -24,9 +24,11 @@ from cli.extras import how_to_install
 from cli.main import posting_engine as posting_engine_command
 from cli.relay import postgres_tables
 from cli.relay.postgres import SESSION, SILENT_MS_MAX, Postgres, connect, target_of
+from cli.relay.running import SinkAway
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, AccountFlag, AccountUpdate, Client, EventKind, new_id
 from postingengine.testing import Engine, executable
+from postingengine.v1.admin_service_pb2 import BusinessDay
 from tests.ports import free_address
 from tests.postgres_server import PASSWORD, PostgresServer, postgres_server
 
@@ -451,24 +453,47 @@ def test_people_read_whole_units_signs_names_and_days(posting_engine: Engine, da
     assert database.rows(f"{balance} WHERE account = '{shop}'") == [("Shop", "12.50", "1.00", "EUR")]
 
 
-@pytest.mark.parametrize(("mode", "works"), [("transaction", False), ("session", True)])
-def test_a_pool_that_lends_connections_for_transactions_is_refused_and_left_clean(
-    posting_engine: Engine, database: PostgresServer, mode: str, works: bool
+def test_an_entry_has_the_business_day_of_its_booking_once_that_is_closed(
+    posting_engine: Engine, database: PostgresServer
 ) -> None:
-    with pooled(database, mode) as url:
-        asked = ["relay", "postgres", url, "--once", "--schema", mode, "--server", posting_engine.address]
-        done = CliRunner().invoke(posting_engine_command, asked)
-        if works:
-            assert done.exit_code == 0, done.output
-            return
-        assert isinstance(done.exception, EngineStopped)
-        assert "needs a connection of its own" in str(done.exception)
-        with psycopg.connect(url, autocommit=True) as other:
-            assert other.execute("SHOW search_path").fetchone() == ('"$user", public',)
-            assert other.execute("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'").fetchone() == (0,)
-        relay_once(posting_engine, database.url, "--schema", mode)
+    with posting_engine.client() as client:
+        alice, shop = new_id(), new_id()
+        client.create_accounts([Account(alice, 1), Account(shop, 1)])
+        for amount in range(1, 4):
+            client.post(alice, shop, amount, ledger=1)
+        relay_once(posting_engine, database.url, "--schema", "days")
+        first, second, _ = (entry.timestamp for entry in client.statement(shop))
+        closed = [BusinessDay(date="2026-12-18", cut=first), BusinessDay(date="2026-12-21", cut=second)]
+        with closing(Postgres(database.url, "days", client, lambda: closed)) as sink:
+            sink.open()
+            assert not database.rows("SELECT FROM days.closed_days"), "the engine may yet refuse the cursor"
+            sink.finish()
+    told = database.rows(f"SELECT business_day::text FROM days.movements WHERE account = '{shop}' ORDER BY number")
+    assert told == [("2026-12-18",), ("2026-12-21",), (None,)]
+
+
+@pytest.mark.parametrize("mode", ["transaction", pytest.param("session", marks=pytest.mark.long)])
+def test_behind_a_pool_one_relay_writes_and_leaves_the_connections_clean(
+    posting_engine: Engine, database: PostgresServer, mode: str
+) -> None:
+    with pooled(database, mode) as url, posting_engine.client() as client:
+        with closing(Postgres(url, mode, client)) as other:
+            other.open()
+            client.create_account(Account(new_id(), 1))
+            relay_once(posting_engine, url, "--schema", mode)
+            with pytest.raises(SinkAway, match="somebody else wrote"):
+                other.finish()
+            other.close()
+            with pytest.raises(SinkAway, match="stands by"):
+                other.open()
+            other.close()
+            assert other.open(), "the first one has ended"
         found, code = compared(posting_engine, url, mode)
         assert (found["different"], code) == (0, ExitCode.OK)
+        with psycopg.connect(url, autocommit=True) as next_one:
+            assert next_one.execute("SHOW search_path").fetchone() == ('"$user", public',)
+            assert next_one.execute("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'").fetchone() == (0,)
+            assert next_one.execute("SELECT count(*) FROM pg_prepared_statements").fetchone() == (0,)
 
 
 @contextmanager
