@@ -117,7 +117,7 @@ class Relay:
                 return
             except SinkRefuses as refuses:
                 self._progress_s = monotonic()
-                self._wait(str(refuses))
+                self._wait(str(refuses), least_s=min(refuses.retry_after_s, self._patience_s))
             except SinkAway as away:
                 self._wait(str(away), self._patient_until_s(str(away)), away.retry_after_s)
             except Fault as fault:

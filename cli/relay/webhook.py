@@ -36,6 +36,11 @@ AWAY: Final = frozenset({408, 429, 502, 503, 504})
 class Refused(Exception):
     """The receiver answered, and did not take the event; the text says how."""
 
+    def __init__(self, words: str, retry_after_s: float = 0.0) -> None:
+        """`retry_after_s`: how long it wants to be left alone."""
+        super().__init__(words)
+        self.retry_after_s = retry_after_s
+
 
 class Receiver:
     """One address that the operator gave. No redirect is followed, no proxy used."""
@@ -87,7 +92,7 @@ class Receiver:
         if status in AWAY:
             raise SinkAway(f"{self.url} is away or busy: it answered {status}", retry_after_s)
         if not 200 <= status < 300:
-            raise Refused(f"{self.url} answered {status}")
+            raise Refused(f"{self.url} answered {status}", retry_after_s)
 
     def close(self) -> None:
         """Let go of the connections."""
@@ -141,7 +146,7 @@ class WebhookSink(Sink):
             except Refused as refused:
                 self._refused[id] = self._refused.get(id, 0) + 1
                 if self._refused[id] < self._attempts:
-                    raise SinkRefuses(f"{refused} to event {id}") from refused
+                    raise SinkRefuses(f"{refused} to event {id}", refused.retry_after_s) from refused
                 letter = given_up(id, body, str(refused))
                 say_on_stderr(f"event {id} is put aside: `relay dead` lists it, `relay retry` sends it again")
             self._state.keep(event.cursor, letter)

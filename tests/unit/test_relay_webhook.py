@@ -383,13 +383,14 @@ def test_what_is_no_address_is_refused_at_once(url: str, hook: Hook) -> None:
     assert "begins with https: and names a host" in str(done.exception)
 
 
+@pytest.mark.parametrize("status", [429, 500])
 def test_a_receiver_is_left_alone_for_as_long_as_it_asks_and_for_good_once_it_is_gone(
-    hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+    hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch, status: int
 ) -> None:
     pauses = list[float]()
     monkeypatch.setattr(running, "sleep", pauses.append)
     hook.pay(1)
-    receiver.retry_after, receiver.answer = "7", lambda event: 204 if pauses else 429
+    receiver.retry_after, receiver.answer = "7", lambda event: 204 if pauses else status
     hook.once()
     assert pauses == [7]
     hook.pay(2)
