@@ -24,7 +24,7 @@ from engine.shown import as_text, plain_json
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 LINE_CHARACTERS_MAX: Final = 100_000
-"""Of a row that is not written to a terminal."""
+"""Room in which a table is measured."""
 
 
 def json_option(command: Command) -> Command:
@@ -93,31 +93,36 @@ def print_table(
     """
     cells = [[as_text(cell) for cell in row] for row in with_names(columns, list(rows))]
     console = Console(highlight=False)
-    widths = {} if above is None or console.is_terminal else above
-    goes_on = list(widths) == list(columns)
-    table = Table(box=None, pad_edge=False, header_style="bold", show_header=not goes_on)
+    if not console.is_terminal:
+        _print_lines(columns, cells, numbers, {} if above is None else above)
+        return
+    table = Table(box=None, pad_edge=False, header_style="bold")
     for number, column in enumerate(columns):
         is_prose = any(" " in row[number] for row in cells)
         table.add_column(
-            column,
-            justify="right" if column in numbers else "left",
-            overflow="fold",
-            no_wrap=not is_prose,
-            min_width=widths[column] if goes_on else None,
+            column, justify="right" if column in numbers else "left", overflow="fold", no_wrap=not is_prose
         )
     for row in cells:
         table.add_row(*map(Text, row))
-    if above is not None:
-        known = dict(widths) if goes_on else {column: cell_len(column) for column in columns}
-        above.clear()
-        above |= {name: max([known[name], *(cell_len(row[at]) for row in cells)]) for at, name in enumerate(columns)}
-    needed = console.measure(table, options=console.options.update_width(LINE_CHARACTERS_MAX))
-    if console.is_terminal and needed.minimum > console.width:
+    if console.measure(table, options=console.options.update_width(LINE_CHARACTERS_MAX)).minimum > console.width:
         _print_rows(console, columns, cells)
-        return
-    if not console.is_terminal:  # whoever reads it by lines must find each row in one
-        console = Console(highlight=False, width=max(needed.maximum, 1))
-    console.print(table)
+    else:
+        console.print(table)
+
+
+def _print_lines(columns: Sequence[str], rows: list[list[str]], numbers: Sequence[str], above: dict[str, int]) -> None:
+    """Print each row in one line, for whoever reads by lines; without the library, which takes a second for 2000."""
+    if list(above) != list(columns):
+        above.clear()
+        rows = [list(columns), *rows]
+    widths = [max([above.get(name, 0), *(cell_len(row[at]) for row in rows)]) for at, name in enumerate(columns)]
+    above |= zip(columns, widths, strict=True)
+
+    def padded(name: str, width: int, cell: str) -> str:
+        room = " " * (width - cell_len(cell))
+        return room + cell if name in numbers else cell + room
+
+    click.echo("".join("  ".join(map(padded, columns, widths, row)) + "\n" for row in rows), nl=False)
 
 
 def _print_rows(console: Console, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
