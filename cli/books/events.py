@@ -22,7 +22,7 @@ from cli.books.following import (
 )
 from cli.cluster_reader import ClusterReader, reader_of
 from cli.options import with_cluster, with_server
-from cli.output import json_option, print_json, print_table, say
+from cli.output import json_option, print_json, print_table, say, with_texts
 from cli.relay.envelope import balances_of
 from cli.server import Server, marked, missing_json, require_complete, say_more, up_to
 from cli.values import amount_or_all, amount_text, id_text, time_text
@@ -87,7 +87,7 @@ def events(
     ):
         for event, more_follow in _limited(told, limit, follow=follow):
             if as_json:
-                line = json.dumps(*marked([_json(event)], more_follow=more_follow), ensure_ascii=False)
+                line = json.dumps(*with_texts(marked([_json(event)], more_follow=more_follow)), ensure_ascii=False)
                 click.echo(plain_json(line))
             else:
                 say(_line(server, event))

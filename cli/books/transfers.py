@@ -390,5 +390,5 @@ def _ended(server: Server, one: StoredTransfer) -> str:
         return outcome_of(one) or ("refused" if is_refused_somewhere(one) else "not decided")
     committed = amount_text(from_uint128(one.committed), server.scale(one.transfer.ledger))
     if held == "OPEN":
-        return f"HELD, {committed} committed" if from_uint128(one.committed) else "HELD"
+        return f"RESERVED, {committed} committed" if from_uint128(one.committed) else "RESERVED"
     return f"{held} {committed}" if held == "COMMITTED" else held

@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cli.books.events import _line
-from cli.main import posting_engine
+from cli.main import posting_engine as command
 from cli.server import Server
 from engine.exit_codes import EngineStopped
 from postingengine import Account, AccountUpdate, EventKind, Kind, Transfer, id_of_name, new_id
@@ -16,7 +16,7 @@ WAIT_S_MAX = 60.0
 
 
 def events(engine: Engine, *options: str) -> Result:
-    return CliRunner().invoke(posting_engine, ["events", "--server", engine.address, *options])
+    return CliRunner().invoke(command, ["events", "--server", engine.address, *options])
 
 
 @pytest.fixture(scope="module")
@@ -62,6 +62,17 @@ def test_json_has_a_line_for_each_event_and_a_cursor_to_go_on(posting_engine: En
     assert again.output.splitlines() == lines[1:]
     followed = events(posting_engine, "--follow", "--limit", "1", "--json", "--from", created["cursor"])
     assert json.loads(followed.output)["position"] > created["position"]
+
+
+def test_json_has_an_amount_that_readers_would_round_as_text_too_and_a_hold_is_reserved(posting_engine: Engine) -> None:
+    alice, shop = new_id(), new_id()
+    with posting_engine.client() as client:
+        client.create_accounts([Account(alice, 1), Account(shop, 1)])
+        client.reserve(alice, shop, 2**53 + 1, ledger=1)
+    told = json.loads(events(posting_engine, "--account", str(alice), "--kind", "reserve", "--json").output)
+    assert (told["amount"], told["amount_text"]) == (2**53 + 1, "9007199254740993")
+    listed = CliRunner().invoke(command, ["transfers", "--account", str(alice), "--server", posting_engine.address])
+    assert " RESERVED " in listed.output
 
 
 def test_a_ledger_that_was_added_while_somebody_follows_has_its_unit(posting_engine: Engine) -> None:
