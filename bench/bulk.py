@@ -41,9 +41,13 @@ async def create_accounts(
     *,
     ledger: int,
     flags: Sequence["account_pb2.AccountFlag"] = (),
+    debit_limits: account_pb2.Limits | None = None,
 ) -> None:
     """Create accounts of one ledger, unlimited without flags; raise RuntimeError if any is not created."""
-    accounts = [account_pb2.Account(id=row.tobytes(), ledger=ledger, code=1, flags=flags) for row in ids]
+    accounts = [
+        account_pb2.Account(id=row.tobytes(), ledger=ledger, code=1, flags=flags, debit_limits=debit_limits)
+        for row in ids
+    ]
     for start in range(0, len(accounts), ACCOUNTS_A_CALL):
         request = posting_service_pb2.CreateAccountsRequest(accounts=accounts[start : start + ACCOUNTS_A_CALL])
         answer = await stub.CreateAccounts(request, timeout=CALL_S_MAX)

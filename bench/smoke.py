@@ -27,6 +27,8 @@ from bench.machine import MachineRun, processors
 from bench.options import at_least, parser_of
 from bench.single import SingleRun, pairs_in_turn, post_one_by_one, post_singles
 from engine.config import REPLICAS_MAX
+from engine.rpc.typed import uint128
+from postingengine.v1.account_pb2 import Limits
 
 ACCOUNTS: Final = 10_000
 BATCH_TRANSFERS: Final = 8190
@@ -34,6 +36,8 @@ CALLS_IN_FLIGHT: Final = 4
 WARM_UP_BATCHES: Final = 12
 SINGLES_IN_FLIGHT: Final = 256
 LEDGER: Final = 1
+ROOMY: Final = Limits(payment_max=uint128(10**6), day_max=uint128(10**12), month_max=uint128(10**13))
+"""Each payment is judged and counted, and none refused."""
 
 
 def main() -> None:
@@ -61,6 +65,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--cross-batches", type=at_least(0), default=60, help="bulk batches over two groups; 0: leave it out"
     )
+    parser.add_argument("--limits", action="store_true", help="within a group, every payer has limits over time")
     parser.add_argument("--secure", action="store_true", help="every port speaks TLS")
     parser.add_argument(
         "--seed", type=at_least(0), default=1, help="of accounts and amounts: equal seeds post equal transfers"
@@ -88,7 +93,7 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
     ]
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
-        await create_accounts(stub, ids, ledger=LEDGER)
+        await create_accounts(stub, ids, ledger=LEDGER, debit_limits=ROOMY if options.limits else None)
         packed = [batch.tobytes() for batch in batches]
         await post_batches(stub, packed[:WARM_UP_BATCHES], in_flight=CALLS_IN_FLIGHT)
         before, client_before, disk_before = cluster.node_usage(), time.process_time(), cluster.data_bytes()

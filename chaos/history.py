@@ -145,6 +145,8 @@ class Account(NamedTuple):
     id: str
     is_limited: bool = False
     """It may not have less than nothing."""
+    day_max: int = 0
+    """The most that may leave it in a day; 0: no limit."""
 
 
 @dataclass(slots=True)
@@ -265,7 +267,7 @@ class Writer:
 
     def begin(self, run: str, accounts: dict[str, Account], *, began_at: str, ledger: int) -> None:
         """Write the first line."""
-        named = {name: one._asdict() for name, one in accounts.items()}
+        named = {name: _named(one) for name, one in accounts.items()}
         self._write({"chaos": FORMAT, "run": run, "began_at": began_at, "ledger": ledger, "accounts": named})
 
     def ask(
@@ -318,6 +320,11 @@ class Writer:
         left = memoryview(json.dumps(line, separators=(",", ":")).encode() + b"\n")
         while left:
             left = left[os.write(self._file, left) :]
+
+
+def _named(account: Account) -> dict[str, Any]:
+    """Earlier judges know no limits over time, and can read all histories without them."""
+    return {name: value for name, value in account._asdict().items() if value or name != "day_max"}
 
 
 def read_history(path: Path) -> History:

@@ -369,12 +369,11 @@ class DateType(click.ParamType[str]):
 # How commands report a refusal: its name and its meaning, in one sentence.
 
 
-def refused_transfer(transfer_id: bytes, number: int) -> EngineStopped:
-    """Return what ends a command whose transfer was refused: its id is spent."""
+def refused_transfer(transfer_id: bytes, number: int, more: str = "") -> EngineStopped:
+    """Return what ends a command whose transfer was refused: its id is spent. more: what else is known of why."""
+    words = f"{_words(transfer_id, number)}{f' ({more})' if more else ''}"
     spent = "keeps the outcome of its first body" if is_conflict(number) else "stays refused"
-    return EngineStopped(
-        ExitCode.REFUSED, f"{_words(transfer_id, number)}; this id {spent}: use another for another try"
-    )
+    return EngineStopped(ExitCode.REFUSED, f"{words}; this id {spent}: use another for another try")
 
 
 def refused_command(command_id: bytes, number: int) -> EngineStopped:

@@ -7,7 +7,7 @@ from decimal import Decimal, InvalidOperation
 from typing import Final
 
 from engine.core.records import AMOUNT_ALL
-from engine.shown import EARLY_DAYS, EPOCH, NS_PER_S, NS_PER_US, time_text
+from engine.shown import EARLY_DAYS, EPOCH, NS_PER_S, NS_PER_US, amount_text, time_text
 from postingengine import ids
 from postingengine.ids import ID_BYTES, NAME_PREFIX
 
@@ -95,13 +95,6 @@ def parse_amount(text: str, scale: int) -> int:
     return units
 
 
-def amount_text(units: int, scale: int) -> str:
-    """Write minor units as a decimal number with all `scale` places."""
-    digits = str(abs(units)).rjust(scale + 1, "0")
-    sign = "-" if units < 0 else ""
-    return f"{sign}{digits[:-scale]}.{digits[-scale:]}" if scale else sign + digits
-
-
 def amount_or_all(units: int, scale: int) -> str:
     """Write the same of what was asked for, which may be all that is left."""
     return "all" if units == AMOUNT_ALL else amount_text(units, scale)
@@ -122,7 +115,7 @@ def decimal_places(number: Decimal) -> int:
 
 # Times as people write them, ISO 8601 in UTC, and as the engine counts them, nanoseconds since 1970.
 
-__all__ = ["EARLY_DAYS", "EPOCH", "NS_PER_S", "NS_PER_US", "day_start_ns", "parse_time", "time_text"]
+__all__ = ["EARLY_DAYS", "EPOCH", "NS_PER_S", "NS_PER_US", "amount_text", "day_start_ns", "parse_time", "time_text"]
 
 TIME_NS_MAX: Final = (1 << 63) - 1
 

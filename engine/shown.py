@@ -13,6 +13,13 @@ EARLY_DAYS: Final = EPOCH.date().toordinal()
 from the year 1, in nanoseconds: the last is 0.7 ms past the epoch, where nothing else ever was."""
 
 
+def amount_text(units: int, scale: int) -> str:
+    """Write minor units as a decimal number with all `scale` places."""
+    digits = str(abs(units)).rjust(scale + 1, "0")
+    sign = "-" if units < 0 else ""
+    return f"{sign}{digits[:-scale]}.{digits[-scale:]}" if scale else sign + digits
+
+
 def time_text(time_ns: int) -> str:
     """Write a time in UTC to the microsecond, a midnight as its date; nothing for 0."""
     if time_ns == 0:

@@ -92,9 +92,12 @@ class CutTwins(Twins):
         """Compare all state, as it is and as a start would find it."""
         check_balanced(model)
         scalars, chunks = book.scalars(), [book.account_rows().copy()]
-        restored = Book.restore(model.group, book.settings, scalars, chunks, book.open_reservations())
+        restored = Book.restore(
+            model.group, book.settings, scalars, chunks, book.open_reservations(), allowances=book.allowance_rows()
+        )
         for one in (book, restored):
             assert one.account_rows().tobytes() == account_rows(model)
+            assert one.allowance_rows().tolist() == model.allowance_rows()
             assert holds(one.open_reservations()) == holds(reservation_rows(model))
             assert (one.group, one.last_timestamp_ns) == (model.group, model.last_timestamp)
             assert not one.tables.in_doubt.any()
@@ -122,11 +125,11 @@ def holds(rows: Words) -> list[list[int]]:
     return by_position(rows)
 
 
-def run_cut_history(random: Random, records: int) -> tuple[int, int]:
+def run_cut_history(random: Random, records: int, drawn: type[StepHistory] = StepHistory) -> tuple[int, int]:
     """Play one random history on both, and let accounts move twice; return how often they did, and how many holds were
     open. Raises AssertionError at the first difference."""
     twins = CutTwins(expiries_per_record_max=1 << 16)
-    history = StepHistory(random, twins.model)
+    history = drawn(random, twins.model)
     twins.settings(placed(), history.next_time())
     twins.apply(history.opening(), history.next_time())
     for _ in range(records):

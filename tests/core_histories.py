@@ -9,7 +9,7 @@ import msgspec
 
 from engine.core.days import DAY_NS, ClosedDay, Days
 from engine.core.model.model import Model
-from engine.core.outcomes import took_effect
+from engine.core.outcomes import Outcome, took_effect
 from engine.core.placement import slot_of
 from engine.core.records import AMOUNT_ALL, AccountFlag, Flag, Kind
 from engine.core.settings import Ledger, Settings, SlotRange
@@ -68,6 +68,12 @@ YESTERDAY: Final = Days(closed=(ClosedDay(date(1970, 1, 2).toordinal(), 1),))
 """Closed so early that half of the transfers are dated in it, or about it:"""
 DATES: Final = (1, 1, DAY_NS, 2 * DAY_NS)
 BALANCING: Final = Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT
+OF_LIMITS: Final = (
+    *(one for one in Outcome if "_MAX_" in one.name),
+    Outcome.ACCOUNT_IS_SPLIT,
+    Outcome.ACCOUNT_HAS_LIMITS,
+)
+"""Only histories with limits over time come upon these: `tests/property/test_core_limits_model_equals_kernel.py`."""
 HERE: Final = names_here(9)
 ELSEWHERE: Final = names_here(2, elsewhere=True)
 

@@ -168,4 +168,9 @@ class KnownIds:
             np.array([row.sides for row in rows], np.uint16).reshape(-1, 2),
             np.array([row.chain.decider if row.chain else 0 for row in rows], np.uint16),
             np.array([row.given_back for row in rows], np.uint64).reshape(-1, 2),
+            np.array([self._reserved_ns(row.words) for row in rows], np.uint64),
         )
+
+    def _reserved_ns(self, words: Words) -> int:
+        reserve = self.by_id.get(id_at(words, 8)) if meta(words)[0] == Kind.COMMIT else None
+        return 0 if reserve is None else int(self.rows[reserve].words[13])

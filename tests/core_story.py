@@ -1,7 +1,9 @@
 """Short words for stories about one group, told to model and kernel at once."""
 
+from collections.abc import Sequence
 from typing import Any, Final
 
+from engine.core.allowances import with_limits
 from engine.core.outcomes import Outcome
 from engine.core.placement import slot_of
 from engine.core.records import Flag, Kind
@@ -48,7 +50,7 @@ class Story:
         events = [Event(id=account, kind=Kind.CREATE_ACCOUNT, **{"ledger": 1, **fields}) for account in accounts]
         return self.tell(*events)
 
-    def update(self, account: bytes, **fields: Any) -> Outcome:
+    def update(self, account: bytes, limits: Sequence[int | None] = (None,) * 6, **fields: Any) -> Outcome:
         known = self.model.accounts.get(account)
         defaults = {
             "id": self.new_id(),
@@ -56,7 +58,9 @@ class Story:
             "timeout_or_version": known.version if known else 1,
             "amount": known.overdraft if known else 0,
         }
-        return self.tell(Event(kind=Kind.UPDATE_ACCOUNT, debit=account, **{**defaults, **fields}))[0]
+        return self.tell(with_limits(Event(kind=Kind.UPDATE_ACCOUNT, debit=account, **{**defaults, **fields}), limits))[
+            0
+        ]
 
     def event(self, kind: Kind, debit: bytes, credit: bytes, amount: int = 0, **fields: Any) -> Event:
         return Event(

@@ -14,7 +14,7 @@ from engine.core.chains.plan import Chain
 from engine.core.chains.states import State, Step
 from engine.core.chains.step_answers import IN_DOUBT, SHORT, answers_of
 from engine.core.chains.step_record import StepRecord, encode_steps
-from engine.core.events import advance, apply_events, apply_settings, replay_rows
+from engine.core.events import advance, apply_change, apply_events, apply_settings, replay_rows
 from engine.core.known import Applied, AppliedSteps, Ended
 from engine.core.log_record import FORMAT_VERSION, RULES_3
 from engine.core.model.model import Answer, Model
@@ -25,6 +25,7 @@ from engine.core.outcomes import Outcome, ResultFlag, took_effect
 from engine.core.placement import first_hash, hash_id
 from engine.core.records import RECORD, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_words
 from engine.core.settings import Settings
+from engine.core.settings_change import Change
 from engine.core.steps import apply_steps, replay_steps
 from engine.core.unpacked import Event, pack, unpack
 from engine.core.validation import Fault, faults_of
@@ -55,6 +56,12 @@ class Twins:
         apply_settings(self.replayed, changed, applied.timestamp_ns)
         self._compare(answer, applied)
 
+    def change(self, change: Change, timestamp_ns: int) -> None:
+        answer = self.model.apply_change(change, timestamp_ns)
+        applied = apply_change(self.book, change, timestamp_ns)
+        apply_change(self.replayed, change, applied.timestamp_ns)
+        self._compare(answer, applied)
+
     def apply(self, events: list[Event], timestamp_ns: int) -> Answer:
         """Apply the valid ones of the events, and compare everything."""
         batch = as_words(b"".join(map(pack, events)))
@@ -72,7 +79,7 @@ class Twins:
         answer = self.model.apply(batch.tobytes(), timestamp_ns)
         applied = apply_events(self.book, batch, self.known.known(batch), timestamp_ns)
         if len(applied.rows):
-            replay_rows(self.replayed, applied.rows, applied.timestamp_ns)
+            replay_rows(self.replayed, applied.rows, applied.timestamp_ns, applied.origins)
         else:
             advance(self.replayed, applied.rows, applied.timestamp_ns, FORMAT_VERSION)
         self.outcomes.update(result.outcome for result in answer.results)
@@ -88,7 +95,7 @@ class Twins:
         outline = outline_of(mine, encode_steps(mine)) if record.compact else None  # as a replica has it, and without
         applied = apply_steps(self.book, mine, known, timestamp_ns, outline, rules)
         if len(applied.rows):
-            replay_steps(self.replayed, applied.rows, applied.extra, applied.timestamp_ns, rules)
+            replay_steps(self.replayed, applied.rows, applied.extra, applied.timestamp_ns, rules, applied.origins)
         else:
             advance(self.replayed, applied.rows, applied.timestamp_ns, rules)
         self.known.add(applied)
@@ -103,8 +110,11 @@ class Twins:
         chunks = [self.book.account_chunk(0)[:3].copy(), self.book.account_chunk(0)[3:].copy()]
         bound = self.book.expiries_per_record_max
         scalars, reservations, open_chains = self.book.scalars(), self.book.open_reservations(), self.book.open_chains()
-        self.book = Book.restore(0, self.book.settings, scalars, chunks, reservations, open_chains)
-        self.book.expiries_per_record_max = bound
+        allowances, day_ends = self.book.allowance_rows(), self.book.day_ends
+        self.book = Book.restore(
+            0, self.book.settings, scalars, chunks, reservations, open_chains, allowances=allowances
+        )
+        self.book.expiries_per_record_max, self.book.day_ends = bound, day_ends
 
     def _compare(self, answer: Answer, applied: Applied) -> None:
         self.known.add(applied)
@@ -122,6 +132,7 @@ class Twins:
         reservations = by_position(reservation_rows(self.model))
         for book in (self.book, self.replayed):
             assert book.account_rows().tobytes() == accounts
+            assert book.allowance_rows().tolist() == self.model.allowance_rows()
             assert by_position(book.open_reservations()) == reservations
             assert sorted(book.open_chains().tolist()) == chains
             assert (book.last_timestamp_ns, book.next_position) == (self.model.last_timestamp, self.model.next_position)
@@ -200,7 +211,7 @@ def account_rows(model: Model) -> bytes:
     for account_id, account in model.accounts.items():
         amounts = (*account.counters, account.given_back if account.flags & AccountFlag.SHARE else account.overdraft)
         created = account.created
-        partner = numbers[account.partner] + 1 if account.partner else 0
+        partner = numbers[account.partner] + 1 if account.partner else account.pair
         words = [part for amount in amounts for part in (amount & LOW, amount >> 64)]
         words += [created.timestamp, account.ledger | account.version << 32]
         words += [account.code | account.flags << 16 | partner << 32, created.position]

@@ -5,15 +5,18 @@ asked for and the answer: credits count once they were answered, debits and hold
 are given back once their end was answered. If even that was enough, the refusal was untrue.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from chaos.history import BALANCES, HOLDS
-from chaos.judge.facts import NEVER, Facts, Payment, Sums
+from chaos.history import BALANCES, HOLDS, Leg, Told
+from chaos.judge.facts import NEVER, Facts, Payment, Sums, moves
 from chaos.judge.promises import Findings, Promise
 from chaos.judge.reads import posted
 
 SHORT: Final = "INSUFFICIENT_FUNDS"
+SPENT: Final = "DEBIT_DAY_MAX_EXCEEDED"
+DAY_NS: Final = 86_400 * 10**9
 
 
 def judge_funds(facts: Facts, findings: Findings) -> None:
@@ -29,9 +32,41 @@ def judge_funds(facts: Facts, findings: Findings) -> None:
             words = f"{payment} was refused as {SHORT}, and {account} had at least {least} available all the time"
             findings.add(Promise.REFUSAL, words, known_ns)
 
+    for payment in facts.payments:
+        told = zip(payment.legs, payment.told or (), strict=False)
+        for account in (leg.debit for leg, one in told if is_by_day_max(facts, leg, one)):
+            most = sums[account, "debit"].possible.before(payment.known_ns) + held[account].before(payment.known_ns)
+            most -= given_back[account].before(payment.asked_ns)
+            if (
+                most + sum(leg.amount for leg in payment.legs if leg.debit == account)
+                <= facts.history.accounts[account].day_max
+            ):
+                words = f"{payment} was refused as {SPENT}, and {account} had spent no more than {most}"
+                findings.add(Promise.REFUSAL, words, payment.known_ns)
+
+    _within_day_max(facts, findings)
     _reserved(facts, held, given_back, findings)
     _stays_reserved(facts, findings)
     _reserved_for(facts, findings)
+
+
+def is_by_day_max(facts: Facts, leg: Leg, told: Told) -> bool:
+    """Whether a leg was refused by the limit that the run gave its account."""
+    return told.outcome == SPENT and leg.kind in ("POST", "RESERVE") and facts.history.accounts[leg.debit].day_max > 0
+
+
+def _within_day_max(facts: Facts, findings: Findings) -> None:
+    """No more has left an account in the run's first day than may. Later ones post what earlier ones have counted."""
+    booked = sorted((one for one in facts.payments if one.took_effect), key=lambda one: one.booked_ns)
+    spent = Counter[str]()
+    for payment in booked:
+        if payment.booked_ns // DAY_NS > booked[0].booked_ns // DAY_NS:
+            return
+        for leg in filter(moves, payment.legs):
+            spent[leg.debit] += leg.amount
+            if 0 < (most := facts.history.accounts[leg.debit].day_max) < spent[leg.debit]:
+                words = f"with {payment}, {spent[leg.debit]} has left {leg.debit} in a day, and {most} may"
+                findings.add(Promise.LIMIT, words, payment.known_ns)
 
 
 def _reserved(facts: Facts, held: dict[str, Sums], given_back: dict[str, Sums], findings: Findings) -> None:

@@ -7,6 +7,7 @@ from typing import Final
 
 from chaos.history import Leg, Told
 from chaos.judge.facts import POSTED, REUSED, Facts, Payment
+from chaos.judge.funds import is_by_day_max
 from chaos.judge.holds import end_it
 from chaos.judge.promises import Findings, Promise
 
@@ -17,8 +18,14 @@ SHUT: Final = {
     "CREDIT_ACCOUNT_FROZEN": "credit",
     "DEBIT_ACCOUNT_CLOSED": "debit",
     "CREDIT_ACCOUNT_CLOSED": "credit",
+    **{
+        f"{side.upper()}_{span}_MAX_EXCEEDED": side
+        for side in ("debit", "credit")
+        for span in ("PAYMENT", "DAY", "MONTH")
+    },
 }
-"""Refusals that only somebody else can bring about, as a run never freezes or closes accounts; and on which side."""
+"""Refusals that only somebody else can bring about, as a run never freezes, closes or limits accounts once
+they are made; and on which side."""
 
 
 def judge_outcomes(facts: Facts, findings: Findings) -> None:
@@ -98,12 +105,12 @@ def _has_reason(facts: Facts, payment: Payment, told: list[Told], findings: Find
 
 
 def _shut(facts: Facts, findings: Findings) -> None:
-    """Say whose accounts somebody froze or closed, as it was told. When that was, the history does not know."""
+    """Say whose accounts somebody froze, closed or limited, as it was told. When, the history does not know."""
     found = Counter(
         (getattr(leg, SHUT[told.outcome]), told.outcome)
         for payment in facts.payments
         for leg, told in zip(payment.legs, payment.told or (), strict=False)
-        if told.outcome in SHUT
+        if told.outcome in SHUT and not is_by_day_max(facts, leg, told)
     )
     for (account, outcome), times in found.items():
         words = f"somebody changed the run's accounts: {account} refused {times} payments as {outcome}"

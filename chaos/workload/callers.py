@@ -41,11 +41,14 @@ NS_PER_S: Final = 10**9
 Scenario = Callable[[], Awaitable[None]]
 
 
-def accounts_of(run: str) -> dict[str, Account]:
-    """Return the accounts of a run. The command line knows each as `name:chaos-RUN-NAME`."""
+def accounts_of(run: str, day_max: int = 0) -> dict[str, Account]:
+    """Return the accounts of a run. The command line knows each as `name:chaos-RUN-NAME`. day_max: of wallets."""
     limited = [PAYROLL, *(f"wallet-{number}" for number in range(1, WALLETS + 1))]
     free = [BANK, FEES, *(f"shop-{number}" for number in range(1, SHOPS + 1))]
-    return {name: Account(id_of_name(f"chaos-{run}-{name}").hex, name in limited) for name in [*free, *limited]}
+    return {
+        name: Account(id_of_name(f"chaos-{run}-{name}").hex, name in limited, day_max * name.startswith("wallet"))
+        for name in [*free, *limited]
+    }
 
 
 def leg(kind: str, debit: str, credit: str, amount: int, of: str = "", expires_s: int = 0, keep: bool = False) -> Leg:

@@ -16,7 +16,7 @@ from chaos.judge.facts import Facts
 from chaos.workload.callers import PATIENT_S, Callers, accounts_of
 from chaos.workload.recorder import NS_PER_S, Ledger, Recorder
 from postingengine import Account as NewAccount
-from postingengine import AccountFlag
+from postingengine import AccountFlag, Limits
 
 SCENARIOS_MAX: Final = 300
 """Under way at a time: while nothing is answered, no more are begun."""
@@ -47,6 +47,8 @@ class Plan(NamedTuple):
     settle_s: float
     """How long the cluster has in the end to answer for everything."""
     seed: int
+    day_max: int = 0
+    """Of each wallet, minor units; 0: none."""
 
 
 class Progress(NamedTuple):
@@ -70,7 +72,7 @@ async def run(
     `breaker`: breaks the cluster under the load.
     """
     rng, name = random.Random(plan.seed), secrets.token_hex(RUN_BYTES)
-    accounts = accounts_of(name)
+    accounts = accounts_of(name, plan.day_max)
     with Writer(path) as writer:
         writer.begin(name, accounts, began_at=datetime.now(UTC).isoformat(timespec="seconds"), ledger=plan.ledger)
         begin_ns = await _open_accounts(servers[0], accounts, plan.ledger)
@@ -142,7 +144,12 @@ async def _open_accounts(server: Ledger, accounts: dict[str, Account], ledger: i
     """Return when the first of them was made, nanoseconds since 1970."""
     limited = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     new = [
-        NewAccount(bytes.fromhex(one.id), ledger, flags=limited if one.is_limited else AccountFlag.NONE)
+        NewAccount(
+            bytes.fromhex(one.id),
+            ledger,
+            flags=limited if one.is_limited else AccountFlag.NONE,
+            debit_limits=Limits(day_max=one.day_max) if one.day_max else None,
+        )
         for one in accounts.values()
     ]
     made = (await server.create_accounts(new, timeout_s=PATIENT_S)).results()

@@ -2,8 +2,8 @@
 
 import secrets
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import Final
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final
 
 import click
 
@@ -47,6 +47,7 @@ from cli.texts import (
     with_descriptions,
 )
 from cli.values import amount_text, id_text, parse_amount, time_text
+from engine.core.allowances import NO_LIMIT
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason, fault_of
 from postingengine.ids import NAME_PREFIX
@@ -57,8 +58,10 @@ from postingengine.v1.account_pb2 import (
     AccountResult,
     AccountState,
     AccountUpdate,
+    Allowance,
     Balances,
     BucketState,
+    Limits,
 )
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
 from postingengine.v1.finding_pb2 import ListAccountsRequest
@@ -83,6 +86,9 @@ COLUMNS: Final = ("account", "ledger", "balance", "available", "debits", "credit
 BUCKET_COLUMNS: Final = ("bucket of", "group", "balance", "available", *RESERVED, "moved in", "moving out")
 UNDER_WAY: Final = "is on its way between groups, and may yet be posted or given back: `posting-engine open` lists it"
 NUMBERS: Final = ("balance", "available", "debits", "credits", *RESERVED, "version")
+SPANS: Final = {"payment_max": "one payment", "day_max": "a business day", "month_max": "a month"}
+WAYS: Final = {"debit": "leave", "credit": "reach"}
+"""By side: what a payment does to the account."""
 
 
 def read_accounts(
@@ -153,10 +159,14 @@ def _print_table(server: Server, shown: Sequence[AccountAnswer], above: dict[str
     accounts, columns = [one.state.account for one in shown], list(COLUMNS)
     rows = [list(_row(server, answer.state)) for answer in shown]
     codes, references = [str(one.code or "") for one in accounts], [reference_of(one) for one in accounts]
-    for name, told in (("code", codes), ("reference", references)):
+    left = {
+        name: [_left_today(server, one.state, side) for one in shown]
+        for name, side in (("left today", "debit"), ("room today", "credit"))
+    }
+    for name, told in (*left.items(), ("code", codes), ("reference", references)):
         if any(told):
             columns, rows = [*columns, name], [[*row, value] for row, value in zip(rows, told, strict=True)]
-    print_table(*with_descriptions(columns, rows, accounts), numbers=NUMBERS, above=above)
+    print_table(*with_descriptions(columns, rows, accounts), numbers=(*NUMBERS, *left), above=above)
     buckets = [_bucket_row(server, answer, one) for answer in shown for one in answer.buckets]
     if buckets:
         print_table(BUCKET_COLUMNS, buckets, numbers=BUCKET_COLUMNS[1:])
@@ -164,6 +174,67 @@ def _print_table(server: Server, shown: Sequence[AccountAnswer], above: dict[str
         if reserved := _under_way(answer.state.balances):
             amount = amount_text(reserved, server.scale(answer.state.account.ledger))
             say(f"{id_text(answer.state.account.id)}: of what is reserved, {amount} {UNDER_WAY}")
+
+
+def _limits(account: Account, side: str) -> dict[str, int]:
+    """Return the limits over time that one side has."""
+    limits = getattr(account, f"{side}_limits")
+    return {name: from_uint128(getattr(limits, name)) for name in SPANS if limits.HasField(name)}
+
+
+def _limit_name(side: str, name: str) -> str:
+    """Return what its option is called."""
+    return (name if side == "debit" else f"{side}_{name}").replace("_", "-")
+
+
+def limits_over_time(account: Account) -> dict[str, int]:
+    """Return all that an account has, by the names of their options."""
+    return {_limit_name(side, name): most for side in WAYS for name, most in _limits(account, side).items()}
+
+
+def _left_today(server: Server, state: AccountState, side: str) -> str:
+    told: Allowance = getattr(state.balances, f"{side}_allowance")
+    if not told.HasField("left_today"):
+        return ""
+    return amount_text(from_uint128(told.left_today), server.scale(state.account.ledger))
+
+
+def _limits_json(state: AccountState, side: str) -> dict[str, object] | None:
+    limits, told = _limits(state.account, side), getattr(state.balances, f"{side}_allowance")
+    if not limits:
+        return None
+    amounts = ("left_today", "left_this_month", "spent_today", "spent_this_month")
+    return {
+        **{name: limits.get(name) for name in SPANS},
+        **{name: from_uint128(getattr(told, name)) if told.HasField(name) else None for name in amounts},
+        "next_day_at": time_text(told.next_day_at),
+        "next_month_at": time_text(told.next_month_at),
+    }
+
+
+def what_is_left(server: Server, outcome: int, debit: bytes, credit: bytes) -> str:
+    """Say what the limit over time leaves now that refused a transfer, and when more is free; nothing of other
+    outcomes, or where the account cannot be read."""
+    words = Outcome.Name(outcome).removeprefix(OUTCOME_PREFIX).lower()
+    side, _, name = words.removesuffix("_exceeded").partition("_")
+    if name not in SPANS:
+        return ""
+    account = debit if side == "debit" else credit
+    try:
+        state = read_accounts(server, [account])[0].state
+    except EngineStopped:  # who may post need not be allowed to read
+        return ""
+    most, told = _limits(state.account, side).get(name), getattr(state.balances, f"{side}_allowance")
+    if most is None:
+        return ""
+    scale, way = server.scale(state.account.ledger), f"{WAYS[side]} {as_typed(account)}"
+    if name == "payment_max":
+        return f"at most {amount_text(most, scale)} may {way} in one payment"
+    left, until_ns = (
+        (told.left_today, told.next_day_at) if name == "day_max" else (told.left_this_month, told.next_month_at)
+    )
+    amounts = f"{amount_text(from_uint128(left), scale)} of {amount_text(most, scale)}"
+    return f"{amounts} may still {way}; more is free at {time_text(until_ns)}"
 
 
 def account_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
@@ -177,6 +248,7 @@ def account_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
         "code": state.account.code,
         "flags": flag_names(state.account.flags),
         "overdraft_limit": from_uint128(state.account.overdraft_limit),
+        **{f"{side}_limits": _limits_json(state, side) for side in WAYS},
         **texts_json(state.account),
         "name": state.account.name,
         "kept_by": state.account.kept_by,
@@ -251,6 +323,7 @@ def _row(server: Server, state: AccountState) -> list[str]:
     scale, balances = server.scale(state.account.ledger), state.balances
     limit = from_uint128(state.account.overdraft_limit)
     limits = [*flag_names(state.account.flags), *([f"overdraft {amount_text(limit, scale)}"] if limit else [])]
+    limits += [f"{name} {amount_text(most, scale)}" for name, most in limits_over_time(state.account).items()]
     return [
         shown(state.account.id, state.account.name),
         server.code(state.account.ledger),
@@ -272,6 +345,26 @@ CODE_MAX: Final = (1 << 16) - 1
 OUTCOME_PREFIX: Final = "OUTCOME_"
 
 
+def _limit_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options of limits over time; `_limits_typed` reads them."""
+    for side, way in reversed(WAYS.items()):
+        for name, span in reversed(SPANS.items()):
+            said = f"The most that may {way} it in {span}, or `none`."
+            command = click.option(f"--{_limit_name(side, name)}", f"{side}_{name}", metavar="AMOUNT", help=said)(
+                command
+            )
+    return command
+
+
+def _limits_typed(typed: Mapping[str, str | None], side: str, scale: int) -> Limits | None:
+    named = {
+        name: to_uint128(NO_LIMIT if text == "none" else _amount(text, scale, _limit_name(side, name)))
+        for name in SPANS
+        if (text := typed[f"{side}_{name}"]) is not None
+    }
+    return Limits(**named) if named else None
+
+
 @click.group()
 def accounts() -> None:
     """Create, show and update accounts."""
@@ -282,6 +375,7 @@ def accounts() -> None:
 @click.option("--ledger", required=True, help="The ledger's code or number.")
 @click.option("--limit", type=click.Choice(list(LIMITS)), help="The side that must not exceed the other.")
 @click.option("--overdraft", help="How far below zero a limited account may go, in units of the ledger.")
+@_limit_options
 @click.option("--code", type=click.IntRange(0, CODE_MAX), default=0, help="Chart of accounts, as you define it.")
 @reference_option("Your business key")
 @description_option
@@ -301,6 +395,7 @@ def create(
     name: str | None,
     frozen: bool,
     as_json: bool,
+    **limits: str | None,
 ) -> None:
     """Create an account.
 
@@ -318,6 +413,8 @@ def create(
         **reference._asdict(),
         description=description,
         name=name_typed(account) if name is None else name,
+        debit_limits=_limits_typed(limits, "debit", known.scale),
+        credit_limits=_limits_typed(limits, "credit", known.scale),
     )
     answer = server.ask(server.posting.CreateAccounts, CreateAccountsRequest(accounts=[asked]))
     _tell(answer.results[0], account, Outcome.OUTCOME_ACCOUNT_CREATED, as_json=as_json)
@@ -401,6 +498,7 @@ def list_accounts(
 @accounts.command()
 @click.argument("account", type=ID)
 @click.option("--overdraft", help="The overdraft limit from now on, in units of the ledger.")
+@_limit_options
 @click.option("--freeze/--thaw", "frozen", default=None, help="Freeze or thaw it.")
 @click.option("--close", "closed", is_flag=True, help="Close it, for ever; only at zero and with nothing reserved.")
 @click.option("--name", type=NameType(), help="What people call it from now on; its id stays. '' for none.")
@@ -416,8 +514,9 @@ def update(
     name: str | None,
     update_id: bytes | None,
     as_json: bool,
+    **limits: str | None,
 ) -> None:
-    """Change an account's overdraft limit or name, freeze, thaw or close it; what is not named stays as it is.
+    """Change an account's limits or name, freeze, thaw or close it; what is not named stays as it is.
 
     The account is read first, and the change is refused if another change comes in between.
     """
@@ -425,29 +524,31 @@ def update(
     require_all(server, [found])
     state = found.state
     was_frozen = AccountFlag.ACCOUNT_FLAG_FROZEN in state.account.flags
-    limit = state.account.overdraft_limit
+    limit, scale = state.account.overdraft_limit, server.scale(state.account.ledger)
     asked = AccountUpdate(
         id=update_id or secrets.token_bytes(16),
         account=account,
         ledger=state.account.ledger,
         expected_version=state.version,
-        overdraft_limit=to_uint128(_amount(overdraft, server.scale(state.account.ledger))) if overdraft else limit,
+        overdraft_limit=to_uint128(_amount(overdraft, scale)) if overdraft else limit,
         frozen=was_frozen if frozen is None else frozen,
         closed=closed,
         name=name,
+        debit_limits=_limits_typed(limits, "debit", scale),
+        credit_limits=_limits_typed(limits, "credit", scale),
     )
     answer = server.ask(server.posting.UpdateAccounts, UpdateAccountsRequest(updates=[asked]))
     _tell(answer.results[0], asked.id, Outcome.OUTCOME_ACCOUNT_UPDATED, as_json=as_json)
 
 
-def _amount(text: str | None, scale: int) -> int:
-    """Read an overdraft limit, which may be zero."""
-    if text is None or text.strip("0.") == "":
+def _amount(text: str | None, scale: int, option: str = "overdraft") -> int:
+    """Read a limit, which may be zero."""
+    if text is None or (text.strip("0.") == "" and ("0" in text or option == "overdraft")):
         return 0
     try:
         return parse_amount(text, scale)
     except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--overdraft") from error
+        raise click.BadParameter(str(error), param_hint=f"--{option}") from error
 
 
 def _tell(result: AccountResult, asked_id: bytes, wanted: Outcome, *, as_json: bool) -> None:
@@ -495,6 +596,7 @@ def balance(
     """Show what accounts hold.
 
     A balance is credits less debits. Available is what a limit check may spend; it counts reservations and overdraft.
+    Left today, and room today, are what limits over time still let leave an account, and reach it.
     """
     if time_ns is None:
         print_accounts(server, read_accounts(server, accounts, stale=stale, buckets=buckets), as_json=as_json)

@@ -9,7 +9,7 @@ import click
 import grpc
 from google.rpc.status_pb2 import Status
 
-from cli.books.accounts import ledger_of
+from cli.books.accounts import ledger_of, what_is_left
 from cli.options import ID, TIME, refused_transfer, with_server
 from cli.output import json_option, print_json
 from cli.server import (
@@ -127,7 +127,10 @@ def post(
     )
     if transfer_id is None and not as_json:
         click.echo(f"id {id_text(asked.id)}", err=True)
-    _tell(_posted(server, asked), asked.id, asked.kind, as_json=as_json)
+    result = _posted(server, asked)
+    _tell(result, asked.id, asked.kind, as_json=as_json)
+    if result.outcome != Outcome.OUTCOME_POSTED:
+        raise refused_transfer(asked.id, result.outcome, what_is_left(server, result.outcome, debit, credit))
 
 
 def _ledger(server: Server, account: bytes) -> LedgerInfo:
@@ -211,7 +214,7 @@ def _flags(keep_rest: bool, force: bool, late: bool) -> list[TransferFlag]:
 
 
 def _tell(result: TransferResult, transfer_id: bytes, kind: TransferKind, *, as_json: bool) -> None:
-    """Print the outcome; raise `EngineStopped` for anything but POSTED."""
+    """Print the outcome."""
     name = Outcome.Name(result.outcome).removeprefix("OUTCOME_")
     if as_json:
         print_json(
@@ -230,5 +233,3 @@ def _tell(result: TransferResult, transfer_id: bytes, kind: TransferKind, *, as_
         click.echo(
             f"{id_text(transfer_id)}: {'RESERVED' if is_hold else name}{' (replayed)' if result.replayed else ''}"
         )
-    if result.outcome != Outcome.OUTCOME_POSTED:
-        raise refused_transfer(transfer_id, result.outcome)

@@ -68,6 +68,12 @@ history_argument = click.argument("history", type=click.Path(exists=True, dir_ok
 @click.option("--also", multiple=True, help="host:port of another router of the cluster; repeat it for more.")
 @click.option("--for", "seconds", type=click.FloatRange(1), help="Seconds to run; without it, until Ctrl-C.")
 @click.option(
+    "--day-max",
+    type=click.IntRange(0, 10**12),
+    default=0,
+    help="The most that each wallet may spend in a day, in minor units. Days must end at midnight UTC.",
+)
+@click.option(
     "--rate",
     type=click.FloatRange(0.1, RATE_MAX),
     default=RATE_DEFAULT,
@@ -118,6 +124,7 @@ def chaos(
     also: tuple[str, ...],
     seconds: float | None,
     rate: float,
+    day_max: int,
     history: Path | None,
     ledger: str,
     settle_s: float,
@@ -155,7 +162,7 @@ def chaos(
         for address in also:  # one that nobody is at would be passed over for the whole run
             with target._replace(server=address).connect(WholeServer) as other:
                 _require_same(server, other)
-        plan = Plan(_ledger(server, ledger), rate, seconds, settle_s, seed)
+        plan = Plan(_ledger(server, ledger), rate, seconds, settle_s, seed, day_max)
         begins = f"The cluster is being broken, by seed {seed}" if breaker else "Break the cluster now"
         say(f"{begins}. {path} has what is asked and answered; Ctrl-C ends the load, and judges.")
         _ask(server, [*also, *_routers(target)], path, lambda asked, over: run(asked, path, plan, over, _tell, breaker))

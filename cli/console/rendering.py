@@ -8,7 +8,7 @@ from typing import Any, Final
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
 
-from cli.books.accounts import flag_names, reserved_in
+from cli.books.accounts import flag_names, limits_over_time, reserved_in
 from cli.books.reconcile import is_move
 from cli.books.transfer import refuses, waits_text
 from cli.books.transfers import is_refused_somewhere, kind_of, outcome_of, reservation_of, reversed_not_told, units_of
@@ -18,6 +18,7 @@ from cli.server import from_int128, from_uint128
 from cli.texts import reference_of
 from cli.values import NS_PER_S, NS_PER_US, amount_text, id_text, time_text
 from engine.core.records import AMOUNT_ALL
+from engine.rpc.typed import uint128
 from engine.shown import as_text
 from postingengine.v1 import outcome_pb2, outcomes
 from postingengine.v1.event_pb2 import EventKind
@@ -178,6 +179,7 @@ FILTERS: Final = {
     "flags": lambda flags: [name.replace("-", " ") for name in flag_names(flags)],
     "heard": lambda age: "Never heard by this console" if age is None else f"Last heard {seconds(age)} ago",
     "id": lambda value: id_text(bytes(value)),
+    "limits": lambda account: [(name, uint128(most)) for name, most in limits_over_time(account).items()],
     "moved": units_of,
     "ms": lambda value: _few(value, " ms"),
     "outcome": _outcome,

@@ -8,7 +8,18 @@
 `Client` is the same for programs without asyncio. `postingengine.testing` starts an engine for your tests.
 """
 
-from postingengine.accounts import Account, AccountFlag, AccountState, AccountUpdate, Balance, Ledger, ReadPoint
+from postingengine.accounts import (
+    NO_LIMIT,
+    Account,
+    AccountFlag,
+    AccountState,
+    AccountUpdate,
+    Allowance,
+    Balance,
+    Ledger,
+    Limits,
+    ReadPoint,
+)
 from postingengine.aio import AsyncClient
 from postingengine.amounts import AMOUNT_ALL, Amount, minor_units, whole_units
 from postingengine.events import Event, EventBatch, EventKind
@@ -42,10 +53,12 @@ from postingengine.v1.outcomes import Outcome
 
 __all__ = [
     "AMOUNT_ALL",
+    "NO_LIMIT",
     "Account",
     "AccountFlag",
     "AccountState",
     "AccountUpdate",
+    "Allowance",
     "Amount",
     "AsyncClient",
     "Balance",
@@ -67,6 +80,7 @@ __all__ = [
     "InvalidRequest",
     "Kind",
     "Ledger",
+    "Limits",
     "NotAdmitted",
     "NotAllowed",
     "NotFound",

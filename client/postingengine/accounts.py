@@ -4,9 +4,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from decimal import Decimal
 from enum import IntFlag
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
-from postingengine.amounts import Amount, LedgerName, minor_units, whole_units
+from postingengine.amounts import AMOUNT_MAX, Amount, LedgerName, minor_units, whole_units
 from postingengine.faults import InvalidItem, invalid
 from postingengine.ids import NO_ID, Id, IdBytes, new_returned_id
 from postingengine.shared import Extended, read_when_shorter
@@ -31,6 +31,32 @@ class AccountFlag(IntFlag):
     """The engine's own."""
 
 
+NO_LIMIT: Final = AMOUNT_MAX
+"""In the `Limits` of an update: takes that limit off."""
+
+
+class Limits(NamedTuple):
+    """Limits over time of one side of an account; None: there is none, or in an update, as it was."""
+
+    payment_max: Amount | None = None
+    day_max: Amount | None = None
+    """In a business day of the cluster's calendar."""
+    month_max: Amount | None = None
+
+
+class Allowance(NamedTuple):
+    """What limits over time leave to one side of an account, minor units."""
+
+    left_today: int | None
+    """By the limits of day and month; None: there are none."""
+    left_this_month: int | None
+    spent_today: int
+    spent_this_month: int
+    next_day_at: int
+    """When more is free, nanoseconds UTC."""
+    next_month_at: int
+
+
 @read_when_shorter
 @dataclass(frozen=True, slots=True)
 class Account:
@@ -51,6 +77,10 @@ class Account:
     """What people call it. One line of up to 256 bytes. Left out, an id made by `id_of_name` gives it."""
     kept_by: str = ""
     """Of an account that a program makes for itself: the program. Searches leave it out."""
+    debit_limits: Limits | None = None
+    """Limits over time on what leaves it."""
+    credit_limits: Limits | None = None
+    """On what reaches it."""
 
 
 @read_when_shorter
@@ -71,6 +101,10 @@ class AccountUpdate:
     code: int = 0
     name: str | None = None
     """Its name from now on; None: as it was."""
+    debit_limits: Limits | None = None
+    """Limits over time on what leaves it, from now on."""
+    credit_limits: Limits | None = None
+    """On what reaches it."""
 
 
 class ReadPoint(NamedTuple):
@@ -84,9 +118,7 @@ class ReadPoint(NamedTuple):
     """Of a stale read: how old it is at most, milliseconds; None where the replica has had no leader yet."""
 
 
-class Balance(NamedTuple):
-    """What an account holds, minor units."""
-
+class _Balance(NamedTuple):
     debits_posted: int
     credits_posted: int
     debits_reserved: int
@@ -98,6 +130,15 @@ class Balance(NamedTuple):
     scale: int
     """Decimal places of one whole unit."""
     read_at: ReadPoint
+
+
+class Balance(Extended, _Balance):
+    """What an account holds, minor units."""
+
+    debit_allowance: Allowance | None = None
+    """What may still leave it, if it has limits over time. No member of the tuple, which programs take apart."""
+    credit_allowance: Allowance | None = None
+    """What may still reach it."""
 
     def whole(self, minor: int) -> Decimal:
         """Return minor units as whole units: `balance.whole(balance.available)`."""
@@ -129,6 +170,10 @@ class AccountState(Extended, _AccountState):
     """What people call it."""
     kept_by: str = ""
     """Of an account that a program made for itself: the program."""
+    debit_limits: Limits | None = None
+    """Limits over time on what leaves it, minor units."""
+    credit_limits: Limits | None = None
+    """On what reaches it."""
 
 
 class Ledger(NamedTuple):

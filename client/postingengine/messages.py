@@ -3,7 +3,16 @@
 from collections.abc import Iterable, Mapping
 from typing import Final, cast
 
-from postingengine.accounts import Account, AccountFlag, AccountState, AccountUpdate, Balance, ReadPoint
+from postingengine.accounts import (
+    Account,
+    AccountFlag,
+    AccountState,
+    AccountUpdate,
+    Allowance,
+    Balance,
+    Limits,
+    ReadPoint,
+)
 from postingengine.faults import Told, told_by, wrong_type
 from postingengine.ids import NO_ID, IdBytes, NameId, as_id
 from postingengine.results import NO_POSITION, OUTCOMES, PACKED_RESULT, REPLAYED
@@ -67,6 +76,8 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
         description=checked(account.description, "description", DESCRIPTION_BYTES_MAX),
         name=checked(name, "name", NAME_BYTES_MAX),
         kept_by=checked(account.kept_by, "kept_by", KEPT_BY_BYTES_MAX),
+        debit_limits=_limits_message(account.debit_limits),
+        credit_limits=_limits_message(account.credit_limits),
     )
 
 
@@ -83,6 +94,31 @@ def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.A
         reference=_optional(as_id(update.reference, "reference")),
         code=_whole(update.code, "code", CODE_MAX),
         name=None if update.name is None else checked(update.name, "name", NAME_BYTES_MAX),
+        debit_limits=_limits_message(update.debit_limits),
+        credit_limits=_limits_message(update.credit_limits),
+    )
+
+
+def _limits_message(limits: Limits | None) -> account_pb2.Limits | None:
+    """Return limits, in minor units by now, for the wire."""
+    if limits is None:
+        return None
+    return account_pb2.Limits(**{name: uint128(int(one)) for name, one in limits._asdict().items() if one is not None})
+
+
+def _limits_of(told: account_pb2.Limits) -> Limits:
+    named = {field.name: unsigned(one) for field, one in told.ListFields()}
+    return Limits(*map(named.get, Limits._fields))
+
+
+def _allowance_of(told: account_pb2.Allowance) -> Allowance:
+    return Allowance(
+        unsigned(told.left_today) if told.HasField("left_today") else None,
+        unsigned(told.left_this_month) if told.HasField("left_this_month") else None,
+        unsigned(told.spent_today),
+        unsigned(told.spent_this_month),
+        told.next_day_at,
+        told.next_month_at,
     )
 
 
@@ -143,6 +179,14 @@ def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, s
         balance,
     )
     found.description, found.name, found.kept_by = account.description, account.name, account.kept_by
+    if account.HasField("debit_limits"):
+        found.debit_limits, balance.debit_allowance = (
+            _limits_of(account.debit_limits),
+            _allowance_of(held.debit_allowance),
+        )
+    if account.HasField("credit_limits"):
+        found.credit_limits = _limits_of(account.credit_limits)
+        balance.credit_allowance = _allowance_of(held.credit_allowance)
     return found
 
 

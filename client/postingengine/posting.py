@@ -8,9 +8,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from postingengine.accounts import Account, AccountUpdate
+from postingengine.accounts import Account, AccountUpdate, Limits
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
-from postingengine.faults import InvalidItem
+from postingengine.faults import InvalidItem, wrong_type
 from postingengine.ids import NO_ID, Id, new_id_bytes, new_returned_id
 from postingengine.results import Reserved, Result
 from postingengine.texts import Reference
@@ -172,9 +172,23 @@ class Posting:
             for one in several:
                 amount = one.amount if isinstance(one, Transfer) else one.overdraft_limit
                 minor, ledger = await self._measure(amount, one.ledger, deadline_s)
-                asked.append(one if ledger is one.ledger else replace(one, ledger=ledger))
+                named = one if ledger is one.ledger else replace(one, ledger=ledger)
+                if not isinstance(named, Transfer) and (named.debit_limits, named.credit_limits) != (None, None):
+                    named = replace(
+                        named,
+                        debit_limits=await self._measured_limits(named.debit_limits, ledger, deadline_s),
+                        credit_limits=await self._measured_limits(named.credit_limits, ledger, deadline_s),
+                    )
+                asked.append(named)
                 minors.append(minor)
         except InvalidItem as fault:
             fault.of_item(len(asked))
             raise
         return asked, minors
+
+    async def _measured_limits(self, limits: Limits | None, ledger: int, deadline_s: float) -> Limits | None:
+        if limits is None:
+            return None
+        if not isinstance(limits, Limits):
+            raise wrong_type(f"limits over time are a `Limits`, not a {type(limits).__name__}")
+        return Limits(*[None if one is None else (await self._measure(one, ledger, deadline_s))[0] for one in limits])

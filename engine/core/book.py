@@ -20,9 +20,10 @@ Transit accounts are accounts like others (`transit_id`).
 
 What open chains have reserved on each account (`engine.core.kernel.in_doubt`) follows from these rows.
 
-Nothing else is state: `BookScalars`, the account rows, the rows of open reservations and chains, and the settings are
-all there is to save, and `restore` builds the hash tables and the heaps of deadlines anew. `last_timestamp_ns` is that
-of the last journal row, or of a later log record that stored none: it changes nothing else.
+Nothing else is state: `BookScalars`, the account rows and their allowances (`engine.core.allowances`), the rows of open
+reservations and chains, and the settings are all there is to save, and `restore` builds the hash tables and the heaps
+of deadlines anew. `last_timestamp_ns` is that of the last journal row, or of a later log record that stored none: it
+changes nothing else.
 """
 
 from collections.abc import Iterable, Iterator
@@ -31,14 +32,18 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.allowances import COUNTED, DAY, MONTH, UNTIL
 from engine.core.cuts import ENGINES_OWN, Relaid, noting_cuts
+from engine.core.days import Calendar, DayEnds, periods_at
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
+    ALLOWANCE_COUNT,
     CHAIN_COUNT,
     CHAIN_FREE_COUNT,
     CHAIN_HIGH,
     CLOSED_THROUGH,
     COUNTERS,
+    DAY_UNTIL,
     DEADLINE_COUNT,
     ELSEWHERE,
     FAR_DEADLINE_COUNT,
@@ -47,6 +52,7 @@ from engine.core.kernel.arrays import (
     HASH_SEED,
     LAST_TIMESTAMP,
     NEXT_POSITION,
+    NOW,
     PLACEMENT_HASH,
     RESERVATION_COUNT,
     RESERVATION_HIGH,
@@ -97,6 +103,7 @@ def empty_tables(accounts: int, reservations: int, chains: int, counters: U64Arr
         free_chains=np.zeros(chains, np.uint64),
         in_doubt=_nothing_in_doubt(accounts),
         far_deadlines=_no_deadlines(reservations),
+        allowances=_aligned_rows(0),
     )
 
 
@@ -211,6 +218,7 @@ class BookScalars(NamedTuple):
     account_count: int
     last_timestamp_ns: int
     next_position: int
+    allowance_count: int = 0
 
 
 class Book:
@@ -239,6 +247,9 @@ class Book:
         """Of the named subscriptions, by name."""
         self.awaited: Awaited | None = None
         """The accounts that are about to go to a new group."""
+        self.day_ends: DayEnds | None = None
+        self._today = range(0)
+        """Times for which the counters say when day and month end."""
         self.expiries_per_record_max = expiries_per_record_max
         counters = np.zeros(COUNTERS, np.uint64)
         counters[GROUP], counters[PLACEMENT_HASH] = group, FIRST_HASH
@@ -259,6 +270,7 @@ class Book:
         chain_rows: Words = _NO_ROWS,
         becomes: tuple[int, ...] = (),
         noted: tuple[int, ...] = (),
+        allowances: Words = _NO_ROWS,
     ) -> "Book":
         """Build a book from what was saved: account rows in chunks of any length, in row order; rows of reservations
         and of chains, of which free ones are skipped. Nothing is dirty afterwards. Raises `EngineStopped(DATA_DAMAGED)`
@@ -274,6 +286,9 @@ class Book:
         require(filled == scalars.account_count, ExitCode.DATA_DAMAGED, _ROWS_DIFFER)
         book.tables.reservations[: len(opened)] = opened
         book.tables.chains[: len(chains)] = chains
+        book.ensure_allowance_room(len(allowances))
+        book.tables.allowances[: len(allowances)] = allowances
+        book.tables.counters[ALLOWANCE_COUNT] = len(allowances)
         counters = book.tables.counters
         counters[ACCOUNT_COUNT], counters[RESERVATION_COUNT], counters[RESERVATION_HIGH] = filled, *(2 * [len(opened)])
         counters[CHAIN_COUNT], counters[CHAIN_HIGH] = len(chains), len(chains)
@@ -318,7 +333,36 @@ class Book:
 
     def scalars(self) -> BookScalars:
         """Return what to save in the transaction of every applied record, and beside every checkpoint."""
-        return BookScalars(self.account_count, self.last_timestamp_ns, self.next_position)
+        return BookScalars(self.account_count, self.last_timestamp_ns, self.next_position, self.allowance_count)
+
+    @property
+    def allowance_count(self) -> int:
+        """Rows of `tables.allowances`: two for each account that ever had limits over time."""
+        return int(self.tables.counters[ALLOWANCE_COUNT])
+
+    def allowance_rows(self) -> Words:
+        """Return a view, shape (allowance_count, 16), valid until the next record is applied."""
+        return self.tables.allowances[: self.allowance_count]
+
+    def periods_at(self, time_ns: int) -> tuple[int, int]:
+        """Return when the business day ends that is open at a time, and its month."""
+        return periods_at(Calendar() if self.settings is None else self.settings.days.calendar, self.day_ends, time_ns)
+
+    def set_time(self, time_ns: int) -> None:
+        """Tell the kernel when it is, for allowances: one time for all rows of a record."""
+        counters = self.tables.counters
+        counters[NOW] = time_ns
+        if time_ns not in self._today:
+            counters[DAY_UNTIL : DAY_UNTIL + 2] = ends = self.periods_at(time_ns)
+            self._today = range(time_ns, ends[0] + 1)
+
+    def follow_calendar(self, time_ns: int) -> None:
+        """Let the days and months that go on end by a calendar that was just changed: what counts in them stays."""
+        self._today, rows = range(0), self.allowance_rows()
+        if len(rows):
+            for period, until_ns in zip((DAY, MONTH), self.periods_at(time_ns), strict=True):
+                rows[rows[:, period + UNTIL] >= time_ns, period + UNTIL] = until_ns
+            self.tables.dirty_accounts[:] = 1
 
     def account_rows(self) -> Words:
         """Return a view, shape (account_count, 16), of all accounts; valid until the next record is applied."""
@@ -515,6 +559,12 @@ class Book:
         if chains:
             self._ensure_chain_room(chains)
 
+    def ensure_allowance_room(self, allowances: int) -> None:
+        """As `ensure_room`."""
+        rows = self.allowance_count + allowances
+        if rows > len(self.tables.allowances):
+            self.tables = self.tables._replace(allowances=_grown_rows(self.tables.allowances, capacity_for(rows)))
+
     def _ensure_account_room(self, accounts: int) -> None:
         rows = self.account_count + accounts
         require(rows <= ACCOUNTS_MAX, ExitCode.APPLY_FAILED, _TOO_MANY.format("accounts", ACCOUNTS_MAX))
@@ -543,6 +593,13 @@ class Book:
 
 _ROWS_DIFFER: Final = "the saved accounts are not as many as the checkpoint says: restore or replace this replica"
 _TOO_MANY: Final = "a group holds no more than {1} {0}: spread them over more groups"
+
+
+def allowances_of(accounts: Words) -> npt.NDArray[np.int64]:
+    """Return the rows of the allowances of accounts, shape (n, 16): two for each that has any, in their order."""
+    words = accounts[:, 14]
+    pairs = (words[words & np.uint64(sum(COUNTED) << 16) != 0] >> np.uint64(32)).astype(np.int64)
+    return np.stack((2 * pairs - 2, 2 * pairs - 1), axis=1).reshape(-1)
 
 
 def iterate_accounts(book: Book) -> Iterator[npt.NDArray[np.void]]:

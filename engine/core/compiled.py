@@ -173,7 +173,7 @@ def _compile(function: Function, signature: Any, folder: Path, **options: Any) -
 
 
 _CONSTANTS: Final = (
-    "compiled faults id_tables known limits outcomes placement records settings "
+    "allowances compiled faults id_tables known limits outcomes placement records settings "
     "chains/digests chains/plan chains/step_answers chains/states"
 )
 CONSTANTS: Final = [_HERE / f"{name}.py" for name in _CONSTANTS.split()]

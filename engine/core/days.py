@@ -8,6 +8,7 @@ Callers date a transfer by a time, or by a date, which is midnight UTC. A date m
 wherever its zone has its midnight.
 """
 
+from bisect import bisect_right
 from datetime import date
 from typing import Final
 
@@ -90,6 +91,30 @@ class SetCalendar(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="
     """Takes over a calendar that is newer than the group's own."""
 
     calendar: Calendar
+
+
+class DayEnds(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set day ends"):
+    """When the days of the calendar end, as a leader's time zone database had it: apply looks into none. Logged where
+    there are limits over time, and leaves no row. Until then days end by UTC."""
+
+    shifts: tuple[tuple[int, int], ...]
+    """(day, seconds), ascending: from that day on, each ends so long behind the midnight UTC that begins its date."""
+
+
+def periods_at(calendar: Calendar, ends: DayEnds | None, time_ns: int) -> tuple[int, int]:
+    """Return the last nanosecond of the business day that is open at a time, and of the last one of its month."""
+    shifts = ends.shifts if ends is not None and ends.shifts else ((0, calendar.ends * 60),)
+
+    def cut_ns(day: int) -> int:
+        _, seconds = shifts[max(0, bisect_right(shifts, day, key=lambda one: one[0]) - 1)]
+        return (day - _EPOCH) * DAY_NS + seconds * 10**9 - 1
+
+    day = time_ns // DAY_NS + _EPOCH - 2  # no zone is two days behind
+    while cut_ns(day) < time_ns or not calendar.has_business(day):
+        day += 1
+    month = date.fromordinal(day).month
+    rest = (one for one in range(day, day + 31) if date.fromordinal(one).month == month)
+    return cut_ns(day), cut_ns(max(filter(calendar.has_business, rest)))
 
 
 def days_behind(days: Days, change: CloseDay | SetCalendar, time_ns: int) -> Days:

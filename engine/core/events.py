@@ -9,8 +9,10 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.allowances import naming_limits
 from engine.core.book import Book
 from engine.core.cutting import make_cut, may_cut
+from engine.core.days import DayEnds
 from engine.core.kernel.apply import apply_batch, scan_batch
 from engine.core.kernel.arrays import (
     ASKED_OTHERWISE,
@@ -18,6 +20,7 @@ from engine.core.kernel.arrays import (
     DEADLINE_COUNT,
     FIRST_POSITION,
     FIRST_TIMESTAMP,
+    HAS_ORIGINS,
     INCONSISTENT,
     LAST_TIMESTAMP,
     NEXT_POSITION,
@@ -28,10 +31,10 @@ from engine.core.kernel.arrays import (
 from engine.core.kernel.replay import replay
 from engine.core.kernel.reservations import expire_due
 from engine.core.kernel.undo import UNDO_PER_LEG, UNDO_WORDS
-from engine.core.known import RESULT, Applied, Known
+from engine.core.known import NO_ORIGINS, RESULT, Applied, Known
 from engine.core.log_record import FORMAT_VERSION, RULES_2
 from engine.core.outcomes import Outcome
-from engine.core.records import RECORD_WORDS, Kind, Words, kinds_of
+from engine.core.records import LAST, RECORD_WORDS, Kind, Words, kinds_of, outcomes_of
 from engine.core.settings import Settings, check_change
 from engine.core.settings_change import (
     AwaitCut,
@@ -66,13 +69,15 @@ class Ready(NamedTuple):
     """Accounts that it makes, at most."""
     reserves: int
     """Reservations that it makes, at most."""
+    allowances: int
+    """And allowances."""
 
 
 def make_ready(batch: Words, known: Known) -> Ready:
     """Lay out a batch, shape (n, 16), C-contiguous and writable, for `apply_ready`. It is not changed, nor is `known`;
     both must be true still when it is applied."""
-    unknown, creates, reserves, longest = scan_batch(batch)
-    return Ready(work_on(batch, known, longest), unknown, creates, reserves)
+    unknown, creates, reserves, allowances, longest = scan_batch(batch)
+    return Ready(work_on(batch, known, longest), unknown, creates, reserves, allowances)
 
 
 def apply_events(book: Book, batch: Words, known: Known, timestamp_ns: int, rules: int = FORMAT_VERSION) -> Applied:
@@ -94,13 +99,17 @@ def apply_ready(book: Book, ready: Ready, timestamp_ns: int, rules: int = FORMAT
     time_ns = record_time(book, timestamp_ns)
     expired = expire(book, time_ns)
     book.ensure_room(ready.creates, ready.reserves)
+    if ready.allowances:
+        book.ensure_allowance_room(ready.allowances)
     begin(book, work, time_ns, len(expired), rules)
     stored = apply_batch(book.tables, work)
     require(work.counts[INCONSISTENT] == 0, ExitCode.APPLY_FAILED, KNOWN_LACKS)
     rows = work.batch[:stored] if not len(expired) else np.concatenate((expired, work.batch[:stored]))
     advance(book, rows, time_ns, rules)
     index, amount = asked_otherwise(work, stored, len(expired))
-    return Applied(rows, index, amount, np.frombuffer(work.results, RESULT), time_ns)
+    return Applied(
+        rows, index, amount, np.frombuffer(work.results, RESULT), time_ns, origins_of(work, stored, len(expired))
+    )
 
 
 def apply_settings(book: Book, settings: Settings, timestamp_ns: int) -> Applied:
@@ -120,6 +129,9 @@ def apply_change(book: Book, change: Change, timestamp_ns: int) -> Applied:
         book.places = places_behind(book.places, change)
     if isinstance(change, BecomeCluster) or (isinstance(change, AwaitCut) and not book.has_slots_of(change.group)):
         book.awaited = awaited_behind(book.awaited, change, time_ns)
+    if isinstance(change, DayEnds):
+        book.day_ends = change
+        book.follow_calendar(time_ns)
     settings = None if book.settings is None else changed(book.settings, change, time_ns)
     if isinstance(change, CutSlots) and settings is not None:
         if not may_cut(book, change.cut):
@@ -142,7 +154,10 @@ def _adopt(book: Book, settings: Settings, time_ns: int) -> Applied:
     """Let settings hold from the next journal row on."""
     rows = np.zeros((1, RECORD_WORDS), np.uint64)
     rows[0, 13], rows[0, 15] = time_ns, _SETTINGS_META
-    book.adopt_settings(noting_change(book.settings, settings, book.next_position))
+    before = book.settings
+    book.adopt_settings(noting_change(before, settings, book.next_position))
+    if before is None or before.days.calendar != settings.days.calendar:
+        book.follow_calendar(time_ns)
     advance(book, rows, time_ns, FORMAT_VERSION)
     return _answering_nobody(rows, time_ns)
 
@@ -151,10 +166,11 @@ def _answering_nobody(rows: Words, time_ns: int) -> Applied:
     return Applied(rows, *_AS_ASKED, np.empty(0, RESULT), time_ns)
 
 
-def replay_rows(book: Book, rows: Words, timestamp_ns: int) -> None:
+def replay_rows(book: Book, rows: Words, timestamp_ns: int, origins: Words = NO_ORIGINS) -> None:
     """Roll the book forward over consecutive journal rows, from `book.next_position` on, without judging them.
 
-    `timestamp_ns` is the applied time of their block. For the row of a SETTINGS record, call `apply_settings` with that
+    `timestamp_ns` is the applied time of their block, `origins` those of `Applied`.
+    For the row of a SETTINGS record, call `apply_settings` with that
     time instead. Raises `EngineStopped(DATA_DAMAGED)` at a row that cannot follow; the book is of no use then.
     """
     writable = np.array(rows, np.uint64, order="C")
@@ -162,7 +178,11 @@ def replay_rows(book: Book, rows: Words, timestamp_ns: int) -> None:
     kinds = kinds_of(writable[:, 15])
     made = int((kinds == Kind.CREATE_ACCOUNT).sum()) + 2 * int((kinds == Kind.BUCKET).sum())
     book.ensure_room(made, int((kinds == Kind.RESERVE).sum()))
-    fitting = replay(book.tables, writable) if in_time else 0
+    book.ensure_allowance_room(2 * len(naming_limits(writable)))
+    book.set_time(timestamp_ns)
+    by_row = np.zeros(len(rows), np.uint64)
+    by_row[origins[:, 0]] = origins[:, 1]
+    fitting = replay(book.tables, writable, by_row) if in_time else 0
     if fitting != len(rows):
         position = book.next_position
         require(
@@ -204,8 +224,11 @@ def expire(book: Book, time_ns: int) -> Words:
 def work_on(batch: Words, known: Known, longest: int) -> Work:
     """Return the arrays of one batch whose longest chain has so many legs; `begin` tells them where they stand."""
     records = len(batch)
+    origins = np.zeros(len(known.rows) + records, np.uint64)
     if len(known.rows):
         known = _plain_known(known)
+        if known.reserved_ns is not None:
+            origins[: len(known.rows)] = known.reserved_ns
     return Work(
         batch,
         np.empty((records, 3), np.uint64),
@@ -235,6 +258,7 @@ def work_on(batch: Words, known: Known, longest: int) -> Work:
         np.empty(0, np.uint8),
         np.empty(0, np.int64),
         np.empty((0, 2), np.uint16),
+        origins,
     )
 
 
@@ -246,6 +270,7 @@ def begin(book: Book, work: Work, time_ns: int, expired: int, rules: int) -> Non
     counts[FIRST_POSITION] = int(book.tables.counters[NEXT_POSITION]) + expired
     counts[FIRST_TIMESTAMP] = time_ns + expired
     counts[RULES] = rules
+    book.set_time(time_ns)
 
 
 def _plain_known(known: Known) -> Known:
@@ -289,3 +314,12 @@ def asked_otherwise(work: Work, stored: int, expired: int) -> tuple[npt.NDArray[
         return _AS_ASKED
     differs = np.flatnonzero((work.batch[:stored, 6:8] != work.asked[:stored]).any(axis=1))
     return (differs + expired).astype(np.uint32), work.asked[differs]
+
+
+def origins_of(work: Work, stored: int, expired: int) -> Words:
+    """Return the reversals that gave back to allowances, as `Applied` has them."""
+    if not work.counts[HAS_ORIGINS]:
+        return NO_ORIGINS
+    last, times = work.batch[:stored, LAST], work.origins[len(work.known_rows) :][:stored]
+    rows = np.flatnonzero((kinds_of(last) == Kind.REVERSE) & (outcomes_of(last) == Outcome.POSTED) & (times != 0))
+    return np.stack(((rows + expired).astype(np.uint64), times[rows]), axis=1)

@@ -17,7 +17,8 @@ from engine.core.records import Words
 
 I64: Final = np.int64
 LaidOut: TypeAlias = tuple[npt.NDArray[np.uint8], Words, Sides, npt.NDArray[np.uint16], Words]
-"""The last five fields of `Known`: how the chain is laid out that a row is of, and where it stands."""
+"""Five fields of `Known`, from `logged` on: how the chain is laid out that a row is of, and where it stands."""
+NO_ORIGINS: Final[Words] = np.empty((0, 2), np.uint64)
 
 
 class Known(NamedTuple):
@@ -61,6 +62,9 @@ class Known(NamedTuple):
     """Shape (m,): of that chain; for local rows, this group."""
     given_back: Words
     """Shape (m, 2): of a hold, where a step stored the row: by RESERVE, what its chain counts on."""
+    reserved_ns: npt.NDArray[np.uint64] | None = None
+    """Shape (m,): for a COMMIT that is reversed, the timestamp of the first row of its RESERVE. None, where the book
+    has no allowances."""
 
 
 class Ended:
@@ -95,6 +99,9 @@ class Applied(NamedTuple):
     """Shape (n,), dtype `RESULT`: one answer per record of the batch, in its order."""
     timestamp_ns: int
     """The record's time as applied: the header's, clamped to be after everything before it."""
+    origins: Words = NO_ORIGINS
+    """Shape (o, 2): index into `rows` of each REVERSE that gave back to an allowance, and when what it reverses was
+    counted (ns). Rolling forward could not look that up."""
 
 
 class AppliedSteps(NamedTuple):
@@ -117,6 +124,9 @@ class AppliedSteps(NamedTuple):
     """Shape (s,): the steps that changed something."""
     timestamp_ns: int
     """The record's time as applied: the header's, clamped to be after everything before it."""
+    origins: Words = NO_ORIGINS
+    """Shape (o, 2): index into `rows` of each REVERSE that gave back to an allowance, and when what it reverses was
+    counted (ns). Rolling forward could not look that up."""
 
 
 def of_one_group(rows: int, group: int) -> LaidOut:

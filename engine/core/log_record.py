@@ -1,4 +1,4 @@
-"""A log record: what Raft replicates, one batch with its header. Format version 3 (docs/internals.md has all formats).
+"""A log record: what Raft replicates, one batch with its header. Format version 4 (docs/internals.md has all formats).
 
 Layout, little-endian::
 
@@ -27,6 +27,8 @@ The version also says by which rules the record is judged, on whatever engine an
    at its time.
 3. A chain between groups secures what it needs after each of its legs, not only in the end, and counts on what it frees
    of holds (`engine.core.kernel.securing`).
+4. As 3, of just those records in which a command names limits over time: earlier engines stop at them, and would
+   otherwise let pass what others refuse (`engine.core.allowances`).
 """
 
 import struct
@@ -39,7 +41,8 @@ import xxhash
 from engine.core.records import RECORD_BYTES, Words, as_words
 
 FORMAT_VERSION: Final = 3
-READS: Final = range(1, FORMAT_VERSION + 1)
+WITH_LIMITS: Final = 4
+READS: Final = range(1, WITH_LIMITS + 1)
 """Versions that this engine reads."""
 RULES_2: Final = 2
 RULES_3: Final = 3
@@ -167,9 +170,7 @@ def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:
         view
     )
     if version not in READS:
-        raise LogRecordDamaged(
-            f"log record format {version} is unknown to this engine, which reads up to {FORMAT_VERSION}"
-        )
+        raise LogRecordDamaged(f"log record format {version} is unknown to this engine, which reads up to {READS[-1]}")
     names_at = HEADER_BYTES + callers * CALLER.size
     rows_at = names_at + names_bytes + padding
     extra_at = rows_at + count * RECORD_BYTES

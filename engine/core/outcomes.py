@@ -60,6 +60,13 @@ class Outcome(IntEnum):
     """The debit account's limit: available on its debit side is below the amount."""
     CREDIT_LIMIT_EXCEEDED = 71
     """The credit account's limit: its credits would exceed its debits and overdraft limit."""
+    DEBIT_PAYMENT_MAX_EXCEEDED = 72
+    """This and the next five: limits over time (`engine.core.allowances`)."""
+    DEBIT_DAY_MAX_EXCEEDED = 73
+    DEBIT_MONTH_MAX_EXCEEDED = 74
+    CREDIT_PAYMENT_MAX_EXCEEDED = 75
+    CREDIT_DAY_MAX_EXCEEDED = 76
+    CREDIT_MONTH_MAX_EXCEEDED = 77
 
     FOLLOWED_MISSING = 100
     """No reservation or transfer of that id took effect in this group."""
@@ -89,6 +96,10 @@ class Outcome(IntEnum):
     """Ids whose first eight bytes are all ones are the engine's own."""
     ACCOUNT_IS_INTERNAL = 156
     """The engine's own accounts, for money between groups or buckets, cannot be split."""
+    ACCOUNT_IS_SPLIT = 157
+    """No one log sees all that a split account pays: it cannot have limits over time."""
+    ACCOUNT_HAS_LIMITS = 158
+    """Nor can one that has them be split."""
 
 
 class ResultFlag(IntFlag):
@@ -153,6 +164,12 @@ PRECEDENCE: Final = (
     Outcome.CREDIT_ACCOUNT_CLOSED,
     Outcome.DEBIT_ACCOUNT_FROZEN,
     Outcome.CREDIT_ACCOUNT_FROZEN,
+    Outcome.DEBIT_PAYMENT_MAX_EXCEEDED,
+    Outcome.DEBIT_MONTH_MAX_EXCEEDED,
+    Outcome.DEBIT_DAY_MAX_EXCEEDED,
+    Outcome.CREDIT_PAYMENT_MAX_EXCEEDED,
+    Outcome.CREDIT_MONTH_MAX_EXCEEDED,
+    Outcome.CREDIT_DAY_MAX_EXCEEDED,
     Outcome.DEBIT_ACCOUNT_OVERFLOW,
     Outcome.CREDIT_ACCOUNT_OVERFLOW,
     Outcome.INSUFFICIENT_FUNDS,
@@ -161,6 +178,8 @@ PRECEDENCE: Final = (
     Outcome.ACCOUNT_CLOSED,
     Outcome.ACCOUNT_NOT_EMPTY,
     Outcome.LIMIT_BELOW_USE,
+    Outcome.ACCOUNT_IS_SPLIT,
+    Outcome.ACCOUNT_HAS_LIMITS,
 )
 """The reasons to refuse a record, in the order in which they are looked for; the first that holds is told (when
 and where it is, and whether there is what it follows; what that is; in which state its accounts are; what the amount

@@ -20,6 +20,8 @@ words  field
 15     code (u16) | kind << 16 (u8) | flags << 24 (u8) | outcome << 32 (u16) | leg << 48 (u16)
 =====  ====================================================================================================
 
+Account commands name limits over time in 4,5, 8,9 and 12 (`engine.core.allowances`).
+
 `leg` is the number of a record within its chain (0: alone, or first); it is zero on the wire and set in the journal.
 Formats are for ever: this layout is journal and wire format version 1.
 """
@@ -153,7 +155,8 @@ ACCOUNT: Final = np.dtype(
 )
 """One row of the account table, 128 bytes = 16 words: 0,1 id; 2,3 debits posted; 4,5 credits posted; 6,7 debits
 reserved; 8,9 credits reserved; 10,11 overdraft limit; 12 created at (ns); 13 ledger | version << 32 (1 when created);
-14 code | flags << 16 | partner << 32 (of a bucket's head and share account, the other's row plus one); 15 the journal
+14 code | flags << 16 | partner << 32 (of a bucket's head and share account, the other's row plus one; of an account
+with limits over time, see `engine.core.allowances`); 15 the journal
 position of the CREATE_ACCOUNT that made it: its whole body, the reference too, is there. A share account has in 10,11
 what reservations on its head ever gave back, and in 15 the position of the BUCKET that made it; so has a head that is
 not at home."""

@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from engine.core.beside import SetBeside
-from engine.core.days import CloseDay, SetCalendar, days_behind, described_days
+from engine.core.days import CloseDay, DayEnds, SetCalendar, days_behind, described_days
 from engine.core.roles import Roles, described_roles, roles_in
 from engine.core.settings import Cut, Ledger, Settings, check_change
 from engine.exit_codes import EngineStopped, ExitCode
@@ -158,6 +158,7 @@ Change: TypeAlias = (
     | CutSlots
     | AwaitCut
     | SetBeside
+    | DayEnds
 )
 
 
@@ -179,7 +180,7 @@ def decode_change(data: bytes) -> Change:
 def changed(settings: Settings, change: Change, time_ns: int = TIME_MAX) -> Settings | None:
     """Return the settings behind a change at a group's time; None if it changes nothing: they are so already, or cannot
     be so."""
-    if isinstance(change, KeepPlace | ForgetPlace | AwaitCut | SetBeside):
+    if isinstance(change, KeepPlace | ForgetPlace | AwaitCut | SetBeside | DayEnds):
         return None  # the book has that apart, and the store what stands beside accounts
     if isinstance(change, BecomeCluster):
         roles = roles_in(settings.roles, settings.cluster_id, change.cluster_id)

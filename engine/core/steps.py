@@ -28,6 +28,7 @@ from engine.core.events import (
     asked_otherwise,
     begin,
     expire,
+    origins_of,
     plain,
     record_time,
     replay_rows,
@@ -37,7 +38,7 @@ from engine.core.kernel.arrays import ASKED_OTHERWISE, FIRST_POSITION, INCONSIST
 from engine.core.kernel.securing import NET_WORDS
 from engine.core.kernel.step_replay import replay_step_rows
 from engine.core.kernel.steps import apply_step_batch, scan_steps
-from engine.core.known import AppliedSteps, Known, nothing_known
+from engine.core.known import NO_ORIGINS, AppliedSteps, Known, nothing_known
 from engine.core.log_record import FORMAT_VERSION
 from engine.core.records import Kind, Words, kinds_of
 from engine.exit_codes import ExitCode, require
@@ -103,13 +104,17 @@ def apply_ready_steps(book: Book, ready: ReadySteps, timestamp_ns: int, rules: i
     same = payload and not len(amounts) and bool(arrays.changed.all())
     extra = payload if same else _extra(steps, work, arrays, stored, amounts)
     answers = _answers(work, arrays, amounts)
-    return AppliedSteps(rows, index, amount, extra, answers, arrays.changed, time_ns)
+    return AppliedSteps(
+        rows, index, amount, extra, answers, arrays.changed, time_ns, origins_of(work, stored, len(expired))
+    )
 
 
-def replay_steps(book: Book, rows: Words, extra: bytes, timestamp_ns: int, rules: int = FORMAT_VERSION) -> None:
+def replay_steps(
+    book: Book, rows: Words, extra: bytes, timestamp_ns: int, rules: int = FORMAT_VERSION, origins: Words = NO_ORIGINS
+) -> None:
     """Roll the book forward over the rows of a STEPS block, as `replay_rows` does over those of other blocks.
 
-    `extra` is the block's (`AppliedSteps.extra`); rules: the format version of its log record.
+    `extra` and `origins` are the block's (`AppliedSteps`); rules: the format version of its log record.
     Raises `EngineStopped(DATA_DAMAGED)` at a step that cannot follow.
     """
     kinds = kinds_of(rows[:, 15])
@@ -126,6 +131,7 @@ def replay_steps(book: Book, rows: Words, extra: bytes, timestamp_ns: int, rules
         return
     work, arrays = _arrays(steps, nothing_known(len(steps.rows)))
     begin(book, work, timestamp_ns, expiries, rules)
+    work.origins[origins[:, 0] - np.uint64(expiries)] = origins[:, 1]
     reserves = int((kinds == Kind.RESERVE).sum())
     book.ensure_room(2 * len(steps.rows), reserves, len(steps.steps))
     position = book.next_position

@@ -7,6 +7,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from engine.core import outcomes
 from engine.core.known import NO_POSITION, RESULT
 from engine.core.outcomes import ResultFlag
 from engine.rpc.batch import encode_varint
@@ -88,13 +89,24 @@ def transfer_results(answered: Answered) -> list[TransferResult]:
     ]
 
 
+_OF_LIMITS: Final = dict.fromkeys(
+    (
+        int(outcomes.Outcome.ID_REUSED_WITH_DIFFERENT_CREDIT_ACCOUNT),
+        int(outcomes.Outcome.ID_REUSED_WITH_DIFFERENT_FOLLOWED_ID),
+        int(outcomes.Outcome.ID_REUSED_WITH_DIFFERENT_EFFECTIVE_AT),
+    ),
+    outcomes.Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT,
+)
+"""Account commands have their limits over time in these fields."""
+
+
 def account_results(answered: Answered) -> list[AccountResult]:
     """Return one message per account or update."""
     return [
         AccountResult(fault=status_of(fault))
         if fault is not None
         else AccountResult(
-            outcome=cast("Outcome", outcome),
+            outcome=cast("Outcome", _OF_LIMITS.get(outcome, outcome)),
             replayed=bool(flags & ResultFlag.REPLAYED),
             timestamp=timestamp,
             group=group,

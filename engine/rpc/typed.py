@@ -5,9 +5,10 @@ from typing import Final, TypeVar
 
 import numpy as np
 
+from engine.core.allowances import DIGITS_MAX, NO_LIMIT, is_limit, with_limits
 from engine.core.beside import composed
 from engine.core.records import RECORD_BYTES, AccountFlag, Flag, Kind, Words, as_words
-from engine.core.unpacked import LAYOUT, NO_ID
+from engine.core.unpacked import LAYOUT, NO_ID, pack, unpack
 from engine.rpc.faults import Fault, Reason, invalid
 from engine.rpc.texts import TextRefused, Texts, reference_in
 from postingengine.texts import KEPT_BY_BYTES_MAX, NAME_BYTES_MAX, fault_in
@@ -20,6 +21,7 @@ CODE_MAX: Final = 0xFFFF
 KIND_MAX: Final = 0xFF
 MASK_64: Final = (1 << 64) - 1
 SIGN_BIT: Final = 1 << 127
+LIMIT_FIELDS: Final = ("payment_max", "day_max", "month_max")
 
 Item = TypeVar("Item")
 
@@ -115,7 +117,7 @@ def _record_of_account(account: Account, texts: Texts) -> bytes:
     overdraft = account.overdraft_limit
     _check_name(account.name)
     _check_text(account.kept_by, "kept_by", KEPT_BY_BYTES_MAX)
-    return LAYOUT.pack(
+    record = LAYOUT.pack(
         _id(account.id, "id"),
         NO_ID,
         NO_ID,
@@ -133,13 +135,14 @@ def _record_of_account(account: Account, texts: Texts) -> bytes:
         0,
         0,
     )
+    return _with_limits(record, account)
 
 
 def _record_of_update(update: AccountUpdate) -> bytes:
     overdraft = update.overdraft_limit
     _check_name(update.name)
     marks = update.frozen * AccountFlag.FROZEN | update.closed * AccountFlag.CLOSED
-    return LAYOUT.pack(
+    record = LAYOUT.pack(
         _id(update.id, "id"),
         _id(update.account, "account"),
         NO_ID,
@@ -157,6 +160,24 @@ def _record_of_update(update: AccountUpdate) -> bytes:
         0,
         0,
     )
+    return _with_limits(record, update)
+
+
+def _with_limits(record: bytes, command: Account | AccountUpdate) -> bytes:
+    """Return a command's record with the limits over time that it names."""
+    if not (command.HasField("debit_limits") or command.HasField("credit_limits")):
+        return record
+    limits = list[int | None]()
+    for side, named in (("debit_limits", command.debit_limits), ("credit_limits", command.credit_limits)):
+        for field in LIMIT_FIELDS:
+            limit = number_of(getattr(named, field)) if named.HasField(field) else None
+            if limit is not None and not is_limit(limit):
+                words = (
+                    f"a limit is below 2^127, with at most {DIGITS_MAX} digits before the zeros at its end: round it"
+                )
+                raise _NotARecord(Reason.VALUE_OUT_OF_RANGE, f"{side}.{field}", f"{field} is {limit}; {words}")
+            limits.append(None if limit == NO_LIMIT and isinstance(command, Account) else limit)
+    return pack(with_limits(next(unpack(record)), limits))
 
 
 def _linked_only(transfer: Transfer) -> int:

@@ -12,18 +12,21 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from datetime import time as time_of_day
+from functools import lru_cache
 from typing import Final
 from zoneinfo import ZoneInfo
 
 import msgspec
 
 from engine.core.days import (
+    DAY_NS,
     HOLIDAYS_MAX,
     MIDNIGHT,
     ZONE_CHARACTERS_MAX,
     Calendar,
     CloseDay,
     ClosedDay,
+    DayEnds,
     Days,
     SetCalendar,
     day_text,
@@ -50,6 +53,8 @@ FIRST: Final = date(1970, 1, 2).toordinal()
 LAST: Final = date(2261, 12, 31).toordinal()
 """Nanoseconds since 1970 go no further."""
 DAYS_OF_WEEK: Final = 7
+YEARS_AHEAD: Final = 30
+"""For so long the log is told when days end; behind that they end as the last one did."""
 
 
 def calendar_of(asked: BusinessCalendar, version: int) -> Calendar:
@@ -104,6 +109,22 @@ def ending(calendar: Calendar, day: int) -> ClosedDay:
     local = datetime.combine(date.fromordinal(day), time_of_day.min) + timedelta(minutes=calendar.ends)
     since = local.replace(tzinfo=_zone(calendar.zone)) - EPOCH
     return ClosedDay(day, since // timedelta(microseconds=1) * NS_PER_US - 1)
+
+
+@lru_cache(maxsize=4)
+def day_ends(calendar: Calendar, year: int) -> DayEnds:
+    """Return when days end from the year before one on; raises `CallFailed` for a zone that is not known here."""
+
+    def seconds(day: int) -> int:
+        return (ending(calendar, day).cut_ns + 1 - (day - EPOCH.toordinal()) * DAY_NS) // 10**9
+
+    first = max(FIRST, date(year - 1, 1, 1).toordinal())
+    shifts = [(first, seconds(first))]
+    for week in range(first, date(year + YEARS_AHEAD, 1, 1).toordinal(), DAYS_OF_WEEK):
+        if seconds(week + DAYS_OF_WEEK) != shifts[-1][1]:  # no zone sets its clocks to and fro within a week
+            days = range(week + 1, week + DAYS_OF_WEEK + 1)
+            shifts += [(day, seconds(day)) for day in days if seconds(day) != seconds(day - 1)]
+    return DayEnds(tuple(shifts))
 
 
 def days_before(calendar: Calendar, first: ClosedDay) -> list[ClosedDay]:

@@ -4,6 +4,8 @@ A checkpoint begins with a copy in memory of what changed since the last one (ch
 which is the only part that apply waits for, a little at a time. The copies go to LMDB a few at a
 time, beside the journal's blocks, under a new generation; the transaction that writes the last of them lets the new
 checkpoint count and deletes what it replaces. A start loads it and rolls the journal forward from its position.
+
+A chunk of accounts has their allowances behind them (`engine.core.allowances`), where there are any.
 """
 
 import struct
@@ -14,7 +16,8 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.book import CHUNK_ROWS, Book, BookScalars
+from engine.core.book import CHUNK_ROWS, Book, BookScalars, allowances_of
+from engine.core.days import DayEnds
 from engine.core.kernel.arrays import RESERVATION_HIGH
 from engine.core.kernel.reservations import OPEN
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
@@ -49,6 +52,8 @@ class CopiedRows(NamedTuple):
     """By chunk, those that had changed since `Book.clear_dirty`, or the copy before."""
     reservations: list[Words]
     """All that were open, in table order."""
+    allowances: dict[int, Words]
+    """Of these accounts, by chunk."""
 
 
 class BookCopy:
@@ -57,6 +62,7 @@ class BookCopy:
     def __init__(self, book: Book) -> None:
         """Nothing is copied yet."""
         self._accounts: dict[int, Words] = {}
+        self._allowances: dict[int, Words] = {}
         self._reservations: dict[int, Words] = {}
         self._open: dict[int, int] = {}
         """Of reservations in `_reservations`."""
@@ -87,7 +93,7 @@ class BookCopy:
         count, high = book.account_count, _reservation_chunks(book)
         accounts = {chunk: rows[: count - chunk * CHUNK_ROWS] for chunk, rows in sorted(self._accounts.items())}
         reservations = [self._reservations[chunk][: self._open[chunk]] for chunk in range(high) if self._open[chunk]]
-        return CopiedRows(accounts, reservations)
+        return CopiedRows(accounts, reservations, self._allowances)
 
     def _is_patient(self, left: int, chunks: int) -> bool:
         """Whether it is worth while to copy a part of what changed again, in the hope that less changes meanwhile."""
@@ -101,6 +107,8 @@ class BookCopy:
         for chunk in accounts:
             rows = book.account_chunk(chunk)
             _room_in(self._accounts, chunk)[: len(rows)] = rows
+            if book.allowance_count:
+                self._allowances[chunk] = tables.allowances[allowances_of(rows)]
             tables.dirty_accounts[chunk] = 0
         high = int(tables.counters[RESERVATION_HIGH])
         for chunk in reservations:
@@ -163,12 +171,15 @@ class Manifest(msgspec.Struct, frozen=True):
     places: tuple[KeptPlace, ...] = ()
     version: int = MANIFEST_VERSION
     awaited: Awaited | None = None
+    allowance_count: int = 0
+    day_ends: DayEnds | None = None
 
 
 class _Chunk(NamedTuple):
     section: bytes
     number: int
     rows: Words
+    allowances: Words | None = None
 
 
 class _Copied(NamedTuple):
@@ -200,13 +211,19 @@ class Checkpoints:
         saved = self.manifest
         role = self._store.role_in(saved.settings, group)
         chunks = [self._chunk(ACCOUNTS, number, made) for number, made in enumerate(saved.account_chunks)]
+        allowances = np.zeros((saved.allowance_count, RECORD_WORDS), np.uint64)
+        for number, chunk in enumerate(chunks if len(allowances) else ()):
+            count = min(CHUNK_ROWS, saved.account_count - number * CHUNK_ROWS)
+            chunks[number], allowances[allowances_of(chunk[:count])] = chunk[:count], chunk[count:]
         reserved = [self._chunk(RESERVATIONS, number, saved.generation) for number in range(saved.reservation_chunks)]
         opened = [self._chunk(CHAINS, number, saved.generation) for number in range(saved.chain_chunks)]
         scalars = BookScalars(saved.account_count, saved.last_timestamp_ns, saved.next_position)
         tables = chunks, _joined(reserved), _joined(opened)
         noted = cuts_noted(self._store.journal, saved.settings)
-        book = Book.restore(role.group, saved.settings, scalars, *tables, becomes=role.becomes, noted=noted)
-        book.places, book.awaited = saved.places, saved.awaited
+        book = Book.restore(
+            role.group, saved.settings, scalars, *tables, becomes=role.becomes, noted=noted, allowances=allowances
+        )
+        book.places, book.awaited, book.day_ends = saved.places, saved.awaited, saved.day_ends
         return book
 
     def sweep(self) -> None:
@@ -253,7 +270,7 @@ class Checkpoints:
         for chunk in rows.accounts:
             made[chunk] = generation
         chains = _split(book.open_chains())
-        chunks = [_Chunk(ACCOUNTS, number, part) for number, part in rows.accounts.items()]
+        chunks = [_Chunk(ACCOUNTS, number, part, rows.allowances.get(number)) for number, part in rows.accounts.items()]
         chunks += [_Chunk(RESERVATIONS, number, part) for number, part in enumerate(rows.reservations)]
         chunks += [_Chunk(CHAINS, number, part) for number, part in enumerate(chains)]
         manifest = Manifest(
@@ -269,6 +286,8 @@ class Checkpoints:
             len(chains),
             book.places,
             awaited=book.awaited,
+            allowance_count=book.allowance_count,
+            day_ends=book.day_ends,
         )
         return _Copied(manifest, chunks)
 
@@ -279,7 +298,8 @@ class Checkpoints:
         for _ in range(min(chunks, len(self._pending))):
             chunk = self._pending.pop()
             key = KEY.pack(chunk.section, chunk.number, self._next.generation)
-            transaction.put(key, with_checksum(chunk.rows.tobytes()), db=self._database)
+            rows = chunk.rows if chunk.allowances is None else np.concatenate((chunk.rows, chunk.allowances))
+            transaction.put(key, with_checksum(rows.tobytes()), db=self._database)
         if not self._pending:
             self._replace(transaction, self._next)
 

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.allowances import NAMES_LIMITS, naming_limits, without_limits
 from engine.core.chains.states import Step
 from engine.core.log_record import HEADER, Caller, callers_of
 from engine.core.outcomes import EFFECT_MAX
@@ -29,10 +30,12 @@ from engine.core.records import (
     Words,
     as_words,
     codes_of,
+    flags_of,
     kinds_of,
     outcomes_of,
 )
 from engine.core.texts import may_have_texts
+from engine.core.unpacked import Event, unpack
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import steps_of_block, steps_of_rows
@@ -117,6 +120,8 @@ class Events(NamedTuple):
     """No event has another one."""
     texts: tuple[tuple[int, str, str], ...] = ()
     """(event, reference, description) of those that have texts."""
+    limiting: tuple[tuple[int, Event], ...] = ()
+    """(event, its row as it is stored) of commands that name limits over time: in `packed` they lack these."""
 
 
 class Reader:
@@ -240,6 +245,7 @@ class _Found:
         self._callers: dict[str, int] = {}
         self._kinds: set[int] = set()
         self._requested: list[tuple[int, int, int]] = []
+        self._limiting: list[tuple[int, Event]] = []
 
     def add(self, block: Block, last_words: npt.NDArray[np.uint64], chosen: npt.NDArray[np.int64]) -> bool:
         """Take the rows `chosen` of a block; False if not all have room: then the next answer goes on there."""
@@ -270,6 +276,7 @@ class _Found:
             self._as_of_ns,
             is_end,
             frozenset(self._kinds),
+            limiting=tuple(self._limiting),
         )
 
     def _take(self, block: Block, last_words: npt.NDArray[np.uint64], chosen: npt.NDArray[np.int64]) -> None:
@@ -280,6 +287,10 @@ class _Found:
         if (last_words >> STEP_SHIFT).any():
             rows = rows.copy()
             rows[:, 15] &= _WITHOUT_STEP
+        if flags_of(last_words).max() >= NAMES_LIMITS:
+            naming = naming_limits(rows)
+            self._limiting += zip((self._count + naming).tolist(), unpack(rows[naming].tobytes()), strict=True)
+            rows = without_limits(rows)
         self._rows.append(rows.tobytes())
         self._positions.append(chosen.astype(np.uint64) + np.uint64(block.header.first_position))
         self._asked_by.append(self._numbers(*askers(block))[chosen])

@@ -17,7 +17,19 @@ from engine.core.kernel.open_chains import know_bodies
 from engine.core.kernel.reservations import POSITION, RESERVED
 from engine.core.known import Known, LaidOut, nothing_known, of_one_group
 from engine.core.outcomes import EFFECT_MAX, Outcome
-from engine.core.records import AMOUNT, KIND_SHIFT, LAST, OUTCOME_SHIFT, STEP_SHIFT, Kind, Words, kinds_of, outcomes_of
+from engine.core.records import (
+    AMOUNT,
+    FOLLOWED,
+    KIND_SHIFT,
+    LAST,
+    OUTCOME_SHIFT,
+    STEP_SHIFT,
+    TIMESTAMP,
+    Kind,
+    Words,
+    kinds_of,
+    outcomes_of,
+)
 from engine.storage.chains.chain_states import StateReader, rows_named
 from engine.storage.ids.index import NOTHING_FOUND, Followed, Found, IdempotencyIndex, Named
 from engine.storage.journal.journal import Journal
@@ -70,9 +82,12 @@ class Loader:
         followed_row[followers] = len(others.rows) + index
         stored = _as_stored(rows, positions, self._book.group)
         if len(others.rows):
-            fields: tuple[npt.NDArray[Any], ...] = others[2:]
+            fields: tuple[npt.NDArray[Any], ...] = others[2:-1]
             stored = tuple(np.concatenate(pair) for pair in zip(fields, stored, strict=True))
-        return Known(others.id_row, followed_row, *stored)
+        known = Known(others.id_row, followed_row, *stored)
+        if others.reserved_ns is None:
+            return known
+        return known._replace(reserved_ns=np.pad(others.reserved_ns, (0, len(rows))))
 
     def _known(self, batch: Words, named: Named, holds: npt.NDArray[np.int64]) -> Known:
         creates, created_at = self._created(batch) if named.creates else (_NONE, _NO_POSITIONS)
@@ -104,7 +119,18 @@ class Loader:
             became.ended,
             became.reversed,
             *self._laid_out(stored.rows, positions, id_row, followed_row),
+            self._reserved_ns(stored.rows, is_followed[:-1]) if self._book.allowance_count else None,
         )
+
+    def _reserved_ns(self, rows: Words, is_followed: npt.NDArray[np.bool_]) -> npt.NDArray[np.uint64]:
+        """Return `Known.reserved_ns`: what a COMMIT posted counts in the day of its reservation."""
+        times = np.zeros(len(rows), np.uint64)
+        commits = np.flatnonzero(is_followed & (kinds_of(rows[:, LAST]) == Kind.COMMIT))
+        if len(commits):
+            found = self.positions_of(rows[commits, FOLLOWED : FOLLOWED + 2])
+            positions, index = _distinct(found[found >= 0].astype(np.uint64))
+            times[commits[found >= 0]] = self.stored_at(positions).rows[index, TIMESTAMP]
+        return times
 
     def _followed(self, named: Named, holds: npt.NDArray[np.int64]) -> Found:
         """Find what records follow: by the book, which knows where the holds stand that are open here, or by the
@@ -142,7 +168,7 @@ class Loader:
         id_row: npt.NDArray[np.int64],
         followed_row: npt.NDArray[np.int64],
     ) -> LaidOut:
-        """Return the last five fields of `Known` for `rows`; of rows that nothing names, nothing is asked."""
+        """Return the fields of `Known` from `logged` on for `rows`; of rows that nothing names, nothing is asked."""
         if not (rows[:, 15] >> STEP_SHIFT).any() and self._book.relaid is None:
             return of_one_group(len(rows), self._book.group)
         steps = self.chain_states.step_rows(rows, positions)

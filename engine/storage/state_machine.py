@@ -212,9 +212,11 @@ def replay_block(book: Book, block: Block) -> None:
     elif not len(block.rows):
         advance(book, block.rows, block.header.timestamp_ns, version_of(block.preamble))
     elif not block.extra:
-        replay_rows(book, block.rows, block.header.timestamp_ns)
+        replay_rows(book, block.rows, block.header.timestamp_ns, block.origins)
     elif kind_of(block.preamble) == RecordKind.STEPS:
-        replay_steps(book, block.rows, block.extra, block.header.timestamp_ns, version_of(block.preamble))
+        replay_steps(
+            book, block.rows, block.extra, block.header.timestamp_ns, version_of(block.preamble), block.origins
+        )
     else:
         apply_settings(book, decode_settings(block.extra), block.header.timestamp_ns)
 

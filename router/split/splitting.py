@@ -190,6 +190,9 @@ def _refused_by(outcome: Outcome, group: int) -> faults.Fault:
         return faults.refused(Reason.ACCOUNT_CLOSED, "the account is closed: nothing is posted to it")
     if outcome is Outcome.ACCOUNT_IS_INTERNAL:
         return _internal()
+    if outcome is Outcome.ACCOUNT_HAS_LIMITS:
+        message = "the account has limits over time, which one group must judge: take them off before it is split"
+        return faults.refused(Reason.BUCKETS_INVALID, message)
     message = f"group {group} refused the bucket: {outcome.name}"
     return faults.refused(Reason.BUCKETS_INVALID, message)
 

@@ -1,6 +1,7 @@
 """What a history consists of, as data and as lines of text.
 
     account a home=0 limit=debits overdraft=50 frozen
+    account a most=5/20/- most_in=-/-/90          # limits of a payment, day and month; `update` has them, and `none`
     post a b 10 id=t1                             # reserve, commit, release, reverse; `all` for all that is left
     post a b 10 id=t1 + commit b c 3 id=t2 of=h   # the legs of one chain
     post a b 10 id=t1 ; post a b 10 id=t2         # chains of one batch
@@ -56,6 +57,8 @@ class Opening:
     overdraft: int = 0
     ledger: int = 1
     frozen: bool = False
+    most: str = ""
+    most_in: str = ""
 
 
 @dataclass(frozen=True)
@@ -97,6 +100,8 @@ class Update:
     frozen: bool = False
     closed: bool = False
     ledger: int = 1
+    most: str = ""
+    most_in: str = ""
 
 
 @dataclass(frozen=True)

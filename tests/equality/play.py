@@ -9,10 +9,11 @@ from typing import Any
 
 import grpc
 
+from engine.core.allowances import NO_LIMIT
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.records import AccountFlag, Flag
 from engine.rpc.faults import Fault, fault_of, fault_of_error
-from engine.rpc.typed import uint128
+from engine.rpc.typed import LIMIT_FIELDS, uint128
 from postingengine import wire
 from postingengine.v1 import (
     account_pb2,
@@ -240,6 +241,7 @@ class Player:
     async def _open(self, act: Opening) -> str:
         account = account_pb2.Account(id=id_of(act.name), ledger=act.ledger, overdraft_limit=uint128(act.overdraft))
         account.code = code_of(act.name)
+        name_limits(account, act)
         flags = LIMITS[act.limit] | (AccountFlag.FROZEN if act.frozen else AccountFlag.NONE)
         account.flags.extend(int(one) for one in AccountFlag if flags & one)  # type: ignore[misc]
         answer = await self._call(wire.CREATE_ACCOUNTS, posting_service_pb2.CreateAccountsRequest(accounts=[account]))
@@ -255,6 +257,7 @@ class Player:
             frozen=act.frozen,
             closed=act.closed,
         )
+        name_limits(update, act)
         answer = await self._call(wire.UPDATE_ACCOUNTS, posting_service_pb2.UpdateAccountsRequest(updates=[update]))
         return outcome_of(answer.results[0])
 
@@ -401,6 +404,14 @@ class Player:
         return ", ".join(told)
 
 
+def name_limits(command: account_pb2.Account | account_pb2.AccountUpdate, act: Opening | Update) -> None:
+    """Let a command have the limits over time of an act."""
+    for limits, text in ((command.debit_limits, act.most), (command.credit_limits, act.most_in)):
+        for field, most in zip(LIMIT_FIELDS, text.split("/"), strict=False):
+            if most.strip("-"):
+                getattr(limits, field).CopyFrom(uint128(NO_LIMIT if most == "none" else int(most)))
+
+
 def account_answer(answer: account_pb2.AccountAnswer) -> str:
     """An account as a group tells it."""
     balances, flags = answer.state.balances, sum(answer.state.account.flags) & ~AccountFlag.BUCKET
@@ -410,6 +421,8 @@ def account_answer(answer: account_pb2.AccountAnswer) -> str:
         signed(balances.available),
         flags,
     )
+    for word, left in (("left", balances.debit_allowance), ("room", balances.credit_allowance)):
+        told += f", {word} {number(left.left_today)}" if left.HasField("left_today") else ""
     differs = balances.balance != difference(balances.credits_posted, balances.debits_posted)
     return told + (f", balance {signed(balances.balance)}" if differs else "")
 

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from engine.core.outcomes import Outcome
 from engine.core.records import CALLER_TRANSFER_KINDS, Kind
 from engine.core.validation import Fault
+from tests.core_histories import OF_LIMITS
 from tests.core_twins import run_history
 from tests.seeds import at_length, play, require_all
 
@@ -16,7 +17,7 @@ SEEDS = (9, 11, 18, 21, 50, 54, 103, 310, 353, 387, 401)
 """Few whose histories together come upon everything below."""
 RECORDS = 14
 NEVER = {Fault.NONE, Fault.BALANCING_BOTH}
-NOT_YET = {Outcome.UNSPECIFIED, Outcome.CHAIN_ABORTED, Outcome.SECURED}
+NOT_YET = {Outcome.UNSPECIFIED, Outcome.CHAIN_ABORTED, Outcome.SECURED, *OF_LIMITS}
 EFFECTIVE = (*CALLER_TRANSFER_KINDS, Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT, Kind.BUCKET, Kind.EXPIRE)
 HAPPENINGS = (
     *(f"{Kind(kind).name} took effect" for kind in EFFECTIVE),

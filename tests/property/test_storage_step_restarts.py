@@ -82,5 +82,5 @@ def opened(machine: StateMachine) -> list[Any]:
 
 def known_by_value(known: Known, batch: Words) -> list[Any]:
     """What is known of each record of a batch."""
-    stored = list(zip(*(field.tolist() for field in known[2:]), strict=True))
+    stored = list(zip(*(field.tolist() for field in known[2:] if field is not None), strict=True))
     return [[stored[row] if row >= 0 else None for row in column.tolist()] for column in known[:2]]

@@ -40,12 +40,31 @@ def judged(*calls: Call) -> Judgement:
     return judge(History("r", ACCOUNTS, list(calls)))
 
 
-@pytest.mark.parametrize("outcome", ["DEBIT_ACCOUNT_FROZEN", "CREDIT_ACCOUNT_CLOSED"])
+@pytest.mark.parametrize("outcome", ["DEBIT_ACCOUNT_FROZEN", "CREDIT_ACCOUNT_CLOSED", "DEBIT_DAY_MAX_EXCEEDED"])
 def test_an_account_that_somebody_froze_or_closed_breaks_no_promise_and_is_named(outcome: str) -> None:
     found = judged(call(1, POST, [Told(outcome, 17, 0, 1, False)], legs=(PAYMENT,)))
     assert not found.broken
     account = "b" if outcome.startswith("DEBIT") else "a"
     assert any(f"{account} refused 1 payments as {outcome}" in one for one in found.unseen)
+
+
+@pytest.mark.parametrize(
+    ("day_max", "second", "broken"),
+    [
+        (200, "POSTED", []),
+        (199, "POSTED", [Promise.LIMIT]),
+        (199, "DEBIT_DAY_MAX_EXCEEDED", []),
+        (200, "DEBIT_DAY_MAX_EXCEEDED", [Promise.REFUSAL]),
+    ],
+)
+def test_a_days_limit_is_held_to_the_cent(day_max: int, second: str, broken: list[Promise]) -> None:
+    calls = [
+        call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
+        call(2, POST, [Told(second, 18, 0, 2, False)], legs=(PAYMENT._replace(id="02" * 16),)),
+    ]
+    found = judge(History("r", ACCOUNTS | {"b": ACCOUNTS["b"]._replace(day_max=day_max)}, calls))
+    assert list(found.broken) == broken
+    assert not any("somebody changed" in one for one in found.unseen)
 
 
 def test_a_refusal_that_nobody_can_have_brought_about_is_broken() -> None:

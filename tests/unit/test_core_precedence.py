@@ -108,6 +108,10 @@ class Scene:
             self.story.take(account, FULL - debits)
         if "indebted" in traits:
             self.story.take(account, 3)
+        if traits & {"payment", "day", "month"}:
+            self.story.update(account, [0 if span in traits else None for span in ("payment", "day", "month")] * 2)
+        if "split" in traits:
+            self.story.tell(self.story.event(Kind.BUCKET, account, NO_ID, timeout_or_version=1))
         flags = AccountFlag.FROZEN if "frozen" in traits else 0
         flags |= AccountFlag.CLOSED if "closed" in traits else 0
         if flags:
@@ -120,6 +124,7 @@ class Scene:
         if case.kind == Kind.UPDATE_ACCOUNT:
             changes: dict[str, Any] = {"timeout_or_version": 77} if "stale" in traits else {}
             changes["flags"] = AccountFlag.CLOSED if "closing" in traits else 0
+            changes["limits"] = [5 if "limiting" in traits else None] * 6
             return self.story.update(self.debit, ledger=case.ledger, amount=case.amount, **changes)
         event = self.story.event(case.kind, self.debit, self.credit, case.amount, ledger=case.ledger)
         if "dated" in traits:

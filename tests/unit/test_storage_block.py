@@ -175,7 +175,7 @@ def golden_blocks() -> list[bytes]:
     text = [line for line in GOLDEN.read_text().splitlines() if line and not line.startswith("#")]
     data, blocks = bytes.fromhex("".join(text)), []
     while data:
-        length = BlockHeader._make([*HEADER.unpack_from(data)[3:11], b"", b""]).block_bytes
+        length = BlockHeader(*HEADER.unpack_from(data)[3:11], b"", b"").block_bytes
         blocks.append(data[:length])
         data = data[length:]
     return blocks

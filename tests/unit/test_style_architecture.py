@@ -25,7 +25,7 @@ WITHOUT_TEST: Final = {"I13"}
 
 
 def test_the_invariants_are_numbered_without_gaps() -> None:
-    assert [row[0] for row in ROW.findall(PAGE)] == [f"I{number}" for number in range(1, 15)]
+    assert [row[0] for row in ROW.findall(PAGE)] == [f"I{number}" for number in range(1, 16)]
 
 
 def test_each_invariant_names_tests_that_exist() -> None:

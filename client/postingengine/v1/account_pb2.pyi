@@ -29,8 +29,34 @@ ACCOUNT_FLAG_TRANSIT: AccountFlag
 ACCOUNT_FLAG_BUCKET: AccountFlag
 ACCOUNT_FLAG_SHARE: AccountFlag
 
+class Limits(_message.Message):
+    __slots__ = ("payment_max", "day_max", "month_max")
+    PAYMENT_MAX_FIELD_NUMBER: _ClassVar[int]
+    DAY_MAX_FIELD_NUMBER: _ClassVar[int]
+    MONTH_MAX_FIELD_NUMBER: _ClassVar[int]
+    payment_max: _types_pb2.Uint128
+    day_max: _types_pb2.Uint128
+    month_max: _types_pb2.Uint128
+    def __init__(self, payment_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., day_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., month_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ...) -> None: ...
+
+class Allowance(_message.Message):
+    __slots__ = ("left_today", "left_this_month", "spent_today", "spent_this_month", "next_day_at", "next_month_at")
+    LEFT_TODAY_FIELD_NUMBER: _ClassVar[int]
+    LEFT_THIS_MONTH_FIELD_NUMBER: _ClassVar[int]
+    SPENT_TODAY_FIELD_NUMBER: _ClassVar[int]
+    SPENT_THIS_MONTH_FIELD_NUMBER: _ClassVar[int]
+    NEXT_DAY_AT_FIELD_NUMBER: _ClassVar[int]
+    NEXT_MONTH_AT_FIELD_NUMBER: _ClassVar[int]
+    left_today: _types_pb2.Uint128
+    left_this_month: _types_pb2.Uint128
+    spent_today: _types_pb2.Uint128
+    spent_this_month: _types_pb2.Uint128
+    next_day_at: int
+    next_month_at: int
+    def __init__(self, left_today: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., left_this_month: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., spent_today: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., spent_this_month: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., next_day_at: _Optional[int] = ..., next_month_at: _Optional[int] = ...) -> None: ...
+
 class Account(_message.Message):
-    __slots__ = ("id", "ledger", "code", "flags", "overdraft_limit", "reference", "reference_text", "description", "name", "kept_by")
+    __slots__ = ("id", "ledger", "code", "flags", "overdraft_limit", "reference", "reference_text", "description", "name", "kept_by", "debit_limits", "credit_limits")
     ID_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
@@ -41,6 +67,8 @@ class Account(_message.Message):
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     KEPT_BY_FIELD_NUMBER: _ClassVar[int]
+    DEBIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     ledger: int
     code: int
@@ -51,10 +79,12 @@ class Account(_message.Message):
     description: str
     name: str
     kept_by: str
-    def __init__(self, id: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., flags: _Optional[_Iterable[_Union[AccountFlag, str]]] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., name: _Optional[str] = ..., kept_by: _Optional[str] = ...) -> None: ...
+    debit_limits: Limits
+    credit_limits: Limits
+    def __init__(self, id: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., flags: _Optional[_Iterable[_Union[AccountFlag, str]]] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., name: _Optional[str] = ..., kept_by: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ...) -> None: ...
 
 class AccountUpdate(_message.Message):
-    __slots__ = ("id", "account", "ledger", "expected_version", "overdraft_limit", "frozen", "closed", "reference", "code", "name")
+    __slots__ = ("id", "account", "ledger", "expected_version", "overdraft_limit", "frozen", "closed", "reference", "code", "name", "debit_limits", "credit_limits")
     ID_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
@@ -65,6 +95,8 @@ class AccountUpdate(_message.Message):
     REFERENCE_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
+    DEBIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     account: bytes
     ledger: int
@@ -75,7 +107,9 @@ class AccountUpdate(_message.Message):
     reference: bytes
     code: int
     name: str
-    def __init__(self, id: _Optional[bytes] = ..., account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., expected_version: _Optional[int] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., frozen: _Optional[bool] = ..., closed: _Optional[bool] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., name: _Optional[str] = ...) -> None: ...
+    debit_limits: Limits
+    credit_limits: Limits
+    def __init__(self, id: _Optional[bytes] = ..., account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., expected_version: _Optional[int] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., frozen: _Optional[bool] = ..., closed: _Optional[bool] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ...) -> None: ...
 
 class AccountResult(_message.Message):
     __slots__ = ("outcome", "fault", "replayed", "timestamp", "group", "position")
@@ -94,7 +128,7 @@ class AccountResult(_message.Message):
     def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replayed: _Optional[bool] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ...) -> None: ...
 
 class Balances(_message.Message):
-    __slots__ = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "balance", "available", "debits_under_way", "credits_under_way")
+    __slots__ = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "balance", "available", "debits_under_way", "credits_under_way", "debit_allowance", "credit_allowance")
     DEBITS_POSTED_FIELD_NUMBER: _ClassVar[int]
     CREDITS_POSTED_FIELD_NUMBER: _ClassVar[int]
     DEBITS_RESERVED_FIELD_NUMBER: _ClassVar[int]
@@ -103,6 +137,8 @@ class Balances(_message.Message):
     AVAILABLE_FIELD_NUMBER: _ClassVar[int]
     DEBITS_UNDER_WAY_FIELD_NUMBER: _ClassVar[int]
     CREDITS_UNDER_WAY_FIELD_NUMBER: _ClassVar[int]
+    DEBIT_ALLOWANCE_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_ALLOWANCE_FIELD_NUMBER: _ClassVar[int]
     debits_posted: _types_pb2.Uint128
     credits_posted: _types_pb2.Uint128
     debits_reserved: _types_pb2.Uint128
@@ -111,7 +147,9 @@ class Balances(_message.Message):
     available: _types_pb2.Int128
     debits_under_way: _types_pb2.Uint128
     credits_under_way: _types_pb2.Uint128
-    def __init__(self, debits_posted: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_posted: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., debits_reserved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_reserved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., available: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., debits_under_way: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_under_way: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ...) -> None: ...
+    debit_allowance: Allowance
+    credit_allowance: Allowance
+    def __init__(self, debits_posted: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_posted: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., debits_reserved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_reserved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., available: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., debits_under_way: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., credits_under_way: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., debit_allowance: _Optional[_Union[Allowance, _Mapping]] = ..., credit_allowance: _Optional[_Union[Allowance, _Mapping]] = ...) -> None: ...
 
 class AccountState(_message.Message):
     __slots__ = ("account", "version", "created_at", "balances")

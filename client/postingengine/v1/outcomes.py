@@ -27,7 +27,7 @@ class Outcome(IntEnum):
     ID_REUSED_WITH_DIFFERENT_CREDIT_ACCOUNT = 13
     """The id is taken by a body with another credit account."""
     ID_REUSED_WITH_DIFFERENT_AMOUNT = 14
-    """The id is taken by a body with another amount (of accounts: another overdraft limit)."""
+    """The id is taken by a body with another amount (of accounts: another limit)."""
     ID_REUSED_WITH_DIFFERENT_FOLLOWED_ID = 15
     """The id is taken by a body that follows another transfer."""
     ID_REUSED_WITH_DIFFERENT_FLAGS = 16
@@ -74,6 +74,18 @@ class Outcome(IntEnum):
     """The debit account's limit: what is available there is below the amount."""
     CREDIT_LIMIT_EXCEEDED = 71
     """The credit account's limit: its credits would exceed its debits and overdraft limit."""
+    DEBIT_PAYMENT_MAX_EXCEEDED = 72
+    """More than may leave the debit account in one payment."""
+    DEBIT_DAY_MAX_EXCEEDED = 73
+    """More than may still leave the debit account in this business day."""
+    DEBIT_MONTH_MAX_EXCEEDED = 74
+    """More than may still leave the debit account in this month."""
+    CREDIT_PAYMENT_MAX_EXCEEDED = 75
+    """More than may reach the credit account in one payment."""
+    CREDIT_DAY_MAX_EXCEEDED = 76
+    """More than may still reach the credit account in this business day."""
+    CREDIT_MONTH_MAX_EXCEEDED = 77
+    """More than may still reach the credit account in this month."""
     FOLLOWED_MISSING = 100
     """No reservation or transfer of the followed id took effect."""
     FOLLOWED_OF_WRONG_KIND = 101
@@ -112,6 +124,10 @@ class Outcome(IntEnum):
     """Ids whose first eight bytes are all ones are the engine's own."""
     ACCOUNT_IS_INTERNAL = 156
     """The engine's own accounts cannot be split."""
+    ACCOUNT_IS_SPLIT = 157
+    """A split account cannot have limits over time, as no one group sees all its payments: keep them on another account."""
+    ACCOUNT_HAS_LIMITS = 158
+    """An account with limits over time cannot be split: take them off first."""
 
     @classmethod
     def _missing_(cls, value: object) -> "Outcome | None":

@@ -5,10 +5,35 @@ import { line, oneOf, refuse, type Texts, textsMessage, textsOf, whole } from ".
 import { memberOf } from "./contract.js";
 import type { StatusMessage } from "./faults.js";
 import { bytesOf, idOf, referenceBytes } from "./ids.js";
+import { dateOf } from "./times.js";
 
 const ACCOUNT_FLAGS = ["DEBITS_MUST_NOT_EXCEED_CREDITS", "CREDITS_MUST_NOT_EXCEED_DEBITS", "FROZEN"] as const;
 
 export type AccountFlag = (typeof ACCOUNT_FLAGS)[number];
+
+/** Limits over time of one side of an account, minor units. */
+export interface Limits {
+  paymentMax?: bigint;
+  /** In a business day of the cluster's calendar. */
+  dayMax?: bigint;
+  monthMax?: bigint;
+}
+
+/** What limits over time leave to one side of an account, minor units. */
+export interface Allowance {
+  /** By the limits of day and month, if there are any. */
+  leftToday?: bigint;
+  leftThisMonth?: bigint;
+  spentToday: bigint;
+  spentThisMonth: bigint;
+  /** When more is free. */
+  nextDayAt: Date;
+  nextMonthAt: Date;
+}
+
+type LimitsMessage = Record<keyof Limits, Halves | null>;
+type AllowanceMessage = Record<"leftToday" | "leftThisMonth" | "spentToday" | "spentThisMonth", Halves | null> &
+  Record<"nextDayAt" | "nextMonthAt", string>;
 
 /** An account to create; creating it again with the same fields is no error. */
 export interface Account extends Texts {
@@ -22,6 +47,9 @@ export interface Account extends Texts {
   reference?: string;
   /** What people call it: one line of up to 256 bytes. */
   name?: string;
+  /** Limits over time on what leaves it, and on what reaches it. */
+  debitLimits?: Limits;
+  creditLimits?: Limits;
 }
 
 /** What an account holds, minor units. */
@@ -32,6 +60,9 @@ export interface Balance {
   available: bigint;
   debitsReserved: bigint;
   creditsReserved: bigint;
+  /** What may still leave it, and reach it, where it has limits over time. */
+  debitAllowance?: Allowance;
+  creditAllowance?: Allowance;
 }
 
 /** An account that was found, as it stands. */
@@ -45,6 +76,9 @@ export interface FoundAccount extends Texts {
   overdraftLimit: bigint;
   reference?: string;
   name?: string;
+  /** Limits over time on what leaves it, and on what reaches it. */
+  debitLimits?: Limits;
+  creditLimits?: Limits;
 }
 
 /** What a search for accounts finds: an id, what the account holds, the account. Programs may take it for a pair. */
@@ -74,15 +108,18 @@ export interface AccountAnswer {
       referenceText: string;
       description: string;
       name: string;
+      debitLimits: LimitsMessage | null;
+      creditLimits: LimitsMessage | null;
     };
-    balances: { balance: Halves; available: Halves; debitsReserved: Halves; creditsReserved: Halves };
+    balances: Record<"balance" | "available" | "debitsReserved" | "creditsReserved", Halves> &
+      Record<"debitAllowance" | "creditAllowance", AllowanceMessage | null>;
   };
 }
 
 /** Returns an account to create for the wire; throws an error that names the field at fault. */
 export function accountMessage(account: Account): object {
   const { id, ledger, code, flags, overdraftLimit, reference, ...rest } = account;
-  const { name, referenceText, description, ...unknown } = rest;
+  const { name, referenceText, description, debitLimits, creditLimits, ...unknown } = rest;
   refuse(unknown, "an account");
   return {
     id: bytesOf(id, "id"),
@@ -93,6 +130,33 @@ export function accountMessage(account: Account): object {
     reference: referenceBytes(reference),
     ...textsMessage(referenceText, description),
     name: line(name, "name", 256),
+    ...(debitLimits !== undefined && { debitLimits: limitsMessage(debitLimits, "debitLimits") }),
+    ...(creditLimits !== undefined && { creditLimits: limitsMessage(creditLimits, "creditLimits") }),
+  };
+}
+
+function limitsMessage(limits: Limits, field: string): object {
+  if (typeof limits !== "object") {
+    throw new TypeError(`${field} is a ${typeof limits}; write it as in { dayMax: 200000n }`);
+  }
+  const { paymentMax, dayMax, monthMax, ...unknown } = limits;
+  refuse(unknown, field);
+  const named = Object.entries({ paymentMax, dayMax, monthMax }).filter(([, most]) => most !== undefined);
+  return Object.fromEntries(named.map(([name, most]) => [name, halvesOf(most!, `${field}.${name}`)]));
+}
+
+/** Reads those of some amounts that are there. */
+function amountsOf(told: Record<string, Halves | null>): Record<string, bigint> {
+  return Object.fromEntries(Object.entries(told).flatMap(([name, one]) => (one ? [[name, unsigned(one)]] : [])));
+}
+
+function allowanceOf({ nextDayAt, nextMonthAt, spentToday, spentThisMonth, ...left }: AllowanceMessage): Allowance {
+  return {
+    ...amountsOf(left),
+    spentToday: unsigned(spentToday),
+    spentThisMonth: unsigned(spentThisMonth),
+    nextDayAt: dateOf(nextDayAt),
+    nextMonthAt: dateOf(nextMonthAt),
   };
 }
 
@@ -101,18 +165,21 @@ export function balanceOf({ answer, state }: AccountAnswer): Balance | undefined
   if (answer !== "state") {
     return undefined;
   }
-  const { balance, available, debitsReserved, creditsReserved } = state.balances;
+  const { balance, available, debitsReserved, creditsReserved, debitAllowance, creditAllowance } = state.balances;
   return {
     posted: signed(balance),
     available: signed(available),
     debitsReserved: unsigned(debitsReserved),
     creditsReserved: unsigned(creditsReserved),
+    ...(debitAllowance && { debitAllowance: allowanceOf(debitAllowance) }),
+    ...(creditAllowance && { creditAllowance: allowanceOf(creditAllowance) }),
   };
 }
 
 /** Reads an account that was found. */
 export function foundEntryOf(found: AccountAnswer): FoundEntry {
-  const { id, ledger, code, flags, overdraftLimit, reference, name, ...texts } = found.state.account;
+  const { id, ledger, code, flags, overdraftLimit, reference, name, ...rest } = found.state.account;
+  const { debitLimits, creditLimits, ...texts } = rest;
   const account = {
     id: idOf(id),
     ledger,
@@ -122,6 +189,8 @@ export function foundEntryOf(found: AccountAnswer): FoundEntry {
     ...(reference.length > 0 && { reference: idOf(reference) }),
     ...textsOf(texts),
     ...(name && { name }),
+    ...(debitLimits && { debitLimits: amountsOf(debitLimits) }),
+    ...(creditLimits && { creditLimits: amountsOf(creditLimits) }),
   };
   return [account.id, balanceOf(found)!, account] as unknown as FoundEntry;
 }

@@ -1,4 +1,4 @@
-export type { Account, AccountFlag, Balance, FoundAccount, FoundEntry, Ledger } from "./accounts.js";
+export type { Account, AccountFlag, Allowance, Balance, FoundAccount, FoundEntry, Ledger, Limits } from "./accounts.js";
 export { AMOUNT_ALL, minorUnits } from "./amounts.js";
 export type { Kind } from "./checks.js";
 export { PostingClient } from "./client.js";

@@ -174,6 +174,23 @@ test("accounts are found whole, also by programs that take an id and a balance",
   assert.deepEqual(new Map(pairs).get(plain.id)?.posted, 0n);
 });
 
+test("limits over time refuse, and tell what is left", async () => {
+  const card: Account = { id: newId(), ledger: 1, reference: newId(), debitLimits: { paymentMax: 50n, dayMax: 70n } };
+  const shop: Account = { id: newId(), ledger: 1, creditLimits: { monthMax: 1000n } };
+  await client.createAccounts([card, shop]);
+  const pay = (amount: bigint) => ({ id: newId(), debit: card.id, credit: shop.id, amount, ledger: 1 });
+  const told = outcomes(await client.postAll([pay(51n), pay(50n), pay(21n)]));
+  assert.deepEqual(told, ["DEBIT_PAYMENT_MAX_EXCEEDED", "POSTED", "DEBIT_DAY_MAX_EXCEEDED"]);
+  const [paid, got] = await client.balances([card.id, shop.id]);
+  const { nextDayAt, nextMonthAt, ...left } = paid!.debitAllowance!;
+  assert.deepEqual(left, { leftToday: 20n, spentToday: 50n, spentThisMonth: 50n });
+  assert.ok(nextDayAt <= nextMonthAt && got!.creditAllowance!.leftThisMonth === 950n && !got!.debitAllowance);
+  for await (const [, , account] of client.findAccounts({ reference: card.reference! })) {
+    assert.deepEqual([account.debitLimits, account.creditLimits], [card.debitLimits, undefined]);
+  }
+  await assert.rejects(client.createAccounts([{ ...card, debitLimits: { daily: 1n } as object }]), /no field daily/);
+});
+
 test("the life of a transfer has every step, and who asked", async () => {
   const [bank, alice] = await accounts();
   const payment = { id: newId(), debit: bank, credit: alice, amount: 9n, ledger: 1 };

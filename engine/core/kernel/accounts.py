@@ -1,4 +1,5 @@
-"""Account rows in the compiled kernel: their counters, what a limit leaves, and the account commands.
+"""Account rows in the compiled kernel: their counters, what a limit leaves, their allowances, and the account
+commands.
 
 A side of an account is named by the words of its counters: posted, reserved, and the other side's posted.
 """
@@ -7,12 +8,40 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.allowances import (
+    COUNTED,
+    DAY,
+    LIMIT_BITS,
+    LIMIT_WORDS,
+    MONTH,
+    NAMES_LIMITS,
+    NONE,
+    REST_BITS,
+    SINCE,
+    UNDECIDED,
+    UNTIL,
+    ZEROS_BITS,
+)
 from engine.core.compiled import helper, outlined
-from engine.core.kernel.arrays import ACCOUNT_COUNT, ELSEWHERE, HASH_SEED, RULES_2, UNKNOWN, Tables, Work
+from engine.core.kernel.arrays import (
+    ACCOUNT_COUNT,
+    ALLOWANCE_COUNT,
+    DAY_UNTIL,
+    ELSEWHERE,
+    HASH_SEED,
+    MONTH_UNTIL,
+    NOW,
+    RULES_2,
+    UNKNOWN,
+    Tables,
+    U64Array,
+    Work,
+)
 from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_CLOSED,
     OUTCOME_ACCOUNT_ID_RESERVED,
     OUTCOME_ACCOUNT_IN_ANOTHER_GROUP,
+    OUTCOME_ACCOUNT_IS_SPLIT,
     OUTCOME_ACCOUNT_NOT_EMPTY,
     OUTCOME_ACCOUNT_UNKNOWN,
     OUTCOME_ACCOUNT_VERSION_DIFFERS,
@@ -46,7 +75,7 @@ _KEPT_FLAGS: Final = np.uint64(0xFFFFFFFFFFFFFFFF ^ ((AccountFlag.FROZEN | Accou
 
 M16: Final = np.uint64(0xFFFF)
 M32: Final = np.uint64(0xFFFFFFFF)
-_M8: Final = np.uint64(0xFF)
+_OWN_FLAGS: Final = np.uint64(0xFF ^ NAMES_LIMITS)
 _SHIFT_8: Final = np.uint64(8)
 _SHIFT_16: Final = np.uint64(16)
 _SHIFT_24: Final = np.uint64(24)
@@ -263,9 +292,10 @@ def create_account(tables: Tables, rows: Words, at: I64, position: U64) -> None:
     account[OVERDRAFT], account[OVERDRAFT + 1] = rows[at, AMOUNT], rows[at, AMOUNT + 1]
     account[12] = rows[at, TIMESTAMP]
     account[LEDGER_WORD] = (rows[at, LEDGER] & M32) | (ONE << SHIFT_32)
-    account[FLAGS_WORD] = (rows[at, LAST] & M16) | (((rows[at, LAST] >> FLAGS_SHIFT) & _M8) << _SHIFT_16)
+    account[FLAGS_WORD] = (rows[at, LAST] & M16) | (((rows[at, LAST] >> FLAGS_SHIFT) & _OWN_FLAGS) << _SHIFT_16)
     account[15] = position
     insert(tables.account_slots, hash_id(account[0], account[1], tables.counters[HASH_SEED]), row)
+    _set_limits(tables, rows, at, row)
     touch_account(tables, row)
 
 
@@ -289,7 +319,10 @@ def refuse_update(tables: Tables, work: Work, i: I64, row: I64) -> U64:
     if (work.batch[i, LAST] >> _SHIFT_8) & CLOSED != ZERO and _holds_something(accounts, row):
         return OUTCOME_ACCOUNT_NOT_EMPTY
     lowered = less(low, high, accounts[row, OVERDRAFT], accounts[row, OVERDRAFT + 1])
-    return OUTCOME_LIMIT_BELOW_USE if lowered and _limit_below_use(accounts, row, low, high) else ACCEPTED
+    if lowered and _limit_below_use(accounts, row, low, high):
+        return OUTCOME_LIMIT_BELOW_USE
+    limits = _names_limit(work.batch, i, np.int64(0)) or _names_limit(work.batch, i, np.int64(1))
+    return OUTCOME_ACCOUNT_IS_SPLIT if limits and accounts[row, FLAGS_WORD] & BUCKET != ZERO else ACCEPTED
 
 
 @outlined
@@ -334,4 +367,180 @@ def update_account(tables: Tables, rows: Words, at: I64, row: I64) -> None:
     account[OVERDRAFT], account[OVERDRAFT + 1] = rows[at, AMOUNT], rows[at, AMOUNT + 1]
     account[LEDGER_WORD] += ONE << SHIFT_32
     account[FLAGS_WORD] = (account[FLAGS_WORD] & _KEPT_FLAGS) | ((rows[at, LAST] >> _SHIFT_8) & _LIFE)
+    _set_limits(tables, rows, at, row)
     touch_account(tables, row)
+
+
+# Allowances (`engine.core.allowances`). They change with their account's row, and are saved with it.
+
+DEBITS_COUNTED: Final = np.uint64(COUNTED[0] << 16)
+CREDITS_COUNTED: Final = np.uint64(COUNTED[1] << 16)
+NAMING_LIMITS: Final = np.uint64(NAMES_LIMITS << 24)
+"""In the last word of a command."""
+_LIMIT_BITS: Final = np.uint64(LIMIT_BITS)
+_LIMIT_MASK: Final = np.uint64((1 << LIMIT_BITS) - 1)
+_ZEROS_BITS: Final = np.uint64(ZEROS_BITS)
+_NONE: Final = np.uint64(NONE)
+
+
+@helper
+def is_counted(accounts: Words, debit: I64, credit: I64) -> bool:
+    """Whether a payment between two accounts counts in any allowance."""
+    counted = (accounts[debit, FLAGS_WORD] & DEBITS_COUNTED) | (accounts[credit, FLAGS_WORD] & CREDITS_COUNTED)
+    return bool(counted != ZERO)
+
+
+@helper
+def allowance_of(accounts: Words, row: I64, side: I64) -> I64:
+    """Return the row of the allowance of an account's debits (side 0) or credits (1); -1 if they have none."""
+    flags = accounts[row, FLAGS_WORD]
+    if flags & (DEBITS_COUNTED << np.uint64(side)) == ZERO:
+        return np.int64(-1)
+    return 2 * np.int64(flags >> SHIFT_32) - 2 + side
+
+
+@helper
+def count(tables: Tables, debit: I64, credit: I64, low: U64, high: U64, undecided: bool) -> None:
+    """Count a payment on its accounts, in a new day and month if the last ones are over."""
+    _count_in(tables, allowance_of(tables.accounts, debit, np.int64(0)), low, high, undecided)
+    _count_in(tables, allowance_of(tables.accounts, credit, np.int64(1)), low, high, undecided)
+
+
+@helper
+def _count_in(tables: Tables, at: I64, low: U64, high: U64, undecided: bool) -> None:
+    if at < 0:
+        return
+    allowances = tables.allowances
+    if tables.counters[NOW] > allowances[at, DAY + UNTIL]:
+        _begin_day(allowances, at, tables.counters)
+    raise_counter(allowances, at, DAY, low, high)
+    raise_counter(allowances, at, MONTH, low, high)
+    if undecided:
+        raise_counter(allowances, at, UNDECIDED, low, high)
+
+
+@outlined
+def _begin_day(allowances: Words, at: I64, counters: U64Array) -> None:
+    """And a month, if that is over too: none ends within a day."""
+    _begin_period(allowances, at, DAY, counters[NOW], counters[DAY_UNTIL])
+    if counters[NOW] > allowances[at, MONTH + UNTIL]:
+        _begin_period(allowances, at, MONTH, counters[NOW], counters[MONTH_UNTIL])
+        allowances[at, UNDECIDED] = allowances[at, UNDECIDED + 1] = ZERO
+
+
+@helper
+def _begin_period(allowances: Words, at: I64, period: I64, since_ns: U64, until_ns: U64) -> None:
+    allowances[at, period] = allowances[at, period + 1] = ZERO
+    allowances[at, period + SINCE], allowances[at, period + UNTIL] = since_ns, until_ns
+
+
+@helper
+def uncount(tables: Tables, debit: I64, credit: I64, time_ns: U64, low: U64, high: U64) -> None:
+    """Give some of a payment that was counted at a time back to its day and month, if these are still the accounts'."""
+    if is_counted(tables.accounts, debit, credit):
+        settle_counted(tables, debit, credit, time_ns, low, high, ZERO, ZERO)
+
+
+@outlined
+def settle_counted(
+    tables: Tables, debit: I64, credit: I64, time_ns: U64, low: U64, high: U64, decided_low: U64, decided_high: U64
+) -> None:
+    """As `uncount`; the second amount is undecided no more."""
+    allowances = tables.allowances
+    for side in range(2):
+        at = allowance_of(tables.accounts, credit if side else debit, side)
+        if at >= 0 and time_ns >= allowances[at, DAY + SINCE]:
+            lower_counter(allowances, at, DAY, low, high)
+        if at >= 0 and time_ns >= allowances[at, MONTH + SINCE]:
+            lower_counter(allowances, at, MONTH, low, high)
+            lower_counter(allowances, at, UNDECIDED, decided_low, decided_high)
+
+
+@outlined
+def has_new_day(tables: Tables, debit: I64, credit: I64, time_ns: U64) -> bool:
+    """Whether the day that a time counts in is over, for either account."""
+    allowances = tables.allowances
+    for side in range(2):
+        at = allowance_of(tables.accounts, credit if side else debit, side)
+        if at >= 0 and (time_ns < allowances[at, DAY + SINCE] or tables.counters[NOW] > allowances[at, DAY + UNTIL]):
+            return True
+    return False
+
+
+@outlined
+def has_limits(tables: Tables, row: I64) -> bool:
+    """Whether an account has any limit over time."""
+    for side in range(2):
+        at = allowance_of(tables.accounts, row, side)
+        for word in range(DAY):
+            if at >= 0 and tables.allowances[at, word] != FULL:
+                return True
+    return False
+
+
+@outlined
+def drop_allowances(tables: Tables, row: I64) -> None:
+    """Let an account count no more: its `partner` is needed otherwise."""
+    for side in range(2):
+        at = allowance_of(tables.accounts, row, side)
+        if at >= 0:
+            tables.allowances[at, :] = ZERO
+    tables.accounts[row, FLAGS_WORD] &= M32 ^ DEBITS_COUNTED ^ CREDITS_COUNTED
+
+
+@outlined
+def _named(rows: Words, at: I64, number: I64) -> U64:
+    """Return the bits of one of the six limits of a command."""
+    if rows[at, LAST] & NAMING_LIMITS == ZERO:
+        return ZERO
+    if number < len(LIMIT_WORDS):
+        return rows[at, LIMIT_WORDS[number]] & _LIMIT_MASK
+    bits = ZERO
+    for part in range(len(LIMIT_WORDS)):
+        bits |= (rows[at, LIMIT_WORDS[part]] >> _LIMIT_BITS) << np.uint64(REST_BITS * part)
+    return bits & _LIMIT_MASK
+
+
+@outlined
+def _names_limit(rows: Words, at: I64, side: I64) -> bool:
+    """Whether a command gives one side a limit."""
+    found = False
+    for number in range(3 * side, 3 * side + 3):
+        found |= ZERO < _named(rows, at, number) & _NONE < _NONE
+    return found
+
+
+@outlined
+def _set_limits(tables: Tables, rows: Words, at: I64, row: I64) -> None:
+    """Take over the limits that the stored command `at` names. A side counts from its first one on."""
+    accounts, allowances, counters = tables.accounts, tables.allowances, tables.counters
+    for side in range(2):
+        if allowance_of(accounts, row, side) < 0:
+            if not _names_limit(rows, at, side):
+                continue
+            if accounts[row, FLAGS_WORD] >> SHIFT_32 == ZERO:
+                counters[ALLOWANCE_COUNT] += ONE + ONE
+                accounts[row, FLAGS_WORD] |= (counters[ALLOWANCE_COUNT] >> ONE) << SHIFT_32
+            accounts[row, FLAGS_WORD] |= DEBITS_COUNTED << np.uint64(side)
+            new = allowance_of(accounts, row, side)
+            for word in range(DAY):
+                allowances[new, word] = FULL
+            _begin_period(allowances, new, DAY, rows[at, TIMESTAMP], counters[DAY_UNTIL])
+            _begin_period(allowances, new, MONTH, rows[at, TIMESTAMP], counters[MONTH_UNTIL])
+        allowance = allowances[allowance_of(accounts, row, side)]
+        for limit in range(3):
+            bits = _named(rows, at, 3 * side + limit)
+            if bits & _NONE != ZERO:
+                allowance[2 * limit], allowance[2 * limit + 1] = _limit_in(bits)
+
+
+@helper
+def _limit_in(bits: U64) -> tuple[U64, U64]:
+    if bits & _NONE == _NONE:
+        return FULL, FULL
+    low, high = bits >> _ZEROS_BITS, ZERO
+    for _ in range(np.int64(bits & _NONE) - 1):
+        once_low, once_high = low, high
+        for _ in range(9):
+            low, high = add(low, high, once_low, once_high)
+    return low, high

@@ -5,6 +5,7 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.allowances import DAY, DAY_MAX, MONTH, MONTH_MAX, PAYMENT_MAX, UNDECIDED, UNTIL
 from engine.core.compiled import helper, outlined
 from engine.core.kernel.accounts import (
     ACCEPTED,
@@ -16,25 +17,29 @@ from engine.core.kernel.accounts import (
     DEBITS_POSTED,
     DEBITS_RESERVED,
     FLAGS_WORD,
+    SHIFT_32,
     TRANSIT,
+    allowance_of,
     available,
     exceeds_limit,
     overflows,
     used,
 )
-from engine.core.kernel.arrays import NOT_RUN, RULES, RULES_2, Tables, Work
+from engine.core.kernel.arrays import NOT_RUN, NOW, RULES, RULES_2, Tables, Work
 from engine.core.kernel.constants import (
     FLAG_BALANCING_CREDIT,
     FLAG_BALANCING_DEBIT,
     FLAG_FORCE,
     OUTCOME_CREDIT_ACCOUNT_OVERFLOW,
     OUTCOME_CREDIT_LIMIT_EXCEEDED,
+    OUTCOME_CREDIT_PAYMENT_MAX_EXCEEDED,
     OUTCOME_DEBIT_ACCOUNT_OVERFLOW,
+    OUTCOME_DEBIT_PAYMENT_MAX_EXCEEDED,
     OUTCOME_INSUFFICIENT_FUNDS,
 )
-from engine.core.kernel.in_doubt import IN_DOUBT, has_open, may_fit, may_suffice
+from engine.core.kernel.in_doubt import IN_DOUBT, has_open, may_fit, may_suffice, overdue
 from engine.core.kernel.stored import REVERSE, flags_of, kind_of
-from engine.core.kernel.u128 import FULL, I64, ONE, TOP_BIT, U64, ZERO, less, subtract
+from engine.core.kernel.u128 import FULL, I64, ONE, TOP_BIT, U64, ZERO, add, left_of, less, subtract
 from engine.core.records import AMOUNT, LAST, Flag, Words
 
 BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
@@ -246,3 +251,90 @@ def refuse_amount(tables: Tables, work: Work, i: I64, low: U64, high: U64) -> U6
 @outlined
 def _short_if_bucket(accounts: Words, row: I64, reason: U64) -> U64:
     return reason | SHORT if accounts[row, FLAGS_WORD] & BUCKET != ZERO else reason
+
+
+# Limits over time (`engine.core.allowances`).
+
+
+@helper
+def refuse_allowances(tables: Tables, work: Work, i: I64) -> U64:
+    """Judge a POST or RESERVE by the allowances of its accounts."""
+    low, high = _asked(work, i)
+    debits = allowance_of(tables.accounts, work.debit_rows[i], np.int64(0))
+    credits = allowance_of(tables.accounts, work.credit_rows[i], np.int64(1))
+    if _has_room(tables.allowances, debits, low, high) and _has_room(tables.allowances, credits, low, high):
+        return ACCEPTED
+    return _refuse_by_allowances(tables, work, i)
+
+
+@helper
+def _has_room(allowances: Words, at: I64, low: U64, high: U64) -> bool:
+    """Whether an amount passes for certain, as most do: even if what counts is of a day that is over."""
+    if at < 0:
+        return True
+    day_low, day_high = add(allowances[at, DAY], allowances[at, DAY + 1], low, high)
+    month_low, month_high = add(allowances[at, MONTH], allowances[at, MONTH + 1], low, high)
+    return not (
+        (high | allowances[at, DAY + 1] | allowances[at, MONTH + 1]) >= TOP_BIT
+        or less(allowances[at, PAYMENT_MAX], allowances[at, PAYMENT_MAX + 1], low, high)
+        or less(allowances[at, DAY_MAX], allowances[at, DAY_MAX + 1], day_low, day_high)
+        or less(allowances[at, MONTH_MAX], allowances[at, MONTH_MAX + 1], month_low, month_high)
+    )
+
+
+@outlined
+def _refuse_by_allowances(tables: Tables, work: Work, i: I64) -> U64:
+    """The month is told before the day."""
+    flags, accounts, allowances = flags_of(work.batch[i, LAST]), tables.accounts, tables.allowances
+    if flags & FLAG_FORCE != ZERO:
+        return ACCEPTED
+    for side in range(2):
+        row = work.credit_rows[i] if side else work.debit_rows[i]
+        at = allowance_of(accounts, row, side)
+        if at < 0:
+            continue
+        low, high = _asked(work, i)
+        if flags & (FLAG_BALANCING_CREDIT if side else FLAG_BALANCING_DEBIT) != ZERO:
+            low, high = _at_most_available(accounts, row, side, low, high)
+        # The outcomes of a side follow each other as its limits do.
+        reason = OUTCOME_CREDIT_PAYMENT_MAX_EXCEEDED if side else OUTCOME_DEBIT_PAYMENT_MAX_EXCEEDED
+        if less(allowances[at, PAYMENT_MAX], allowances[at, PAYMENT_MAX + 1], low, high):
+            return reason
+        if _exceeds(tables, at, MONTH_MAX, MONTH, low, high, ZERO, ZERO):
+            return (reason + ONE + ONE) | _doubt(tables, row, side, MONTH_MAX, MONTH, low, high)
+        if _exceeds(tables, at, DAY_MAX, DAY, low, high, ZERO, ZERO):
+            return (reason + ONE) | _doubt(tables, row, side, DAY_MAX, DAY, low, high)
+    return ACCEPTED
+
+
+@outlined
+def _at_most_available(accounts: Words, row: I64, side: I64, low: U64, high: U64) -> tuple[U64, U64]:
+    if side:
+        most = available(accounts, row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED)
+    else:
+        most = available(accounts, row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED)
+    return most if less(most[0], most[1], low, high) else (low, high)
+
+
+@helper
+def _exceeds(
+    tables: Tables, at: I64, limit: I64, period: I64, low: U64, high: U64, back_low: U64, back_high: U64
+) -> bool:
+    """Whether the first amount is more than a period has left, were the second one given back."""
+    allowances = tables.allowances
+    most_low, most_high = allowances[at, limit], allowances[at, limit + 1]
+    if most_low & most_high != FULL and tables.counters[NOW] <= allowances[at, period + UNTIL]:
+        spent_low, spent_high = left_of(allowances[at, period], allowances[at, period + 1], back_low, back_high)
+        most_low, most_high = left_of(most_low, most_high, spent_low, spent_high)
+    return less(most_low, most_high, low, high)
+
+
+@outlined
+def _doubt(tables: Tables, row: I64, side: I64, limit: I64, period: I64, low: U64, high: U64) -> U64:
+    """Return `IN_DOUBT` if a period would have enough left, should other groups give back all that they may."""
+    at = allowance_of(tables.accounts, row, side)
+    back_low, back_high = overdue(tables, tables.counters[NOW], row, SHIFT_32 if side else ZERO)
+    back_low, back_high = add(
+        back_low, back_high, tables.allowances[at, UNDECIDED], tables.allowances[at, UNDECIDED + 1]
+    )
+    return ZERO if _exceeds(tables, at, limit, period, low, high, back_low, back_high) else IN_DOUBT

@@ -5,9 +5,10 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiled import entry, helper, outlined
-from engine.core.kernel.accounts import ACCEPTED, create_account, refuse_create
+from engine.core.kernel.accounts import ACCEPTED, NAMING_LIMITS, allowance_of, create_account, refuse_create
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
+    ALLOWANCE_COUNT,
     FIRST_POSITION,
     GROUP,
     HASH_SEED,
@@ -39,7 +40,7 @@ from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_CREATED,
 )
 from engine.core.kernel.stored import answer_replayed, answer_unstored, conflict, flags_of, kind_of, store_row
-from engine.core.kernel.tables import find_account, find_home, find_reservation, prefetch
+from engine.core.kernel.tables import find_account, find_home, find_reservation, prefetch, prefetch_row
 from engine.core.kernel.u128 import I64, ONE, ZERO
 from engine.core.placement import hash_id
 from engine.core.records import CREDIT, DEBIT, FOLLOWED, ID, LAST, Words
@@ -53,21 +54,23 @@ _SECOND_LINE: Final = 8
 
 
 @entry((WORDS_TYPE,))
-def scan_batch(batch: Words) -> tuple[I64, I64, I64, I64]:
-    """Return (records of unknown kind, accounts made at most, RESERVEs, legs of the longest chain) of a batch."""
-    unknown = creates = reserves = longest = legs = 0
+def scan_batch(batch: Words) -> tuple[I64, I64, I64, I64, I64]:
+    """Return (records of unknown kind, accounts made at most, RESERVEs, allowances made at most, legs of the longest
+    chain) of a batch."""
+    unknown = creates = reserves = allowances = longest = legs = 0
     for i in range(len(batch)):
         meta = batch[i, LAST]
         kind = kind_of(meta)
         creates += kind == KIND_CREATE_ACCOUNT
         creates += 2 * (kind == KIND_BUCKET)
         reserves += kind == KIND_RESERVE
+        allowances += 2 * (meta & NAMING_LIMITS != ZERO)
         unknown += not (KIND_POST <= kind <= KIND_REVERSE or KIND_CREATE_ACCOUNT <= kind <= KIND_BUCKET)
         legs = legs + 1
         longest = max(longest, legs)
         if flags_of(meta) & FLAG_LINKED == ZERO or kind > KIND_REVERSE:
             legs = 0
-    return unknown, creates, reserves, longest
+    return unknown, creates, reserves, allowances, longest
 
 
 @helper
@@ -90,6 +93,22 @@ def _look_up(tables: Tables, work: Work, start: I64, end: I64) -> None:
             prefetch(slots, np.int64(work.hashes[i] & np.uint64(len(slots) - 1)), 0)
         elif KIND_COMMIT <= kind <= KIND_RELEASE:
             _want(tables.reservations, find_reservation(tables, batch[i, FOLLOWED], batch[i, FOLLOWED + 1]))
+
+
+@outlined
+def _want_allowances(tables: Tables, work: Work, start: I64, end: I64) -> None:
+    """Fetch the allowances of the accounts that were looked up."""
+    for i in range(start, end):
+        debit, credit = work.debit_rows[i], work.credit_rows[i]
+        if debit | credit >= 0:
+            _want_whole(tables.allowances, allowance_of(tables.accounts, debit, np.int64(0)))
+            _want_whole(tables.allowances, allowance_of(tables.accounts, credit, np.int64(1)))
+
+
+@helper
+def _want_whole(rows: Words, row: I64) -> None:
+    if row >= 0:
+        prefetch_row(rows, row)
 
 
 @helper
@@ -158,6 +177,8 @@ def apply_batch(tables: Tables, work: Work) -> I64:
         if end > looked_up:
             before, looked_up = looked_up, min(max(end, looked_up + _BLOCK), records)
             _look_up(tables, work, before, looked_up)
+            if tables.counters[ALLOWANCE_COUNT] != ZERO:
+                _want_allowances(tables, work, before, looked_up)
         if tables.counters[ACCOUNT_COUNT] != accounts_before:
             _look_up_new(tables, work, i, end)
         if kind_of(work.batch[i, LAST]) == KIND_CREATE_ACCOUNT:

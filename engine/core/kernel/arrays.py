@@ -35,7 +35,14 @@ CLOSED_THROUGH: Final = 14
 """The last nanosecond of the last business day that is closed; 0: none is."""
 CLOSED_DATE: Final = 15
 """Its date, as midnight UTC."""
-COUNTERS: Final = 16
+ALLOWANCE_COUNT: Final = 16
+NOW: Final = 17
+"""The time of the record that is applied, or rolled forward."""
+DAY_UNTIL: Final = 18
+"""The last nanosecond of its business day,"""
+MONTH_UNTIL: Final = 19
+"""and of that one's month."""
+COUNTERS: Final = 20
 
 # Words of `Work.counts`.
 RECORD_TIME: Final = 0
@@ -49,7 +56,9 @@ ASKED_OTHERWISE: Final = 5
 """Rows whose amount moved differs from the one asked for (a hint: never too low)."""
 RULES: Final = 6
 """Version of the log record: by which rules it is judged (`engine.core.log_record`)."""
-COUNTS: Final = 7
+HAS_ORIGINS: Final = 7
+"""Set where a REVERSE may have given back to an allowance."""
+COUNTS: Final = 8
 
 RULES_2: Final = np.uint64(log_record.RULES_2)
 RULES_3: Final = np.uint64(log_record.RULES_3)
@@ -74,6 +83,7 @@ class Tables(NamedTuple):
     free_chains: U64Array
     in_doubt: Words
     far_deadlines: U64Array
+    allowances: Words
 
 
 class Work(NamedTuple):
@@ -124,6 +134,9 @@ class Work(NamedTuple):
     """Shape (n,), by row: the number of the step that stored it. Of EVENTS: empty."""
     sides: npt.NDArray[np.uint16]
     """Shape (n, 2), by record, then by row. Of EVENTS: empty."""
+    origins: U64Array
+    """Shape (m + n,), by stored record, where there are allowances: when the payment was counted that a COMMIT posts,
+    that a REVERSE gives back, or that a HOLD holds."""
 
 
 class Steps(NamedTuple):
@@ -168,7 +181,7 @@ I64_NUMBER: Final = types.int64
 TABLES_TYPE: Final = types.NamedTuple(  # type: ignore[no-untyped-call]
     [
         *(_U64_2, _U64_1, _U64_2, _U64_1, _U64_1, _U64_2, _BOOL_1, _U64_1, _U8_1, _U8_1, _U64_1),
-        *(_U64_2, _U64_1, _U64_1, _U64_2, _U64_2),
+        *(_U64_2, _U64_1, _U64_1, _U64_2, _U64_2, _U64_2),
     ],
     Tables,
 )
@@ -176,7 +189,7 @@ WORK_TYPE: Final = types.NamedTuple(  # type: ignore[no-untyped-call]
     [
         *(_U64_2, _U64_2, _I64_1, _I64_1, _U64_2, _U64_1, _U64_2, _BOOL_1, _U8_1, _U64_2),
         *(_U64_1, _I64_1, _I64_1, _I64_1, _U64_2, _U8_1, _U64_2, _U32_1, _U64_2, _U64_1),
-        *(_U8_1, _U64_2, _U16_2, _U16_1, _U64_2, _U8_1, _I64_1, _U16_2),
+        *(_U8_1, _U64_2, _U16_2, _U16_1, _U64_2, _U8_1, _I64_1, _U16_2, _U64_1),
     ],
     Work,
 )

@@ -17,12 +17,15 @@ from engine.core.kernel.accounts import (
     M32,
     SHARE,
     SHIFT_32,
+    drop_allowances,
+    has_limits,
     ledger_known,
     touch_account,
 )
 from engine.core.kernel.arrays import ACCOUNT_COUNT, ELSEWHERE, FIRST_POSITION, GROUP, HASH_SEED, UNKNOWN, Tables, Work
 from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_CLOSED,
+    OUTCOME_ACCOUNT_HAS_LIMITS,
     OUTCOME_ACCOUNT_IS_INTERNAL,
     OUTCOME_ACCOUNT_UNKNOWN,
     OUTCOME_BUCKET_MADE,
@@ -77,7 +80,9 @@ def _refuse(tables: Tables, work: Work, i: I64, account: I64) -> U64:
         return OUTCOME_ACCOUNT_UNKNOWN
     if tables.accounts[account, LEDGER_WORD] & M32 != ledger:
         return OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER
-    return OUTCOME_ACCOUNT_CLOSED if tables.accounts[account, FLAGS_WORD] & (CLOSED | BUCKET) == CLOSED else ACCEPTED
+    if tables.accounts[account, FLAGS_WORD] & (CLOSED | BUCKET) == CLOSED:
+        return OUTCOME_ACCOUNT_CLOSED
+    return OUTCOME_ACCOUNT_HAS_LIMITS if has_limits(tables, account) else ACCEPTED
 
 
 @outlined
@@ -112,6 +117,7 @@ def make_bucket(tables: Tables, rows: Words, at: I64, position: U64) -> None:
     if head < 0:
         head = _append(tables, low, high, timestamp_ns, position)
         tables.accounts[head, LEDGER_WORD], tables.accounts[head, FLAGS_WORD] = rows[at, LEDGER], code | flags
+    drop_allowances(tables, head)
     group, own = tables.counters[GROUP], tables.counters[ACCOUNT_COUNT]
     share = _append(tables, FULL, _SHARE_KIND | (group << _SHIFT_16) | (own << SHIFT_32), timestamp_ns, position)
     limits = tables.accounts[head, FLAGS_WORD] & (_LIMITS | M16)

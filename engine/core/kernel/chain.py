@@ -5,9 +5,19 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiled import helper, outlined
-from engine.core.kernel.accounts import ACCEPTED, move, update_account
+from engine.core.kernel.accounts import ACCEPTED, count, is_counted, move, uncount, update_account
 from engine.core.kernel.amounts import SHORT
-from engine.core.kernel.arrays import FIRST_POSITION, GROUP, INCONSISTENT, UNDO_COUNT, Tables, Work
+from engine.core.kernel.arrays import (
+    ALLOWANCE_COUNT,
+    FIRST_POSITION,
+    GROUP,
+    HAS_ORIGINS,
+    INCONSISTENT,
+    NOW,
+    UNDO_COUNT,
+    Tables,
+    Work,
+)
 from engine.core.kernel.constants import (
     FLAG_KEEP_REST,
     FLAG_LINKED,
@@ -24,6 +34,7 @@ from engine.core.kernel.reservations import (
     COMMITTED,
     POSITION,
     RELEASED,
+    RESERVED_AT,
     commit,
     mark_ended,
     release,
@@ -53,9 +64,10 @@ from engine.core.kernel.stored import (
     stored_position,
     unlist_in_batch,
 )
+from engine.core.kernel.tables import find_reservation
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO, add
 from engine.core.kernel.undo import (
-    note_account,
+    note_accounts,
     note_listed,
     note_remaining,
     note_reversed,
@@ -63,7 +75,7 @@ from engine.core.kernel.undo import (
     roll_back,
 )
 from engine.core.outcomes import Outcome
-from engine.core.records import AMOUNT, ID, LAST, TIMESTAMP
+from engine.core.records import AMOUNT, FOLLOWED, ID, LAST, TIMESTAMP
 
 POSTED: Final = np.uint64(Outcome.POSTED)
 _UNSETTLED: Final = SHORT | IN_DOUBT
@@ -182,8 +194,9 @@ def _execute(tables: Tables, work: Work, i: I64, row: I64, target: I64, in_chain
     """Let the accepted journal row `row`, made of record `i`, take effect."""
     kind, debit, credit = kind_of(work.batch[row, LAST]), work.debit_rows[i], work.credit_rows[i]
     if in_chain:
-        note_account(tables, work, debit)
-        note_account(tables, work, credit)
+        note_accounts(tables, work, debit, credit)
+    if is_counted(tables.accounts, debit, credit) and kind <= RESERVE:
+        count(tables, debit, credit, work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1], False)
     if kind == POST:
         move(tables, debit, credit, work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1])
     else:
@@ -199,10 +212,13 @@ def _execute_rare(tables: Tables, work: Work, i: I64, row: I64, target: I64, in_
         if in_chain:
             note_listed(work, opened)
     elif kind == COMMIT or kind == RELEASE:
+        note_committed(tables, work, row)
         _end_or_keep(tables, work, i, row, target, in_chain)
     elif kind == REVERSE:
         add_reversed(work, target, work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1], in_chain)
         move(tables, credit, debit, work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1])
+        time_ns = note_origin(tables, work, i, row, target)
+        uncount(tables, debit, credit, time_ns, work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1])
     else:
         update_account(tables, work.batch, row, debit)
 
@@ -237,6 +253,39 @@ def _stored_reserve(tables: Tables, work: Work, i: I64, target: I64) -> I64:
         work.counts[INCONSISTENT] = ONE
         return np.int64(len(work.known_rows))
     return work.followed_row[i]
+
+
+@helper
+def note_committed(tables: Tables, work: Work, row: I64) -> None:
+    """Before a COMMIT takes effect, note when its reservation was counted: a later record may reverse it."""
+    if tables.counters[ALLOWANCE_COUNT] != ZERO and kind_of(work.batch[row, LAST]) == COMMIT:
+        _note_reserved(tables, work, row)
+
+
+@outlined
+def _note_reserved(tables: Tables, work: Work, row: I64) -> None:
+    held = find_reservation(tables, work.batch[row, FOLLOWED], work.batch[row, FOLLOWED + 1])
+    # What is not open yet is an earlier leg of the same chain.
+    work.origins[len(work.known_rows) + row] = (
+        tables.reservations[held, RESERVED_AT] if held >= 0 else tables.counters[NOW]
+    )
+
+
+@outlined
+def note_origin(tables: Tables, work: Work, i: I64, row: I64, stored: I64) -> U64:
+    """Note for the journal, and return, when the stored transfer was counted that row `row`, made of record `i`,
+    reverses; 0 if it counts nowhere."""
+    known = len(work.known_rows)
+    time_ns: U64 = ZERO
+    if stored >= 0 and work.debit_rows[i] >= 0 and is_counted(tables.accounts, work.debit_rows[i], work.credit_rows[i]):
+        work.counts[HAS_ORIGINS] = ONE
+        time_ns = work.known_rows[stored, TIMESTAMP] if stored < known else work.batch[stored - known, TIMESTAMP]
+        if kind_of(stored_meta(work, stored)) == COMMIT:
+            time_ns = work.origins[stored]
+        elif time_ns == ZERO:  # an earlier leg of a chain that is being tried
+            time_ns = tables.counters[NOW]
+    work.origins[known + row] = time_ns
+    return time_ns
 
 
 @outlined

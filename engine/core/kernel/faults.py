@@ -6,6 +6,7 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
+from engine.core.allowances import NAMES_LIMITS
 from engine.core.compiled import entry, helper
 from engine.core.kernel.arrays import U64_NUMBER, WORDS_TYPE, U64Array
 from engine.core.kernel.constants import (
@@ -80,6 +81,7 @@ _RELEASE_FLAGS: Final = np.uint64(Flag.LINKED | Flag.LATE)
 _LIMITS: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 _FROZEN: Final = np.uint64(AccountFlag.FROZEN)
 _CLOSED: Final = np.uint64(AccountFlag.CLOSED)
+_NAMES_LIMITS: Final = np.uint64(NAMES_LIMITS)
 _ACCOUNT_FLAGS: Final = _LIMITS | _FROZEN | _CLOSED
 
 _M8: Final = np.uint64(0xFF)
@@ -183,13 +185,20 @@ def _transfer_fault(row: U64Array) -> I64:
 
 
 @helper
+def _has_limits(row: U64Array) -> bool:
+    """Whether a command has limits over time in the words that others leave empty."""
+    is_empty = _is_zero(row, 4) and _is_zero(row, 8) and row[EFFECTIVE_AT] == ZERO
+    return bool(_flags(row) & _NAMES_LIMITS != ZERO and not is_empty)
+
+
+@helper
 def _account_flags_fault(row: U64Array) -> I64:
     flags, creates = _flags(row), _kind(row) == KIND_CREATE_ACCOUNT
     if creates and row[LEDGER] >> _SHIFT_32 != ZERO:
         return FAULT_TIMEOUT_UNEXPECTED
     if flags & _LIMITS == _LIMITS:
         return FAULT_ACCOUNT_LIMITED_BOTH_WAYS
-    if flags & ~_ACCOUNT_FLAGS != ZERO:
+    if flags & ~_ACCOUNT_FLAGS != ZERO and not (flags & ~_ACCOUNT_FLAGS == _NAMES_LIMITS and _has_limits(row)):
         return FAULT_ACCOUNT_FLAG_RESERVED
     if creates and flags & _CLOSED != ZERO:
         return FAULT_ACCOUNT_CLOSED_AT_CREATION
@@ -203,7 +212,8 @@ def _account_fault(row: U64Array) -> I64:
         return FAULT_DEBIT_ACCOUNT_ZERO
     if not creates and _is_all_ones(row, 2):
         return FAULT_DEBIT_ACCOUNT_ALL_ONES
-    if not _is_zero(row, 8):
+    has_limits = _has_limits(row)
+    if not has_limits and not _is_zero(row, 8):
         return FAULT_FOLLOWED_UNEXPECTED
     fault = _account_flags_fault(row)
     if fault != FAULT_NONE:
@@ -212,9 +222,9 @@ def _account_fault(row: U64Array) -> I64:
         return FAULT_OVERDRAFT_TOO_LARGE
     if creates and not _is_zero(row, 2):
         return FAULT_DEBIT_ACCOUNT_UNEXPECTED
-    if not _is_zero(row, 4):
+    if not has_limits and not _is_zero(row, 4):
         return FAULT_CREDIT_ACCOUNT_UNEXPECTED
-    if row[EFFECTIVE_AT] != ZERO:
+    if not has_limits and row[EFFECTIVE_AT] != ZERO:
         return FAULT_EFFECTIVE_AT_UNEXPECTED
     return FAULT_EXPECTED_VERSION_ZERO if not creates and row[LEDGER] >> _SHIFT_32 == ZERO else FAULT_NONE
 

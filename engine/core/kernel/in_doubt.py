@@ -60,7 +60,7 @@ def note_in_doubt(tables: Tables, row: I64, reserved: I64, low: U64, high: U64, 
 
 
 @outlined
-def _overdue(tables: Tables, time_ns: U64, account: I64, side: U64) -> tuple[U64, U64]:
+def overdue(tables: Tables, time_ns: U64, account: I64, side: U64) -> tuple[U64, U64]:
     """Return what is left of reservations past their deadline that other groups end, on one side of an account.
 
     side: how far its row is shifted in a reservation's word of rows. Looks at what is overdue alone: behind an entry
@@ -93,9 +93,9 @@ def _open_on(tables: Tables, work: Work, row: I64) -> tuple[U64, U64, U64, U64]:
     counters, time_ns = tables.in_doubt[row], work.counts[RECORD_TIME]
     debits_low, debits_high, credits_low, credits_high = counters[0], counters[1], counters[2], counters[3]
     if tables.counters[FAR_DEADLINE_COUNT] != ZERO and tables.far_deadlines[0, 0] <= time_ns:
-        low, high = _overdue(tables, time_ns, row, ZERO)
+        low, high = overdue(tables, time_ns, row, ZERO)
         debits_low, debits_high = add(debits_low, debits_high, low, high)
-        low, high = _overdue(tables, time_ns, row, SHIFT_32)
+        low, high = overdue(tables, time_ns, row, SHIFT_32)
         credits_low, credits_high = add(credits_low, credits_high, low, high)
     return debits_low, debits_high, credits_low, credits_high
 

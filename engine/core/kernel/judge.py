@@ -16,10 +16,11 @@ from engine.core.kernel.accounts import (
     FROZEN,
     LEDGER_WORD,
     M32,
+    is_counted,
     ledger_known,
     refuse_update,
 )
-from engine.core.kernel.amounts import BALANCING, judge_open_amount, refuse_amount, reverses_rest
+from engine.core.kernel.amounts import BALANCING, judge_open_amount, refuse_allowances, refuse_amount, reverses_rest
 from engine.core.kernel.arrays import (
     CLOSED_DATE,
     CLOSED_THROUGH,
@@ -115,6 +116,8 @@ def judge(tables: Tables, work: Work, i: I64, decides: bool) -> tuple[U64, U64, 
         refusal, low, high, target = _judge_followed(tables, work, i, decides)
     if refusal == ACCEPTED and kind != RELEASE and runs:
         refusal = _refuse_state(tables, work, i)
+        if refusal == ACCEPTED and is_counted(tables.accounts, work.debit_rows[i], work.credit_rows[i]):
+            refusal = refuse_allowances(tables, work, i) if kind <= RESERVE else ACCEPTED
     if refusal == ACCEPTED and kind != COMMIT and kind != RELEASE:
         if flags_of(work.batch[i, LAST]) & BALANCING != ZERO or (kind == REVERSE and reverses_rest(work, i)):
             refusal, low, high = judge_open_amount(tables, work, i, decides, low, high)

@@ -32,7 +32,7 @@ SECURED: Final = 4
 POSITION: Final = 6
 _PLAN: Final = 7
 _DEADLINE: Final = 8
-_TIMESTAMP: Final = 9
+SECURED_AT: Final = 9
 ACCOUNTS: Final = 10
 BODY: Final = 11
 _FOLLOWS: Final = 12
@@ -179,7 +179,7 @@ def open_chain(
         chain[word] = steps[number, word]
     chain[SECURED], chain[SECURED + 1], chain[POSITION] = low, high, position
     chain[_PLAN] = legs_of(steps, number) | (decider_of(steps, number) << _SHIFT_16)
-    chain[_DEADLINE], chain[_TIMESTAMP], chain[ACCOUNTS] = steps[number, STEP_TIME], timestamp_ns, accounts
+    chain[_DEADLINE], chain[SECURED_AT], chain[ACCOUNTS] = steps[number, STEP_TIME], timestamp_ns, accounts
     chain[BODY] = body
     for word in range(BODY + 1, _OPEN):
         chain[word] = ZERO

@@ -5,13 +5,15 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiled import entry, outlined
-from engine.core.kernel.accounts import create_account, move, update_account
+from engine.core.kernel.accounts import count, create_account, move, uncount, update_account
 from engine.core.kernel.arrays import (
     LAST_TIMESTAMP,
     NEXT_POSITION,
     TABLES_TYPE,
+    U64_TYPE,
     WORDS_TYPE,
     Tables,
+    U64Array,
 )
 from engine.core.kernel.buckets import make_bucket
 from engine.core.kernel.constants import FLAG_KEEP_REST, KIND_BUCKET, KIND_CREATE_ACCOUNT, KIND_EXPIRE, KIND_SETTINGS
@@ -55,7 +57,7 @@ def _redo_followed(tables: Tables, rows: Words, at: I64, kind: U64) -> bool:
 
 
 @outlined
-def _redo(tables: Tables, rows: Words, at: I64) -> bool:
+def _redo(tables: Tables, rows: Words, at: I64, origin_ns: U64) -> bool:
     kind = kind_of(rows[at, LAST])
     if kind == KIND_SETTINGS:
         return True
@@ -77,10 +79,13 @@ def _redo(tables: Tables, rows: Words, at: I64) -> bool:
     credit = _find_account(tables, rows[at, CREDIT], rows[at, CREDIT + 1])
     if debit < 0 or credit < 0:
         return False
+    if kind <= RESERVE:
+        count(tables, debit, credit, rows[at, AMOUNT], rows[at, AMOUNT + 1], False)
     if kind == POST:
         move(tables, debit, credit, rows[at, AMOUNT], rows[at, AMOUNT + 1])
     elif kind == REVERSE:
         move(tables, credit, debit, rows[at, AMOUNT], rows[at, AMOUNT + 1])
+        uncount(tables, debit, credit, origin_ns, rows[at, AMOUNT], rows[at, AMOUNT + 1])
     elif kind == RESERVE:
         reserve(tables, rows, at, debit, credit, tables.counters[NEXT_POSITION], rows[at, TIMESTAMP], ZERO)
     else:
@@ -88,14 +93,17 @@ def _redo(tables: Tables, rows: Words, at: I64) -> bool:
     return True
 
 
-@entry((TABLES_TYPE, WORDS_TYPE))
-def replay(tables: Tables, rows: Words) -> I64:
-    """Roll forward over `rows`; return how many fitted: fewer than all if one does not, which damage alone explains."""
+@entry((TABLES_TYPE, WORDS_TYPE, U64_TYPE))
+def replay(tables: Tables, rows: Words, origins: U64Array) -> I64:
+    """Roll forward over `rows`; return how many fitted: fewer than all if one does not, which damage alone explains.
+
+    origins, shape (n,): of a REVERSE, when what it reverses was counted.
+    """
     counters = tables.counters
     for at in range(len(rows)):
         if rows[at, TIMESTAMP] <= counters[LAST_TIMESTAMP]:
             return at
-        if outcome_of(rows[at, LAST]) <= _LAST_EFFECTIVE and not _redo(tables, rows, at):
+        if outcome_of(rows[at, LAST]) <= _LAST_EFFECTIVE and not _redo(tables, rows, at, origins[at]):
             return at
         counters[LAST_TIMESTAMP] = rows[at, TIMESTAMP]
         counters[NEXT_POSITION] += ONE

@@ -18,6 +18,7 @@ from engine.core.kernel.accounts import (
     lower_counter,
     raise_counter,
     touch_account,
+    uncount,
 )
 from engine.core.kernel.arrays import (
     DEADLINE_COUNT,
@@ -202,6 +203,7 @@ def settle(tables: Tables, row: I64, low: U64, high: U64, back_low: U64, back_hi
     if back_low | back_high != ZERO:
         count_given_back(tables, debit, back_low, back_high)
         count_given_back(tables, credit, back_low, back_high)
+        uncount(tables, debit, credit, reservation[RESERVED_AT], back_low, back_high)
 
 
 @helper

@@ -10,16 +10,38 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiled import helper, outlined
-from engine.core.kernel.accounts import M32, move_between_groups
-from engine.core.kernel.arrays import FIRST_POSITION, FIRST_TIMESTAMP, GROUP, NOT_RUN, UNKNOWN, Steps, Tables, Work
+from engine.core.kernel.accounts import M32, has_new_day, is_counted, move_between_groups, settle_counted, uncount
+from engine.core.kernel.accounts import count as count_payment
+from engine.core.kernel.arrays import (
+    ALLOWANCE_COUNT,
+    FIRST_POSITION,
+    FIRST_TIMESTAMP,
+    GROUP,
+    NOT_RUN,
+    UNKNOWN,
+    Steps,
+    Tables,
+    Work,
+)
 from engine.core.kernel.buckets import drop_accounts
-from engine.core.kernel.constants import FLAG_KEEP_REST
-from engine.core.kernel.reservations import COMMITTED, RELEASED, REMAINING, commit, obey, release, reserve, rest_after
+from engine.core.kernel.constants import FLAG_KEEP_REST, STEP_RELEASE
+from engine.core.kernel.open_chains import SECURED, SECURED_AT
+from engine.core.kernel.reservations import (
+    COMMITTED,
+    RELEASED,
+    REMAINING,
+    RESERVED_AT,
+    commit,
+    obey,
+    release,
+    reserve,
+    rest_after,
+)
 from engine.core.kernel.securing import find_transit, make_transit
-from engine.core.kernel.stored import COMMIT, POST, RESERVE, REVERSE, flags_of, kind_of
+from engine.core.kernel.stored import COMMIT, POST, RESERVE, REVERSE, flags_of, kind_of, leg_of
 from engine.core.kernel.tables import find_account, find_account_anywhere, find_reservation
-from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO
-from engine.core.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, LAST, LEDGER
+from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO, subtract
+from engine.core.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, LAST, LEDGER, STEP_SHIFT
 
 _SHIFT_16: Final = np.uint64(16)
 _SHARE_KIND: Final = np.uint64(2)
@@ -125,6 +147,39 @@ def take_back_transits(tables: Tables, work: Work, first: I64, count: I64, kept:
             work.credit_rows[i] = UNKNOWN
 
 
+# ---- allowances: a payment counts from when it is secured ----
+
+
+@helper
+def count_secured(tables: Tables, work: Work, first: I64, at: I64, count: I64) -> None:
+    """Count the payments in the journal rows from `at` on, made of the records from `first` on, as undecided."""
+    if tables.counters[ALLOWANCE_COUNT] != ZERO:
+        for leg in range(count):
+            debit, credit, row = work.debit_rows[first + leg], work.credit_rows[first + leg], at + leg
+            if debit >= 0 and kind_of(work.batch[row, LAST]) <= RESERVE:
+                count_payment(tables, debit, credit, work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1], True)
+
+
+@helper
+def count_decided(tables: Tables, work: Work, first: I64, at: I64, count: I64, chain: I64, one_leg: bool) -> None:
+    """Give back what the payments of an open chain do not come to, before its decided legs are run."""
+    if tables.counters[ALLOWANCE_COUNT] != ZERO:
+        for leg in range(count):
+            _count_decided(tables, work, first + leg, at + leg, chain, one_leg)
+
+
+@outlined
+def _count_decided(tables: Tables, work: Work, i: I64, row: I64, chain: I64, one_leg: bool) -> None:
+    debit, credit, meta = work.debit_rows[i], work.credit_rows[i], work.batch[row, LAST]
+    if debit < 0 or credit < 0 or kind_of(meta) > RESERVE:
+        return
+    low, high = work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1]
+    secured = (tables.chains[chain, SECURED], tables.chains[chain, SECURED + 1]) if one_leg else (low, high)
+    low, high = secured if meta >> STEP_SHIFT == STEP_RELEASE else subtract(secured[0], secured[1], low, high)
+    time_ns = work.origins[len(work.known_rows) + row] = tables.chains[chain, SECURED_AT] + leg_of(meta)
+    settle_counted(tables, debit, credit, time_ns, low, high, secured[0], secured[1])
+
+
 # ---- running decided legs ----
 
 
@@ -146,16 +201,23 @@ def run_leg(
     kind, debit, credit = kind_of(work.batch[row, LAST]), work.debit_rows[i], work.credit_rows[i]
     low, high = work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1]
     decides = decider == tables.counters[GROUP]
+    if decides and debit >= 0 and kind <= RESERVE:
+        count_payment(tables, debit, credit, low, high, False)
     if kind == POST:
         if debit >= 0:
             move_between_groups(tables, debit, credit, low, high)
     elif kind == REVERSE:
         if debit >= 0:
             move_between_groups(tables, credit, debit, low, high)
+            uncount(tables, debit, credit, work.origins[len(work.known_rows) + row], low, high)
     elif kind == RESERVE:
         if debit >= 0 or decides:
             position, groups = work.counts[FIRST_POSITION] + np.uint64(row), groups_of(tables, work, i, row, decider)
-            reserve(tables, work.batch, row, debit, credit, position, since_ns, groups)
+            held = reserve(tables, work.batch, row, debit, credit, position, since_ns, groups)
+            if not decides and is_counted(tables.accounts, debit, credit):
+                secured_ns = work.origins[len(work.known_rows) + row]
+                if has_new_day(tables, debit, credit, secured_ns):  # it is of the day before, and gives back to that
+                    tables.reservations[held, RESERVED_AT] = secured_ns
     elif debit >= 0 or decides:
         return _end_followed(tables, work, steps, row, decides)
     return False, COMMITTED

@@ -48,7 +48,14 @@ from engine.core.kernel.open_chains import (
 )
 from engine.core.kernel.reservations import OPEN, obey
 from engine.core.kernel.securing import count_freed, secure_needs, secure_one
-from engine.core.kernel.step_effects import lacks_transit, make_transits, place_leg, run_leg
+from engine.core.kernel.step_effects import (
+    count_decided,
+    count_secured,
+    lacks_transit,
+    make_transits,
+    place_leg,
+    run_leg,
+)
 from engine.core.kernel.stored import kind_of, outcome_of
 from engine.core.kernel.tables import find_reservation
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
@@ -91,6 +98,7 @@ def _redo_secure(tables: Tables, work: Work, steps: Steps, number: I64, first: I
         low = high = ZERO
         by_need = work.counts[RULES] >= RULES_3
         secure_needs(tables, work, steps, first, first, count, decider_of(steps.steps, number), True, by_need)
+    count_secured(tables, work, first, first, count)
     position, rules = work.counts[FIRST_POSITION] + np.uint64(first), work.counts[RULES]
     chain = open_chain(
         tables, steps.steps, number, low, high, accounts, body, work.batch[first, TIMESTAMP], position, rules
@@ -124,6 +132,7 @@ def _redo_end(tables: Tables, work: Work, steps: Steps, number: I64, first: I64,
     else:
         by_need = is_by_need(tables, chain)
         secure_needs(tables, work, steps, first, first, count, decider_of(steps.steps, number), False, by_need)
+    count_decided(tables, work, first, first, count, chain, legs_of(steps.steps, number) == 1)
     close_chain(tables, chain)
     return step == STEP_RELEASE or _redo_run(tables, work, steps, number, first, count, steps.steps[number, 4])
 

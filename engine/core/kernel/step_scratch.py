@@ -3,7 +3,8 @@
 import numpy as np
 
 from engine.core.compiled import helper, outlined
-from engine.core.kernel.accounts import ACCEPTED, CREDITS_RESERVED, DEBITS_RESERVED, move, raise_counter
+from engine.core.kernel.accounts import ACCEPTED, CREDITS_RESERVED, DEBITS_RESERVED, move, raise_counter, uncount
+from engine.core.kernel.accounts import count as count_payment
 from engine.core.kernel.arrays import (
     GROUP,
     INCONSISTENT,
@@ -16,7 +17,7 @@ from engine.core.kernel.arrays import (
     Tables,
     Work,
 )
-from engine.core.kernel.chain import add_reversed
+from engine.core.kernel.chain import add_reversed, note_committed, note_origin
 from engine.core.kernel.constants import (
     FLAG_KEEP_REST,
     OUTCOME_AMOUNT_EXCEEDS_RESERVATION,
@@ -29,6 +30,7 @@ from engine.core.kernel.open_chains import decider_of, first_row_of, is_followed
 from engine.core.kernel.reservations import (
     COMMITTED,
     RELEASED,
+    RESERVED_AT,
     commit,
     mark_ended,
     open_reservation,
@@ -49,7 +51,7 @@ from engine.core.kernel.stored import (
     unlist_in_batch,
 )
 from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO, less
-from engine.core.kernel.undo import note_account, note_listed, note_remaining, note_unlisted, roll_back
+from engine.core.kernel.undo import note_accounts, note_listed, note_remaining, note_unlisted, roll_back
 from engine.core.records import AMOUNT, LAST
 
 
@@ -120,22 +122,26 @@ def _try(tables: Tables, work: Work, i: I64, target: I64, decider: U64, can_foll
     kind, debit, credit = kind_of(work.batch[i, LAST]), work.debit_rows[i], work.credit_rows[i]
     low, high = work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
     if debit >= 0:
-        note_account(tables, work, debit)
-        note_account(tables, work, credit)
+        note_accounts(tables, work, debit, credit)
+        if kind <= RESERVE:
+            count_payment(tables, debit, credit, low, high, False)
+    note_committed(tables, work, i)
     if kind == POST and debit >= 0:
         move(tables, debit, credit, low, high)
     elif kind == RESERVE and can_follow:
         if debit >= 0 or decider == tables.counters[GROUP]:
             groups = groups_of(tables, work, i, i, decider)
             opened = open_reservation(tables, work.batch, i, debit, credit, ZERO, work.counts[RECORD_TIME], groups)
+            tables.reservations[opened, RESERVED_AT] = work.counts[RECORD_TIME]
             note_listed(work, opened)
     elif kind == RESERVE and debit >= 0:
         raise_counter(tables.accounts, debit, DEBITS_RESERVED, low, high)
         raise_counter(tables.accounts, credit, CREDITS_RESERVED, low, high)
     elif kind == REVERSE:
+        stored = find_followed(tables, work, i)
         if debit >= 0:
             move(tables, credit, debit, low, high)
-        stored = find_followed(tables, work, i)
+            uncount(tables, debit, credit, note_origin(tables, work, i, i, stored), low, high)
         if stored >= 0:
             add_reversed(work, stored, low, high, True)
     elif target >= 0:

@@ -27,7 +27,7 @@ from engine.core.kernel.arrays import (
     Tables,
     Work,
 )
-from engine.core.kernel.chain import add_reversed
+from engine.core.kernel.chain import add_reversed, note_committed, note_origin
 from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_IN_ANOTHER_GROUP,
     OUTCOME_CHAIN_FAILED,
@@ -77,6 +77,8 @@ from engine.core.kernel.open_chains import (
 from engine.core.kernel.reservations import OPEN, REMAINING, decided_here, mark_ended, obey
 from engine.core.kernel.securing import count_freed, secure_needs, secure_one
 from engine.core.kernel.step_effects import (
+    count_decided,
+    count_secured,
     lacks_transit,
     make_transits,
     place_far,
@@ -370,6 +372,7 @@ def _accept(tables: Tables, work: Work, steps: Steps, number: I64, step: U64, at
     outcome = OUTCOME_POSTED if decides else OUTCOME_SECURED
     for leg in range(count):
         store_step(work, steps, number, first + leg, at + leg, outcome, leg, state, not decides and count > 1)
+        note_committed(tables, work, at + leg)
     answer_changed(work, steps, number, at, state, ZERO, np.int64(0))
     if decides:
         for leg in range(count):
@@ -390,6 +393,7 @@ def _secure(tables: Tables, work: Work, steps: Steps, number: I64, first: I64, a
     else:
         by_need = work.counts[RULES] >= RULES_3
         secure_needs(tables, work, steps, first, at, count, decider_of(steps.steps, number), True, by_need)
+    count_secured(tables, work, first, at, count)
     position, rules = work.counts[FIRST_POSITION] + np.uint64(at), work.counts[RULES]
     chain = open_chain(
         tables, steps.steps, number, low, high, accounts, body, work.batch[at, TIMESTAMP], position, rules
@@ -402,18 +406,25 @@ def _secure(tables: Tables, work: Work, steps: Steps, number: I64, first: I64, a
 def _run(tables: Tables, work: Work, steps: Steps, i: I64, row: I64, number: I64, since_ns: U64) -> None:
     """Run a decided leg, and note beside its original what that ended, or reversed."""
     decider = decider_of(steps.steps, number)
+    kind = kind_of(work.batch[row, LAST])
+    if kind == REVERSE:
+        note_origin(tables, work, i, row, _followed_by(tables, work, i, row))
     ended, how = run_leg(tables, work, steps, i, row, decider, since_ns)
     set_step_amount(work, steps, row)
-    kind = kind_of(work.batch[row, LAST])
     if kind > RESERVE:
         _note_followed(tables, work, i, row, ended, how, decider == tables.counters[GROUP])
 
 
 @outlined
-def _note_followed(tables: Tables, work: Work, i: I64, row: I64, ended: bool, how: U8, decides: bool) -> None:
+def _followed_by(tables: Tables, work: Work, i: I64, row: I64) -> I64:
+    """Return the stored record that row `row`, made of record `i`, follows; -1 if there is none."""
     stored, low, high = work.followed_row[i], work.batch[row, FOLLOWED], work.batch[row, FOLLOWED + 1]
-    if stored < 0:
-        stored = find_in_batch(work, hash_id(low, high, tables.counters[HASH_SEED]), low, high)
+    return stored if stored >= 0 else find_in_batch(work, hash_id(low, high, tables.counters[HASH_SEED]), low, high)
+
+
+@outlined
+def _note_followed(tables: Tables, work: Work, i: I64, row: I64, ended: bool, how: U8, decides: bool) -> None:
+    stored = _followed_by(tables, work, i, row)
     if stored < 0:
         return
     if ended:
@@ -493,6 +504,7 @@ def _end(tables: Tables, work: Work, steps: Steps, number: I64, step: U64, at: I
     if not one_leg:
         by_need = is_by_need(tables, chain)
         secure_needs(tables, work, steps, first, at, count, decider_of(steps.steps, number), False, by_need)
+    count_decided(tables, work, first, at, count, chain, one_leg)
     if step != STEP_RELEASE:
         since_ns = steps.steps[number, 4]
         for i in range(first, first + count):

@@ -41,3 +41,9 @@ def subtract(a_low: U64, a_high: U64, b_low: U64, b_high: U64) -> tuple[U64, U64
 def less(a_low: U64, a_high: U64, b_low: U64, b_high: U64) -> bool:
     """Whether a < b."""
     return bool(a_high < b_high or (a_high == b_high and a_low < b_low))
+
+
+@helper
+def left_of(a_low: U64, a_high: U64, b_low: U64, b_high: U64) -> tuple[U64, U64]:
+    """Return a - b, or 0 if b is more."""
+    return (ZERO, ZERO) if less(a_low, a_high, b_low, b_high) else subtract(a_low, a_high, b_low, b_high)

@@ -4,13 +4,13 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.compiled import outlined
-from engine.core.kernel.accounts import BUCKET, FLAGS_WORD, OVERDRAFT, SHIFT_32
+from engine.core.compiled import helper, outlined
+from engine.core.kernel.accounts import BUCKET, FLAGS_WORD, OVERDRAFT, SHIFT_32, allowance_of, is_counted
 from engine.core.kernel.arrays import UNDO_COUNT, Tables, Work
 from engine.core.kernel.reservations import REMAINING, relist_reservation, touch_reservation, unlist_reservation
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
 
-UNDO_PER_LEG: Final = 5
+UNDO_PER_LEG: Final = 7
 UNDO_WORDS: Final = 18
 
 _ACCOUNT: Final = np.uint64(1)
@@ -19,6 +19,7 @@ _LISTED: Final = np.uint64(3)
 _UNLISTED: Final = np.uint64(4)
 _ENDED: Final = np.uint64(5)
 _REVERSED: Final = np.uint64(6)
+_ALLOWANCE: Final = np.uint64(7)
 
 
 @outlined
@@ -29,8 +30,27 @@ def _note(work: Work, what: U64, which: I64) -> U64:
     return at
 
 
+@helper
+def note_accounts(tables: Tables, work: Work, debit: I64, credit: I64) -> None:
+    """Before a leg changes its two accounts, and their allowances."""
+    _note_account(tables, work, debit)
+    _note_account(tables, work, credit)
+    if is_counted(tables.accounts, debit, credit):
+        _note_allowances(tables, work, debit, credit)
+
+
 @outlined
-def note_account(tables: Tables, work: Work, row: I64) -> None:
+def _note_allowances(tables: Tables, work: Work, debit: I64, credit: I64) -> None:
+    for side in range(2):
+        row = allowance_of(tables.accounts, credit if side else debit, side)
+        if row >= 0:
+            at = _note(work, _ALLOWANCE, row)
+            for word in range(16):
+                work.undo[at, word + 2] = tables.allowances[row, word]
+
+
+@outlined
+def _note_account(tables: Tables, work: Work, row: I64) -> None:
     """Before its counters change, and, of a bucket, what it gave back."""
     at = _note(work, _ACCOUNT, row)
     for word in range(8):
@@ -88,6 +108,9 @@ def roll_back(tables: Tables, work: Work) -> None:
                 share = np.int64(tables.accounts[which, FLAGS_WORD] >> SHIFT_32) - 1
                 tables.accounts[share, OVERDRAFT] = work.undo[at, 10]
                 tables.accounts[share, OVERDRAFT + 1] = work.undo[at, 11]
+        elif what == _ALLOWANCE:
+            for word in range(16):
+                tables.allowances[which, word] = work.undo[at, word + 2]
         elif what == _REMAINING:
             tables.reservations[which, REMAINING] = work.undo[at, 2]
             tables.reservations[which, REMAINING + 1] = work.undo[at, 3]

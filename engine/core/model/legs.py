@@ -10,7 +10,7 @@ from engine.core.chains.needs import Taken, needs
 from engine.core.chains.plan import Side
 from engine.core.chains.states import ChainState, State
 from engine.core.log_record import RULES_2
-from engine.core.model.rules import BALANCE_BOUND, SECURED_MAX, Doubt, Refusal, Rules, UnderWay, share_id
+from engine.core.model.rules import BALANCE_BOUND, PAYMENTS, SECURED_MAX, Doubt, Refusal, Rules, UnderWay, share_id
 from engine.core.model.state import NS_PER_S, Account, Chain, Held, Place, Stored
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.records import AMOUNT_ALL, FOLLOWERS, AccountFlag, Flag, Kind, signed
@@ -113,7 +113,7 @@ class Legs(Rules):
         if refusal is None and event.kind in FOLLOWERS and (accounts or decides):
             refusal = self._refuse_original(event, decides)
         if refusal is None and accounts and event.kind != Kind.RELEASE:
-            refusal = self._refuse_state(local)
+            refusal = self._refuse_state(local) or self._refuse_allowances(local._replace(amount=leg.event.amount))
         if refusal is None and accounts and part is Part.SECURES:
             return self._doubt_securing(local), self._securable(local)
         if refusal is None and accounts and event.kind not in (Kind.COMMIT, Kind.RELEASE):
@@ -227,6 +227,8 @@ class Legs(Rules):
     def try_leg(self, leg: Leg, chain_id: bytes, decider: int) -> None:
         """Let a leg take effect as far as later legs can see it, and follow it."""
         accounts, kind, decides = self.accounts_of(leg.event, leg.side), leg.event.kind, decider == self.group
+        if kind in PAYMENTS:
+            self.count(accounts, leg.amount)
         if self.rules >= RULES_2:
             tried = Stored(leg.event, Outcome.POSTED, 0, self.time, Chain(), leg.amount)
             tried.place = self.place_of(leg, chain_id, decider)
@@ -253,13 +255,16 @@ class Legs(Rules):
         decides = place.decider == self.group
         if place.accounts is None and not decides:
             return 0
+        if decides and leg.event.kind in PAYMENTS:  # others counted it when they secured it
+            self.count(place.accounts, leg.amount)
         if stored is None or leg.event.kind != Kind.RESERVE:
             back = self._run(leg, place.accounts, decides)
             if leg.event.kind in (Kind.POST, Kind.REVERSE):
                 for name in place.accounts or ():
                     self.accounts[name].ease()
             return back
-        stored.held = held
+        is_late = not decides and self.has_new_day(place.accounts, stored.timestamp)
+        stored.held = held._replace(timestamp=stored.timestamp) if is_late else held
         self._hold(stored, leg.amount)
         if decides and held.deadline is not None:
             heapq.heappush(self.deadlines, (held.deadline, held.position, stored))
@@ -273,8 +278,9 @@ class Legs(Rules):
         if accounts:
             debited, credited = reversed(accounts) if leg.event.kind == Kind.REVERSE else accounts
             self._post(debited, credited, leg.amount)
-        if leg.event.kind == Kind.REVERSE and decides and leg.event.followed in self.history:
-            self.history[leg.event.followed].reversed += leg.amount
+        if leg.event.kind == Kind.REVERSE and leg.event.followed in self.history:
+            self.history[leg.event.followed].reversed += leg.amount if decides else 0
+            self.uncount(accounts, self.history[leg.event.followed], leg.amount)
         return 0
 
     def _follow(self, leg: Leg, accounts: Moved | None, decides: bool) -> int:
@@ -287,6 +293,7 @@ class Legs(Rules):
             back = 0 if keeps else original.remaining - leg.amount
         self._hold(original, -(leg.amount + back))
         self.give_back(original.accounts, back)
+        self.uncount(original.accounts, original, back)
         if accounts:
             self._post(*accounts, leg.amount)
         if original.ended is None and not (keeps and original.remaining):

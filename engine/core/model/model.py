@@ -9,6 +9,8 @@ import heapq
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
+from engine.core.allowances import NAMES_LIMITS
+from engine.core.days import DayEnds
 from engine.core.known import NO_POSITION
 from engine.core.limits import EXPIRIES_PER_RECORD_MAX
 from engine.core.log_record import RULES_2
@@ -96,6 +98,9 @@ class Model(Rules):
     def apply_change(self, change: Change, timestamp_ns: int) -> Answer:
         """Change one of the settings, if that can be; a journal row marks where."""
         self._begin(timestamp_ns)
+        if isinstance(change, DayEnds):
+            self.day_ends = change
+            self.follow_calendar()
         settings = None if self.settings is None else changed(self.settings, change, self.time)
         if isinstance(change, CutSlots) and settings is not None:
             if not self.may_cut(change.cut):
@@ -116,7 +121,9 @@ class Model(Rules):
         return self._finish([])
 
     def _adopt(self, settings: Settings) -> Answer:
-        self.settings = noting_change(self.settings, settings, self.next_position)
+        before, self.settings = self.settings, noting_change(self.settings, settings, self.next_position)
+        if before is not None and before.days.calendar != settings.days.calendar:
+            self.follow_calendar()
         self.owners = group_of_slots(settings)
         self.ledgers = {ledger.ledger for ledger in settings.ledgers}
         self._rows.append(pack(Event(kind=Kind.SETTINGS, timestamp=self.time, outcome=Outcome.POSTED)))
@@ -309,7 +316,8 @@ class Model(Rules):
         chain = Chain()
         created = Stored(event, Outcome.ACCOUNT_CREATED, self.next_position + row, self.time + row, chain, event.amount)
         chain.legs.append(created)
-        self.accounts[event.id] = Account(event.ledger, event.code, event.flags, event.amount, created)
+        self.accounts[event.id] = Account(event.ledger, event.code, event.flags & ~NAMES_LIMITS, event.amount, created)
+        self.set_limits(self.accounts[event.id], created)
         return self._write(chain)[0]
 
 

@@ -8,11 +8,13 @@ import heapq
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
+from engine.core.allowances import COUNTED, NO_LIMIT, Allowance, Period, limits_in
+from engine.core.days import Calendar, DayEnds, periods_at
 from engine.core.log_record import FORMAT_VERSION, RULES_2
 from engine.core.model.state import Account, Stored
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.placement import slot_of
-from engine.core.records import AMOUNT_ALL, BALANCE_BITS, FOLLOWERS, AccountFlag, Flag, Kind
+from engine.core.records import AMOUNT_ALL, BALANCE_BITS, FOLLOWERS, RECORD_WORDS, AccountFlag, Flag, Kind
 from engine.core.settings import Settings
 from engine.core.unpacked import Event
 
@@ -24,6 +26,13 @@ SECURED_MAX: Final = 1 << 110
 LIFE_FLAGS: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
 _DEBIT_REFUSALS: Final = (Outcome.DEBIT_ACCOUNT_UNKNOWN, Outcome.DEBIT_ACCOUNT_OF_ANOTHER_LEDGER)
 _CREDIT_REFUSALS: Final = (Outcome.CREDIT_ACCOUNT_UNKNOWN, Outcome.CREDIT_ACCOUNT_OF_ANOTHER_LEDGER)
+_BALANCES: Final = (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)
+_EXCEEDED: Final = (
+    (Outcome.DEBIT_PAYMENT_MAX_EXCEEDED, Outcome.DEBIT_DAY_MAX_EXCEEDED, Outcome.DEBIT_MONTH_MAX_EXCEEDED),
+    (Outcome.CREDIT_PAYMENT_MAX_EXCEEDED, Outcome.CREDIT_DAY_MAX_EXCEEDED, Outcome.CREDIT_MONTH_MAX_EXCEEDED),
+)
+PAYMENTS: Final = (Kind.POST, Kind.RESERVE)
+"""What limits over time judge, and count."""
 
 
 def is_own_account(account_id: bytes) -> bool:
@@ -90,6 +99,9 @@ class Rules:
         """By account."""
         self.ended_elsewhere: list[Stored] = []
         """Reservations whose deadline another group watches; some have ended."""
+        self.day_ends: DayEnds | None = None
+        self.pairs = 0
+        """Accounts that ever had allowances."""
 
     # Judging ----------------------------------------------------------------------------------------------------------
 
@@ -101,7 +113,7 @@ class Rules:
         if refusal is None and event.kind in FOLLOWERS:
             refusal = self._refuse_followed(event)
         if refusal is None and event.kind != Kind.RELEASE:
-            refusal = self._refuse_state(event)
+            refusal = self._refuse_state(event) or self._refuse_allowances(event)
         if refusal is None and event.kind not in (Kind.COMMIT, Kind.RELEASE):
             refusal = self._refuse_amount(event)
         return refusal
@@ -281,7 +293,12 @@ class Rules:
         the router's own proof; records of format 1 knew no doubt."""
         if self.rules < RULES_2 or self.accounts[name].partner:
             return UnderWay()
-        found = self.in_doubt.get(name, UnderWay())
+        secured, overdue = self.in_doubt.get(name, UnderWay()), self._overdue(name)
+        return UnderWay(secured.debits + overdue.debits, secured.credits + overdue.credits)
+
+    def _overdue(self, name: bytes) -> UnderWay:
+        """Return what is left of an account's reservations past their deadline that other groups end."""
+        found = UnderWay()
         self.ended_elsewhere = [one for one in self.ended_elsewhere if one.remaining]
         for held in self.ended_elsewhere:
             if held.accounts is not None and held.deadline is not None and held.deadline <= self.time:
@@ -339,11 +356,14 @@ class Rules:
     def execute(self, record: Stored) -> None:
         """Let an accepted record take effect."""
         event = record.event
+        if event.kind in PAYMENTS:
+            self.count(record.accounts, record.moved)
         if event.kind == Kind.POST:
             self._post(event.debit, event.credit, record.moved)
         elif event.kind == Kind.REVERSE:
             self._post(event.credit, event.debit, record.moved)
             self.history[event.followed].reversed += record.moved
+            self.uncount(record.accounts, self.history[event.followed], record.moved)
         elif event.kind == Kind.RESERVE:
             self._reserve(record)
         elif event.kind == Kind.COMMIT:
@@ -354,6 +374,7 @@ class Rules:
             self._make_bucket(record)
         else:
             self._update_account(event)
+            self.set_limits(self.accounts[event.debit], record)
 
     def _post(self, debit: bytes, credit: bytes, amount: int) -> None:
         self.accounts[debit].debits.posted += amount
@@ -381,6 +402,7 @@ class Rules:
     def end(self, original: Stored, outcome: Outcome) -> None:
         """Give back what is left of a reservation; `outcome` is what its followers are answered from now on."""
         self.give_back(original.accounts, original.remaining)
+        self.uncount(original.accounts, original, original.remaining)
         self._hold(original, -original.remaining)
         original.ended = outcome
 
@@ -392,6 +414,98 @@ class Rules:
             if account.is_head:
                 share = self.accounts[account.partner]
                 share.given_back = (share.given_back + amount) % _U128
+
+    # Limits over time (`engine.core.allowances`) ----------------------------------------------------------------------
+
+    def _refuse_allowances(self, event: Event) -> Refusal | None:
+        """The month is told before the day: it says rightly when more is free."""
+        if event.kind not in PAYMENTS or event.flags & Flag.FORCE:
+            return None
+        for side, name, account, allowance in self._allowances((event.debit, event.credit)):
+            amount, reasons, limits = event.amount, _EXCEEDED[side], allowance.limits
+            if event.flags & _BALANCES[side]:
+                amount = min(amount, max(0, account.available_to_credit() if side else account.available_to_debit()))
+            if amount > limits[0]:
+                return reasons[0]
+            for period, limit, reason in (
+                (allowance.month, limits[2], reasons[2]),
+                (allowance.day, limits[1], reasons[1]),
+            ):
+                spent = period.spent_at(self.time)
+                if limit != NO_LIMIT and amount > max(0, limit - spent):
+                    certain = max(0, spent - (allowance.undecided + self._overdue(name)[side]) % _U128)
+                    return reason if amount > max(0, limit - certain) else Doubt(reason)
+        return None
+
+    def _allowances(self, names: Iterable[bytes] | None) -> list[tuple[int, bytes, Account, Allowance]]:
+        """Return those of a debit account's debits and a credit account's credits, each with its side and account."""
+        sides = [(side, name, self.accounts[name]) for side, name in enumerate(names or ())]
+        return [(side, name, one, allowance) for side, name, one in sides if (allowance := one.allowances[side])]
+
+    def _periods(self) -> tuple[int, int]:
+        calendar = Calendar() if self.settings is None else self.settings.days.calendar
+        return periods_at(calendar, self.day_ends, self.time)
+
+    def count(self, names: Iterable[bytes] | None, amount: int, undecided: int = 0) -> None:
+        """Count a payment on its accounts, in a new day and month if the last ones are over."""
+        for side, _, account, allowance in self._allowances(names):
+            limits, day, month, waiting = allowance
+            if self.time > day.until_ns:
+                day = Period(0, self.time, self._periods()[0])
+            if self.time > month.until_ns:
+                month, waiting = Period(0, self.time, self._periods()[1]), 0
+            day, month = (one._replace(spent=(one.spent + amount) % _U128) for one in (day, month))
+            account.allow(side, Allowance(limits, day, month, (waiting + undecided) % _U128))
+
+    def uncount(self, names: Iterable[bytes] | None, payment: Stored, amount: int, decided: int = 0) -> None:
+        """Give some of a payment back to the day and the month that it counts in, if these are still the account's."""
+        for side, _, account, allowance in self._allowances(names):
+            limits, day, month, waiting = allowance
+            time_ns = (self.history[payment.event.followed] if payment.event.kind == Kind.COMMIT else payment).timestamp
+            if time_ns >= day.since_ns:
+                day = day._replace(spent=(day.spent - amount) % _U128)
+            if time_ns >= month.since_ns:
+                month, waiting = month._replace(spent=(month.spent - amount) % _U128), (waiting - decided) % _U128
+            account.allow(side, Allowance(limits, day, month, waiting))
+
+    def has_new_day(self, names: Iterable[bytes] | None, time_ns: int) -> bool:
+        """Whether the day that a time counts in is over, for either account."""
+        return any(time_ns < one.day.since_ns or self.time > one.day.until_ns for *_, one in self._allowances(names))
+
+    def set_limits(self, account: Account, command: Stored) -> None:
+        """Take over the limits that a command names. A side counts from its first one on, whatever becomes of it."""
+        named = limits_in(command.event)
+        for side, allowance in enumerate(account.allowances):
+            limits = named[3 * side : 3 * side + 3]
+            if allowance is None and not _has_limit(limits):
+                continue
+            if not account.pair:
+                self.pairs = account.pair = self.pairs + 1
+            periods = (Period(0, command.timestamp, until_ns) for until_ns in self._periods())
+            before = allowance or Allowance((NO_LIMIT,) * 3, next(periods), next(periods))
+            after = tuple(old if new is None else new for old, new in zip(before.limits, limits, strict=True))
+            account.allow(side, before._replace(limits=after))
+            account.flags |= COUNTED[side]
+
+    def allowance_rows(self) -> list[list[int]]:
+        """Return the allowances as a book has them."""
+        rows = [[0] * RECORD_WORDS] * (2 * self.pairs)
+        for account in self.accounts.values():
+            for side, allowance in enumerate(account.allowances):
+                if allowance is not None:
+                    rows[2 * account.pair - 2 + side] = allowance.words()
+        return rows
+
+    def follow_calendar(self) -> None:
+        """Let the days and months that go on end by a calendar that was just changed."""
+        for account in self.accounts.values():
+            for side, allowance in enumerate(account.allowances):
+                if allowance is not None:
+                    day, month = (
+                        one._replace(until_ns=until_ns) if one.until_ns >= self.time else one
+                        for one, until_ns in zip((allowance.day, allowance.month), self._periods(), strict=True)
+                    )
+                    account.allow(side, allowance._replace(day=day, month=month))
 
     # Accounts ---------------------------------------------------------------------------------------------------------
 
@@ -425,7 +539,9 @@ class Rules:
             return Outcome.ACCOUNT_NOT_EMPTY
         lowered_by = account.overdraft - event.amount
         headroom = self.headroom(account)
-        return Outcome.LIMIT_BELOW_USE if headroom is not None and headroom < lowered_by > 0 else None
+        if headroom is not None and headroom < lowered_by > 0:
+            return Outcome.LIMIT_BELOW_USE
+        return Outcome.ACCOUNT_IS_SPLIT if account.is_head and _has_limit(limits_in(event)) else None
 
     def headroom(self, account: Account) -> int | None:
         """Return what is available on the limited side; None if there is none."""
@@ -458,7 +574,9 @@ class Rules:
             return None if self.is_away(event.debit) else Outcome.ACCOUNT_UNKNOWN
         if account.ledger != event.ledger:
             return Outcome.DEBIT_ACCOUNT_OF_ANOTHER_LEDGER
-        return Outcome.ACCOUNT_CLOSED if account.flags & AccountFlag.CLOSED and not account.is_head else None
+        if account.flags & AccountFlag.CLOSED and not account.is_head:
+            return Outcome.ACCOUNT_CLOSED
+        return Outcome.ACCOUNT_HAS_LIMITS if any(one and _has_limit(one.limits) for one in account.allowances) else None
 
     def _make_bucket(self, record: Stored) -> None:
         """Give the account its share account, and elsewhere than at home its head; or bring its flags up to date."""
@@ -473,7 +591,12 @@ class Rules:
         name = share_id(self.group, len(self.accounts))
         flags = account.flags & LIMIT_FLAGS | AccountFlag.SHARE
         self.accounts[name] = Account(account.ledger, account.code, flags, 0, record, partner=event.debit)
-        account.flags, account.partner = account.flags | AccountFlag.BUCKET, name
+        account.flags, account.partner = account.flags & ~sum(COUNTED) | AccountFlag.BUCKET, name
+        account.allowances, account.pair = (None, None), 0
+
+
+def _has_limit(limits: Iterable[int | None]) -> bool:
+    return any(limit not in (None, NO_LIMIT) for limit in limits)
 
 
 def _short_if(account: Account, reason: Outcome) -> Outcome | Short:

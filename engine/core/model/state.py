@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from dataclasses import replace as replace_fields
 from typing import Final, NamedTuple
 
+from engine.core.allowances import Allowance
 from engine.core.chains import plan
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.records import EASED_FROM, TURN, AccountFlag, Kind
@@ -121,6 +122,10 @@ class Account:
     """Of a bucket's head and share account: the other's id."""
     given_back: int = 0
     """Of a share account: what reservations on its head ever gave back, modulo 2^128."""
+    allowances: tuple[Allowance | None, ...] = (None, None)
+    """Of its debits and its credits."""
+    pair: int = 0
+    """Which of the accounts that ever had allowances it is, from 1."""
 
     def copy(self) -> "Account":
         """Return a copy with balances of its own."""
@@ -132,6 +137,10 @@ class Account:
         which are exact here, turn over there."""
         debits, credits_ = self.debits, self.credits
         return debits.posted % TURN, credits_.posted % TURN, debits.reserved % TURN, credits_.reserved % TURN
+
+    def allow(self, side: int, allowance: Allowance) -> None:
+        """Replace the allowance of its debits (0) or credits (1)."""
+        self.allowances = (allowance, self.allowances[1]) if side == 0 else (self.allowances[0], allowance)
 
     def ease(self) -> None:
         """Take what a share account got and gave alike off both counters before they fill: only the balance counts."""

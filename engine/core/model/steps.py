@@ -27,7 +27,7 @@ from engine.core.known import NO_POSITION
 from engine.core.log_record import RULES_2, RULES_3
 from engine.core.model.legs import Leg, Legs
 from engine.core.model.model import Model, Result
-from engine.core.model.rules import Doubt, Short
+from engine.core.model.rules import PAYMENTS, Doubt, Short
 from engine.core.model.state import Chain as StoredChain
 from engine.core.model.state import Stored
 from engine.core.outcomes import PRECEDENCE, Outcome, ResultFlag, took_effect
@@ -221,6 +221,9 @@ class StepModel(Legs, Model):
             backs = judged.given_back or (0,) * len(legs)
             secured = [leg._replace(given_back=back) for leg, back in zip(legs, backs, strict=True)]
             self.secure(secured, received.decider, +1, position, by_need=self.rules >= RULES_3)
+            for leg in legs:
+                if leg.event.kind in PAYMENTS:
+                    self.count(self.accounts_of(leg.event, leg.side), leg.amount, undecided=leg.amount)
         self._write_first(received.step, logged, legs)
         return logged
 
@@ -398,6 +401,10 @@ class StepModel(Legs, Model):
     def _count_freed(self, received: Received, logged: ChainState) -> None:
         """What was secured and comes to nothing is given back."""
         legs = self._secured(received.legs, logged)
+        for leg, told in zip(legs, received.legs, strict=True):
+            if leg.event.kind in PAYMENTS:
+                payment, moved = self.history[leg.event.id], 0 if received.step is Step.RELEASE else told.amount
+                self.uncount(payment.accounts, payment, leg.amount - moved, decided=leg.amount)
         if received.step is Step.RELEASE:
             by_need = self.secured_by[received.chain_id] >= RULES_3
             for name, amounts in self.needs_of(legs, by_need).items():
@@ -466,6 +473,7 @@ class StepModel(Legs, Model):
         position, timestamp_ns = self._position, self.time + len(self._rows)
         self._hold(stored, -leg.given_back)
         self.give_back(stored.accounts, leg.given_back)
+        self.uncount(stored.accounts, stored, leg.given_back)
         stored.ended = Outcome.RESERVATION_EXPIRED
         row = Event(
             id=leg.event.id,

@@ -1,6 +1,7 @@
 """The ledgers of this group: what routers change in its log, and what callers may not use yet."""
 
 import asyncio
+from datetime import timedelta
 
 import numpy as np
 
@@ -8,7 +9,7 @@ from engine.core.days import encode_days
 from engine.core.records import Words
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
-from engine.core.settings_change import AwaitCut, BecomeCluster, Change, CutSlots, changed, decode_change
+from engine.core.settings_change import AwaitCut, BecomeCluster, Change, CutSlots, changed, decode_change, encode_change
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, invalid, overloaded, unavailable
@@ -16,7 +17,9 @@ from engine.service.api.callers import as_identity, require_epoch
 from engine.service.cutting.making import await_cut, end_attempt, make_cut
 from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
+from engine.settings.days import day_ends
 from engine.settings.ledgers import ledger_messages
+from engine.shown import EPOCH
 from postingengine.v1.types_pb2 import Consistency
 
 _HALF = np.uint64(0xFFFFFFFF)
@@ -48,6 +51,8 @@ async def change_ledgers(
         except TimeoutError:
             raise CallFailed(fate_unknown("no answer before the deadline; ask again")) from None
         settings = await replica.read(Consistency(stale=Consistency.Stale()), deadline_s, replica.settings)
+    if replica.machine.book.allowance_count:
+        await keep_day_ends(replica, _identity(request.changed_by, address), deadline_s)
     begun_ns = 0 if settings.days.closed else await replica.read(AS_IT_IS, deadline_s, lambda: _begun_ns(replica))
     return ChangeLedgersResponse(
         ledgers=ledger_messages(settings.ledgers),
@@ -56,6 +61,21 @@ async def change_ledgers(
         days=encode_days(settings.days),
         begun=begun_ns,
     )
+
+
+async def keep_day_ends(replica: Replica, identity: str, deadline_s: float) -> None:
+    """See to it that the log says when the calendar's days end, for limits over time; raises `CallFailed`."""
+    calendar, book = replica.settings().days.calendar, replica.machine.book
+    if calendar.zone == "UTC" and book.day_ends is None:
+        return
+    year = (EPOCH + timedelta(microseconds=replica.now_ns() // 1000)).year
+    ends = day_ends(calendar, year)
+    if ends != book.day_ends:
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                await replica.batcher.change(encode_change(ends), identity)
+        except TimeoutError:
+            raise CallFailed(fate_unknown("no answer before the deadline; ask again")) from None
 
 
 async def _await_cut(replica: Replica, change: AwaitCut, epoch: int | None, identity: str, patience_ms: int) -> int:

@@ -8,13 +8,14 @@ from typing import Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.allowances import naming_limits
 from engine.core.known import NO_POSITION
 from engine.core.outcomes import Outcome
 from engine.core.records import RECORD, AccountFlag, Words
 from engine.rpc.answers import Answered, Results, account_results, log_indexes, no_results, post_response
 from engine.rpc.batch import attempt_of, read_batch, require_count
 from engine.rpc.checks import faults_in, refuse_commands
-from engine.rpc.faults import CallFailed, Fault, at_item, fate_unknown, time_to_answer_s
+from engine.rpc.faults import CallFailed, Fault, Logged, at_item, fate_unknown, time_to_answer_s
 from engine.rpc.near_ids import make_ids
 from engine.rpc.security.callers import denied_transfers, limited
 from engine.rpc.server import Context, deadline_s
@@ -23,7 +24,7 @@ from engine.rpc.texts import NO_TEXTS, Texts
 from engine.rpc.typed import words_of_accounts, words_of_updates
 from engine.service.api.buckets import missing_buckets
 from engine.service.api.callers import address_of, identity_of, placed_by, require_placement, sender_of
-from engine.service.api.ledgers import not_in_use
+from engine.service.api.ledgers import keep_day_ends, not_in_use
 from engine.service.beside import note_created, note_updated
 from engine.service.following.places import Places
 from engine.service.reading import accounts, transfers
@@ -332,9 +333,17 @@ class PostingServicer:
     ) -> tuple[list[AccountResult], list[GroupLogIndex]]:
         sender = sender_of(context)
         require_placement(sender, self._replica)
-        caller = Caller(identity_of(context), attempt_of(attempt), epoch=sender.epoch)
+        names_limits = bool(len(naming_limits(words)))
+        caller = Caller(identity_of(context), attempt_of(attempt), epoch=sender.epoch, names_limits=names_limits)
         until_s = deadline_s(context, self._post_s)
         await self._freezes.may_close(words, until_s)
+        if names_limits:
+            await keep_day_ends(self._replica, caller.identity, until_s)
         answered = await post(self._replica, words, faults, caller, until_s, texts)
+        if names_limits:  # the calendar may have been changed meanwhile, by one who saw no limits yet
+            try:
+                await keep_day_ends(self._replica, caller.identity, until_s)
+            except CallFailed as failed:  # the rows were logged
+                raise CallFailed(failed.fault._replace(logged=Logged.UNKNOWN)) from failed
         answered = await self._freezes.settled(words, answered, until_s)
         return account_results(answered), log_indexes(answered.log_indexes)

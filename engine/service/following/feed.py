@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from engine.exit_codes import JournalDamaged
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.service.reading.settings import SettingsTold
+from engine.service.reading.settings import SettingsTold, with_limits_told
 from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
 from engine.service.store_access import StoreAccess
@@ -151,7 +151,8 @@ class Feed:
 
     def _worded(self, found: Events, journal: Journal) -> Events:
         machine = self._replica.machine
-        return self._settings.add(with_texts(found, machine.store.texts), journal, machine.book.settings)
+        found = with_limits_told(with_texts(found, machine.store.texts), machine.book.settings)
+        return self._settings.add(found, journal, machine.book.settings)
 
     def _look(self, job: Callable[[Journal], T]) -> T:
         with self._journal() as journal:

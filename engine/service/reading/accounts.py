@@ -13,17 +13,18 @@ from typing import Final, NamedTuple, cast
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.book import Book
+from engine.core import allowances
+from engine.core.book import Book, allowances_of
 from engine.core.records import ACCOUNT, AccountFlag, Words
 from engine.core.unpacked import unpack
 from engine.rpc.batch import require_count
 from engine.rpc.faults import FAILED_PRECONDITION, NOT_FOUND, CallFailed, Fault, Reason, at_item, invalid, status_of
-from engine.rpc.typed import ID_BYTES, id_if_any, int128, uint128, words_of_ids
+from engine.rpc.typed import ID_BYTES, LIMIT_FIELDS, id_if_any, int128, uint128, words_of_ids
 from engine.service.beside import tell_beside
 from engine.service.reading.whole_reads import read_whole, tell_texts
 from engine.service.replica import Replica
 from engine.storage.state_machine import StateMachine
-from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState, Balances
+from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState, Allowance, Balances, Limits
 from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from postingengine.v1.types_pb2 import ReadPoint
@@ -49,6 +50,10 @@ class _Read(NamedTuple):
     creations: Words
     """The CREATE_ACCOUNT rows of `rows`, shape (m, 16)."""
     read_at: ReadPoint
+    allowances: dict[int, list[list[int]]]
+    """Of those of `rows` that have any: the words of both."""
+    times: tuple[int, int, int]
+    """If there are such: now, and when day and month end, ns."""
 
 
 async def get_accounts(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> GetAccountsResponse:
@@ -128,7 +133,14 @@ def _read(replica: Replica, ids: Words, *, is_stale: bool) -> _Read:
     rows = without_open_chains(machine.book, placed[here]).reshape(-1).view(ACCOUNT)
     under_way = machine.book.tables.in_doubt[placed[here]] if is_stale else None
     placed[here] = np.arange(len(here))
-    return _Read(placed, rows, under_way, account_rows_at(machine, rows["position"]), replica.read_point())
+    book, pairs, times = machine.book, {}, (0, 0, 0)
+    if book.allowance_count and len(counted := np.flatnonzero(rows["flags"] & sum(allowances.COUNTED))):
+        words = book.tables.allowances[allowances_of(rows.view(np.uint64).reshape(len(rows), -1))]
+        pairs = dict(zip(counted.tolist(), words.reshape(len(counted), 2, -1).tolist(), strict=True))
+        now_ns = max(replica.now_ns(), book.last_timestamp_ns)
+        times = (now_ns, *book.periods_at(now_ns))
+    creations = account_rows_at(machine, rows["position"])
+    return _Read(placed, rows, under_way, creations, replica.read_point(), pairs, times)
 
 
 def _answers(read: _Read, first_item: int, group: int) -> "list[AccountAnswer]":
@@ -137,11 +149,35 @@ def _answers(read: _Read, first_item: int, group: int) -> "list[AccountAnswer]":
         if at >= 0:
             under_way = None if read.under_way is None else read.under_way[at]
             state = _state(read.rows[at], under_way, read.creations[at])
+            for side, words in enumerate(read.allowances.get(at, ())):
+                if int(read.rows[at]["flags"]) & allowances.COUNTED[side]:
+                    _tell_allowance(state, side, allowances.allowance_in(words), *read.times)
             answers.append(AccountAnswer(state=state, read_at=read.read_at))
         else:
             fault = at_item(not_here(group, "ids") if at < -1 else _NOT_FOUND, first_item + number)
             answers.append(AccountAnswer(fault=status_of(fault), read_at=read.read_at))
     return answers
+
+
+def _tell_allowance(state: AccountState, side: int, own: allowances.Allowance, now_ns: int, *ends_ns: int) -> None:
+    """Say which limits over time an account's debits (side 0) or credits have, and what they leave."""
+    limits = {name: most for name, most in zip(LIMIT_FIELDS, own.limits, strict=True) if most != allowances.NO_LIMIT}
+    if not limits:
+        return
+    spent = {"day_max": own.day.spent_at(now_ns), "month_max": own.month.spent_at(now_ns)}
+    left = {name: max(0, limits[name] - spent[name]) for name in spent if name in limits}
+    told = Allowance(
+        left_today=uint128(min(left.values())) if left else None,
+        left_this_month=uint128(left["month_max"]) if "month_max" in left else None,
+        spent_today=uint128(spent["day_max"]),
+        spent_this_month=uint128(spent["month_max"]),
+        next_day_at=ends_ns[0] + 1,
+        next_month_at=ends_ns[1] + 1,
+    )
+    account, balances = state.account, state.balances
+    named = Limits(**{name: uint128(most) for name, most in limits.items()})
+    (account.credit_limits if side else account.debit_limits).CopyFrom(named)
+    (balances.credit_allowance if side else balances.debit_allowance).CopyFrom(told)
 
 
 def _state(row: npt.NDArray[np.void], under_way: Words | None, creation: Words) -> AccountState:

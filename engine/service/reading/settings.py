@@ -8,11 +8,13 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.allowances import NO_LIMIT, limits_in
 from engine.core.log_record import callers_of
 from engine.core.records import Kind, as_words, kinds_of
 from engine.core.settings import Settings
 from engine.core.settings_change import described
 from engine.service.replica import Replica
+from engine.shown import amount_text
 from engine.storage.events import Events
 from engine.storage.journal.journal import Journal
 from engine.storage.sums.settings_changes import settings_changed
@@ -90,3 +92,20 @@ class SettingsTold:
             )
             self._told[position] = "; ".join(lines) if position else FIRST
             self._behind = one.behind
+
+
+_LIMITS: Final = [f"{side}{span}-max" for side in ("", "credit-") for span in ("payment", "day", "month")]
+
+
+def with_limits_told(found: Events, settings: Settings | None) -> Events:
+    """Return events with a description of updates, which have no other, that says which limits over time they name."""
+    if settings is None or not found.limiting:
+        return found
+    scales, texts = {one.ledger: one.scale for one in settings.ledgers}, list(found.texts)
+    for at, command in found.limiting:
+        if command.kind == Kind.UPDATE_ACCOUNT:
+            named = [(name, most) for name, most in zip(_LIMITS, limits_in(command), strict=True) if most is not None]
+            scale = scales.get(command.ledger, 0)
+            words = (f"{name} {'none' if most == NO_LIMIT else amount_text(most, scale)}" for name, most in named)
+            texts.append((at, "", ", ".join(words)))
+    return found._replace(texts=tuple(sorted(texts)))

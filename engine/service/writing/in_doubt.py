@@ -36,7 +36,12 @@ STEPS_KNOWN_MAX: Final = 1 << 14
 JUDGED_AGAIN_S: Final = 0.05
 """A step is judged again once it has waited for so long, or as long again as before, whatever is open: money may have
 come from elsewhere."""
-_ON_CREDIT: Final = (Outcome.CREDIT_LIMIT_EXCEEDED, Outcome.CREDIT_ACCOUNT_OVERFLOW)
+_ON_CREDIT: Final = (
+    Outcome.CREDIT_LIMIT_EXCEEDED,
+    Outcome.CREDIT_ACCOUNT_OVERFLOW,
+    Outcome.CREDIT_DAY_MAX_EXCEEDED,
+    Outcome.CREDIT_MONTH_MAX_EXCEEDED,
+)
 _LIMITS: Final = (Outcome.CREDIT_LIMIT_EXCEEDED, Outcome.INSUFFICIENT_FUNDS)
 
 

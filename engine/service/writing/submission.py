@@ -45,6 +45,8 @@ class Caller(msgspec.Struct, frozen=True):
     """Whether none of the rows shall wait long for what holds up another."""
     epoch: int | None = None
     """Of the placement by which this was sent here; None: it goes here by any."""
+    names_limits: bool = False
+    """Whether a row is a command with limits over time, at which earlier engines must stop."""
 
 
 class MissingRows(NamedTuple):

@@ -11,7 +11,7 @@ import numpy as np
 
 from engine.config import LimitsConfig
 from engine.core.limits import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
-from engine.core.log_record import CALLER, HEADER_BYTES, RecordKind, encode_log_record
+from engine.core.log_record import CALLER, FORMAT_VERSION, HEADER_BYTES, WITH_LIMITS, RecordKind, encode_log_record
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import RECORD_BYTES, Words
 from engine.rpc.faults import CallFailed, Fault, deadline_passed, fate_unknown, overloaded
@@ -323,8 +323,9 @@ class TransferQueue:
         ]
         rows = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         told = self._duplicates.take()
+        version = WITH_LIMITS if any(part.submission.caller.names_limits for part in parts) else FORMAT_VERSION
         return encode_log_record(
-            RecordKind.EVENTS, rows, timestamp_ns=self._clock_ns(), callers=callers, duplicates=told
+            RecordKind.EVENTS, rows, timestamp_ns=self._clock_ns(), callers=callers, version=version, duplicates=told
         )
 
     # -- back from the log

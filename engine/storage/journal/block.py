@@ -1,9 +1,9 @@
-"""A journal block: what one log record did, as the journal keeps it. Format version 1, for ever readable.
+"""A journal block: what one log record did, as the journal keeps it. Format versions 1 and 2, for ever readable.
 
 Layout, little-endian; every section begins at a multiple of 8::
 
     0    8   magic `pe-block`
-    8    2   format version, 1
+    8    2   format version: 2 where it has origins, else 1
     10   2   reserved, 0
     12   4   bytes of the preamble
     16   8   log index
@@ -13,12 +13,13 @@ Layout, little-endian; every section begins at a multiple of 8::
     48   4   rows
     52   4   rows whose requested amount differs from what moved
     56   4   bytes of extra
-    60   4   reserved, 0
+    60   4   origins
     64   32  hash of the block before (zeros in the first)
     96   32  hash of this block
     128      preamble: the log record's header, callers and names (`engine.core.log_record`): who asked, when, how often
              rows, 128 bytes each (`engine.core.records`), outcomes set
              requested: indices into the rows, u32 each, padded to a multiple of 8; then the amounts, 16 bytes each
+             origins: of reversals that gave back to allowances, the row and a time, u64 each (`known.Applied`)
              extra: SETTINGS, CHANGE, TEXTS, as it stands in the log record; STEPS, the payload of the steps that
              changed something (`engine.core.chains.step_record`), for the last rows
 
@@ -33,13 +34,14 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from engine.core.known import Applied, AppliedSteps
+from engine.core.known import NO_ORIGINS, Applied, AppliedSteps
 from engine.core.limits import EXPIRIES_PER_RECORD_MAX, LOG_RECORD_BYTES_MAX
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
 
 FORMAT_VERSION: Final = 1
+WITH_ORIGINS: Final = 2
 MAGIC: Final = b"pe-block"
-HEADER: Final = struct.Struct("<8sHHIQQQQIIIi32s32s")
+HEADER: Final = struct.Struct("<8sHHIQQQQIIII32s32s")
 HEADER_BYTES: Final = 128
 HASH_AT: Final = 96
 HASH_BYTES: Final = 32
@@ -66,6 +68,7 @@ class BlockHeader(NamedTuple):
     extra_bytes: int
     previous_hash: bytes
     hash: bytes
+    origins: int = 0
 
     @property
     def end_position(self) -> int:
@@ -88,9 +91,14 @@ class BlockHeader(NamedTuple):
         return self.requested_at + self.requested * 4 + _padding(self.requested * 4)
 
     @property
+    def origins_at(self) -> int:
+        """Offset of the origins, bytes."""
+        return self.amounts_at + self.requested * 16
+
+    @property
     def extra_at(self) -> int:
         """Offset of the extra section, bytes."""
-        return self.amounts_at + self.requested * 16
+        return self.origins_at + self.origins * 16
 
     @property
     def block_bytes(self) -> int:
@@ -110,6 +118,8 @@ class Block(NamedTuple):
     requested_amount: Words
     """Shape (r, 2)."""
     extra: bytes
+    origins: Words = NO_ORIGINS
+    """Shape (o, 2)."""
 
     def requested(self) -> Words:
         """Return the amount asked for in each row, shape (k, 2), writable."""
@@ -185,10 +195,10 @@ def encode_block(
     """Return the bytes of the block, and its hash. They are those of `room` where its first rows are the block's, with
     the amounts that they ask for, and the extra fits."""
     rows, index = applied.rows, applied.requested_index.tobytes()
-    preamble_bytes, extra_bytes = len(preamble), len(extra)
+    preamble_bytes, extra_bytes, origins = len(preamble), len(extra), len(applied.origins)
     start = HEADER.pack(
         MAGIC,
-        FORMAT_VERSION,
+        WITH_ORIGINS if origins else FORMAT_VERSION,
         0,
         preamble_bytes,
         log_index,
@@ -198,12 +208,12 @@ def encode_block(
         len(rows),
         len(applied.requested_index),
         extra_bytes,
-        0,
+        origins,
         previous,
         GENESIS_HASH,
     )[:HASH_AT]
     end = HEADER_BYTES + preamble_bytes + rows.nbytes + extra_bytes
-    if room is not None and not index and end <= room.data.nbytes and _fills(room, rows):
+    if room is not None and not index and not origins and end <= room.data.nbytes and _fills(room, rows):
         return _finished(room.data[:end].data, start, preamble, extra)
     pieces = (
         preamble,
@@ -211,6 +221,7 @@ def encode_block(
         index,
         bytes(_padding(len(index))),
         _bytes_of(applied.requested_amount),
+        _bytes_of(applied.origins),
         extra,
     )
     hasher = blake3(start)
@@ -248,11 +259,13 @@ def peek_header(data: bytes | memoryview) -> BlockHeader:
     if len(data) < HEADER_BYTES:
         raise BlockDamaged(f"a journal block of {len(data)} bytes is shorter than its header of {HEADER_BYTES}")
     magic, version, reserved, *fields = HEADER.unpack_from(data)
-    tail = fields.pop(-3)
-    if magic != MAGIC or reserved or tail:
+    fields.append(origins := fields.pop(-3))
+    if magic != MAGIC or reserved or (origins and version == FORMAT_VERSION):
         raise BlockDamaged("a journal block does not begin as one")
-    if version != FORMAT_VERSION:
-        raise BlockDamaged(f"journal block format {version} is unknown to this engine, which reads {FORMAT_VERSION}")
+    if version not in (FORMAT_VERSION, WITH_ORIGINS):
+        raise BlockDamaged(
+            f"journal block format {version} is unknown to this engine, which reads up to {WITH_ORIGINS}"
+        )
     return BlockHeader._make(fields)
 
 
@@ -274,8 +287,11 @@ def decode_block(data: bytes | memoryview) -> Block:
         bytes(view[HEADER_BYTES : header.rows_at]),
         rows_of(view, header),
         np.frombuffer(view[header.requested_at : header.requested_at + header.requested * 4], "<u4"),
-        np.frombuffer(view[header.amounts_at : header.extra_at], "<u8").reshape(-1, 2),
+        np.frombuffer(view[header.amounts_at : header.origins_at], "<u8").reshape(-1, 2),
         bytes(view[header.extra_at :]),
+        np.frombuffer(view[header.origins_at : header.extra_at], "<u8").reshape(-1, 2)
+        if header.origins
+        else NO_ORIGINS,
     )
 
 

@@ -69,11 +69,13 @@ class Outcomes:
         rows = book.account_rows().reshape(-1).view(ACCOUNT)
         numbers = {name: number for number, name in enumerate(model.accounts)}
         for number, (row, (name, account)) in enumerate(zip(rows, model.accounts.items(), strict=True)):
-            partner = numbers[account.partner] + 1 if account.partner else 0
+            partner = numbers[account.partner] + 1 if account.partner else account.pair
             expect(
                 _account_fields(row) == _model_fields(name, account, partner),
                 f"account {name.hex()}, row {number}, differs",
             )
+        same = book.allowance_rows().tolist() == model.allowance_rows()
+        expect(same, "limits over time, or what counts in them, differ from what the rules give")
         held = {stored.event.id: stored.remaining for stored in model.history.values() if stored.is_open}
         found = {row[0:2].tobytes(): _amount(row[6], row[7]) for row in book.open_reservations()}
         expect(held == found, "the open reservations differ from those that the rules give")

@@ -1,0 +1,149 @@
+"""Limits over time: the most that one payment may be, and that may move in a business day and in a month.
+
+A side of an account that ever had one of them has an *allowance*: a row of its own in the book, with its limits and
+what has moved since. Other accounts cost nothing. The rules:
+
+- A POST or RESERVE counts on the debit side of one account and the credit side of the other, at the time of its first
+  journal row in their group. What is not posted of it in the end, or is reversed, counts no more in that day and month.
+- They are judged by what they ask for; on a side that they balance, by no more than is available there. So no group's
+  judgment depends on an amount that another one finds.
+- FORCE is not judged, and counts. Whatever follows a transfer is neither.
+
+An allowance, sixteen words: 0,1 the most of a payment, 2,3 of a day, 4,5 of a month (all ones: none); 6,7 what counts
+in the day; 8 since when, and 9 until when, both included (ns); 10-13 the same of the month; 14,15 what of the month's
+waits for another group's decision. An account names its two, debits first, in `partner`: so it cannot be split.
+
+CREATE_ACCOUNT and UPDATE_ACCOUNT name limits in the five words that they had to spare, with the flag `NAMES_LIMITS`: so
+these take effect with the rest of the command, or not at all, and belong to its body. Each limit has 53 bits, the first
+five at the bottom of a word, the last in the 11 bits above each: 48 bits of digits, and below them 5 that are 0 (as it
+was), 31 (none), or one more than the number of zeros behind the digits.
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.records import AMOUNT_ALL, CREDIT, EFFECTIVE_AT, FOLLOWED, LAST, TURN, Kind, Words, flags_of, kinds_of
+from engine.core.unpacked import Event
+
+NO_LIMIT: Final = AMOUNT_ALL
+DIGITS_MAX: Final = 14
+"""Of a limit, without the zeros at its end."""
+NAMES_LIMITS: Final = 128
+"""Among the flags of an account command; never one of the account."""
+COUNTED: Final = (256, 512)
+"""Among the flags of an account in the book alone: its debits, its credits have an allowance."""
+
+# Words of an allowance; a period has its sum, then `SINCE` and `UNTIL` words further.
+PAYMENT_MAX: Final = 0
+DAY_MAX: Final = 2
+MONTH_MAX: Final = 4
+DAY: Final = 6
+MONTH: Final = 10
+SINCE: Final = 2
+UNTIL: Final = 3
+UNDECIDED: Final = 14
+
+LIMIT_WORDS: Final = (CREDIT, CREDIT + 1, FOLLOWED, FOLLOWED + 1, EFFECTIVE_AT)
+LIMIT_BITS: Final = 53
+REST_BITS: Final = 11
+ZEROS_BITS: Final = 5
+NONE: Final = 31
+_LOW: Final = (1 << 64) - 1
+
+
+class Period(NamedTuple):
+    """What counts in a day, or a month."""
+
+    spent: int = 0
+    since_ns: int = 0
+    until_ns: int = 0
+
+    def spent_at(self, time_ns: int) -> int:
+        """Return what counts at a time: nothing once it is over."""
+        return self.spent if time_ns <= self.until_ns else 0
+
+
+class Allowance(NamedTuple):
+    """Of one side of an account."""
+
+    limits: tuple[int, ...]
+    """Of a payment, a day, a month."""
+    day: Period
+    month: Period
+    undecided: int = 0
+
+    def words(self) -> list[int]:
+        """Return its row."""
+        periods = [word for one in (self.day, self.month) for word in (*_halves(one.spent), *one[1:])]
+        return [*(word for limit in self.limits for word in _halves(limit)), *periods, *_halves(self.undecided)]
+
+
+def allowance_in(words: Sequence[int]) -> Allowance:
+    """Inverse of `Allowance.words`."""
+    day, month = (Period(_whole(words, at), words[at + SINCE], words[at + UNTIL]) for at in (DAY, MONTH))
+    limits = tuple(_whole(words, at) for at in (PAYMENT_MAX, DAY_MAX, MONTH_MAX))
+    return Allowance(limits, day, month, _whole(words, UNDECIDED))
+
+
+def _halves(amount: int) -> tuple[int, int]:
+    return amount & _LOW, amount >> 64
+
+
+def _whole(words: Sequence[int], at: int) -> int:
+    return words[at] | words[at + 1] << 64
+
+
+def is_limit(amount: int) -> bool:
+    """Whether a command can name this."""
+    return amount == NO_LIMIT or (amount < TURN // 2 and len(str(amount).rstrip("0")) <= DIGITS_MAX)
+
+
+def with_limits(command: Event, limits: Sequence[int | None]) -> Event:
+    """Return a command that names six limits, those of debits first; None: as it was."""
+    *first, last = fields = [_field(limit) for limit in limits]
+    if not any(fields):
+        return command
+    rest = (1 << REST_BITS) - 1
+    words = [field | (last >> REST_BITS * at & rest) << LIMIT_BITS for at, field in enumerate(first)]
+    credit, followed = (_whole(words, at).to_bytes(16, "little") for at in (0, 2))
+    flags = command.flags | NAMES_LIMITS
+    return command._replace(credit=credit, followed=followed, effective_at=words[-1], flags=flags)
+
+
+def _field(limit: int | None) -> int:
+    if limit is None or limit == NO_LIMIT:
+        return 0 if limit is None else NONE
+    zeros = min(len(str(limit)) - len(str(limit).rstrip("0")), NONE - 2)
+    return limit // 10**zeros << ZEROS_BITS | zeros + 1  # type: ignore[no-any-return]
+
+
+def limits_in(command: Event) -> list[int | None]:
+    """Inverse of `with_limits`."""
+    packed = int.from_bytes(command.credit + command.followed, "little") | command.effective_at << 256
+    words = [packed >> 64 * at & _LOW if command.flags & NAMES_LIMITS else 0 for at in range(len(LIMIT_WORDS))]
+    last = sum(word >> LIMIT_BITS << REST_BITS * at for at, word in enumerate(words))
+    fields = [divmod(word & (1 << LIMIT_BITS) - 1, 1 << ZEROS_BITS) for word in (*words, last)]
+    return [
+        None if not zeros else NO_LIMIT if zeros == NONE else digits * 10 ** (zeros - 1) % TURN
+        for digits, zeros in fields
+    ]
+
+
+def naming_limits(rows: Words) -> npt.NDArray[np.int64]:
+    """Return which rows, shape (n, 16), are commands that name limits."""
+    last = rows[:, LAST]
+    flagged = np.flatnonzero(flags_of(last) >= NAMES_LIMITS)
+    return flagged[kinds_of(last[flagged]) >= Kind.CREATE_ACCOUNT]
+
+
+def without_limits(rows: Words) -> Words:
+    """Return rows, shape (n, 16), for those who would take limits for an account, a followed id and a date."""
+    naming = naming_limits(rows)
+    if len(naming):
+        rows = rows.copy()
+        rows[naming[:, None], list(LIMIT_WORDS)] = 0
+        rows[naming, LAST] ^= np.uint64(NAMES_LIMITS << 24)
+    return rows

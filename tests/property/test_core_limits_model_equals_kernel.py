@@ -1,0 +1,123 @@
+"""Limits over time: the kernel does what the model says, and so does a book that is rolled forward, over years of days;
+and what they count is what the history adds up to."""
+
+from collections import Counter
+from random import Random
+
+import msgspec
+import pytest
+
+from engine.core.allowances import NO_LIMIT, with_limits
+from engine.core.days import DAY_NS, Calendar, DayEnds
+from engine.core.model.steps import StepModel
+from engine.core.outcomes import Outcome, took_effect
+from engine.core.records import TURN, Kind
+from engine.core.settings import Settings
+from engine.core.unpacked import Event
+from tests.core_cut_histories import run_cut_history
+from tests.core_histories import HERE, OF_LIMITS, SECOND, settings
+from tests.core_step_histories import HistoryOfLives, StepHistory, check_balanced
+from tests.core_twins import Twins
+from tests.seeds import play, require_all, seeds
+
+SEEDS = (191, 479, 536, 577, 607, 684)
+"""Few whose histories together come upon `EVERYTHING`; in 536 a hold of yesterday ends in the record that begins
+the new day."""
+RECORDS = 24
+LIMITS = ((None, None, None, NO_LIMIT, 11, 10**20), (None, 12, 20, 20, 30, 45), (None, NO_LIMIT, 30, 50, 17 * 10**37))
+LEAPS = (DAY_NS // 3, DAY_NS, DAY_NS, 3 * DAY_NS, 20 * DAY_NS, 400 * DAY_NS)
+EVERYTHING = (
+    *(outcome.name for outcome in OF_LIMITS),
+    *(f"{step} said {side}_DAY_MAX_EXCEEDED" for step in ("RESERVE", "DECIDE") for side in ("DEBIT", "CREDIT")),
+    *("REVERSE by COMMIT", "REVERSE by DECIDE", "EXPIRE by EXPIRE", "RESERVE in doubt"),
+    *("in doubt of DEBIT_DAY_MAX_EXCEEDED", "in doubt of CREDIT_MONTH_MAX_EXCEEDED", "held since the day before"),
+)
+
+
+class Limited(StepHistory):
+    """Most accounts have limits over time, and days go by."""
+
+    def next_time(self) -> int:
+        if self.chance(8):
+            self.time += self.random.choice(LEAPS)
+        elif self.chance(8):
+            self.time += DAY_NS - self.time % DAY_NS - self.random.choice((0, 1, SECOND))
+        return super().next_time()
+
+    def in_one_ledger(self, event: Event) -> Event:
+        """Mostly among three accounts, whose days fill."""
+        debit, credit = self.random.sample(HERE[3:6], 2)
+        return super().in_one_ledger(event) if self.chance(8) else event._replace(debit=debit, credit=credit, ledger=1)
+
+    def limited(self, command: Event) -> Event:
+        is_plain = self.chance(4) or command.credit != bytes(16)
+        return command if is_plain else with_limits(command, list(map(self.random.choice, LIMITS * 2)))
+
+    def creation(self, account: bytes) -> Event:
+        return self.limited(super().creation(account)._replace(amount=1000))
+
+    def account_command(self) -> Event:
+        command = super().account_command()
+        return self.limited(command) if command.kind == Kind.UPDATE_ACCOUNT else command
+
+    def settings(self, epoch: int) -> Settings:
+        calendar = Calendar(epoch, "UTC", self.random.choice((1, 1000, 1440)), self.random.choice(((), (6, 7))))
+        found = settings(max(2, len(self.model.ledgers)))
+        return msgspec.structs.replace(found, days=msgspec.structs.replace(found.days, calendar=calendar))
+
+
+class LimitedLives(Limited, HistoryOfLives):
+    """And chains live within one record."""
+
+
+def check_counted(model: StepModel) -> None:
+    """Add up anew what counts in each day and month: of each payment in it, what is held or posted, less what was
+    reversed. Of histories within one group."""
+    net = Counter[bytes]()
+    effective = {name: one for name, one in model.history.items() if took_effect(one.outcome)}
+    for name, one in effective.items():
+        if one.event.kind in (Kind.POST, Kind.COMMIT):
+            net[name if one.event.kind == Kind.POST else one.event.followed] += one.moved - one.reversed
+        net[name] += one.remaining
+    for name, account in model.accounts.items():
+        for side, allowance in enumerate(account.allowances):
+            own = [one for one in effective.values() if (one.event.debit, one.event.credit)[side] == name]
+            for period in () if allowance is None else (allowance.day, allowance.month):
+                assert period.spent == sum(net[one.event.id] for one in own if one.timestamp >= period.since_ns) % TURN
+
+
+def history(random: Random) -> set[str]:
+    """Play one on both sides, and tell what it came upon."""
+    twins, steps_in = Twins(), random.choice((0, 1.4, 1.4))
+    drawn = random.choice((Limited, Limited, LimitedLives))(random, twins.model)
+    twins.settings(settings(), drawn.next_time())
+    twins.apply(drawn.opening(), drawn.next_time())
+    for number in range(RECORDS):
+        if steps_in and drawn.chance(steps_in):
+            twins.apply_steps(drawn.steps(), drawn.next_time())
+        else:
+            twins.apply(drawn.batch(), drawn.next_time())
+        (check_balanced if steps_in else check_counted)(twins.model)
+        if drawn.chance(20):
+            twins.settings(drawn.settings(number + 1), drawn.next_time())
+        if drawn.chance(30):
+            twins.change(DayEnds(((0, random.randrange(-12, 36) * 3600),)), drawn.next_time())
+        if drawn.chance(8):
+            twins.restore()
+    far = [one for one in twins.model.history.values() if one.held and one.held.position != one.position]
+    late = ["held since the day before" for one in far if one.held.timestamp == one.timestamp]
+    return {*twins.events, *(Outcome(one).name for one in twins.outcomes), *late}
+
+
+def test_every_refusal_is_reached_and_the_same_in_both() -> None:
+    require_all(EVERYTHING, play(SEEDS, history))
+
+
+@pytest.mark.long
+def test_many_histories_are_the_same_in_both() -> None:
+    play(range(100), history)
+
+
+@pytest.mark.parametrize("seed", seeds(2, 30))
+def test_allowances_go_with_their_accounts_to_a_new_group(seed: int) -> None:
+    run_cut_history(Random(seed), 10, Limited)
