@@ -52,6 +52,8 @@ CUT: Final = re.compile(r"[0-9]+(?:\.[0-9]{3})*,[0-9]{1,2}|[0-9]{1,3},[0-9]{3}(?
 WITH_CENTS: Final = re.compile(r".*(?:,[0-9]{2}|,[0-9]{3}\.[0-9]+)")
 UNSEEN: Final = "\u200b\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2060\ufeff \t"
 """What comes along with an account or an amount that is copied from a page."""
+NARROW: Final = {code + 0xFEE0: code for code in range(0x21, 0x7F)}
+"""Letters, digits and signs as East Asian keyboards write them, and what they are."""
 WRITTEN: Final = ("reason",)
 """Of a column that only our own files have."""
 MARKED: Final = re.compile(r"'\s*[=+\-@＝＋－＠]")
@@ -191,7 +193,7 @@ def _as_named_here(found: Titles) -> list[str]:
 
 def _meaning(title: str) -> tuple[str, str]:
     """Return a title in small letters as it is named here, and the currency that it names."""
-    parts = TITLE.fullmatch(" ".join(title[:TITLE_CHARACTERS_MAX].split()))
+    parts = TITLE.fullmatch(" ".join(title[:TITLE_CHARACTERS_MAX].translate(NARROW).split()))
     unit = (parts and parts["unit"]) or ""
     if parts is None or title in OTHER_TITLES or (unit and unit not in SYMBOLS and unit.upper() not in CURRENCIES):
         return OTHER_TITLES.get(title, title), ""
@@ -222,7 +224,9 @@ def _lines(text: str, found: Titles, titles: Sequence[str]) -> Iterator[Line]:
 
 def _bare(title: str, cell: str) -> str:
     """Take off what makes a spreadsheet keep a cell as text, and what nobody sees."""
-    cell = cell.strip(UNSEEN) if title in NEEDED else cell
+    if not cell.isascii():
+        cell = cell.strip(UNSEEN) if title in NEEDED else cell
+        cell = cell.translate(NARROW) if title in ("amount", CURRENCY) else cell
     return cell[2:-1] if cell.startswith('="') and cell.endswith('"') and title != "description" else cell
 
 

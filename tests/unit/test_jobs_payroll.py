@@ -40,6 +40,7 @@ def read(text: str, decimal: str | None = None, told: str = "") -> Payroll:
             [500, 600],
         ),
         ('account,amount\n="name:a","1,23,456.50"\n\ufeffname:b\u200b,\u202a7\u202c\n', [12345650, 700]),
+        ("account,amount（ＥＵＲ）,currency\nname:a,１２．５０,ＥＵＲ\nname:b,７,\n", [1250, 700]),
         ("account,amount,reference\nname:a,100,9\nname:b,200,10\n", [10000, 20000]),
         ("account,amount,reference\nname:a,100,101\nname:b,200,102\n", [10000, 20000]),
         ("account,amount,tax\nname:a,900,120.50\nname:b,950.25,130.10\n", [90000, 95025]),
