@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from datetime import date, timedelta
 from typing import Final
 
-from jobs.transfers import Ids, Job
+from jobs.transfers import READ_AT_ONCE, Ids, Job
 from matching.lines import Refused
 from postingengine import Account, AccountFlag, AsyncClient, as_id
 from postingengine.accounts import AccountState
@@ -29,7 +29,6 @@ AGAIN: Final = "again"
 
 STOPPED_DAYS_MAX: Final = 3
 """So long before a job's day one is looked for that was stopped."""
-READ_AT_ONCE: Final = 8190
 AWAY_DAYS_MAX: Final = 31
 """So long before its day, or after it, a job begins without a question."""
 

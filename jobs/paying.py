@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.records import ID, REFERENCE, Words
-from jobs.transfers import another_try, as_ids
+from jobs.transfers import READ_AT_ONCE, another_try, as_ids
 from postingengine import AsyncClient, Fault
 from postingengine.ids import ID_BYTES
 from postingengine.results import CONFLICT_MAX, CONFLICT_MIN, REPLAYED, TOOK_EFFECT_MAX
@@ -23,7 +23,6 @@ from postingengine.statements import ChainState
 from postingengine.texts import Record
 from postingengine.v1.outcomes import Outcome
 
-READ_AT_ONCE: Final = 8190
 STEPS_PER_S: Final = 10
 """At a low rate batches are so small that so many go a second."""
 UNDECIDED: Final = "it is on its way between groups with other fields, and may yet be paid"

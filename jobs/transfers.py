@@ -1,9 +1,9 @@
 """The transfers of a job as rows of 128 bytes, whose ids follow from what they are: asked again, they are known."""
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import date
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -32,6 +32,10 @@ Ids: TypeAlias = npt.NDArray[np.uint64]
 Amounts: TypeAlias = npt.NDArray[np.uint64]
 """Shape (n, 2): minor units, lower and upper half."""
 
+T = TypeVar("T")
+
+READ_AT_ONCE: Final = 8190
+"""Transfers, or accounts."""
 _JOB: Final = b"posting-engine job\0"
 _AGAIN: Final = b"posting-engine another try\0"
 _POST: Final = np.uint64(Kind.POST) << KIND_SHIFT | np.uint64(Flag.LATE) << FLAGS_SHIFT
@@ -97,6 +101,11 @@ def transfers(
     rows[:, LEDGER] = job.ledger
     rows[:, LAST] = _POST | np.uint64(code)
     return rows
+
+
+async def read_all(read: Callable[[Sequence[bytes]], Awaitable[Sequence[T]]], ids: Sequence[bytes]) -> list[T]:
+    """Return what a client reads of any number of ids, in their order."""
+    return [one for start in range(0, len(ids), READ_AT_ONCE) for one in await read(ids[start : start + READ_AT_ONCE])]
 
 
 def as_ids(ids: Iterable[bytes]) -> Ids:

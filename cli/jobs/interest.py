@@ -27,7 +27,7 @@ from jobs.day_counts import BASES, TOLD
 from jobs.fixing import AGREED
 from jobs.interest import DIVISOR, PERCENT_DECIMALS, PERCENT_MAX, due, weights
 from jobs.products import BASIS_DEFAULT, Agreed, Asked, Note, Product, newly_agreed, note_id, note_text, read_note
-from jobs.transfers import Job, another_try, as_amounts, as_ids, transfers
+from jobs.transfers import READ_AT_ONCE, Job, another_try, as_amounts, as_ids, transfers
 from matching.lines import Refused
 from postingengine.results import CONFLICT_MAX, CONFLICT_MIN, TOOK_EFFECT_MAX
 from postingengine.texts import with_texts
@@ -43,7 +43,6 @@ from postingengine.v1.transfer_pb2 import ChainState
 
 PATIENCE_S: Final = 600.0
 """A journal of years is read for an answer."""
-READ_AT_ONCE: Final = 8190
 NOTES_AT_ONCE: Final = 256
 UNDECIDED_PAUSE_S: Final = 0.05
 """Routers wait themselves; a node does not."""

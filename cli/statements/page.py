@@ -120,7 +120,7 @@ class Fonts:
 
     def fit(self, text: str) -> None:
         """Have all letters back where a text needs others."""
-        if self._is_small and (JOINED.search(text) or not COMMON.issuperset(map(ord, text))):
+        if self._is_small and (JOINED.search(text) or not COMMON.issuperset(self.letters.intersection(map(ord, text)))):
             for font in self._own():
                 font.ttfont = TTFont(font.ttffile, recalcTimestamp=False, lazy=True)
 

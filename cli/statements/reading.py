@@ -16,6 +16,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.settings.days import business_day_at, business_day_from, calendar_of, day_message, days_before
 from engine.shown import EARLY_DAYS, EPOCH
 from jobs.products import Product, note_id, read_note
+from jobs.transfers import read_all
 from postingengine import AsyncClient, Entry, Kind, Ledger, Side, Transfer, as_id
 from postingengine.accounts import AccountState
 from postingengine.v1.admin_service_pb2 import BusinessDay, BusinessDays, ReadSettingsRequest, SettingChange
@@ -225,8 +226,6 @@ class ValueDates:
 
 
 PAGE_ENTRIES: Final = 8190
-READ_AT_ONCE: Final = 8190
-"""Transfers, or accounts."""
 NAMES_MAX: Final = 1 << 17
 """So many are kept from one statement to the next."""
 
@@ -285,8 +284,7 @@ async def with_names(client: AsyncClient, statement: Statement, known: dict[byte
     others = list({one.counter_account for one in statement.entries if any(one.counter_account)})
     names |= {one: known[one] for one in others if one in known}
     asked = [one for one in others if one not in names]
-    for start in range(0, len(asked), READ_AT_ONCE):
-        names |= {one.id: one.name for one in await client.accounts(asked[start : start + READ_AT_ONCE]) if one}
+    names |= {one.id: one.name for one in await read_all(client.accounts, asked) if one}
     if len(known) < NAMES_MAX:
         known |= names
     return statement._replace(names={bytes(id): name for id, name in names.items() if name})
@@ -296,10 +294,7 @@ async def with_texts_of_holds(client: AsyncClient, entries: list[Entry]) -> list
     """Give what commits a reservation the texts of that, where it has none: a card's capture names no shop."""
     bare = [one for one in entries if one.kind is Kind.COMMIT and not (one.description and any(one.reference))]
     holds = list(dict.fromkeys(one.followed for one in bare))
-    told = dict[bytes, Transfer]()
-    for start in range(0, len(holds), READ_AT_ONCE):
-        found = await client.transfers(holds[start : start + READ_AT_ONCE])
-        told |= {as_id(one.transfer.id): one.transfer for one in found if one is not None}
+    told = {as_id(one.transfer.id): one.transfer for one in await read_all(client.transfers, holds) if one is not None}
     return [_told_by(one, told.get(one.followed)) if one.kind is Kind.COMMIT else one for one in entries]
 
 

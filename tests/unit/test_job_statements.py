@@ -184,7 +184,7 @@ def test_a_file_that_is_there_is_known_by_what_it_is_made_of(tmp_path: Path, mon
 
 @pytest.mark.long
 def test_fonts_with_fewer_letters_draw_the_same() -> None:
-    for text in ("rent – Żółć Привет", "مرحبا 中文"):
+    for text in ("rent – Żółć Привет", "مرحبا 中文", "\U0010fffd"):
         small = page.Fonts()
         small.shrink()
         assert page.pdf_of(filled(text, 1, 3), small) == page.pdf_of(filled(text, 1, 3))
@@ -297,3 +297,12 @@ def test_a_month_has_the_business_days_that_were_closed_in_it() -> None:
 def test_a_month_that_is_not_closed_has_no_statements(closed: list[str], upcoming: str, why: str) -> None:
     with pytest.raises(EngineStopped, match=why):
         closed_month(date(2026, 1, 1), days(closed, upcoming))
+
+
+@pytest.mark.long
+def test_letters_that_no_font_has_need_no_larger_one() -> None:
+    fonts = page.Fonts()
+    fonts.shrink()
+    small = [font.ttfont for font in fonts._own()]
+    fonts.fit("\U0010fffd")
+    assert all(font.ttfont is one for font, one in zip(fonts._own(), small, strict=True))
