@@ -18,6 +18,7 @@ import pytest
 from engine.config import ClusterConfig
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.process.process import installed_version
 from engine.service.data_watch import is_there
 from engine.service.kept_data import note_of
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, PostTransfersRequest
@@ -204,7 +205,8 @@ async def test_a_file_that_differs_from_the_log_is_reported_not_obeyed(tmp_path:
 async def test_a_node_tells_the_version_that_runs_not_what_was_installed_since(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    runs = metadata.version("posting-engine")
+    runs = installed_version()
+    assert runs.startswith(metadata.version("posting-engine") + "+")
     async with running_node(cluster(tmp_path)) as node:
         monkeypatch.setattr(metadata.Distribution, "version", "99")
         description = await node.admin.DescribeCluster(_describe(), timeout=5)
