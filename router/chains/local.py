@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -53,7 +54,8 @@ class LocalPosts:
     async def settle(self, group: int, units: list[Unit], deadline_s: float) -> "asyncio.Task[None] | None":
         """Have money brought for units of one group; see `ShortUnits.settle`."""
         splits, fail = self._errand.network.splits, self._answers.fail_all
-        short = ShortUnits(group, splits.funds, splits.read_rests, self._post_again, self._end_short, fail)
+        end = partial(self._end_short, group)
+        short = ShortUnits(group, splits.funds, splits.read_rests, self._post_again, end, fail)
         return await short.settle(units, deadline_s)
 
     async def _post(self, group: int, rows: Rows) -> list[Unit]:
@@ -110,30 +112,31 @@ class LocalPosts:
         words = self._errand.words
         return units_of(words, _chains(words, rows, short), self._answers.results)
 
-    async def _end_short(self, units: Sequence[Unit], verdicts: Sequence[Ruling]) -> list[Unit]:
-        """Have units refused, or moved, by the one group that they lie in; return those that are short still."""
+    async def _end_short(self, group: int, units: Sequence[Unit], verdicts: Sequence[Ruling]) -> list[Unit]:
+        """Have units refused, or moved, by the one group that they lie in; return those that are short still. What
+        follows a transfer lies where that one does, wherever this router would place its accounts."""
         alike = [
             unit
             for unit, ruling in zip(units, verdicts, strict=True)
             if ruling.verdict is Verdict.REFUSE and len(unit.rows) == 1
         ]
         cuts = [alike[first : first + REQUEST_ROWS_MAX] for first in range(0, len(alike), REQUEST_ROWS_MAX)]
-        done = set[int]().union(*await asyncio.gather(*map(self._refuse_alike, cuts)))
+        done = set[int]().union(*await asyncio.gather(*(self._refuse_alike(group, cut) for cut in cuts)))
         ended = await asyncio.gather(
             *(
-                self._end_one(unit, ruling)
+                self._end_one(group, unit, ruling)
                 for unit, ruling in zip(units, verdicts, strict=True)
                 if int(unit.rows[0]) not in done
             )
         )
         return [unit for unit in ended if unit is not None]
 
-    async def _refuse_alike(self, units: Sequence[Unit]) -> set[int]:
+    async def _refuse_alike(self, group: int, units: Sequence[Unit]) -> set[int]:
         """Have single transfers of one group refused together; return the rows that are done with."""
         rows, errand, answers = np.concatenate([unit.rows for unit in units]), self._errand, self._answers
         reasons = np.array([unit.reason for unit in units], np.uint16)
         try:
-            sender = errand.network.sender_of(int(errand.sides[rows[0], 1]))
+            sender = errand.network.sender_of(group)
             refused = await refuse_alone(errand.words[rows], reasons, sender, errand.sent_as, errand.deadline_s)
         except CallFailed as failed:
             answers.fail(rows, failed.fault)
@@ -143,9 +146,9 @@ class LocalPosts:
         answers.note_log_index(sender.group, refused.log_index)
         return set(done.tolist())
 
-    async def _end_one(self, unit: Unit, ruling: Ruling) -> Unit | None:
+    async def _end_one(self, group: int, unit: Unit, ruling: Ruling) -> Unit | None:
         rows, errand = unit.rows, self._errand
-        own = lay_out_alone(errand.words[rows].tobytes(), [Side(*side) for side in errand.sides[rows].tolist()])
+        own = lay_out_alone(errand.words[rows].tobytes(), [Side(group, group)] * len(rows))
         try:
             if isinstance(own, ChainFault):
                 raise CallFailed(chain_fault(own))
