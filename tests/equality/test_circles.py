@@ -40,7 +40,13 @@ read r
 
 
 @pytest.mark.parametrize(("text", "chains"), [(OF_TWO, 2), (OF_THREE, 3)])
-def test_of_chains_that_wait_for_each_others_money_one_ends(text, chains):
+@pytest.mark.parametrize(
+    "weather", ["", pytest.param("slow 1 by=2.5\n", marks=pytest.mark.long)], ids=["quick", "slow"]
+)
+def test_of_chains_that_wait_for_each_others_money_one_ends(text, chains, weather, monkeypatch):
+    if weather:
+        monkeypatch.setattr("tests.equality.play.CALL_S", 60.0)
+    text = text.replace("post p x", f"{weather}post p x")
     lines = read_lines(text.strip())
     answers = play(lines, places(lines)[-1])
     told = [answer.removesuffix(LATE) for answer in answers[-2 * chains : -chains]]

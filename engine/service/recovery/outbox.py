@@ -36,7 +36,9 @@ from engine.rpc.faults import CallFailed, Reason
 HEARD_MAX: Final = 4096
 """Transactions remembered at a time."""
 HEARD_FOR_NS: Final = 2_000_000_000
-"""A worker asks again several times within it."""
+"""A worker asks again several times within it;"""
+HEARD_TIMES: Final = 3
+"""or within so many times as long as a slow group took to answer."""
 CLOSED_FOR_NS: Final = 1_000_000_000
 """So long a transaction must wait for itself before it ends: what it heard may have been over already."""
 HOPS_MAX: Final = 16
@@ -53,7 +55,7 @@ class Ahead(NamedTuple):
 
 class _Heard(NamedTuple):
     ahead: Ahead
-    heard_ns: int
+    until_ns: int
     closed_ns: int
     """Since when it waits for itself; 0: it does not."""
 
@@ -66,15 +68,15 @@ class Circles:
         self._clock_ns = clock_ns
         self._heard: dict[bytes, _Heard] = {}
 
-    def hear(self, digest: bytes, ahead: Ahead) -> None:
-        """Take in what a transaction waits for."""
+    def hear(self, digest: bytes, ahead: Ahead, took_ns: int = 0) -> None:
+        """Take in what a transaction waits for, which took so long to find out."""
         now_ns, before = self._clock_ns(), self._fresh(digest)
         if before is None and len(self._heard) >= HEARD_MAX:
             self._heard = {one: heard for one, heard in self._heard.items() if self._is_fresh(heard)}
             if len(self._heard) >= HEARD_MAX:
                 return
         closed_ns = (before.closed_ns if before else 0) or now_ns if ahead.digest == digest else 0
-        self._heard[digest] = _Heard(ahead, now_ns, closed_ns)
+        self._heard[digest] = _Heard(ahead, now_ns + max(HEARD_FOR_NS, HEARD_TIMES * took_ns), closed_ns)
 
     def ahead(self, blocking: Iterable[bytes]) -> Ahead | None:
         """Return the greatest of these, and of what they wait for."""
@@ -94,7 +96,7 @@ class Circles:
         return heard if heard is not None and self._is_fresh(heard) else None
 
     def _is_fresh(self, heard: _Heard) -> bool:
-        return heard.heard_ns + HEARD_FOR_NS >= self._clock_ns()
+        return heard.until_ns >= self._clock_ns()
 
 
 LOG: Final = logging.getLogger(__name__)

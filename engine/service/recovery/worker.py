@@ -74,10 +74,10 @@ class _Drive:
     """One chain on its way: the states that are known, and what was sent. Each order is sent once; the next scan
     may."""
 
-    __slots__ = ("facts", "opened", "outstanding", "sent", "states", "waits_for")
+    __slots__ = ("begun_ns", "facts", "opened", "outstanding", "sent", "states", "waits_for")
 
-    def __init__(self, opened: OpenChain, facts: Facts, group: int) -> None:
-        self.opened, self.facts = opened, facts
+    def __init__(self, opened: OpenChain, facts: Facts, group: int, begun_ns: int) -> None:
+        self.opened, self.facts, self.begun_ns = opened, facts, begun_ns
         self.states: dict[int, ChainState] = {group: opened.logged}
         self.sent: set[_Key] = set()
         self.outstanding = 0
@@ -219,7 +219,7 @@ class RecoveryWorker:
             short.since_ns + int(SHORT_ENDS_AFTER_S * _NS_PER_S), opened.deadline_ns
         )
         ends |= self._circles.is_closed(opened.logged.chain.digest)
-        drive = _Drive(opened, Facts(self._group, 0 < opened.deadline_ns <= now_ns, ends), self._group)
+        drive = _Drive(opened, Facts(self._group, 0 < opened.deadline_ns <= now_ns, ends), self._group, now_ns)
         self._active[opened.logged.chain.chain_id] = drive
         self._advance(drive)
 
@@ -242,7 +242,7 @@ class RecoveryWorker:
         if hindrance is not None and hindrance.short:
             self._note_short(errand.order.chain.chain_id)
         if hindrance is not None and hindrance.ahead is not None:
-            self._circles.hear(errand.order.chain.digest, hindrance.ahead)
+            self._circles.hear(errand.order.chain.digest, hindrance.ahead, self._clock_ns() - drive.begun_ns)
         drive.waits_for.discard(errand.order.group)
         if logged is not None and not is_followed(logged.chain, errand.order.chain):
             drive.states[errand.order.group] = logged
