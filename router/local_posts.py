@@ -24,6 +24,8 @@ AGAIN: Final = ELSEWHERE | {Reason.FATE_UNKNOWN}
 RETRY_PAUSE_S: Final = 0.02
 RETRY_RESERVE_S: Final = 0.05
 """An answer with faults is better than none: no further try in the last moments before the deadline."""
+WAITED_S_MIN: Final = 1.0
+"""A group that waited so long for another one is asked again if so much is left: only the attempt's time was over."""
 _PACKED_TAG: Final = b"\x12"
 _ATTEMPT_TAG: Final = b"\x18"
 _SHARED: Final = b"\x20\x01"
@@ -81,9 +83,12 @@ async def post_until_closed(client: GroupClient, request: bytes, deadline_s: flo
     denied: set[int] | None = None
     """Items of which all that was sent so far was answered, and said to be not logged; None: nothing was sent."""
     while True:
+        sent_s = time.monotonic()
         try:
             answer, follows_lost = await client.ask(POST_TRANSFERS, request, deadline_s, metadata)
         except CallFailed as failed:
+            if failed.fault.logged is Logged.NO and _waits_on(failed.fault, sent_s, deadline_s):
+                continue
             if closed is None:
                 raise
             if failed.fault.logged is not Logged.NO:  # what was denied before may be logged by now
@@ -99,7 +104,7 @@ async def post_until_closed(client: GroupClient, request: bytes, deadline_s: flo
         if _doubt(found, denied):
             answer = message.SerializeToString()
         closed = Closed(answer, message)
-        again = [one.fault for one in found if one.fault.reason in AGAIN]
+        again = [one.fault for one in found if one.fault.reason in AGAIN or _waits_on(one.fault, sent_s, deadline_s)]
         if not again:
             return closed
         client.heed(again[0])
@@ -107,6 +112,14 @@ async def post_until_closed(client: GroupClient, request: bytes, deadline_s: flo
             return closed
         await asyncio.sleep(RETRY_PAUSE_S)
         request = _next_attempt(request)
+
+
+def _waits_on(fault: Fault, sent_s: float, deadline_s: float) -> bool:
+    """Whether a group has given up waiting for another one sooner than the caller does."""
+    return (
+        fault.reason == Reason.GROUP_UNREACHABLE
+        and sent_s + WAITED_S_MIN <= time.monotonic() <= deadline_s - WAITED_S_MIN
+    )
 
 
 class _ItemFault(NamedTuple):

@@ -201,7 +201,7 @@ class GroupClient:
     _due, _served_s = 0, 0.0
     """Answers that are due (`answers_soon`); when one came last, or the first of them was asked for."""
     _took_s = 0.0
-    """Of the last answer."""
+    """Of the last answer, or of the longest attempt since."""
 
     def __init__(
         self,
@@ -319,7 +319,8 @@ class GroupClient:
             except TimeoutError:  # it is silent, and another one leads
                 unknown = True
                 continue
-            attempt_s = max(attempt_s, 2 * (time.monotonic() - sent_s))
+            self._took_s = max(self._took_s, time.monotonic() - sent_s)  # who asks again has more time, too
+            attempt_s = max(attempt_s, 2 * self._took_s)
             if unknown and fault is not None:
                 fault = faults.after_unknown(fault)
             if fault is not None and fault.reason == Reason.DEADLINE_PASSED:

@@ -66,6 +66,8 @@ class BatchAnswers:
     def take_over(self, rows: Rows, again: "BatchAnswers") -> None:
         """Take over what a later run did for some of these rows."""
         self.results[rows] = again.results
+        for row in rows.tolist() if self.faults else ():
+            self.faults.pop(row, None)
         self.results["flags"][[row for row in rows.tolist() if row in self.begun]] &= ~np.uint16(ResultFlag.REPLAYED)
         self.begun |= {int(rows[at]) for at in again.begun}
         self.recorded |= {int(rows[at]) for at in again.recorded}

@@ -5,8 +5,9 @@ import hashlib
 import logging
 import secrets
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -25,21 +26,14 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadBucketsRequest,
     ReadBucketsResponse,
 )
-from engine.rpc.faults import (
-    DEADLINE_EXCEEDED,
-    UNAVAILABLE,
-    CallFailed,
-    Fault,
-    Reason,
-    stale_placement,
-    unavailable,
-)
+from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
 from engine.rpc.group_client import by_epoch
 from engine.rpc.links.frames import Metadata
 from engine.rpc.steps import SentAs
 from engine.rpc.typed import number_of
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
+from router.ask_groups import all_of, answers_of
 from router.calls import CALLER_KEY
 from router.chains.individual import IndividualChain, OriginalElsewhere, ShortAt
 from router.chains.network import BackgroundCommits, Splits
@@ -59,10 +53,6 @@ REFRESH_S: Final = 10.0
 REFRESH_S_MAX: Final = 1.0
 """So long callers wait for a reading who name no deadline; it goes on."""
 READ_S_MAX: Final = 60.0
-SILENT_S: Final = 0.25
-"""So long what the first groups have is not given out while others have not answered;"""
-SILENT_TIMES: Final = 3
-"""or for so many times as long as the first one took, if that is more."""
 FIRST_S: Final = 0.1
 """Between tries as long as the directory was never read."""
 MOVE_ID_PERSON: Final = b"move"
@@ -191,23 +181,17 @@ class Buckets:
     async def collect(
         self, account: bytes, deadline_s: float, *, whole: Whole = None, late: Late | None = None
     ) -> SplitState:
-        """Ask every group for an account's bucket, at the same time; whole: as `held`. late: without those that take
-        much longer than the first, whose answers are for the next collection. Raises `CallFailed`."""
+        """Ask every group for an account's bucket, at the same time; whole: as `held`. late: without those that are
+        silent, whose answers are for the next collection. Raises `CallFailed`."""
         groups, placement = self._directory.groups, self._directory.placement
-        known = {} if late is None else late.taken(placement.epoch)
-        asked = {
-            group: known.get(group) or asyncio.ensure_future(self.held(group, [account], deadline_s, whole=whole))
-            for group in groups
-        }
-        silent = dict[int, Fault]()
-        try:
-            if late is not None:
-                silent = await _left_out(asked)
-                late.asked |= {group: asked.pop(group) for group in silent}
-            answers = dict(zip(asked, await asyncio.gather(*asked.values()), strict=True))
-        finally:
-            for asking in asked.values():
-                asking.cancel()
+        ask = partial(self.held, accounts=[account], deadline_s=deadline_s, whole=whole)
+        if late is None:
+            told = await answers_of({group: ask(group) for group in groups})
+        else:
+            told = await late.answers(groups, ask, placement.epoch)
+        silent = [group for group, one in told.items() if isinstance(one, Fault)]
+        may_lack = () if late is None or len(silent) == len(told) else silent
+        answers = all_of({group: one for group, one in told.items() if group not in may_lack})
         if self._directory.placement is not placement:  # a group that was not asked may have a bucket by now
             raise CallFailed(stale_placement("a group was added while the buckets were read; ask again"))
         found = {group: held[0] for group, (held, _) in answers.items()}
@@ -225,7 +209,7 @@ class Buckets:
             {group: held.share_id for group, held in buckets.items()},
             {group: held.version for group, held in buckets.items()},
             {group: log_index for group, (_, log_index) in answers.items()},
-            next(iter(silent.values()), None),
+            _away(silent[0]) if silent else None,
         )
 
     def home_of(self, account: bytes) -> int:
@@ -285,13 +269,14 @@ class Buckets:
     # ---- making ----
 
     async def make(self, group: int, accounts: Sequence[bytes], deadline_s: float) -> None:
-        """Give a group its buckets of accounts, as their homes have them now; raises `CallFailed`."""
-        rows = []
+        """Give a group its buckets of accounts, as their homes have them now; raises `CallFailed`, also where a new
+        group has copied its buckets meanwhile: that one would stay as it was."""
+        rows, epoch = [], self._directory.placement.epoch
         for home, own in self._by_home(accounts).items():
             held, _ = await self.held(home, own, deadline_s)
             rows += [row_of(account, one) for account, one in zip(own, held, strict=True) if one.ledger]
         if rows:
-            await self.send_rows(group, rows, deadline_s)
+            await self.send_rows(group, rows, deadline_s, epoch)
 
     async def complete(self, group: int, accounts: Sequence[bytes], deadline_s: float) -> None:
         """Give a group the buckets of split accounts that it lacks; it is asked once for each. Raises `CallFailed`."""
@@ -303,8 +288,11 @@ class Buckets:
         await self.make(group, missing, deadline_s)
         self._there.update((group, account) for account in asked)
 
-    async def send_rows(self, group: int, rows: Sequence[bytes], deadline_s: float) -> list[tuple[Outcome, int]]:
-        """Send BUCKET records to a group; return each one's outcome and position. Raises `CallFailed`."""
+    async def send_rows(
+        self, group: int, rows: Sequence[bytes], deadline_s: float, epoch: int | None = None
+    ) -> list[tuple[Outcome, int]]:
+        """Send BUCKET records to a group; return each one's outcome and position. epoch: of the placement, if they
+        must be logged before the group gives accounts away. Raises `CallFailed`."""
         request = MakeBucketsRequest(
             cluster_id=self._directory.config.cluster_id,
             group=group,
@@ -312,9 +300,9 @@ class Buckets:
             attempt=1,
             not_before=self._seen_ns,
         )
-        client = self._directory.client(group)
+        client, caller = self._directory.client(group), CALLER if epoch is None else (*CALLER, *by_epoch(epoch))
         answer = MakeBucketsResponse.FromString(
-            await client.call(MAKE_BUCKETS, request.SerializeToString(), deadline_s, CALLER)
+            await client.call(MAKE_BUCKETS, request.SerializeToString(), deadline_s, caller)
         )
         results = np.frombuffer(answer.results, RESULT)
         self._seen_ns = max(self._seen_ns, int(results["timestamp"].max(initial=0)))
@@ -346,23 +334,6 @@ class Buckets:
             return False
         self.background.send(1, driven.to_the_end)
         return took_effect(decided)
-
-
-async def _left_out(asked: "Mapping[int, asyncio.Future[Any]]") -> dict[int, Fault]:
-    """Wait for the groups; return what to tell of each that takes much longer than the first to answer."""
-    loop, waiting = asyncio.get_running_loop(), set(asked.values())
-    begun_s, has_answer = loop.time(), False
-    while waiting and not has_answer:
-        done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-        has_answer = not all(map(_is_away, done))
-    if waiting:
-        await asyncio.wait(waiting, timeout=max(SILENT_S, SILENT_TIMES * (loop.time() - begun_s)))
-    return {group: _away(group) for group, one in asked.items() if has_answer and (not one.done() or _is_away(one))}
-
-
-def _is_away(asked: "asyncio.Future[Any]") -> bool:
-    failed = asked.exception()
-    return isinstance(failed, CallFailed) and failed.fault.code in (UNAVAILABLE, DEADLINE_EXCEEDED)
 
 
 def _away(group: int) -> Fault:

@@ -13,10 +13,11 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
 from itertools import count
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from engine.core.split.pools import Bucket, Pull, Side, agree, bound_of, limited_side, next_pulls, pool_of, sum_of
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, fate_unknown, unavailable
+from router.ask_groups import answers_of
 
 STUCK_S: Final = 1.0
 """So long the next round waits for the moves of the last one, and at least so long their callers do. And a proof, which
@@ -31,6 +32,7 @@ IDLE_ONE_IN: Final = 4
 TICKETS_MAX: Final = 1 << 16
 """Remembered of one account: under load its worker never ends."""
 
+A = TypeVar("A")
 logger = logging.getLogger(__name__)
 
 
@@ -54,30 +56,53 @@ class SplitState(NamedTuple):
 
 
 class Late:
-    """Questions about one account that some groups had not answered when others had: they go on."""
+    """Questions about one account that some groups had not answered when others had: they go on, and what the others
+    said is kept for them."""
 
     def __init__(self) -> None:
         self.asked = dict[int, "asyncio.Future[Any]"]()
         """By group."""
+        self._heard = dict[int, Any]()
+        """By group, its last answer since all were heard."""
         self._epoch = 0
 
-    def taken(self, epoch: int) -> "dict[int, asyncio.Future[Any]]":
-        """Return what is asked, to be waited for, unless it was asked by another placement than that of an epoch; none
-        that failed."""
+    async def answers(
+        self, groups: Sequence[int], ask: Callable[[int], Awaitable[A]], epoch: int
+    ) -> dict[int, A | Fault]:
+        """Return what groups have said of late, as `answers_of` does once one has answered; of all of them, whenever
+        each has been heard again. epoch: of the placement that they are asked by."""
         if epoch != self._epoch:
             self.drop()
-        taken, self.asked, self._epoch = self.asked, {}, epoch
-        return {group: one for group, one in taken.items() if not one.done() or not _has_failed(one)}
+        self._epoch, asked = epoch, {group: one for group, one in self.asked.items() if not _has_failed(one)}
+        self.asked = asked = {group: asked.get(group) or asyncio.ensure_future(ask(group)) for group in groups}
+        found = await answers_of(
+            {group: _going_on(one) for group, one in asked.items()}, lambda told: bool(_said(told))
+        )
+        self._heard |= (said := _said(found))
+        self.asked = {group: one for group, one in asked.items() if group not in said and not _has_failed(one)}
+        if len(self._heard) == len(found):
+            found, self._heard = {group: self._heard[group] for group in groups}, {}
+        return found
 
     def drop(self) -> None:
         """Nobody wants to know any more."""
         for one in self.asked.values():
             one.cancel()
-        self.asked.clear()
+        self.asked, self._heard = {}, {}
 
 
 def _has_failed(asked: "asyncio.Future[Any]") -> bool:
-    return asked.cancelled() or asked.exception() is not None
+    return asked.done() and (asked.cancelled() or asked.exception() is not None)
+
+
+def _said(found: Mapping[int, A | Fault]) -> dict[int, A]:
+    return {group: one for group, one in found.items() if not isinstance(one, Fault)}
+
+
+async def _going_on(asked: "asyncio.Future[A]") -> A:
+    """Return an answer; to wait no more does not end the question."""
+    await asyncio.wait({asked})
+    return asked.result()
 
 
 Whole = Sequence[bytes] | None
@@ -310,9 +335,11 @@ class Funds:
         if state.silent is None:
             one.lacking += [each for each, rulings in served if not any(rulings)]
             self._prove(account, one)
-        pulling = asyncio.create_task(self._pull(one, state, side, plan.pulls(), served, deadline_s))
+        pulls = plan.pulls()
+        pulling = asyncio.create_task(self._pull(one, state, side, pulls, served, deadline_s))
         one.pulling.add(pulling)
-        pulling.add_done_callback(one.pulled)
+        is_news = pulls or state.silent is None  # else the same again would follow at once, where a group fails at once
+        pulling.add_done_callback(one.pulled if is_news else one.pulling.discard)
         while not (await asyncio.wait({pulling}, timeout=STUCK_S))[0]:
             if one.waiting:
                 break
@@ -400,10 +427,11 @@ class _Plan:
         self._is_limited = any(limited_side(one.flags) is side for one in state.buckets)
         self._pools = {one.group: pool_of(one, side) for one in state.buckets}
         self._sum, self._granted = sum_of(state.buckets, side), granted
-        self._free = self._sum - sum(amount for _, amount in granted.values())
         self._wanted: dict[int, int] = {}
         for group, amount in granted.values():
-            self._wanted[group] = self._wanted.get(group, 0) + amount
+            if group in self._pools:  # what went to one that is left out is not in the sum, and keeps nobody waiting
+                self._wanted[group] = self._wanted.get(group, 0) + amount
+        self._free = self._sum - sum(self._wanted.values())
 
     def serve(self, need: Need) -> list[Ruling | None]:
         """Return the verdict on each unit; None: the account has less than that."""
@@ -441,11 +469,14 @@ class _Short:
         self._bound = bound_of(first.buckets, second.buckets, side)
         """At least what the account could spend at one moment between them."""
         self._agree = agree(first.buckets, second.buckets)
+        self._there = max(0, sum_of(first.buckets, side), sum_of(second.buckets, side))
+        """Less than that while money is on its way between buckets: nothing could take it yet."""
 
     def verdict(self, want: Want) -> Ruling:
         """Judge one unit of which the first collection did not have enough."""
         if want.is_balancing:
-            return Ruling(Verdict.MOVE, max(0, min(want.amount, self._bound))) if self._agree else LATER
+            amount = max(0, min(want.amount, self._bound))
+            return Ruling(Verdict.MOVE, amount) if self._agree and amount <= self._there else LATER
         return _REFUSE if want.is_exact and self._bound < want.amount else LATER
 
 

@@ -60,6 +60,8 @@ class Rebalancing:
         """Nothing runs yet."""
         self._directory, self._buckets, self._splitting = directory, buckets, splitting
         self._memory: dict[tuple[bytes, int], Memory] = {}
+        self._late = dict[bytes, Late]()
+        """By account: what a slow group answers counts in the next round."""
         self._filling = dict[int, asyncio.Task[Set[bytes]]]()
         """By group: it gets what it lacks."""
         self._unfinished = dict[bytes, int]()
@@ -91,11 +93,7 @@ class Rebalancing:
 
     async def _look_at(self, account: bytes) -> None:
         deadline_s = asyncio.get_running_loop().time() + ROUND_S_MAX
-        late = Late()
-        try:
-            state = await self._buckets.collect(account, deadline_s, late=late)
-        finally:
-            late.drop()
+        state = await self._buckets.collect(account, deadline_s, late=self._late.setdefault(account, Late()))
         await self.balance(state, time.time_ns(), deadline_s)
 
     async def balance(self, state: SplitState, now_ns: int, deadline_s: float) -> None:
@@ -162,8 +160,7 @@ class Rebalancing:
         has = set[bytes]()
         try:
             has.update(await self._buckets.listed(group, deadline_s))
-            split = (one.account for one in self._buckets.map.splits)
-            missing = [account for account in split if account not in has and self._buckets.home_of(account) != group]
+            missing = [one.account for one in self._buckets.map.splits if one.account not in has]
             for first in range(0, len(missing), BUCKETS_TOGETHER):
                 await self._buckets.make(group, missing[first : first + BUCKETS_TOGETHER], deadline_s)
         except CallFailed as failed:

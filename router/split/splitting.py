@@ -69,7 +69,7 @@ class Splitting:
 
     async def split(self, account: bytes, deadline_s: float) -> SplitAccountResponse:
         """Split an account; `deadline_s` is on the loop's clock. Raises `CallFailed`."""
-        home = self._buckets.home_of(account)
+        home, placed_by = self._buckets.home_of(account), self._directory.placement.epoch
         held, in_directory = await asyncio.gather(
             self._buckets.held(home, [account], deadline_s),
             self._buckets.held(DIRECTORY_GROUP, [account], deadline_s),
@@ -77,8 +77,8 @@ class Splitting:
         at_home, known = held[0][0], in_directory[0][0]
         self._check_home(at_home, known)
         row = row_of(account, at_home)
-        for group in dict.fromkeys((home, DIRECTORY_GROUP)):
-            _, epoch = await self._made(group, row, deadline_s)
+        for group in dict.fromkeys((home, DIRECTORY_GROUP)):  # once its home has a bucket, the account moves no more
+            _, epoch = await self._made(group, row, deadline_s, placed_by if group == home else None)
         others = sorted(set(self._directory.groups) - {home, DIRECTORY_GROUP})
         reached = await asyncio.gather(
             *(self._made(group, row, deadline_s) for group in others), return_exceptions=True
@@ -105,8 +105,8 @@ class Splitting:
             message = f"{SPLITS_MAX} accounts are split already, which is the most"
             raise CallFailed(faults.refused(Reason.BUCKETS_INVALID, message))
 
-    async def _made(self, group: int, row: bytes, deadline_s: float) -> tuple[Outcome, int]:
-        ((outcome, position),) = await self._buckets.send_rows(group, [row], deadline_s)
+    async def _made(self, group: int, row: bytes, deadline_s: float, epoch: int | None = None) -> tuple[Outcome, int]:
+        ((outcome, position),) = await self._buckets.send_rows(group, [row], deadline_s, epoch)
         if outcome is not Outcome.BUCKET_MADE:
             raise CallFailed(_refused_by(outcome, group))
         return outcome, position

@@ -1,11 +1,19 @@
 """Whatever changes the books succeeds where any one group is slow, if its caller waits three times as long."""
 
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from functools import partial
+
 import pytest
 
+from router.split.rebalancing import Rebalancing
+from router.split.splitting import Splitting
 from tests.equality import cluster as clusters
+from tests.equality import play
 from tests.equality.acts import read_lines
-from tests.equality.cluster import Layout, cluster
-from tests.equality.play import Player
+from tests.equality.cluster import Cluster, Layout, cluster
+from tests.equality.play import LATE, Player, id_of
 from tests.equality.seen_histories import DELAYS
 
 LAYOUT = Layout(3, (("hot", 0), ("h", 0), ("a", 0), ("b", 1), ("c", 2), ("new", 1)), grows=(0,))
@@ -73,3 +81,119 @@ def test_a_split_account_pays_from_the_others_where_a_group_falls_silent_once_it
                 return await player.play_on(read_lines("post hot a 400 id=out"))
 
             assert one.loop.run_until_complete(live())[0].startswith("POSTED"), silent
+
+
+def played(before: str, after: str, prepare: Callable[[Cluster], object] = lambda _: None) -> Cluster:
+    """Play a history whose answers must be right, however late; prepare: what happens between its two parts."""
+    lines = read_lines(after)
+    with cluster(1, LAYOUT) as one:
+        player = Player(one)
+        one.loop.run_until_complete(player.play(read_lines(before)))
+        prepare(one)
+        answers = one.loop.run_until_complete(player.play_on(lines))
+    told = [(str(line), answer.removesuffix(LATE)) for line, answer in zip(lines, answers, strict=True) if line.right]
+    assert told == [(str(line), line.right) for line in lines if line.right]
+    return one
+
+
+def before_moves(one: Cluster, act: Callable[[], Awaitable[object]]) -> None:
+    """Let something happen before each of the router's moves between buckets."""
+    funds = one.routers[0].funds
+    move = funds._move
+
+    async def later(*asked):
+        await act()
+        return await move(*asked)
+
+    funds._move = later
+
+
+@pytest.mark.long
+def test_two_slow_groups_need_not_answer_at_the_same_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(play, "CALL_S", 0.5)  # callers wait so long, and three times as long as the slower one takes
+    played(f"{SPREAD}slow 1 by=1.4\nslow 2 by=2.3", "post hot a 2000 id=out => INSUFFICIENT_FUNDS")
+
+
+@pytest.mark.long
+def test_what_went_to_a_group_that_fell_silent_keeps_nobody_from_the_rest() -> None:
+    async def falls_silent(one: Cluster) -> None:
+        one.be_late(0, math.inf)
+
+    after = "post hot a 400 id=lost\npost hot b 300 id=out => POSTED"
+    played(SPREAD, after, lambda one: before_moves(one, partial(falls_silent, one)))
+
+
+@pytest.mark.long
+def test_what_takes_all_waits_for_money_on_its_way_between_buckets() -> None:
+    def moves_are_late(one: Cluster) -> None:
+        call = one.wire.call
+
+        async def late(caller: str, address: str, method: str, request: bytes, *more):
+            if address == one.nodes[0].address and method.endswith("Step") and id_of("out") not in request:
+                await asyncio.sleep(1.8)
+            return await call(caller, address, method, request, *more)
+
+        one.wire.call = late
+
+    after = "post hot a 2000 id=out flags=BALANCING_DEBIT => POSTED\nread a => posted 20/1020"
+    played(SPREAD, after, moves_are_late)
+
+
+@pytest.mark.long
+def test_a_group_that_fails_at_once_is_not_asked_without_a_pause() -> None:
+    def fails(one: Cluster) -> None:
+        del one.routers[0].posting._directory.clients[2]  # as where the router's file does not name it
+
+    one = played(SPREAD, "post hot a 2000 id=out => no answer: GROUP_UNREACHABLE", fails)
+    assert one.routers[0].funds.rounds < 100
+
+
+@pytest.mark.long
+def test_the_debt_of_a_bucket_in_a_slow_group_is_paid() -> None:
+    def rebalances(one: Cluster) -> None:
+        router = one.routers[0]
+        directory, buckets = router.posting._directory, router.posting._buckets
+        router.process.spawn(
+            Rebalancing(directory, buckets, Splitting(directory, router.config.limits, buckets)).keep_on()
+        )
+
+    before = f"{SPREAD}post hot a 1000 id=forced flags=FORCE\nslow 0 by=0.8"
+    played(before, "wait 32\npost hot b 400 id=out => INSUFFICIENT_FUNDS", rebalances)
+
+
+@pytest.mark.long
+def test_who_asks_again_has_more_time_than_the_first_attempt_had(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(play, "CALL_S", 8.0)
+    after = "post a h 1 id=t => no answer: FATE_UNKNOWN\npost a h 1 id=t => POSTED replayed"
+    played("account a\naccount h", after, lambda one: one.be_late(0, 5.5))
+
+
+IN_DOUBT = """
+account hot limit=debits
+account a
+account b
+post a hot 10 id=in
+away 1
+"""
+"""What `hot` then pays to `b` stays reserved."""
+
+
+@pytest.mark.long
+def test_what_is_in_doubt_is_paid_from_money_that_comes_meanwhile() -> None:
+    def pays_in(one: Cluster) -> None:
+        one.loop.call_later(12, lambda: asyncio.ensure_future(Player(one).play_on(read_lines("post a hot 10 id=more"))))
+
+    played(IN_DOUBT, "post hot b 10 id=open\npost hot a 10 id=out => POSTED", pays_in)
+
+
+@pytest.mark.parametrize(("beside", "its"), [("", ""), (" ; post a hot 1 id=beside", ", POSTED replayed")])
+@pytest.mark.long
+def test_what_is_in_doubt_waits_as_long_as_its_caller(beside: str, its: str) -> None:
+    after = f"post hot b 10 id=open\npost hot a 10 id=out{beside} => INSUFFICIENT_FUNDS{its}"
+
+    def is_cut_off(one: Cluster) -> None:
+        one.be_late(1, 0)
+        one.nodes[1].crash()
+        one.loop.call_later(17, lambda: asyncio.ensure_future(one.nodes[1].start()))
+
+    played(IN_DOUBT, after, is_cut_off)

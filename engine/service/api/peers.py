@@ -78,7 +78,7 @@ class PeerServicer:
     async def MakeBuckets(self, request: MakeBucketsRequest, context: Context) -> MakeBucketsResponse:  # noqa: N802
         """Make buckets through the log."""
         self._require_same_cluster(request)
-        caller = Caller(identity_of(context), attempt_of(request.attempt))
+        caller = Caller(identity_of(context), attempt_of(request.attempt), epoch=sender_of(context).epoch)
         until_s = deadline_s(context, self._default_s)
         made = await make_buckets(self._replica, request.rows, caller, until_s, not_before_ns=request.not_before)
         results = made.results[:: len(made.results) * RECORD_BYTES // len(request.rows)]  # some were sent twice

@@ -6,6 +6,7 @@ whoever dies. All other steps may be repeated, by whichever replica leads.
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
@@ -88,12 +89,14 @@ class Taking:
             return False
         others = sorted({one.group for one in settings.slots} - {self._source})
         awaits, over = (AwaitCut(cut.group, is_over=is_over, source=self._source) for is_over in (False, True))
-        now_s = asyncio.get_running_loop().time
-        began_s = now_s()
-        if fault := await self._tell_all((self._source, *others), over, ANSWER_S_MAX):  # nobody pauses in vain
-            LOG.warning("group %d does not get its accounts yet: %s", cut.group, fault.message)
-            return False
-        within_s = max(self._least_s, ROUNDS * (now_s() - began_s))
+        now_s, took_s = asyncio.get_running_loop().time, math.inf
+        for _ in range(2):  # a group that was away for a moment is not slow, and callers would pause for its sake
+            began_s = now_s()
+            if fault := await self._tell_all((self._source, *others), over, ANSWER_S_MAX):  # nobody pauses in vain
+                LOG.warning("group %d does not get its accounts yet: %s", cut.group, fault.message)
+                return False
+            took_s = min(took_s, now_s() - began_s)
+        within_s = max(self._least_s, ROUNDS * took_s)
         self._least_s = min(2 * self._least_s, REPEATED_S_MAX)
         if not await self._has_nearly_all(within_s / 4):
             return False

@@ -31,6 +31,8 @@ from engine.storage.state_machine import StateMachine
 
 AGAIN_AFTER_S: Final = 0.01
 """How long all that is waited for may take before what has ended by then is worth another try."""
+WAITS_S: Final = 0.5
+"""Transfers are judged again once they have waited so long, or as long again as before, though nothing has ended."""
 STEPS_KNOWN_MAX: Final = 1 << 14
 """Beyond it all are forgotten, and judged anew."""
 JUDGED_AGAIN_S: Final = 0.05
@@ -65,12 +67,12 @@ class InDoubt:
 
         In a shared batch the fault comes soon: nothing is logged, and whoever is in doubt asks again.
         """
-        rows, now_s = _doubtful(submission), asyncio.get_running_loop().time()
+        rows, since_s = _doubtful(submission), asyncio.get_running_loop().time()
         if submission.caller.is_shared:
-            deadline_s = min(deadline_s, now_s + (GRACE_S if len(rows) < len(words) else PATIENCE_S))
+            deadline_s = min(deadline_s, since_s + (GRACE_S if len(rows) < len(words) else PATIENCE_S))
         while len(rows):
             accounts = _limited_accounts(words[rows], submission.results[rows])
-            if not await self._changed(accounts, submission, rows, deadline_s):
+            if not await self._changed(accounts, submission, rows, since_s, deadline_s):
                 return
             try:
                 again = await self._batcher.post(np.ascontiguousarray(words[rows]), submission.caller, deadline_s)
@@ -83,12 +85,14 @@ class InDoubt:
             rows = rows[_doubtful(again)]
 
     async def _changed(
-        self, accounts: Words, submission: Submission, rows: npt.NDArray[np.int64], deadline_s: float
+        self, accounts: Words, submission: Submission, rows: npt.NDArray[np.int64], since_s: float, deadline_s: float
     ) -> bool:
-        """Wait until something has ended on these accounts; False: the deadline has come, and the rows say so."""
+        """Wait until something has ended on these accounts, or money may have come from elsewhere; False: the deadline
+        has come, and the rows say so."""
         opened = await self._applier.run(lambda: self._under_way(accounts))
         left, now_s = opened, asyncio.get_running_loop().time
-        while len(left) and len(left) == len(opened):
+        again_s = now_s() + max(WAITS_S, now_s() - since_s)
+        while len(left) and len(left) == len(opened) and not again_s <= now_s() < deadline_s - WAITS_S:
             if now_s() >= deadline_s:
                 submission.miss(rows, _waits_for(left))
                 return False

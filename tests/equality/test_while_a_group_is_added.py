@@ -1,0 +1,102 @@
+"""A group is added between two calls that a router makes for one caller."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from router.split.rebalancing import Rebalancing
+from router.split.splitting import Splitting
+from tests.equality.acts import read_lines
+from tests.equality.cluster import ROUTER, Cluster, Layout, cluster
+from tests.equality.play import LATE, Player
+
+LAYOUT = Layout(3, (("hot", 1), ("h", 0), ("b", 1), ("c", 2)), grows=(0,))
+"""`h` goes to the new group."""
+ACCOUNTS = """
+account hot limit=debits
+account h limit=debits
+account b
+account c
+"""
+
+
+def grows_before(one: Cluster, rpc: str, group: int) -> None:
+    """Let the new group come while the router's next such call is on its way."""
+    call = one.wire.call
+
+    async def held_up(caller: str, address: str, method: str, *more: Any) -> bytes:
+        if (caller, address) == (ROUTER, one.nodes[group].address) and method.endswith(rpc):
+            one.wire.call = call
+            await one.grow()
+        return await call(caller, address, method, *more)
+
+    one.wire.call = held_up
+
+
+def answers(before: str, prepare: Callable[[Cluster], Awaitable[None] | None], after: str) -> list[str]:
+    with cluster(1, LAYOUT) as one:
+        player = Player(one)
+
+        async def live() -> list[str]:
+            await player.play(read_lines(ACCOUNTS + before))
+            await (prepare(one) or asyncio.sleep(0))
+            return [told.removesuffix(LATE) for told in await player.play_on(read_lines(after))]
+
+        return one.loop.run_until_complete(live())
+
+
+def test_an_account_that_moves_away_is_not_split_where_it_was() -> None:
+    after = "split h\npost b h 100 id=in\npost h c 60 id=out + post c b 1 id=on\nread h"
+    told = answers("", lambda one: grows_before(one, "MakeBuckets", 0), after)
+    assert told == ["no answer: PLACEMENT_STALE", "POSTED", "POSTED, POSTED", "posted 60/100, available 40"]
+
+
+def test_a_freeze_is_not_answered_before_the_new_group_has_it() -> None:
+    freeze = "update hot id=u version=1 frozen\n"
+    after = f"{freeze}wait 6\n{freeze}post h hot 1 id=in"
+    told = answers("split hot", lambda one: grows_before(one, "MakeBuckets", 0), after)
+    assert told == ["no answer: FATE_UNKNOWN", "", "ACCOUNT_UPDATED", "CREDIT_ACCOUNT_FROZEN"]
+
+
+@pytest.mark.long
+def test_what_is_posted_by_the_new_placement_has_no_fault_of_the_old_one() -> None:
+    async def lacks_a_bucket(one: Cluster) -> None:
+        one.nodes[2].crash()
+        await Player(one).play_on(read_lines("split hot"))
+        await one.nodes[2].start()
+        grows_before(one, "ReadBuckets", 1)
+
+    assert answers("", lacks_a_bucket, "post c hot 5 id=in") == ["POSTED"]
+
+
+@pytest.mark.long
+def test_payments_do_not_pause_for_long_because_a_group_was_away_before() -> None:
+    async def comes_and_dies(one: Cluster) -> None:
+        one.nodes[1].crash()
+        growing = asyncio.ensure_future(one.grow())
+        await asyncio.sleep(8)
+        await one.nodes[1].start()
+        while not one.nodes[2].replica.machine.book.awaited:
+            await asyncio.sleep(0.001)
+        one.nodes[3].crash()
+        growing.cancel()
+
+    assert answers("", comes_and_dies, "post b c 1 id=t") == ["POSTED"]
+
+
+@pytest.mark.long
+def test_a_home_that_an_earlier_release_left_without_its_bucket_gets_it() -> None:
+    async def is_split_in_vain(one: Cluster) -> None:
+        router = one.routers[0]
+        directory, buckets = router.posting._directory, router.posting._buckets
+        send_rows = buckets.send_rows
+        buckets.send_rows = lambda *asked: send_rows(*asked[:3])  # by no placement
+        grows_before(one, "MakeBuckets", 0)
+        await Player(one).play_on(read_lines("split h\npost b h 100 id=in\nwait 6"))
+        splitting = Splitting(directory, router.config.limits, buckets)
+        await router.process.spawn(Rebalancing(directory, buckets, splitting).finish_splits())
+
+    told = answers("", is_split_in_vain, "post h c 60 id=out + post c b 1 id=on\nread h")
+    assert told == ["POSTED, POSTED", "posted 60/100, available 40"]
