@@ -6,14 +6,16 @@ does.
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from contextvars import ContextVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
-from engine.rpc.group_client import GroupClient, by_epoch
+from engine.rpc.group_client import LAST_S_MIN, MOMENT_KEY, GroupClient, by_epoch
 from engine.rpc.links.frames import Metadata
 from router.joining import without_leader
 from router.replicas import SILENCE_S_MAX, Replicas, leads, now_s
@@ -34,11 +36,22 @@ MOVED: Final = frozenset({Reason.PLACEMENT_STALE, Reason.PLACED_ELSEWHERE})
 """What a group says of accounts that have gone to another one: the placement is asked for again,"""
 MOVING_PAUSE_S: Final = 0.05
 """as often as this."""
+CRAMPED_TIMES: Final = 10
+"""A group that had so many times less of a caller's time than another one is not why that is over."""
+_SPENT_S: Final = ContextVar[defaultdict[int, float] | None]("spent", default=None)
+"""How long the current call has waited for each group."""
 
 A = TypeVar("A")
 T = TypeVar("T")
-Ask = Callable[[str, int, Message, type[Any]], Coroutine[Any, Any, Any]]
-"""Asks one group: (rpc, group, request, kind of the answer). Raises `CallFailed`."""
+
+
+class Ask(Protocol):
+    """Asks one group."""
+
+    def __call__(
+        self, rpc: str, group: int, request: Message, kind: type[Any], moment_ns: int = 0, /
+    ) -> Coroutine[Any, Any, Any]:
+        """Return an answer of that kind, with the balances of a moment if one is named; raises `CallFailed`."""
 
 
 class Caller(NamedTuple):
@@ -83,10 +96,9 @@ class AskGroups:
     def asker(self, caller: Caller, patience: Patience = TO_THE_END) -> Ask:
         """Return what asks groups with messages."""
 
-        async def ask(rpc: str, group: int, request: Message, answer: type[Any]) -> Any:
-            return answer.FromString(
-                await self.ask(group, POSTING + rpc, request.SerializeToString(), caller, patience)
-            )
+        async def ask(rpc: str, group: int, request: Message, kind: type[Any], moment_ns: int = 0, /) -> Any:
+            then = caller._replace(metadata=(*caller.metadata, (MOMENT_KEY, str(moment_ns)))) if moment_ns else caller
+            return kind.FromString(await self.ask(group, POSTING + rpc, request.SerializeToString(), then, patience))
 
         return ask
 
@@ -97,12 +109,23 @@ class AskGroups:
         client = self.client_of(group)
         until_s = caller.deadline_s if patience is TO_THE_END else caller.answer_by_s
         calling = client.call(method, request, until_s, caller.metadata)
+        spent_s, began_s = _SPENT_S.get(), now_s()
+        spent_s = defaultdict(float) if spent_s is None else spent_s
         try:
-            if patience.looks_s is None:
-                return await calling
-            return await self._while_led(client, calling, patience.looks_s)
+            answer = await (calling if patience.looks_s is None else self._while_led(client, calling, patience.looks_s))
         except CallFailed as failed:
-            raise CallFailed(await self._why(client, failed.fault, caller, patience)) from None
+            fault = failed.fault
+            spent_s[group if fault.group is None else fault.group] += now_s() - began_s
+            slowest = max(spent_s, key=spent_s.__getitem__)
+            is_over = fault.group == group and now_s() + LAST_S_MIN >= until_s
+            if is_over and spent_s[slowest] > CRAMPED_TIMES * spent_s[group]:
+                message = f"group {slowest} took nearly all of the time: allow more, or ask again when it is well"
+                raise CallFailed(
+                    faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=slowest)
+                ) from None
+            raise CallFailed(await self._why(client, fault, caller, patience)) from None
+        spent_s[group] += now_s() - began_s
+        return answer
 
     async def ask_any(self, groups: Sequence[int], method: str, request: bytes, caller: Caller) -> bytes:
         """Return what the first group answers, or another one while that is silent: for what all of them know. Raises
@@ -215,6 +238,7 @@ async def by_one_placement(
 ) -> T:
     """Do what asks groups; again by a newer placement where accounts have moved, once the group that said so has told
     that one. Raises `CallFailed`."""
+    _SPENT_S.set(defaultdict(float))
     while True:
         before = epoch()
         try:

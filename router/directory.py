@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -51,6 +50,8 @@ class Placement:
 
 
 REFRESH_S: Final = 5.0
+LATE_S_MAX: Final = 60.0
+"""What a replica says of the cluster within this counts, though nobody waits for it so long."""
 
 logger = logging.getLogger(__name__)
 
@@ -79,6 +80,8 @@ class Directory:
         self.answered = asyncio.Event()
         """Set once a node has answered."""
         self._refreshing: asyncio.Task[None] | None = None
+        self._patient = dict[str, asyncio.Task[Description | None]]()
+        """By replica, the one question that stays open when its asker has gone on."""
 
     def know_groups(self, config: ClusterConfig) -> None:
         """Go by a file that names more groups than before."""
@@ -119,6 +122,8 @@ class Directory:
 
     async def close(self) -> None:
         """Close every channel."""
+        for task in self._patient.values():
+            task.cancel()
         await asyncio.gather(*(client.close() for client in self.clients.values()))
 
     def client(self, group: int) -> GroupClient:
@@ -133,7 +138,7 @@ class Directory:
         answers, nothing can be sent either."""
         if not self.answered.is_set():
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.answered.wait(), deadline_s - time.monotonic())
+                await asyncio.wait_for(self.answered.wait(), deadline_s - now_s())
 
     async def keep_fresh(self) -> None:
         """Ask for the logged settings, now and again, until cancelled."""
@@ -212,9 +217,24 @@ class Directory:
         return news
 
     async def _ask(self, client: GroupClient, address: str) -> Description | None:
-        """Ask one replica; it has nothing to say before the group's first record."""
+        """Ask one replica, and wait for a while: what a slow one says is taken over when it comes."""
+        if address in self._patient and not self._patient[address].done():
+            return await self._said(client, address, SILENCE_S_MAX)
+        asked = self._patient[address] = asyncio.create_task(self._said(client, address, LATE_S_MAX))
+        await asyncio.wait({asked}, timeout=SILENCE_S_MAX)
+        if asked.done():
+            return None if asked.cancelled() else asked.result()
+        asked.add_done_callback(self._came_late)
+        return None
+
+    def _came_late(self, asked: "asyncio.Task[Description | None]") -> None:
+        if not asked.cancelled() and (answer := asked.result()) is not None:
+            self._adopt(answer)
+
+    async def _said(self, client: GroupClient, address: str, timeout_s: float) -> Description | None:
+        """Return what a replica says; it has nothing to say before the group's first record."""
         try:
-            answer = await self.replicas.ask(client, address, SILENCE_S_MAX)
+            answer = await self.replicas.ask(client, address, timeout_s)
         except grpc.aio.AioRpcError:
             return None
         return answer if any(group.slots for group in answer.groups) else None

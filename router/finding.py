@@ -16,15 +16,19 @@ from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.page_tokens import arguments_of, make_token, page_size_of, read_token
 from engine.rpc.texts import settle_reference
 from postingengine.v1 import finding_pb2, history_pb2, posting_service_pb2, transfer_pb2
+from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.types_pb2 import Consistency
 from router.ask_groups import A_PART_WILL_DO, MOVED, TO_THE_END, WHILE_LED, Ask, all_of, answers_of
 from router.calls import Handler, ServerContext, parsed
 from router.directory import Directory
 from router.joining import body_of, still_awaited, told_transfer, word_of
 from router.reading import Reading
+from router.split.reading import is_bucket
 
 A = TypeVar("A")
-Q = TypeVar("Q", finding_pb2.ListTransfersRequest, finding_pb2.ListAccountsRequest)
+Q = TypeVar(
+    "Q", finding_pb2.ListTransfersRequest, finding_pb2.ListAccountsRequest, posting_service_pb2.GetAccountsRequest
+)
 
 _Behind = Annotated[list[list[tuple[int, str]]], msgspec.Meta(max_length=1)]
 """Groups whose accounts are listed later, each from which of its pages on."""
@@ -134,7 +138,9 @@ class Finding:
             answer.next_page_token = make_token(arguments, _packed(after))
         return answer.SerializeToString()
 
-    def _asker(self, whole: Q, context: ServerContext) -> Ask:
+    def _asker(
+        self, whole: finding_pb2.ListTransfersRequest | finding_pb2.ListAccountsRequest, context: ServerContext
+    ) -> Ask:
         """Return what asks one group on behalf of this caller."""
         return self._reading.asker(context, A_PART_WILL_DO if whole.return_partial_success else TO_THE_END)
 
@@ -179,8 +185,11 @@ class Finding:
         if not elsewhere:
             return found, set()
         ids = [found[at].transfer.id for at in elsewhere]
-        request = posting_service_pb2.GetTransfersRequest(ids=ids, consistency=AS_IT_IS)
         partial = whole.return_partial_success or whole.consistency.WhichOneof("level") == "stale"
+        # Else any replica would answer, and one that is behind may call open what the list knows to have ended.
+        request = posting_service_pb2.GetTransfersRequest(
+            ids=ids, consistency=AS_IT_IS if partial else whole.consistency
+        )
         told = await self._reading.transfers(request, self._asker(whole, context), partial=partial)
         for at, answer in zip(elsewhere, told.transfers, strict=True):
             fault = faults.fault_of(answer.fault) if answer.HasField("fault") else None
@@ -242,14 +251,37 @@ class Finding:
         if left:
             first = min(left)
             answer.next_page_token = make_token(arguments, (first, left.pop(first), list(left.items())))
-        ids = [one.state.account.id for one in answer.accounts]
-        told = list(answer.accounts)
-        await self._reading.sum_up(
-            posting_service_pb2.GetAccountsRequest(ids=ids, consistency=whole.consistency), told, context
-        )
+        told = await self._joined(list(answer.accounts), whole, context)
         del answer.accounts[:]
         answer.accounts.extend(told)
         return answer.SerializeToString()
+
+    async def _joined(
+        self, told: list[AccountAnswer], whole: finding_pb2.ListAccountsRequest, context: ServerContext
+    ) -> list[AccountAnswer]:
+        """Return the accounts of a page as of one moment; where a part or a stale answer will do, each split one."""
+        request = posting_service_pb2.GetAccountsRequest(
+            ids=[one.state.account.id for one in told], consistency=whole.consistency
+        )
+        split = [item for item, one in enumerate(told) if is_bucket(one)]
+        if whole.return_partial_success:
+
+            async def joined(request: posting_service_pb2.GetAccountsRequest) -> list[AccountAnswer] | None:
+                own = [*told]
+                fault = await self._reading.join(request, own, split, context, A_PART_WILL_DO)
+                answered[:] = own
+                return own if fault is None else None
+
+            answered = [*told]
+            return (await _at_least_stale(request, joined))[0] or answered
+        if whole.consistency.WhichOneof("level") == "stale":
+            await self._reading.join(request, told, split, context)
+        elif split or len({one.read_at.group for one in told}) > 1:
+            items = [item for item, one in enumerate(told) if one.HasField("state")]
+            fault = await self._reading.join(request, told, items, context)
+            if fault is not None and fault.reason != Reason.BUCKETS_CONTENDED:  # of groups that know of no moments
+                raise CallFailed(fault)
+        return told
 
     def _left(self, token: str, arguments: tuple[object, ...]) -> dict[int, str]:
         """Return which groups' accounts are still to be listed, each from which of its pages on."""
@@ -452,7 +484,7 @@ class _Rest:
         if self._at:
             last = self._found[self._at - 1]
             return _Cursor(from_ns=last.timestamp, last=last.transfer.id)
-        return self._cursor if self._found else self._cursor._replace(token=self._next_token)
+        return self._cursor if self._found else self._cursor._replace(token=self._next_token or self._cursor.token)
 
 
 def _merged(lists: Iterable[_Rest], size: int, *, newest_first: bool) -> Iterable[transfer_pb2.StoredTransfer]:

@@ -6,7 +6,7 @@ that one falls silent. Of each group at most one answer waits for a caller that 
 
 import asyncio
 import time
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Sequence
 from typing import Final, TypeVar
 
 import grpc
@@ -30,6 +30,7 @@ from router.ask_groups import answers_of
 from router.calls import ServerContext, caller_of, deadline_of, parsed
 from router.directory import Directory
 from router.reading import Reading
+from router.replicas import now_s
 
 # KeepPlace through the router: the first group says who has the subscription, each group keeps its own place.
 #
@@ -103,7 +104,9 @@ def _stands_for(subscription: str) -> int:
 
 SUBSCRIBE: Final = "/postingengine.v1.PostingService/Subscribe"
 SILENT_S_MAX: Final = 3.0
-"""A replica tells at least a mark every second."""
+"""A replica tells at least a mark every second. Where none of a group's does, they may be slow: they get twice as long,
+up to"""
+SLOW_S_MAX: Final = 12.0
 AWAY_S_MAX: Final = 1.0
 """A group that does not say within this where to begin does not keep the others waiting."""
 CLOCKS_APART_NS: Final = 1_000_000_000
@@ -152,8 +155,7 @@ class Following:
             await _all([pass_on(source), join_new()])
 
         try:
-            if not any(await _all([source.begin(deadline_s) for source in sources])):
-                raise CallFailed(sources[0].silence)
+            await _begin(sources, deadline_s)
             places = [source.place for source in sources if source.place is not None]
             await context.write(SubscribeResponse(next=places).SerializeToString())
             await _all([*(pass_on(source) for source in sources), join_new()])
@@ -194,7 +196,7 @@ class _Source:
         self._request.CopyFrom(request)
         del self._request.groups[:], self._request.begin[:]
         self._call: grpc.aio.UnaryStreamCall[bytes, bytes] | None = None
-        self._pause_s = PAUSE_S_MIN
+        self._pause_s, self._silences = PAUSE_S_MIN, 0
         self._fault: Fault | None = None
         needs_leader = self.place is None and not request.HasField("from_time")
         self._address = client.leader if needs_leader else client.behind(client.leader)
@@ -210,27 +212,22 @@ class _Source:
         """Begin at the group's first own event, unless the request says where."""
         self._place = self.place or GroupPosition(group=self.group)
 
-    async def begin(self, deadline_s: float) -> bool:
-        """Find out where to begin, until a deadline on the monotonic clock at most; raises `CallFailed`.
-
-        Return whether the group said so: one that is away begins at a time, once it is back.
-        """
-        if self.place is not None:
-            return True
-        from_ns = self._request.from_time
-        if not self._request.HasField("from_time"):
-            from_ns = time.time_ns() - CLOCKS_APART_NS
-        try:
-            await asyncio.wait_for(self.next(), max(0.0, min(AWAY_S_MAX, deadline_s - time.monotonic())))
-        except TimeoutError:
+    def begin_when_back(self, now_ns: int) -> None:
+        """Begin at a time, unless the group has said where."""
+        if self.place is None:
             self.close()
+            from_ns = self._request.from_time if self._request.HasField("from_time") else now_ns - CLOCKS_APART_NS
             self._place = GroupPosition(group=self.group, time=from_ns)
-            return False
+
+    async def begin(self) -> None:
+        """Find out where to begin; raises `CallFailed`."""
+        if self.place is not None:
+            return
+        await self.next()
         is_of_now = not self._request.HasField("from_time")  # else it has to leave out what was booked before
         if is_of_now and self._address == self._client.leader and len(self._client.addresses) > 1:
             self.close()  # it knew what "now" is, and has better things to do
             self._address = self._client.behind(self._address)
-        return True
 
     @property
     def silence(self) -> Fault:
@@ -244,7 +241,7 @@ class _Source:
         while True:
             answer = await self._read()
             if answer is not None:
-                self._pause_s = PAUSE_S_MIN
+                self._pause_s, self._silences = PAUSE_S_MIN, 0
                 return answer
             await asyncio.sleep(self._pause_s)
             self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
@@ -257,15 +254,16 @@ class _Source:
 
     async def _read(self) -> bytes | None:
         """Return the next answer of the replica that is followed; None if it gave none, and another is to be asked."""
-        fault = None
+        fault, began_s = None, now_s()
+        patience_s = min(SILENT_S_MAX * 2 ** (self._silences // len(self._client.addresses)), SLOW_S_MAX)
         try:
             if self._call is None:
                 # Raises for a replica of another cluster that got the port: its events are none of these.
-                said = await self._client.describe(self._address, SILENT_S_MAX)
+                said = await self._client.describe(self._address, patience_s)
                 asked = SubscribeRequest(begin=[] if self.place is None else [kept_place(self.place, said)])
                 asked.MergeFrom(self._request)
                 self._call = self._client.stream(self._address, SUBSCRIBE, asked.SerializeToString(), self._caller)
-            data = await asyncio.wait_for(self._call.read(), SILENT_S_MAX)
+            data = await asyncio.wait_for(self._call.read(), patience_s)
             if isinstance(data, bytes):  # else gRPC's mark of the end
                 self._last = data
                 return data
@@ -278,6 +276,7 @@ class _Source:
             if task is None or task.cancelling():
                 raise
             # else gRPC says so of a call whose channel was closed here, as for new certificates
+        self._silences += patience_s < SLOW_S_MAX and now_s() - began_s > patience_s / 2
         self._leave(fault)
         return None
 
@@ -289,6 +288,28 @@ class _Source:
         self._fault = fault or self._fault
         named = fault is not None and fault.leader in self._client.addresses and fault.leader != self._address
         self._address = fault.leader if fault is not None and named else self._client.behind(self._address)
+
+
+async def _begin(sources: Sequence[_Source], deadline_s: float) -> None:
+    """Find out where groups begin. None waits long for another, but the first to say so has all of the caller's time.
+    Raises `CallFailed`."""
+    now_ns, asked = time.time_ns(), [asyncio.ensure_future(source.begin()) for source in sources]
+    try:
+        left_s = max(0.0, deadline_s - now_s())
+        done, _ = await asyncio.wait(asked, timeout=min(AWAY_S_MAX, left_s), return_when=asyncio.FIRST_EXCEPTION)
+        if not done:
+            left_s = max(0.0, deadline_s - now_s())
+            done, _ = await asyncio.wait(asked, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+        if not done:
+            raise CallFailed(sources[0].silence)
+        for task in done:
+            task.result()
+    finally:
+        for task in asked:
+            task.cancel()
+    await asyncio.wait(asked)
+    for source in sources:
+        source.begin_when_back(now_ns)
 
 
 async def _all(work: "Iterable[Coroutine[None, None, T]]") -> list[T]:

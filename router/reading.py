@@ -27,7 +27,7 @@ from router.calls import Handler, ServerContext, caller_of, deadline_of, parsed
 from router.directory import Directory, Placement
 from router.joining import told_transfer, word_of
 from router.split.buckets import Buckets
-from router.split.reading import SplitReading
+from router.split.reading import SplitReading, is_bucket
 from router.split.splitting import SplitUpdates
 
 REQUEST_ITEMS_MAX: Final = 8190
@@ -134,28 +134,39 @@ class Reading:
                 else:
                     answers[item] = one.accounts[number]
                     _require_here(answers[item])
-        await self.sum_up(whole, answers, context)
+        split = [item for item, one in enumerate(answers) if is_bucket(one)]
+        together = [[item] for item in split] if whole.with_buckets else [split]  # one may be too busy for that
+        await asyncio.gather(*(self.join(whole, answers, items, context) for items in together))
         return posting_service_pb2.GetAccountsResponse(accounts=answers).SerializeToString()
 
-    async def sum_up(
+    async def join(
         self,
         whole: posting_service_pb2.GetAccountsRequest,
         answers: list[account_pb2.AccountAnswer],
+        items: Sequence[int],
         context: ServerContext,
-    ) -> None:
-        """Replace the answers of accounts that were split: their homes know one bucket only."""
-        ask, deadline_s = self.asker(context), deadline_of(context, self._limits.read_deadline_ms_default)
-        split = [item for item, one in enumerate(answers) if account_pb2.ACCOUNT_FLAG_BUCKET in one.state.account.flags]
-        found = await asyncio.gather(
-            *(self._split.account(whole.ids[item], whole, ask, deadline_s) for item in split), return_exceptions=True
+        patience: Patience = TO_THE_END,
+    ) -> Fault | None:
+        """Replace some answers by those of one moment; the home of a split account knows one bucket only. Return why
+        that cannot be, which split ones are answered with then."""
+        if not items:
+            return None
+        part = posting_service_pb2.GetAccountsRequest(
+            ids=[whole.ids[item] for item in items], consistency=whole.consistency, with_buckets=whole.with_buckets
         )
-        for item, one in zip(split, found, strict=True):
-            if isinstance(one, CallFailed) and one.fault.reason not in MOVED:
-                answers[item] = account_pb2.AccountAnswer(fault=faults.status_of(faults.at_item(one.fault, item)))
-            elif isinstance(one, BaseException):
-                raise one
-            else:
-                answers[item] = one
+        ask, deadline_s = self.asker(context, patience), self._caller(context).deadline_s
+        try:
+            found = await self._split.accounts(part, [answers[item] for item in items], ask, deadline_s)
+        except CallFailed as failed:
+            if failed.fault.reason in MOVED:
+                raise
+            for item in (item for item in items if is_bucket(answers[item])):
+                answers[item] = account_pb2.AccountAnswer(fault=faults.status_of(faults.at_item(failed.fault, item)))
+            return failed.fault
+        for item, one in zip(items, found, strict=True):
+            _require_here(one)
+            answers[item] = one
+        return None
 
     async def get_transfers(self, request: bytes, context: ServerContext) -> bytes:
         """Ask every group: a transfer's id does not place it. What is under way is decided within milliseconds, so that
@@ -195,16 +206,16 @@ class Reading:
     async def list_entries(self, request: bytes, context: ServerContext) -> bytes:
         """Ask the account's group."""
         whole = parsed(posting_service_pb2.ListEntriesRequest, request)
-        if await self.is_split(whole.account, ask := self.asker(context)):
-            return (await self._split.entries(whole, ask)).SerializeToString()
-        return await self._ask_one("ListEntries", whole.account, request, context)
+        found = await self._unless_split("ListEntries", whole.account, request, context)
+        return (await self._split.entries(whole, self.asker(context))).SerializeToString() if found is None else found
 
     async def get_balance_at(self, request: bytes, context: ServerContext) -> bytes:
         """Ask the account's group."""
         whole = parsed(posting_service_pb2.GetBalanceAtRequest, request)
-        if await self.is_split(whole.account, ask := self.asker(context)):
-            return (await self._split.balance_at(whole, ask)).SerializeToString()
-        return await self._ask_one("GetBalanceAt", whole.account, request, context)
+        found = await self._unless_split("GetBalanceAt", whole.account, request, context)
+        return (
+            (await self._split.balance_at(whole, self.asker(context))).SerializeToString() if found is None else found
+        )
 
     async def _ask_any(self, rpc: str, request: bytes, context: ServerContext) -> bytes:
         """Ask any group: all log the same settings."""
@@ -224,7 +235,7 @@ class Reading:
             if failed.fault.code == faults.INVALID_ARGUMENT:
                 return False
             raise
-        return account_pb2.ACCOUNT_FLAG_BUCKET in found.accounts[0].state.account.flags
+        return is_bucket(found.accounts[0])
 
     def asker(self, context: ServerContext, patience: Patience = TO_THE_END) -> Ask:
         """Return what asks one group on behalf of this caller, and all groups by the placement of now: what several say
@@ -234,9 +245,19 @@ class Reading:
     def _caller(self, context: ServerContext) -> Caller:
         return Caller(deadline_of(context, self._limits.read_deadline_ms_default), caller_of(context))
 
-    async def _ask_one(self, rpc: str, account: bytes, request: bytes, context: ServerContext) -> bytes:
-        group = int(self._directory.placement.groups_of_ids([account])[0])
-        return await self.groups.ask(group, POSTING + rpc, request, self._caller(context))
+    async def _unless_split(self, rpc: str, account: bytes, request: bytes, context: ServerContext) -> bytes | None:
+        """Return what an account's home answers; None if it was split by then, which is why that is asked last."""
+        if self._split.is_split(account):
+            return None
+        placement, ask = self._directory.placement, self.asker(context)
+        group, caller = int(placement.groups_of_ids([account])[0]), self._caller(context).by_placement(placement.epoch)
+        try:
+            found = await self.groups.ask(group, POSTING + rpc, request, caller)
+        except CallFailed as failed:  # the token may be of all buckets
+            if failed.fault.reason != Reason.PAGE_TOKEN_INVALID or not await self.is_split(account, ask):
+                raise
+            return None
+        return None if await self.is_split(account, ask) else found
 
     async def _ask(
         self,

@@ -6,6 +6,7 @@ Who takes a partial answer need not wait for the dead (`A_PART_WILL_DO`). What i
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import grpc
@@ -90,8 +91,8 @@ class Survey:
 
     async def list_open(self, request: messages.ListOpenRequest, caller: Caller) -> messages.ListOpenResponse:
         """List group after group; the page token says which group comes next."""
-        groups = list(dict.fromkeys(request.groups)) or self._groups
-        group, token = _place_of(request.page_token, groups)
+        chosen = list(dict.fromkeys(request.groups))
+        group, token = await self._place_of(request.page_token, chosen, caller)
 
         def part(_: int) -> bytes:
             asked = messages.ListOpenRequest(groups=[group], page_size=request.page_size, page_token=token)
@@ -106,7 +107,7 @@ class Survey:
             raise CallFailed(found)
         if request.return_partial_success:
             await self._add_states(answer.chains, caller)
-        answer.next_page_token = _next_token(group, groups, answer.next_page_token)
+        answer.next_page_token = self._next_token(group, chosen, answer.next_page_token)
         return answer
 
     async def audit(self, request: messages.AuditRequest, caller: Caller) -> messages.AuditResponse:
@@ -146,7 +147,8 @@ class Survey:
         """Ask group after group, as `list_open` does; raises `CallFailed` if one does not answer, or if accounts have
         moved since the first page: then sums would have them twice."""
         epoch, _, place = request.page_token.rpartition(":")
-        group, token = _place_of(place, sorted(set(request.groups)) or self._groups)
+        chosen = sorted(set(request.groups))
+        group, token = await self._place_of(place, chosen, caller)
 
         def part(_: int) -> bytes:
             asked = SumEntriesRequest()
@@ -160,8 +162,7 @@ class Survey:
             message = "accounts have moved since the first page: begin again without page_token"
             raise CallFailed(faults.invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token"))
         answer = SumEntriesResponse.FromString(found)
-        groups = sorted(set(request.groups)) or self._groups  # as they are now: one may have come while this was asked
-        following = _next_token(group, groups, answer.next_page_token)
+        following = self._next_token(group, chosen, answer.next_page_token)
         answer.next_page_token = f"{now}:{following}" if following else ""
         return answer
 
@@ -189,13 +190,33 @@ class Survey:
                 raise CallFailed(faults.stale_placement("accounts have moved while groups were asked: ask again"))
             return found
 
-        return await by_one_placement(ask, lambda: self._replicas.placed.epoch, self._learn, caller.answer_by_s)
+        learn = partial(self._learn, caller)
+        return await by_one_placement(ask, lambda: self._replicas.placed.epoch, learn, caller.answer_by_s)
 
-    async def _learn(self, group: int | None) -> None:
-        """Have a group tell of its placement."""
+    async def _learn(self, caller: Caller, group: int | None) -> None:
+        """Have a group tell of its placement; it has just answered, however slowly."""
         client = self.groups.client_of(self._groups[0] if group is None else group)
         with contextlib.suppress(grpc.aio.AioRpcError):
-            await self._replicas.ask(client, client.leader, SILENCE_S_MAX)
+            await self._replicas.ask(client, client.leader, max(0.0, caller.answer_by_s - now_s()) / 2)
+
+    async def _place_of(self, token: str, chosen: Sequence[int], caller: Caller) -> tuple[int, str]:
+        """Return the group that a page token names, and its own token; raises `CallFailed`. Without chosen groups it
+        may be one that only another router has heard of."""
+        at, _, rest = token.partition("/")
+        if at.isdecimal() and not chosen and int(at) in self._clients.keys() - self._groups:
+            await self._learn(caller, int(at))
+        groups = chosen or self._groups
+        if at and (not at.isdecimal() or int(at) not in groups):
+            raise CallFailed(faults.invalid(Reason.PAGE_TOKEN_INVALID, "the page token is not one of this call's"))
+        return int(at) if at else groups[0], rest
+
+    def _next_token(self, group: int, chosen: Sequence[int], token: str) -> str:
+        """Return where to go on, by the groups as they are now: one may have come while this was asked."""
+        if token:
+            return f"{group}/{token}"
+        groups = chosen or sorted({group, *self._groups})
+        rest = groups[groups.index(group) + 1 :]
+        return f"{rest[0]}/" if rest else ""
 
     async def _add_states(self, chains: Iterable[messages.OpenChain], caller: Caller) -> None:
         """Ask the coordinators of open chains what became of them; a coordinator that is silent leaves that open."""
@@ -230,18 +251,3 @@ class Survey:
 
 def _patience(request: messages.ListOpenRequest | messages.AuditRequest | messages.ReportHeatRequest) -> Patience:
     return A_PART_WILL_DO if request.return_partial_success else TO_THE_END
-
-
-def _place_of(token: str, groups: Sequence[int]) -> tuple[int, str]:
-    """Return the group that a page token names, and its own token; raises `CallFailed`."""
-    at, _, rest = token.partition("/")
-    if at and (not at.isdecimal() or int(at) not in groups):
-        raise CallFailed(faults.invalid(Reason.PAGE_TOKEN_INVALID, "the page token is not one of this call's"))
-    return int(at) if at else groups[0], rest
-
-
-def _next_token(group: int, groups: Sequence[int], token: str) -> str:
-    if token:
-        return f"{group}/{token}"
-    rest = groups[groups.index(group) + 1 :]
-    return f"{rest[0]}/" if rest else ""

@@ -504,6 +504,8 @@ up, as decimal digits; a group whose own is newer answers ABORTED, PLACEMENT_STA
 SPLIT_EPOCH_KEY: Final = "split-epoch"
 """Metadata that marks a post with rows that the directory of split accounts placed: its newest epoch, decimal digits.
 The group answers items whose bucket it lacks with FAILED_PRECONDITION, BUCKET_MISSING, before anything is logged."""
+MOMENT_KEY: Final = "postingengine-moment"
+"""Metadata in which a router asks several groups for balances as of one moment: nanoseconds UTC, decimal digits."""
 _READING: Final = ("Audit", "Get", "List", "Read", "Report", "Sum")
 
 

@@ -1,12 +1,14 @@
 """A split account read as one: its balance, its balance at a time, its statement.
 
-The sum of the heads is linearizable once the groups say the same of all of them twice: nothing external happened
-between the end of the first reading and the beginning of the second, so that the sum held at one moment of the call. It
-costs two barriers in every group, and, while the account is being posted to, more: after `COLLECTIONS_MAX` the caller
-is told so. Each group's reading waits for what was under way there (`engine.service.reading.whole_reads`)."""
+Each group says how late it is, once all has ended that was under way on the account there
+(`engine.service.reading.whole_reads`). The latest of these times is the moment: all that was answered is booked by
+then, and all groups tell what they had then (`engine.service.reading.moments`). Those that cannot, as they are of an
+earlier release or their clocks are far behind, are asked until all say the same twice."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
@@ -16,7 +18,7 @@ from engine.core.split.pools import Bucket, Counters, Side, agree, balance_of, h
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, stale_placement
 from engine.rpc.page_tokens import make_token, page_size_of, read_token
 from engine.rpc.typed import int128, number_of, uint128
-from postingengine.v1.account_pb2 import AccountAnswer, Balances, BucketState
+from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, Balances, BucketState
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
     GetAccountsResponse,
@@ -26,16 +28,20 @@ from postingengine.v1.posting_service_pb2 import (
     ListEntriesResponse,
 )
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
-from postingengine.v1.types_pb2 import Basis, Int128, ReadPoint
+from postingengine.v1.types_pb2 import Basis, Consistency, Int128, ReadPoint
 from router.ask_groups import Ask, all_of, answers_of
 from router.split.buckets import Buckets
 from router.split.funds import contended
 
 COLLECTIONS_MAX: Final = 10
 """How often the groups are asked for two collections that agree."""
+CLOCK_S: Final = 0.1
+"""Groups that take longer to tell of a moment may be waiting for their clocks to get there."""
 
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
+_Told = dict[bytes, dict[int, AccountAnswer]]
+"""By account, then group."""
 
 
 class SplitReading:
@@ -51,23 +57,44 @@ class SplitReading:
 
     # ---- now ----
 
-    async def account(self, account: bytes, request: GetAccountsRequest, ask: Ask, deadline_s: float) -> AccountAnswer:
-        """Return a split account as one; raises `CallFailed`."""
-        part = GetAccountsRequest(ids=[account], consistency=request.consistency)
-        if request.consistency.WhichOneof("level") == "stale":
-            return await self._stale(account, part, ask)
-        if request.with_buckets:
-            return await self._with_buckets(account, part, ask, deadline_s)
-        found = await _said_twice(lambda: self._account_in_each(part, ask), _heads)
-        return self._joined(account, found)
+    async def accounts(
+        self, request: GetAccountsRequest, told: Sequence[AccountAnswer], ask: Ask, deadline_s: float
+    ) -> list[AccountAnswer]:
+        """Return accounts as of one moment, and each split one as one. told: what their homes said a moment ago. Raises
+        `CallFailed`."""
+        is_stale = request.consistency.WhichOneof("level") == "stale"
+        split = [account for account, one in zip(request.ids, told, strict=True) if is_bucket(one)]
+        if request.with_buckets and not is_stale:
+            return [await self._with_buckets(account, request.consistency, ask, deadline_s) for account in request.ids]
+        wanted = {group: [*split] for group in self._groups()}
+        for account, one in zip(request.ids, told, strict=True):
+            if not is_bucket(one):
+                wanted[one.read_at.group].append(account)
+
+        found = {account: {one.read_at.group: one} for account, one in zip(request.ids, told, strict=True)}
+        found |= await _in_groups(dict.fromkeys(wanted, split), request.consistency, ask)
+        if not is_stale:
+            found = await _of_one_moment(
+                max(_times(one for own in found.values() for one in own.values())),
+                found,
+                partial(_in_groups, wanted, request.consistency, ask),
+                lambda found: _times(one for account in split for one in found[account].values()),
+                lambda found: {account: _heads(own) for account, own in found.items()},
+            )
+        joined = [
+            self._joined(account, found[account]) if is_bucket(one) else found[account][one.read_at.group]
+            for account, one in zip(request.ids, told, strict=True)
+        ]
+        is_split_since = sum(map(is_bucket, joined)) > len(split)
+        return await self.accounts(request, joined, ask, deadline_s) if is_split_since else joined
 
     async def _with_buckets(
-        self, account: bytes, part: GetAccountsRequest, ask: Ask, deadline_s: float
+        self, account: bytes, consistency: Consistency, ask: Ask, deadline_s: float
     ) -> AccountAnswer:
         """Read what the groups have between two collections that agree: then buckets and sum are of one moment."""
         before = await self._buckets.collect(account, deadline_s)
         for _ in range(COLLECTIONS_MAX):
-            found = await self._account_in_each(part, ask)
+            found = await self._in_each(account, consistency, ask)
             after = await self._buckets.collect(account, deadline_s)
             if agree(before.buckets, after.buckets):
                 answer = self._joined(account, found)
@@ -77,15 +104,15 @@ class SplitReading:
             before = after
         raise CallFailed(contended())
 
-    async def _account_in_each(self, part: GetAccountsRequest, ask: Ask) -> dict[int, AccountAnswer]:
-        asked = {group: ask("GetAccounts", group, part, GetAccountsResponse) for group in self._groups()}
-        return {group: answer.accounts[0] for group, answer in all_of(await answers_of(asked)).items()}
+    async def _in_each(self, account: bytes, consistency: Consistency, ask: Ask) -> dict[int, AccountAnswer]:
+        return (await _in_groups({group: [account] for group in self._groups()}, consistency, ask))[account]
 
     def _joined(self, account: bytes, found: dict[int, AccountAnswer]) -> AccountAnswer:
         """Return what the home says of an account, with the balances of all groups."""
         answer = self._at_home(account, found)
         if answer.WhichOneof("answer") == "state":
             answer.state.balances.CopyFrom(_balances(_heads(found)))
+            _be_as_old_as(answer.read_at, (one.read_at for one in found.values()))
         return answer
 
     def _at_home(self, account: bytes, found: Mapping[int, M]) -> M:
@@ -95,26 +122,14 @@ class SplitReading:
             raise CallFailed(stale_placement("the account has moved to another group; ask again"))
         return found[home]
 
-    async def _stale(self, account: bytes, part: GetAccountsRequest, ask: Ask) -> AccountAnswer:
-        """Add up what replicas have applied, without asking whether that is all."""
-        found = await self._account_in_each(part, ask)
-        answer = self._joined(account, found)
-        if answer.WhichOneof("answer") == "state":
-            _be_as_old_as(answer.read_at, (one.read_at for one in found.values()))
-        return answer
-
     # ---- as of a time ----
 
     async def balance_at(self, request: GetBalanceAtRequest, ask: Ask) -> GetBalanceAtResponse:
         """Add the groups' balances at a time up; raises `CallFailed`.
 
-        That is one moment: what each group has "until now" would be another one in each. By value date any moment may
-        get more, so that two readings must agree."""
-        part = GetBalanceAtRequest()
-        part.CopyFrom(request)
-        if request.basis != Basis.BASIS_VALUE and request.consistency.WhichOneof("level") != "stale":
-            part.time = min(request.time, await self._moment(request, ask))
-        found = await self._balances_at(part, ask)
+        That is one moment: what each group has "until now" would be another one in each."""
+        is_stale = request.consistency.WhichOneof("level") == "stale"
+        found = await self._balances_at(request, 0 if is_stale else await self._moment(request, ask), ask)
         balances = [one.balance for _, one in found]
         debits = sum(number_of(one.debits_posted) for one in balances)
         credits = sum(number_of(one.credits_posted) for one in balances)
@@ -125,23 +140,30 @@ class SplitReading:
         _be_as_old_as(read_at, (one.read_at for _, one in found))
         return GetBalanceAtResponse(balance=balance, read_at=read_at)
 
-    async def _balances_at(self, request: GetBalanceAtRequest, ask: Ask) -> list[tuple[int, GetBalanceAtResponse]]:
-        """Ask every group for its balance at a time, by value date until all say the same twice."""
+    async def _balances_at(
+        self, request: GetBalanceAtRequest, moment_ns: int, ask: Ask
+    ) -> list[tuple[int, GetBalanceAtResponse]]:
+        """Ask every group for its balance at a time, of what is booked until a moment, if there is one. A group that
+        has no bucket yet has nothing to say."""
+        part, home = GetBalanceAtRequest(), self._home(request)
+        part.CopyFrom(request)
 
-        async def read() -> list[tuple[int, GetBalanceAtResponse]]:
-            return await self._each("GetBalanceAt", request, GetBalanceAtResponse, ask)
+        async def read(moment_ns: int) -> list[tuple[int, GetBalanceAtResponse]]:
+            kind = GetBalanceAtResponse
+            found = await answers_of({at: ask("GetBalanceAt", at, part, kind, moment_ns) for at in self._groups()})
+            return list(all_of({at: one for at, one in found.items() if at == home or not _has_none(one)}).items())
 
-        if request.basis != Basis.BASIS_VALUE or request.consistency.WhichOneof("level") == "stale":
-            return await read()
-        return await _said_twice(read, lambda found: [(group, one.balance) for group, one in found])
-
-    async def _each(
-        self, rpc: str, request: ListEntriesRequest | GetBalanceAtRequest, kind: type[M], ask: Ask
-    ) -> list[tuple[int, M]]:
-        """Ask every group; one that has no bucket yet has nothing to say."""
-        found = await answers_of({group: ask(rpc, group, request, kind) for group in self._groups()})
-        home = self._home(request)
-        return list(all_of({group: one for group, one in found.items() if group == home or not _has_none(one)}).items())
+        if request.basis != Basis.BASIS_VALUE:
+            part.time = min(request.time, moment_ns or request.time)
+        elif request.consistency.WhichOneof("level") != "stale":
+            return await _of_one_moment(
+                moment_ns,
+                None,
+                read,
+                lambda found: _times(one for _, one in found),
+                lambda found: [(group, one.balance) for group, one in found],
+            )
+        return await read(0)
 
     def _home(self, request: ListEntriesRequest | GetBalanceAtRequest) -> int:
         return self._buckets.home_of(request.account)
@@ -199,23 +221,22 @@ class SplitReading:
 
     async def _moment(self, request: ListEntriesRequest | GetBalanceAtRequest, ask: Ask) -> int:
         """Return until when all is booked that was answered by now."""
-        part = GetAccountsRequest(ids=[request.account], consistency=request.consistency)
-        return max(one.read_at.as_of for one in (await self._account_in_each(part, ask)).values())
+        return max(_times((await self._in_each(request.account, request.consistency, ask)).values()))
 
     async def _openings(
         self, groups: Iterable[int], request: ListEntriesRequest, until_ns: int, ask: Ask
     ) -> "dict[int, _Cursor]":
         """Return where the statements of groups begin, and with which balances: those of one moment."""
-        if not request.from_time:
+        is_by_value = request.basis == Basis.BASIS_VALUE
+        if is_by_value and until_ns and request.page_token:  # what a new group has came later
+            return dict.fromkeys(groups, _END)
+        if not request.from_time and not is_by_value:  # else asking also brings each group's time to the moment
             return dict.fromkeys(groups, _Cursor("", 0, 0, False))
-        is_by_value, before_ns = request.basis == Basis.BASIS_VALUE, request.from_time - 1
+        before_ns = max(0, request.from_time - 1)
         part = GetBalanceAtRequest(
-            account=request.account,
-            basis=request.basis,
-            time=before_ns if is_by_value else min(before_ns, until_ns or before_ns),
-            consistency=request.consistency,
+            account=request.account, basis=request.basis, time=before_ns, consistency=request.consistency
         )
-        balances = {group: _signed(one.balance.balance) for group, one in await self._balances_at(part, ask)}
+        balances = {group: _signed(one.balance.balance) for group, one in await self._balances_at(part, until_ns, ask)}
         return {group: _Cursor("", 0, balances[group], False) if group in balances else _END for group in groups}
 
 
@@ -390,15 +411,52 @@ def _be_as_old_as(point: ReadPoint, others: Iterable[ReadPoint]) -> None:
         point.stale_ms = max(ages)
 
 
-async def _said_twice(read: Callable[[], Awaitable[T]], said: Callable[[T], object]) -> T:
-    """Read until the groups say the same as the time before."""
-    before = await read()
+def is_bucket(answer: AccountAnswer) -> bool:
+    """Whether a group says of an account that it was split."""
+    return ACCOUNT_FLAG_BUCKET in answer.state.account.flags
+
+
+async def _in_groups(
+    wanted: Mapping[int, Sequence[bytes]], consistency: Consistency, ask: Ask, moment_ns: int = 0
+) -> _Told:
+    """Ask each group for some accounts; raises `CallFailed`."""
+    parts = {group: GetAccountsRequest(ids=ids, consistency=consistency) for group, ids in wanted.items() if ids}
+    asked = {group: ask("GetAccounts", group, part, GetAccountsResponse, moment_ns) for group, part in parts.items()}
+    found = _Told()
+    for group, told in all_of(await answers_of(asked)).items():
+        for account, one in zip(wanted[group], told.accounts, strict=True):
+            found.setdefault(account, {})[group] = one
+    return found
+
+
+async def _of_one_moment(
+    moment_ns: int,
+    before: T | None,
+    read: Callable[[int], Awaitable[T]],
+    times: Callable[[T], set[int]],
+    said: Callable[[T], object],
+) -> T:
+    """Read as of a moment; again while groups tell of other times, and not the same as the time before. What is as it
+    was `before` waits for no clock."""
     for _ in range(COLLECTIONS_MAX):
-        after = await read()
-        if said(before) == said(after):
+        asked = asyncio.ensure_future(read(moment_ns))
+        try:
+            await asyncio.wait({asked}, timeout=CLOCK_S)
+            if before is not None and not asked.done():
+                as_it_is = await read(0)
+                if said(as_it_is) == said(before) and not asked.done():
+                    return as_it_is
+            after = await asked
+        finally:
+            asked.cancel()
+        if times(after) <= {moment_ns} or (before is not None and said(before) == said(after)):
             return after
-        before = after
+        before, moment_ns = after, max(times(after))
     raise CallFailed(contended())
+
+
+def _times(answers: Iterable[AccountAnswer | GetBalanceAtResponse]) -> set[int]:
+    return {one.read_at.as_of for one in answers}
 
 
 def _heads(found: dict[int, AccountAnswer]) -> list[Bucket]:

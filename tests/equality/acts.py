@@ -341,7 +341,7 @@ def _named(words: list[str]) -> dict[str, Any]:
             for flag in value.split(","):
                 found[name] |= Flag[flag]
         else:
-            found[name] = (int(value) if value.isdecimal() else value) if equals else True
+            found[name] = (int(value) if value.removeprefix("-").isdecimal() else value) if equals else True
     texts = ("id", "of", "ref", "at", "by", "then")
     return {name: str(value) if name in texts else value for name, value in found.items()}
 

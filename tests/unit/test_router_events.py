@@ -1,10 +1,10 @@
 """Subscribe through a router, over two groups: each transfer once, wherever its accounts live."""
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -13,16 +13,20 @@ import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine
+from engine.config import LimitsConfig
 from engine.core.records import Kind
 from engine.core.unpacked import Event, unpack
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.group_client import client_of
 from postingengine import AsyncClient, Unavailable, events
-from postingengine.v1.event_pb2 import EventKind, GroupPosition, SubscribeRequest
-from router.following import _Source
+from postingengine.v1.event_pb2 import EventKind, GroupPosition, SubscribeRequest, SubscribeResponse
+from router.following import AWAY_S_MAX, Following, _Source
 from tests.running_cluster import GROUPS, Running, routing, running, two_groups, until
 from tests.running_node import cluster as one_group
 from tests.running_node import running_node
+from tests.simulation.groups.virtual_time import virtual_time
+from tests.simulation.groups.wire import failed
+from tests.simulation.virtual_loop import VirtualLoop
 
 WAIT_S_MAX = 20.0
 
@@ -107,6 +111,32 @@ async def test_what_cannot_be_followed_is_refused_with_a_sentence(cluster: Runni
     assert said in str(refused.value.details())
 
 
+@pytest.mark.parametrize("late_s", [1.4, 5.5])
+def test_a_slow_group_is_followed_by_whoever_waits(late_s: float) -> None:
+    place = GroupPosition(position=7)
+
+    async def describe(_: str, timeout_s: float) -> None:
+        await asyncio.sleep(min(late_s, timeout_s))
+        if late_s > timeout_s:
+            raise failed(grpc.StatusCode.DEADLINE_EXCEEDED, "deadline")
+
+    async def read() -> bytes:
+        return await asyncio.sleep(late_s, SubscribeResponse(next=[place]).SerializeToString())
+
+    async def write(answer: bytes) -> None:
+        raise EOFError(*SubscribeResponse.FromString(answer).next)
+
+    call = SimpleNamespace(read=read, cancel=lambda: None)
+    client = SimpleNamespace(group=0, leader="a", addresses=("a",), behind=str, describe=describe)
+    client.stream = lambda *_: call
+    directory: Any = SimpleNamespace(groups=[0], added=set(), client=lambda _: client)
+    directory.up_to_now = lambda _: asyncio.sleep(0)
+    context: Any = SimpleNamespace(time_remaining=lambda: 30.0, invocation_metadata=tuple, peer=str, write=write)
+    with closing(VirtualLoop()) as loop, virtual_time(loop), pytest.raises(EOFError) as first:
+        loop.run_until_complete(Following(directory, LimitsConfig()).tell(SubscribeRequest(), context))
+    assert first.value.args == (place,)
+
+
 async def test_who_does_not_wait_for_ever_is_told_that_nobody_answers(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     async with AsyncClient(config.routers[0].grpc) as client:
@@ -152,6 +182,7 @@ async def test_events_of_another_cluster_that_got_the_port_are_none_of_this_one(
     async with running_node(msgspec.structs.replace(own, cluster_id="f" * 32)):
         client = client_of(own, own.groups[0])
         source = _Source(client, SubscribeRequest(), ())
-        assert not await source.begin(time.monotonic() + WAIT_S_MAX)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(source.begin(), AWAY_S_MAX)
         source.close()
         await client.close()

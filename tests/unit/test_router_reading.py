@@ -12,7 +12,7 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.page_tokens import make_token
 from engine.rpc.typed import int128, uint128
-from postingengine.v1.account_pb2 import AccountAnswer, AccountState, Balances
+from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, Account, AccountAnswer, AccountState, Balances
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
     GetAccountsResponse,
@@ -37,6 +37,8 @@ from router.split.reading import SplitReading
 
 MISSING = faults.status_of(faults.Fault(faults.NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "no transfer of that id"))
 DOWN = faults.unavailable(Reason.GROUP_UNREACHABLE, "group 1 is down")
+HOT = [bytes([1] * 16)]
+AT_HOME = [AccountAnswer(state=AccountState(account=Account(flags=[ACCOUNT_FLAG_BUCKET])))]
 
 
 def said(group: int, outcome: int, coordinator: int | None = None, amount: int = 0) -> TransferAnswer:
@@ -76,17 +78,18 @@ async def test_a_split_account_whose_home_moves_while_it_is_read_is_asked_for_ag
 
     moved = cast(Any, SimpleNamespace(home_of=lambda _: 2))
     with pytest.raises(CallFailed) as failed:
-        await SplitReading(moved, lambda: [0, 1]).account(bytes([1] * 16), GetAccountsRequest(), ask, 0.0)
+        await SplitReading(moved, lambda: [0, 1]).accounts(GetAccountsRequest(ids=HOT), AT_HOME, ask, 0.0)
     assert failed.value.fault.reason == Reason.PLACEMENT_STALE
 
 
 class Paying:
-    """Two groups with a bucket each: 100 come into one, and then go out of the other, until it is quiet."""
+    """Two groups with a bucket each: 100 come into one, and then go out of the other, until it is quiet. They know
+    of no moments, as those of an earlier release."""
 
     def __init__(self) -> None:
         self.asked, self.times = 0, set[int]()
 
-    async def ask(self, rpc: str, group: int, request: Any, _: object) -> Any:
+    async def ask(self, rpc: str, group: int, request: Any, *_: object) -> Any:
         """Between any two answers three payments are made, up to 12."""
         if rpc == "GetAccounts":
             return GetAccountsResponse(accounts=[AccountAnswer(read_at=ReadPoint(as_of=1000 + group))])
@@ -98,7 +101,7 @@ class Paying:
         self.asked += 1
         came, went = (100 * ((payments + 1) // 2), 0) if group == 0 else (0, 100 * (payments // 2))
         balance = PostedBalance(credits_posted=uint128(came), debits_posted=uint128(went), balance=int128(came - went))
-        return GetBalanceAtResponse(balance=balance)
+        return GetBalanceAtResponse(balance=balance, read_at=ReadPoint(as_of=2000 + self.asked))
 
 
 async def test_a_split_accounts_balance_is_of_one_moment_though_more_is_yet_to_come() -> None:
@@ -125,12 +128,15 @@ async def test_a_split_accounts_statement_begins_with_a_balance_that_it_had() ->
 async def test_a_split_accounts_balance_now_is_one_that_it_had() -> None:
     groups, home = Paying(), cast(Any, SimpleNamespace(home_of=lambda _: 0))
 
-    async def ask(_: str, group: int, request: Any, kind: object) -> GetAccountsResponse:
-        had = (await groups.ask("GetBalanceAt", group, GetBalanceAtRequest(), kind)).balance
+    async def ask(_: str, group: int, *rest: object) -> GetAccountsResponse:
+        told = await groups.ask("GetBalanceAt", group, GetBalanceAtRequest())
+        had = told.balance
         balances = Balances(debits_posted=had.debits_posted, credits_posted=had.credits_posted)
-        return GetAccountsResponse(accounts=[AccountAnswer(state=AccountState(balances=balances))])
+        return GetAccountsResponse(
+            accounts=[AccountAnswer(state=AccountState(balances=balances), read_at=told.read_at)]
+        )
 
-    found = await SplitReading(home, lambda: [0, 1]).account(bytes([1] * 16), GetAccountsRequest(), ask, 0.0)
+    (found,) = await SplitReading(home, lambda: [0, 1]).accounts(GetAccountsRequest(ids=HOT), AT_HOME, ask, 0.0)
     assert (found.state.balances.balance, groups.asked) == (Int128(), 8)
 
 
@@ -146,8 +152,8 @@ async def test_a_split_accounts_buckets_add_up_to_what_is_told_of_it_while_it_is
         return GetAccountsResponse(accounts=[AccountAnswer(state=state)])
 
     buckets = cast(Any, SimpleNamespace(home_of=lambda _: 0, collect=collect))
-    asked = GetAccountsRequest(with_buckets=True)
-    found = await SplitReading(buckets, lambda: [0]).account(bytes([1] * 16), asked, ask, 0.0)
+    asked = GetAccountsRequest(ids=HOT, with_buckets=True)
+    (found,) = await SplitReading(buckets, lambda: [0]).accounts(asked, AT_HOME, ask, 0.0)
     assert [one.balances.balance for one in found.buckets] == [found.state.balances.balance]
 
 

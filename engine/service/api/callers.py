@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from engine.core.limits import IDENTITY_BYTES_MAX
 from engine.core.settings import Settings
 from engine.rpc.faults import CallFailed, stale_placement
-from engine.rpc.group_client import EPOCH_KEY, SPLIT_EPOCH_KEY, only_reads
+from engine.rpc.group_client import EPOCH_KEY, MOMENT_KEY, SPLIT_EPOCH_KEY, only_reads
 from engine.rpc.links.frames import Metadata
 from engine.rpc.server import Context, Unary, Wrap
 from engine.service.replica import Replica
@@ -31,6 +31,8 @@ class Sender(NamedTuple):
     """Whether its directory of split accounts sent transfers here, not their hash alone."""
     is_at_leader: bool
     """See `AT_LEADER`."""
+    moment_ns: int
+    """As of when it asks all groups for balances; 0: as they are."""
 
 
 def sender_of(context: Context) -> Sender:
@@ -90,12 +92,13 @@ def _read(metadata: Metadata) -> Sender:
     for key, value in metadata:
         if isinstance(value, str):
             headers.setdefault(key, value)
-    epoch = headers.get(EPOCH_KEY, "")
+    epoch, moment = headers.get(EPOCH_KEY, ""), headers.get(MOMENT_KEY, "")
     return Sender(
         as_identity(headers.get(IDENTITY_KEY, "")),
         int(epoch) if epoch.isdecimal() else None,
         bool(headers.get(SPLIT_EPOCH_KEY)),
         AT_LEADER[0][0] in headers,
+        int(moment) if moment.isdecimal() and len(moment) < len(str(1 << 64)) else 0,
     )
 
 

@@ -30,6 +30,7 @@ from engine.service.following.places import Places
 from engine.service.reading import accounts, transfers
 from engine.service.reading.finding import list_accounts, list_transfers
 from engine.service.reading.history import get_history
+from engine.service.reading.moments import accounts_at
 from engine.service.reading.packed_entries import list_packed
 from engine.service.reading.statements import Statements
 from engine.service.replica import Replica
@@ -270,6 +271,8 @@ class PostingServicer:
 
     async def GetAccounts(self, request: GetAccountsRequest, context: Context) -> GetAccountsResponse:  # noqa: N802
         """Read accounts and balances from the book."""
+        if moment_ns := sender_of(context).moment_ns:
+            return await accounts_at(self._replica, request, moment_ns, deadline_s(context, self._read_s))
         return await accounts.get_accounts(self._replica, request, deadline_s(context, self._read_s))
 
     async def GetTransfers(self, request: GetTransfersRequest, context: Context) -> GetTransfersResponse:  # noqa: N802
@@ -290,7 +293,8 @@ class PostingServicer:
 
     async def GetBalanceAt(self, request: GetBalanceAtRequest, context: Context) -> GetBalanceAtResponse:  # noqa: N802
         """Read a balance of the past from the views."""
-        return await self._statements.balance_at(request, deadline_s(context, self._read_s))
+        moment_ns = sender_of(context).moment_ns
+        return await self._statements.balance_at(request, deadline_s(context, self._read_s), moment_ns)
 
     async def ListTransfers(self, request: ListTransfersRequest, context: Context) -> ListTransfersResponse:  # noqa: N802
         """Find transfers in the views."""

@@ -33,6 +33,7 @@ from engine.rpc.faults import (
 from engine.rpc.page_tokens import make_token, page_size_of, read_token
 from engine.rpc.typed import ID_BYTES, id_if_any, int128, uint128, words_of_ids
 from engine.service.reading.accounts import not_here
+from engine.service.reading.moments import advance, booked_after, leave_out
 from engine.service.reading.whole_reads import AS_IT_IS, tell_texts
 from engine.service.replica import Replica
 from engine.service.store_access import StoreAccess
@@ -166,8 +167,11 @@ class Statements:
         await tell_texts(self._replica, response.entries, deadline_s)
         return response
 
-    async def balance_at(self, request: GetBalanceAtRequest, deadline_s: float) -> GetBalanceAtResponse:
-        """Read a balance of the past; raises `CallFailed`."""
+    async def balance_at(
+        self, request: GetBalanceAtRequest, deadline_s: float, known_ns: int = 0
+    ) -> GetBalanceAtResponse:
+        """Read a balance of the past, by value date without what was booked after `known_ns`, if that is a moment;
+        raises `CallFailed`."""
         account, basis = account_of(request.account), _basis_of(request.basis)
 
         def read(views: Views, moment_ns: int) -> GetBalanceAtResponse | None:
@@ -178,7 +182,13 @@ class Statements:
             return self._balance(*found, views.held_at(account, moment_ns) if is_asked else None)
 
         asked = _Asked(account, basis, min(request.time, TIME_MAX - 1))
+        await advance(self._replica, known_ns, deadline_s)
+        is_known = 0 < known_ns <= self._replica.machine.book.last_timestamp_ns
         response = await self._read(asked, request.consistency, deadline_s, read)
+        if basis is Basis.VALUE and is_known:
+            later = await booked_after(self._replica, [account], known_ns, deadline_s)
+            leave_out(later[account], asked.until_ns, response.balance, response.read_at)
+            response.read_at.as_of = known_ns
         self.tell_age(response.read_at, request.consistency)
         return response
 
@@ -246,7 +256,7 @@ class Statements:
     async def _final(self, asked: "_Asked", consistency: Consistency, deadline_s: float) -> "_Final":
         """Return once the moment asked for is final for the account, or that of the call if it is yet to come."""
         replica = self._replica
-        if replica.is_leader and await self._advance(asked.until_ns, deadline_s):
+        if await advance(replica, asked.until_ns, deadline_s):
             consistency = AS_IT_IS  # a record of its own has told what a barrier would
         while True:
             machine = replica.machine
@@ -274,31 +284,6 @@ class Statements:
         if not len(under_way) and machine.synced_log_index < machine.applied_index:
             machine.save()  # else it would only merge and write checkpoints, while a caller waits
         return _Looked(under_way, reserved_ns, _Final(machine.applied_index, moment_ns))
-
-    async def _advance(self, to_ns: int, deadline_s: float) -> bool:
-        """Let the group's time reach a moment that another group has reached, with one empty record for all who ask;
-        return whether one was logged.
-
-        What is yet to come by this group's own clock is waited for: no read may end holds early, nor date payments
-        ahead."""
-        replica, advanced = self._replica, False
-
-        def is_behind() -> bool:
-            return replica.machine.book.last_timestamp_ns < to_ns <= replica.clock.stamp_ns(to_ns)
-
-        if not is_behind():  # as mostly
-            return False
-        try:
-            async with asyncio.timeout_at(deadline_s):
-                while is_behind():
-                    left_ns = to_ns - replica.now_ns()
-                    if left_ns > 0:
-                        await asyncio.sleep(left_ns / NS_PER_S)
-                    else:
-                        advanced |= await replica.advance(to_ns)
-        except TimeoutError:
-            raise CallFailed(deadline_passed(_LATE)) from None
-        return advanced
 
     def _read_at(self, final: "_Final", until_s: float, read: Callable[[Views, int], T | None]) -> T | None:
         """Read once the models are so far. On a thread of ours."""

@@ -1,0 +1,180 @@
+"""What several groups tell together was true at one moment, however busy the accounts are, and whatever the clocks."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import Any
+
+import pytest
+
+from engine.rpc.group_client import MOMENT_KEY
+from engine.service.api import callers
+from postingengine.v1.finding_pb2 import ListAccountsRequest, ListAccountsResponse
+from postingengine.v1.posting_service_pb2 import (
+    GetAccountsRequest,
+    GetAccountsResponse,
+    GetBalanceAtRequest,
+    GetBalanceAtResponse,
+    ListEntriesRequest,
+    ListEntriesResponse,
+)
+from postingengine.v1.types_pb2 import Basis
+from tests.equality.acts import read_lines
+from tests.equality.cluster import Layout, cluster
+from tests.equality.play import CALL_S, Player, day_ns, id_of, name_of, number, signed
+
+LAYOUT = Layout(3, (("hot", 0), ("a", 0), ("b", 1), ("c", 2)))
+BEGINNING = """
+account hot
+account a
+account b
+account c
+reserve hot a 1000 id=old
+split hot
+"""
+ROUND = """
+post b hot 100 id=in#
+reserve hot c 70 id=h#
+commit hot c 10 id=k# of=h# flags=KEEP_REST
+commit hot c 20 id=c# of=h#
+reserve a hot 9 id=r#
+release a hot id=f# of=r#
+reverse b hot 3 id=v# of=in#
+post hot b 5 id=x# + reserve c hot 8 id=y# + reserve a b 6 id=z#
+commit a b 2 id=p# of=z#
+release c hot id=q# of=y#
+commit hot a 1 id=o# of=old flags=KEEP_REST
+"""
+EXPIRING = "reserve hot b 4 id=e timeout=1 + reserve c a 11 id=e2 timeout=1\nreserve hot c 13 id=e3 timeout=1"
+NAMES = ("a", "b", "c", "hot")
+LATE_S = 0.05
+
+
+async def say(player: Player, text: str) -> list[str]:
+    return await player.play_on(read_lines(text))
+
+
+def while_busy(read: Callable[[Player], Awaitable[None]], lines: str = ROUND, skew_s: float = 0.0) -> None:
+    """Read while somebody pays without pause; what the reader asks of group 1 gets there late."""
+    with cluster(1, LAYOUT) as one:
+        player, call = Player(one), one.wire.call
+        one.nodes[2].skew_s = skew_s
+
+        async def late(caller: str, address: str, method: str, *rest: Any) -> bytes:
+            if caller == "other" and address == one.nodes[1].address:
+                await asyncio.sleep(LATE_S)
+            return await call(caller, address, method, *rest)
+
+        async def pay() -> None:
+            for turn in count():
+                assert all(told.startswith("POSTED") for told in await say(player, lines.replace("#", str(turn))))
+
+        async def live() -> None:
+            await player.play(read_lines(f"{BEGINNING}{EXPIRING}\nwait 0.7"))
+            one.wire.call = late  # type: ignore[assignment]
+            paying = asyncio.create_task(pay())
+            await asyncio.sleep(LATE_S)
+            await read(player)
+            assert not paying.done()
+            paying.cancel()
+
+        one.loop.run_until_complete(live())
+        assert not one.raised
+
+
+async def ask(player: Player, rpc: str, request: Any, kind: Any) -> Any:
+    return await player.cluster.call(rpc, request, kind, CALL_S, "other")
+
+
+def sums_of(balances: Any) -> list[int]:
+    names = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")
+    return [number(getattr(balances, name)) for name in names]
+
+
+async def had(player: Player, name: str, moment_ns: int) -> list[int]:
+    """What the read models of all groups say, which add up from the first day on."""
+    request = GetBalanceAtRequest(account=id_of(name), time=moment_ns, with_reserved=True).SerializeToString()
+    nodes = player.cluster.nodes if name == "hot" else [player.cluster.nodes[dict(LAYOUT.homes)[name]]]
+    method, call = "/postingengine.v1.PostingService/GetBalanceAt", player.cluster.wire.call
+    told = [GetBalanceAtResponse.FromString(await call("", one.address, method, request, CALL_S, ())) for one in nodes]
+    return [sum(column) for column in zip(*(sums_of(one.balance) for one in told), strict=True)]
+
+
+@pytest.mark.parametrize("skew_s", [0.0, pytest.param(-0.04, marks=pytest.mark.long)])
+def test_a_busy_split_account_tells_a_balance_that_it_had(skew_s: float) -> None:
+    async def read(player: Player) -> None:
+        for _ in range(3):
+            before = await had(player, "hot", 1 << 62)
+            told = await ask(player, "GetAccounts", GetAccountsRequest(ids=[id_of("hot")]), GetAccountsResponse)
+            assert player._fault(told.accounts[0]) == ""
+            sums = sums_of(balances := told.accounts[0].state.balances)
+            assert sums == await had(player, "hot", told.accounts[0].read_at.as_of)
+            assert sums[0] >= before[0] and sums[1] >= before[1]
+            assert signed(balances.available) == signed(balances.balance) - sums[2] == sums[1] - sums[0] - sums[2]
+
+    while_busy(read, skew_s=skew_s)
+
+
+@pytest.mark.parametrize("codes", [pytest.param([], marks=pytest.mark.long), [0, 1]], ids=["all", "none that is split"])
+def test_a_page_of_accounts_is_of_one_moment(codes: list[int]) -> None:
+    async def read(player: Player) -> None:
+        for _ in range(3):
+            page = await ask(player, "ListAccounts", ListAccountsRequest(codes=codes), ListAccountsResponse)
+            assert len(page.accounts) == (2 if codes else 4) and not any(map(player._fault, page.accounts))
+            moment_ns = page.accounts[0].read_at.as_of
+            for one in page.accounts:
+                assert sums_of(one.state.balances) == await had(player, name_of(one.state.account.id), moment_ns)
+
+    while_busy(read)
+
+
+@pytest.mark.long
+def test_by_value_date_a_busy_split_account_tells_a_balance_that_it_had() -> None:
+    async def read(player: Player) -> None:
+        for _ in range(2):
+            request = GetBalanceAtRequest(account=id_of("hot"), basis=Basis.BASIS_VALUE, time=day_ns(-1))
+            told = await ask(player, "GetBalanceAt", request, GetBalanceAtResponse)
+            assert signed(told.balance.balance) in (0, 100)
+            lines = ListEntriesRequest(account=id_of("hot"), basis=Basis.BASIS_VALUE, from_time=day_ns(-1))
+            page = await ask(player, "ListEntries", lines, ListEntriesResponse)
+            assert signed(page.entries[-1].running_balance) - len(page.entries) in (0, 100)
+        assert number(told.balance.debits_posted) > 100
+
+    while_busy(read, "post b hot 100 id=i# day=-2\npost hot a 100 id=o# day=-2\npost a hot 1 id=n#")
+
+
+@pytest.mark.long
+def test_any_moment_of_the_past_is_told_as_the_read_models_have_it() -> None:
+    async def live(player: Player) -> None:
+        nodes, call, moments = player.cluster.nodes, player.cluster.wire.call, list[int]()
+        limited = BEGINNING.replace("account hot", "account hot limit=debits overdraft=1100")
+        await player.play(read_lines(limited))
+        for line in f"{EXPIRING}{ROUND.replace('#', '')}reserve hot a 2 id=e4 timeout=1\nwait 3".splitlines():
+            moments.append(player.cluster.now_ns())
+            assert all(told.startswith("POSTED") for told in await say(player, line) if told)
+        request = GetAccountsRequest(ids=[id_of(name) for name in NAMES]).SerializeToString()
+        for moment_ns in moments:
+            said = "/postingengine.v1.PostingService/GetAccounts", request, CALL_S, ((MOMENT_KEY, str(moment_ns)),)
+            told = [GetAccountsResponse.FromString(await call("", one.address, *said)) for one in nodes]
+            for name, own in zip(NAMES, zip(*(one.accounts for one in told), strict=True), strict=True):
+                sums = [sum(column) for column in zip(*(sums_of(one.state.balances) for one in own), strict=True)]
+                assert sums == await had(player, name, moment_ns), (name, moments.index(moment_ns))
+
+    with cluster(1, LAYOUT) as one:
+        one.loop.run_until_complete(live(Player(one)))
+
+
+def test_a_quiet_split_account_waits_for_no_clock() -> None:
+    with cluster(1, LAYOUT) as one:
+        one.nodes[2].skew_s = -5.0
+        told = one.loop.run_until_complete(Player(one).play(read_lines(f"{BEGINNING}post b hot 7 id=t\nread hot")))
+    assert told[-1] == "posted 0/7, reserved 1000/0"
+
+
+def test_where_groups_are_too_old_to_know_of_moments_a_quiet_split_account_is_told(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(callers, "MOMENT_KEY", "unknown")
+    with cluster(1, LAYOUT) as one:
+        told = one.loop.run_until_complete(Player(one).play(read_lines(f"{BEGINNING}post b hot 7 id=t\nread hot")))
+    assert told[-1] == "posted 0/7, reserved 1000/0"
