@@ -188,7 +188,7 @@ class Buckets:
         if late is None:
             told = await answers_of({group: ask(group) for group in groups})
         else:
-            told = await late.answers(groups, ask, placement.epoch)
+            told = await late.answers(groups, ask, placement.epoch, lambda one: one[0][0].presence is Presence.BUCKET)
         silent = [group for group, one in told.items() if isinstance(one, Fault)]
         may_lack = () if late is None or len(silent) == len(told) else silent
         answers = all_of({group: one for group, one in told.items() if group not in may_lack})

@@ -67,17 +67,16 @@ class Late:
         self._epoch = 0
 
     async def answers(
-        self, groups: Sequence[int], ask: Callable[[int], Awaitable[A]], epoch: int
+        self, groups: Sequence[int], ask: Callable[[int], Awaitable[A]], epoch: int, is_of_use: Callable[[A], bool]
     ) -> dict[int, A | Fault]:
-        """Return what groups have said of late, as `answers_of` does once one has answered; of all of them, whenever
+        """Return what groups have said of late, as `answers_of` does once an answer is of use; of all of them, whenever
         each has been heard again. epoch: of the placement that they are asked by."""
         if epoch != self._epoch:
             self.drop()
         self._epoch, asked = epoch, {group: one for group, one in self.asked.items() if not _has_failed(one)}
         self.asked = asked = {group: asked.get(group) or asyncio.ensure_future(ask(group)) for group in groups}
-        found = await answers_of(
-            {group: _going_on(one) for group, one in asked.items()}, lambda told: bool(_said(told))
-        )
+        waited_for = {group: _going_on(one) for group, one in asked.items()}
+        found = await answers_of(waited_for, lambda told: any(map(is_of_use, _said(told).values())))
         self._heard |= (said := _said(found))
         self.asked = {group: one for group, one in asked.items() if group not in said and not _has_failed(one)}
         if len(self._heard) == len(found):

@@ -197,3 +197,13 @@ def test_what_is_in_doubt_waits_as_long_as_its_caller(beside: str, its: str) -> 
         one.loop.call_later(17, lambda: asyncio.ensure_future(one.nodes[1].start()))
 
     played(IN_DOUBT, after, is_cut_off)
+
+
+@pytest.mark.long
+def test_slow_groups_are_waited_for_where_the_quick_one_has_no_bucket_yet() -> None:
+    def lacks_it(one: Cluster) -> None:
+        one.nodes[2].crash()
+        one.loop.run_until_complete(Player(one).play_on(read_lines("split hot\nslow 0 by=0.8\nslow 1 by=0.8")))
+        one.loop.run_until_complete(one.nodes[2].start())
+
+    played("account hot limit=debits\naccount a", "post hot a 1 id=out => INSUFFICIENT_FUNDS", lacks_it)
