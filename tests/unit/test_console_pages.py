@@ -152,6 +152,20 @@ async def test_the_other_side_goes_by_its_description(tmp_path: Path) -> None:
         assert ">Shop &amp; sons</a>" in (await browser.get(f"/account/{id_text(payer)}")).text
 
 
+async def test_an_account_shows_what_its_limits_leave(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    write_cluster(config, tmp_path)
+    async with running(config) as cluster, console(tmp_path) as browser:
+        card, shop = cluster.accounts(0, 2)
+        limits = {"day_max": {"low": 100}, "month_max": {"low": 900}}
+        await cluster.node.make_accounts(card, shop, debit_limits=limits, credit_limits={"day_max": {"low": 50}})
+        assert await cluster.post(cluster.pay(card, shop, 5)) == [1]
+        said = " ".join(re.sub("<[^>]*>", " ", (await browser.get(f"/account/{id_text(card)}")).text).split())
+        for words in ("left today 0.95", "left this month 8.95", "room today 0.50", "month-max 9.00", "until 20"):
+            assert words in said
+        assert "room this month" not in said
+
+
 async def test_with_a_group_away_every_page_names_it_and_shows_the_rest(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
