@@ -50,7 +50,9 @@ from cli.values import amount_text, id_text, parse_amount, time_text
 from engine.core.allowances import NO_LIMIT
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason, fault_of
+from postingengine.accounts import LIMITED_SIDES, left_after
 from postingengine.ids import NAME_PREFIX
+from postingengine.messages import LIMITS_IGNORED, account_state, ignored_limits
 from postingengine.v1.account_pb2 import (
     Account,
     AccountAnswer,
@@ -182,14 +184,14 @@ def _limits(account: Account, side: str) -> dict[str, int]:
     return {name: from_uint128(getattr(limits, name)) for name in SPANS if limits.HasField(name)}
 
 
-def _limit_name(side: str, name: str) -> str:
+def limit_name(side: str, name: str) -> str:
     """Return what its option is called."""
     return (name if side == "debit" else f"{side}_{name}").replace("_", "-")
 
 
 def limits_over_time(account: Account) -> dict[str, int]:
     """Return all that an account has, by the names of their options."""
-    return {_limit_name(side, name): most for side in WAYS for name, most in _limits(account, side).items()}
+    return {limit_name(side, name): most for side in WAYS for name, most in _limits(account, side).items()}
 
 
 def _left_today(server: Server, state: AccountState, side: str) -> str:
@@ -215,26 +217,16 @@ def _limits_json(state: AccountState, side: str) -> dict[str, object] | None:
 def what_is_left(server: Server, outcome: int, debit: bytes, credit: bytes) -> str:
     """Say what the limit over time leaves now that refused a transfer, and when more is free; nothing of other
     outcomes, or where the account cannot be read."""
-    words = Outcome.Name(outcome).removeprefix(OUTCOME_PREFIX).lower()
-    side, _, name = words.removesuffix("_exceeded").partition("_")
-    if name not in SPANS:
+    if outcome not in LIMITED_SIDES:
         return ""
-    account = debit if side == "debit" else credit
+    account = debit if LIMITED_SIDES[outcome] == "debit" else credit
     try:
-        state = read_accounts(server, [account])[0].state
+        (found,) = read_accounts(server, [account])
+        state = account_state(found.state, found.read_at, server.scale(found.state.account.ledger))
     except EngineStopped:  # who may post need not be allowed to read
         return ""
-    most, told = _limits(state.account, side).get(name), getattr(state.balances, f"{side}_allowance")
-    if most is None:
-        return ""
-    scale, way = server.scale(state.account.ledger), f"{WAYS[side]} {as_typed(account)}"
-    if name == "payment_max":
-        return f"at most {amount_text(most, scale)} may {way} in one payment"
-    left, until_ns = (
-        (told.left_today, told.next_day_at) if name == "day_max" else (told.left_this_month, told.next_month_at)
-    )
-    amounts = f"{amount_text(from_uint128(left), scale)} of {amount_text(most, scale)}"
-    return f"{amounts} may still {way}; more is free at {time_text(until_ns)}"
+    left = left_after(outcome, state)
+    return "" if left is None else left.said(as_typed(account), time_text)
 
 
 def account_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
@@ -350,7 +342,7 @@ def _limit_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for side, way in reversed(WAYS.items()):
         for name, span in reversed(SPANS.items()):
             said = f"The most that may {way} it in {span}, or `none`."
-            command = click.option(f"--{_limit_name(side, name)}", f"{side}_{name}", metavar="AMOUNT", help=said)(
+            command = click.option(f"--{limit_name(side, name)}", f"{side}_{name}", metavar="AMOUNT", help=said)(
                 command
             )
     return command
@@ -358,7 +350,7 @@ def _limit_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def _limits_typed(typed: Mapping[str, str | None], side: str, scale: int) -> Limits | None:
     named = {
-        name: to_uint128(NO_LIMIT if text == "none" else _amount(text, scale, _limit_name(side, name)))
+        name: to_uint128(NO_LIMIT if text == "none" else _amount(text, scale, limit_name(side, name)))
         for name in SPANS
         if (text := typed[f"{side}_{name}"]) is not None
     }
@@ -417,7 +409,7 @@ def create(
         credit_limits=_limits_typed(limits, "credit", known.scale),
     )
     answer = server.ask(server.posting.CreateAccounts, CreateAccountsRequest(accounts=[asked]))
-    _tell(answer.results[0], account, Outcome.OUTCOME_ACCOUNT_CREATED, as_json=as_json)
+    _tell(answer.results[0], asked, Outcome.OUTCOME_ACCOUNT_CREATED, as_json=as_json)
 
 
 @accounts.command()
@@ -538,7 +530,7 @@ def update(
         credit_limits=_limits_typed(limits, "credit", scale),
     )
     answer = server.ask(server.posting.UpdateAccounts, UpdateAccountsRequest(updates=[asked]))
-    _tell(answer.results[0], asked.id, Outcome.OUTCOME_ACCOUNT_UPDATED, as_json=as_json)
+    _tell(answer.results[0], asked, Outcome.OUTCOME_ACCOUNT_UPDATED, as_json=as_json)
 
 
 def _amount(text: str | None, scale: int, option: str = "overdraft") -> int:
@@ -551,16 +543,18 @@ def _amount(text: str | None, scale: int, option: str = "overdraft") -> int:
         raise click.BadParameter(str(error), param_hint=f"--{option}") from error
 
 
-def _tell(result: AccountResult, asked_id: bytes, wanted: Outcome, *, as_json: bool) -> None:
+def _tell(result: AccountResult, asked: Account | AccountUpdate, wanted: Outcome, *, as_json: bool) -> None:
     """Print the outcome; raise `EngineStopped` for anything but the one wanted."""
     if result.HasField("fault"):
         code = ExitCode.UNREACHABLE if names_missing_group(result.fault) else ExitCode.REFUSED
         raise EngineStopped(code, fault_sentence(result.fault))
+    if ignored_limits(asked, result):
+        raise EngineStopped(ExitCode.REFUSED, LIMITS_IGNORED)
     name = Outcome.Name(result.outcome).removeprefix(OUTCOME_PREFIX)
     if as_json:
         print_json(
             {
-                "id": id_text(asked_id),
+                "id": id_text(asked.id),
                 "outcome": name,
                 "replayed": result.replayed,
                 "timestamp": time_text(result.timestamp),
@@ -568,9 +562,9 @@ def _tell(result: AccountResult, asked_id: bytes, wanted: Outcome, *, as_json: b
             }
         )
     else:
-        click.echo(f"{id_text(asked_id)}: {name}{' (replayed)' if result.replayed else ''}")
+        click.echo(f"{id_text(asked.id)}: {name}{' (replayed)' if result.replayed else ''}")
     if result.outcome != wanted:
-        raise refused_command(asked_id, result.outcome)
+        raise refused_command(asked.id, result.outcome)
 
 
 # `posting-engine balance`: what accounts hold, now or at a time.

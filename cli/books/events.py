@@ -2,13 +2,13 @@
 
 import itertools
 import json
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import Final
 
 import click
 
-from cli.books.accounts import require_there
+from cli.books.accounts import limit_name, require_there
 from cli.books.following import (
     ACCOUNTS,
     Chosen,
@@ -21,14 +21,15 @@ from cli.books.following import (
     wanted_of,
 )
 from cli.cluster_reader import ClusterReader, reader_of
+from cli.names import IDS_PER_CALL_MAX, names_of
 from cli.options import with_cluster, with_server
 from cli.output import json_option, print_json, print_table, say, with_texts
-from cli.relay.envelope import balances_of
+from cli.relay.envelope import balances_of, limits_named
 from cli.server import Server, marked, missing_json, require_complete, say_more, up_to
 from cli.values import amount_or_all, amount_text, id_text, time_text
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.shown import plain_json
-from postingengine import AccountFlag, Client, Event, EventKind
+from postingengine import AccountFlag, Client, Event, EventKind, Fault
 from postingengine.following import Begin, Wanted
 from postingengine.ids import NO_ID
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, SubscriptionPlace
@@ -73,36 +74,56 @@ def events(
     asked["codes"] = codes
     require_there(server, chosen["accounts"])
     begin = 0 if chosen["begin"] is None and not follow else chosen["begin"]
-    away = reader_of(server).elsewhere
+    away, names = reader_of(server).elsewhere, None if as_json else _Names(server)
     for one in away if follow else ():
         click.echo(f"some events are not told: {one.fault.message}", err=True)
     with (
         explained(server),
         client_of(server) as client,
         closing(
-            _followed(client, begin, asked, limit)
+            _followed(client, begin, asked, limit, names)
             if follow
             else events_until_now(client, begin, asked, away, server.deadline_s)
         ) as told,
     ):
-        for event, more_follow in _limited(told, limit, follow=follow):
-            if as_json:
+        for event, more_follow in _limited(told, limit, names, follow=follow):
+            if names is None:
                 line = json.dumps(*with_texts(marked([_json(event)], more_follow=more_follow)), ensure_ascii=False)
                 click.echo(plain_json(line))
             else:
-                say(_line(server, event))
+                say(_line(server, event, names))
             if more_follow:
                 say_more(limit or LIMIT_DEFAULT)
                 break
     require_complete(away)
 
 
-def _followed(client: Client, begin: Begin, wanted: Wanted, limit: int | None) -> Generator[Event, None, None]:
+class _Names(dict[bytes, str]):
+    """What the accounts of the events that are shown next are called now."""
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+
+    def read(self, events: Iterable[Event]) -> None:
+        """Ask for all at once, in place of those before."""
+        self.clear()
+        self.update(names_of((id for one in events for id in _accounts(one) if id != NO_ID), self._server.names))
+
+
+def _accounts(event: Event) -> tuple[bytes, ...]:
+    return (event.account,) if event.kind in ACCOUNTS else (event.debit, event.credit)
+
+
+def _followed(
+    client: Client, begin: Begin, wanted: Wanted, limit: int | None, names: _Names | None
+) -> Generator[Event, None, None]:
     """Yield events as they happen. Each is worked on once it was shown: the last one, too, behind which no other is
     asked for."""
     numbers = itertools.count(1)
     with closing(client.event_batches(begin, **wanted)) as batches:
         for batch in batches:
+            if names is not None:
+                names.read(batch)
             for event in batch:
                 yield event
                 if batch.worked_on is not None:
@@ -111,14 +132,29 @@ def _followed(client: Client, begin: Begin, wanted: Wanted, limit: int | None) -
                     return
 
 
-def _limited(told: Iterator[Event], limit: int | None, *, follow: bool) -> Iterator[tuple[Event, bool]]:
+def _limited(
+    told: Iterator[Event], limit: int | None, names: _Names | None, *, follow: bool
+) -> Iterator[tuple[Event, bool]]:
     """Yield events, each with whether more follow that are not shown: who follows is not kept waiting for the next."""
     if follow:
-        return ((event, False) for event in told)
-    return up_to(limit or LIMIT_DEFAULT, told)
+        yield from ((event, False) for event in told)
+        return
+    found, is_full = up_to(limit or LIMIT_DEFAULT, told), True
+    while is_full:
+        part, failure = list[tuple[Event, bool]](), None
+        try:
+            part.extend(itertools.islice(found, IDS_PER_CALL_MAX))
+        except (Fault, EngineStopped) as error:  # what was told before it is shown first
+            failure = error
+        if names is not None:
+            names.read(event for event, _ in part)
+        yield from part
+        if failure is not None:
+            raise failure
+        is_full = len(part) == IDS_PER_CALL_MAX
 
 
-def _line(server: Server, event: Event) -> str:
+def _line(server: Server, event: Event, names: Mapping[bytes, str] | None = None) -> str:
     """Write an event for people."""
     words = [time_text(event.timestamp), event.kind.name]
     if event.kind is EventKind.SETTINGS:
@@ -134,6 +170,8 @@ def _line(server: Server, event: Event) -> str:
         words.append(f"id {id_text(event.id)}")
         held = [amount_text(one, server.scale(event.ledger)) for one in balances_of(event).values()]
         words += [f"balances {' and '.join(held)}"] if held else []
+    if names and not names.keys().isdisjoint(_accounts(event)):  # behind the ids, which scripts look for
+        words.append(f"({' -> '.join(names.get(id) or id_text(id) for id in _accounts(event))})")
     words += [one for one in (event.reference.text, event.description) if one]
     if not event.posted:
         words.append(event.outcome.name)
@@ -144,8 +182,16 @@ def _standing(server: Server, event: Event) -> str:
     """Say what an account's own event made of it: what an update leaves as it was is told too."""
     flags = AccountFlag(event.flags)
     marks = [one.name.lower() for one in (AccountFlag.FROZEN, AccountFlag.CLOSED) if one in flags and one.name]
-    limit = amount_text(event.amount, server.scale(event.ledger))
-    return f"{' and '.join(marks) or 'open'}, overdraft limit {limit} {server.code(event.ledger)}"
+    scale = server.scale(event.ledger)
+    limits = [f"overdraft limit {amount_text(event.amount, scale)} {server.code(event.ledger)}"]
+    if event.kind is EventKind.CREATE_ACCOUNT:  # an update has them as its description
+        limits += [
+            f"{limit_name(side.removesuffix('_limits'), name)} {amount_text(most, scale)}"
+            for side, named in limits_named(event).items()
+            for name, most in named.items()
+            if most is not None
+        ]
+    return ", ".join([" and ".join(marks) or "open", *limits])
 
 
 def _json(event: Event) -> dict[str, object]:
@@ -172,6 +218,7 @@ def _json(event: Event) -> dict[str, object]:
         "position": event.position,
         "cursor": event.cursor,
         **balances_of(event),
+        **limits_named(event),
     }
 
 

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from cli.books.following import ACCOUNTS
 from cli.values import id_text, time_text
-from postingengine import AMOUNT_ALL, Event, EventKind
+from postingengine import AMOUNT_ALL, NO_LIMIT, Event, EventKind
 from postingengine.ids import NO_ID
 
 CONTENT_TYPE: Final = "application/cloudevents+json; charset=utf-8"
@@ -57,6 +57,8 @@ def data_of(event: Event) -> dict[str, object]:
         told |= {"reference_text": event.reference.text or None, "description": event.description or None}
         if event.kind in ACCOUNTS:
             told |= {"account": id_text(event.account), "overdraft_limit": str(event.amount)}
+            for side, named in limits_named(event).items():
+                told[side] = {name: None if most is None else str(most) for name, most in named.items()}
         else:
             told |= {
                 "id": id_text(event.id),
@@ -76,6 +78,16 @@ def balances_of(event: Event) -> dict[str, int]:
     """Return what its accounts held after it, where that was asked for."""
     held = {"debit_balance": event.debit_balance, "credit_balance": event.credit_balance}
     return {name: value for name, value in held.items() if value is not None}
+
+
+def limits_named(event: Event) -> dict[str, dict[str, int | None]]:
+    """Return, by side, the limits over time that an account's event names; None for one that it takes off."""
+    sides = {"debit_limits": event.debit_limits, "credit_limits": event.credit_limits}
+    return {
+        side: {name: None if most == NO_LIMIT else most for name, most in limits._asdict().items() if most is not None}
+        for side, limits in sides.items()
+        if limits is not None
+    }
 
 
 def _id(value: bytes) -> str | None:

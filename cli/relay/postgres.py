@@ -14,7 +14,7 @@ from psycopg.adapt import Dumper
 from psycopg.pq import Format
 
 from cli.relay.entry_order import EntryOrder, add_times
-from cli.relay.postgres_tables import ACCOUNTS, ENTRIES, REFUSALS, TRANSFERS, prepare
+from cli.relay.postgres_tables import ACCOUNTS, ASKED, ENTRIES, REFUSALS, TRANSFERS, prepare
 from cli.relay.rows import (
     MOVES,
     TRANSFER_COLUMNS,
@@ -29,7 +29,7 @@ from cli.relay.rows import (
 )
 from cli.relay.running import Merger, Sink, SinkAway
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Fault, Flag, IdBytes
+from postingengine import AccountFlag, AccountState, Client, Event, EventBatch, EventKind, Fault, Flag, IdBytes, Limits
 from postingengine.ids import NO_ID
 from postingengine.v1.admin_service_pb2 import BusinessDay
 
@@ -73,9 +73,13 @@ SET_EXPIRED: Final = """
     WHERE transfers.id = new.id AND transfers.group_number = new.group_number
 """
 UNNAMED: Final = "SELECT id FROM accounts WHERE name IS NULL LIMIT 1000"
-SET_NAMES: Final = """
-    UPDATE accounts SET name = new.name FROM unnest(%b::uuid[], %b::text[]) AS new(id, name) WHERE accounts.id = new.id
-"""
+SET_ASKED: Final = sql.SQL(
+    "UPDATE accounts SET ({0}) = ({1}) FROM unnest(%b::uuid[], {2}) AS new(id, {0}) WHERE accounts.id = new.id"
+).format(
+    sql.SQL(", ").join(map(sql.Identifier, ASKED)),
+    sql.SQL(", ").join(sql.Identifier("new", one) for one in ASKED),
+    sql.SQL(", ").join(sql.SQL(f"%b::{kind}[]") for kind in ASKED.values()),
+)
 FORGET_NAMES: Final = "UPDATE accounts SET name = NULL WHERE id = ANY(%b::uuid[])"
 NAMES_S_MAX: Final = 0.5
 """At a time: with many accounts, events would wait."""
@@ -328,7 +332,8 @@ class Postgres(Sink):
             self._write_settings()
 
     def _write_names(self) -> None:
-        """Write what accounts are called that are new, or changed. No event says it: told again, they would differ."""
+        """Write the names and limits over time of accounts that are new, or changed. No event says a name: told again,
+        they would differ."""
         until_s = time.monotonic() + NAMES_S_MAX
         with suppress(Fault):  # they follow with the next events
             while time.monotonic() < until_s:
@@ -337,7 +342,7 @@ class Postgres(Sink):
                     if not ids:
                         return
                     found = self._client.accounts(ids, timeout_s=ASKED_S_MAX)
-                    connection.execute(SET_NAMES, [ids, ["" if one is None else one.name for one in found]])
+                    connection.execute(SET_ASKED, [ids, *map(list, zip(*map(_asked, found), strict=True))])
 
     def close(self) -> None:
         """See `Sink`."""
@@ -399,6 +404,13 @@ class Postgres(Sink):
             words = f"the database cannot keep each text, and the relay waits at one: {first_line(error)}"
             return SinkAway(f"{words}: name a database made WITH ENCODING 'UTF8'")
         return SinkAway(f"PostgreSQL refuses the relay's work in schema {self._schema}: {first_line(error)}")
+
+
+def _asked(account: AccountState | None) -> tuple[object, ...]:
+    """Return the values of `ASKED`."""
+    if account is None:
+        return "", *Limits(), *Limits()
+    return account.name, *(account.debit_limits or Limits()), *(account.credit_limits or Limits())
 
 
 def target_of(url: str) -> dict[str, Any]:

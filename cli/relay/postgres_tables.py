@@ -6,7 +6,7 @@ import psycopg
 from psycopg import sql
 
 from cli.relay.running import SinkAway
-from postingengine import AMOUNT_ALL
+from postingengine import AMOUNT_ALL, Limits
 
 _MOVEMENTS: Final = """
     SELECT entries.account, coalesce(nullif(own.name, ''), own.description) AS name,
@@ -216,6 +216,14 @@ MIGRATIONS: Final = (
     EXCEPTION WHEN invalid_table_definition THEN NULL; -- somebody gave it other columns
     END $$;
     """,
+    """
+    ALTER TABLE accounts
+        ADD IF NOT EXISTS debit_payment_max numeric, ADD IF NOT EXISTS credit_payment_max numeric,
+        ADD IF NOT EXISTS debit_day_max numeric, ADD IF NOT EXISTS credit_day_max numeric,
+        ADD IF NOT EXISTS debit_month_max numeric, ADD IF NOT EXISTS credit_month_max numeric;
+    COMMENT ON COLUMN accounts.debit_payment_max IS 'limits over time: null for none; they are asked for with name';
+    UPDATE accounts SET name = NULL WHERE name IS NOT NULL; -- accounts that were carried before may have some
+    """,
 )
 """Each brings the tables from the version of its index to the next. For ever: append."""
 
@@ -238,6 +246,11 @@ ACCOUNTS: Final = {
     "description": "text",
     "last_entry_ns": "bigint",
 }
+ASKED: Final = {
+    "name": "text",
+    **{f"{side}_{span}": "numeric" for side in ("debit", "credit") for span in Limits._fields},
+}
+"""More columns of accounts, for which the engine is asked after each one's creation and updates."""
 TRANSFERS: Final = {
     "id": "uuid",
     "kind": "text",
@@ -280,7 +293,7 @@ ENTRIES: Final = {
 WRITTEN: Final = {
     "relay": {"version": "integer", "cursor": "text", "updated_at": "timestamptz", "untimed_until": "text"},
     "ledgers": LEDGERS,
-    "accounts": {**ACCOUNTS, "name": "text"},
+    "accounts": ACCOUNTS | ASKED,
     "transfers": {**TRANSFERS, "expired_at": "timestamptz"},
     "entries": ENTRIES,
     "refusals": REFUSALS,

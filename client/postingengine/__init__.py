@@ -17,6 +17,7 @@ from postingengine.accounts import (
     Allowance,
     Balance,
     Ledger,
+    Left,
     Limits,
     ReadPoint,
 )
@@ -80,6 +81,7 @@ __all__ = [
     "InvalidRequest",
     "Kind",
     "Ledger",
+    "Left",
     "Limits",
     "NotAdmitted",
     "NotAllowed",

@@ -1,16 +1,18 @@
 """Accounts as upstream services make and read them."""
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from decimal import Decimal
 from enum import IntFlag
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from postingengine.amounts import AMOUNT_MAX, Amount, LedgerName, minor_units, whole_units
 from postingengine.faults import InvalidItem, invalid
 from postingengine.ids import NO_ID, Id, IdBytes, new_returned_id
 from postingengine.shared import Extended, read_when_shorter
 from postingengine.texts import Reference
+from postingengine.v1.outcomes import Outcome
 
 
 class AccountFlag(IntFlag):
@@ -86,7 +88,10 @@ class Account:
 @read_when_shorter
 @dataclass(frozen=True, slots=True)
 class AccountUpdate:
-    """Replaces an account's overdraft limit and its frozen and closed marks, if it has the expected version."""
+    """Replaces an account's overdraft limit and its frozen and closed marks, if it has the expected version.
+
+    Left out, these are taken off: `AccountState.changed` makes an update that keeps them.
+    """
 
     account: Id
     ledger: LedgerName
@@ -174,6 +179,68 @@ class AccountState(Extended, _AccountState):
     """Limits over time on what leaves it, minor units."""
     credit_limits: Limits | None = None
     """On what reaches it."""
+
+    def changed(self, **changes: Any) -> AccountUpdate:
+        """Return the update that changes these fields of `AccountUpdate` alone: what is frozen stays so."""
+        frozen = AccountFlag.FROZEN in self.flags
+        return replace(AccountUpdate(self.id, self.ledger, self.version, self.overdraft_limit, frozen), **changes)
+
+
+LIMITED_SIDES: Final[Mapping[int, str]] = {
+    Outcome[f"{side}_{span}_EXCEEDED".upper()]: side for side in ("debit", "credit") for span in Limits._fields
+}
+"""By the outcomes of limits over time: whose account refused."""
+
+
+def _second(time_ns: int) -> str:
+    return f"{datetime.fromtimestamp(time_ns // 10**9, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+class Left(NamedTuple):
+    """What a limit over time leaves after a refusal, minor units; `str` says it in a sentence."""
+
+    account: AccountState
+    side: str
+    """"debit" or "credit"."""
+    limit: str
+    """Which of `Limits`: "payment_max", or the one of "day_max" and "month_max" that leaves less."""
+    most: int
+    left: int
+    free_at: int | None
+    """When more is free, nanoseconds UTC; None where waiting frees nothing."""
+
+    def said(self, account: str, time: Callable[[int], str] = _second) -> str:
+        """Say it, with your own words for the account and for times."""
+        most, left = (f"{self.account.balance.whole(one):f}" for one in (self.most, self.left))
+        way = f"{'leave' if self.side == 'debit' else 'reach'} {account}"
+        if self.free_at is not None:
+            return f"{left} of {most} may still {way}; more is free at {time(self.free_at)}"
+        spans = {"payment_max": "one payment", "day_max": "a business day", "month_max": "a month"}
+        return f"at most {left} may {way} in {spans[self.limit]}"
+
+    def __str__(self) -> str:
+        """Say it of the account by its name, or its id."""
+        return self.said(self.account.name or str(self.account.id))
+
+
+def left_after(outcome: int, account: AccountState) -> Left | None:
+    """Return what is left to the account that refused by one of `LIMITED_SIDES`; None if it has no such limit now."""
+    side = LIMITED_SIDES[outcome]
+    limits, told = getattr(account, f"{side}_limits") or Limits(), getattr(account.balance, f"{side}_allowance")
+    if "PAYMENT" in Outcome(outcome).name:
+        most: Any = limits.payment_max
+        return None if most is None else Left(account, side, "payment_max", most, most, None)
+    if told is None or told.left_today is None:
+        return None
+    left = told.left_today
+    if left == limits.day_max:
+        return Left(account, side, "day_max", left, left, None)
+    # Where the month leaves no more than the day does, the next day frees nothing.
+    limit, free_at = (
+        ("month_max", told.next_month_at) if told.left_this_month == left else ("day_max", told.next_day_at)
+    )
+    most = getattr(limits, limit)
+    return Left(account, side, limit, most, left, None if left == most else free_at)
 
 
 class Ledger(NamedTuple):

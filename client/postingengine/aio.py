@@ -7,7 +7,16 @@ from typing import Final
 
 import grpc
 
-from postingengine.accounts import Account, AccountState, AccountUpdate, Balance, Ledger
+from postingengine.accounts import (
+    LIMITED_SIDES,
+    Account,
+    AccountState,
+    AccountUpdate,
+    Balance,
+    Ledger,
+    Left,
+    left_after,
+)
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.certificates import Pem, Shown, chosen
 from postingengine.faults import Fault, NotFound, Told, each
@@ -236,6 +245,17 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
     ) -> Balance:
         """Read what one account holds; raises `NotFound`."""
         return (await self.account(id, consistency=consistency, timeout_s=timeout_s)).balance
+
+    async def what_is_left(
+        self, refused: Result, debit: Id, credit: Id, *, timeout_s: float | None = None
+    ) -> Left | None:
+        """Read what the limit over time leaves now that refused a transfer between these accounts, and when more is
+        free; None after any other outcome, or if that limit was taken off since."""
+        side = LIMITED_SIDES.get(refused.outcome)
+        if side is None:
+            return None
+        account = await self.account(debit if side == "debit" else credit, timeout_s=timeout_s)
+        return left_after(refused.outcome, account)
 
     async def balance_at(
         self,

@@ -10,9 +10,10 @@ from itertools import repeat
 from sys import byteorder
 from typing import Any, Final, NamedTuple
 
+from postingengine.accounts import Limits
 from postingengine.faults import invalid
 from postingengine.ids import IdBytes
-from postingengine.messages import unsigned
+from postingengine.messages import limits_of, unsigned
 from postingengine.results import OUTCOMES, TOOK_EFFECT_MAX
 from postingengine.shared import Extended
 from postingengine.texts import reference_told
@@ -114,6 +115,9 @@ class Event(Extended, _Event):
     """Of a transfer, where `balances` were asked for: what the account debited held after it, credits less debits
     posted, minor units; None if there is no such account."""
     credit_balance: int | None = None
+    debit_limits: Limits | None = None
+    """Of an account's creation or update: the limits over time that it names, minor units; `NO_LIMIT` takes one off."""
+    credit_limits: Limits | None = None
 
     __repr__ = _Event.__repr__
 
@@ -189,7 +193,7 @@ class EventBatch:
             yield self
             return
         beside = defaultdict[int, list[tuple[str, Any]]](list)
-        for name in ("requested", "texts"):
+        for name in ("requested", "texts", "limits"):
             for one in getattr(self._answer, name):
                 beside[one.event // size].append((name, one))
         before = self.before
@@ -219,6 +223,7 @@ class EventBatch:
         asked_by = _numbers("H", self._answer.asked_by) or repeat(0)
         records = zip(EVENT_RECORD.iter_unpack(self.packed), self.positions, asked_by, strict=False)
         texts = {one.event: one for one in self._answer.texts}
+        limits = {one.event: one for one in self._answer.limits}
         group, before = self.group, self.before
         for at, (fields, position, by) in enumerate(records):
             id, debit, credit, low, high, followed, reference, effective_at, timestamp, ledger, timeout_s = fields[:11]
@@ -251,6 +256,10 @@ class EventBatch:
                     reference=reference_told(reference, one.reference_text), description=one.description
                 )
             event.before = before
+            if limits and at in limits:
+                named = limits[at]
+                event.debit_limits = limits_of(named.debit_limits) if named.HasField("debit_limits") else None
+                event.credit_limits = limits_of(named.credit_limits) if named.HasField("credit_limits") else None
             if self.balances:
                 event.debit_balance = self.balances.get((event.debit, timestamp))
                 event.credit_balance = self.balances.get((event.credit, timestamp))

@@ -3,6 +3,8 @@
 from collections.abc import Iterable, Mapping
 from typing import Final, cast
 
+import grpc
+
 from postingengine.accounts import (
     Account,
     AccountFlag,
@@ -15,7 +17,7 @@ from postingengine.accounts import (
 )
 from postingengine.faults import Told, told_by, wrong_type
 from postingengine.ids import NO_ID, IdBytes, NameId, as_id
-from postingengine.results import NO_POSITION, OUTCOMES, PACKED_RESULT, REPLAYED
+from postingengine.results import NO_POSITION, OUTCOMES, PACKED_RESULT, REPLAYED, TOOK_EFFECT_MAX
 from postingengine.sending.bulk import Answers
 from postingengine.statements import (
     ChainState,
@@ -106,7 +108,8 @@ def _limits_message(limits: Limits | None) -> account_pb2.Limits | None:
     return account_pb2.Limits(**{name: uint128(int(one)) for name, one in limits._asdict().items() if one is not None})
 
 
-def _limits_of(told: account_pb2.Limits) -> Limits:
+def limits_of(told: account_pb2.Limits) -> Limits:
+    """Read limits over time."""
     named = {field.name: unsigned(one) for field, one in told.ListFields()}
     return Limits(*map(named.get, Limits._fields))
 
@@ -122,17 +125,35 @@ def _allowance_of(told: account_pb2.Allowance) -> Allowance:
     )
 
 
+LIMITS_IGNORED: Final = (
+    "the engine is of a version without limits over time, and did this without them: upgrade it, then set them by an"
+    " update of the account"
+)
+
+
+def ignored_limits(asked: account_pb2.Account | account_pb2.AccountUpdate, result: account_pb2.AccountResult) -> bool:
+    """Say whether a command took effect without its limits over time: protobuf lets older engines pass over them."""
+    names_any = bool(asked.debit_limits.ListFields() or asked.credit_limits.ListFields())
+    return not result.knows_limits and names_any and 1 <= result.outcome <= TOOK_EFFECT_MAX
+
+
 def account_answers(
-    results: Iterable[account_pb2.AccountResult], log_indexes: Iterable[types_pb2.GroupLogIndex]
+    asked: Iterable[account_pb2.Account | account_pb2.AccountUpdate],
+    results: Iterable[account_pb2.AccountResult],
+    log_indexes: Iterable[types_pb2.GroupLogIndex],
 ) -> Answers:
-    """Read typed results of account requests as packed ones."""
+    """Read typed results of account requests as packed ones; raises ValueError unless each has one."""
     packed, told = bytearray(), dict[int, Told]()
-    for place, result in enumerate(results):
+    for place, (one, result) in enumerate(zip(asked, results, strict=True)):
         if result.WhichOneof("answer") != "outcome":
             told[place] = told_by(result.fault)
+        elif ignored_limits(one, result):
+            # Not "unknown": asking again with the same id cannot help.
+            told[place] = Told(grpc.StatusCode.UNIMPLEMENTED, LIMITS_IGNORED, "LIMITS_IGNORED", "no")
         position = result.position if result.HasField("position") else NO_POSITION
         flags = REPLAYED if result.replayed else 0
-        packed += PACKED_RESULT.pack(position, result.timestamp, result.outcome, flags, result.group)
+        outcome = 0 if place in told else result.outcome
+        packed += PACKED_RESULT.pack(position, result.timestamp, outcome, flags, result.group)
     return Answers(bytes(packed), told, log_index_pairs(log_indexes))
 
 
@@ -181,11 +202,11 @@ def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, s
     found.description, found.name, found.kept_by = account.description, account.name, account.kept_by
     if account.HasField("debit_limits"):
         found.debit_limits, balance.debit_allowance = (
-            _limits_of(account.debit_limits),
+            limits_of(account.debit_limits),
             _allowance_of(held.debit_allowance),
         )
     if account.HasField("credit_limits"):
-        found.credit_limits = _limits_of(account.credit_limits)
+        found.credit_limits = limits_of(account.credit_limits)
         balance.credit_allowance = _allowance_of(held.credit_allowance)
     return found
 

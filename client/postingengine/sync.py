@@ -266,6 +266,7 @@ class Client(Following):
     accounts = by_loop(AsyncClient.accounts)
     balance = by_loop(AsyncClient.balance)
     balances = by_loop(AsyncClient.balances)
+    what_is_left = by_loop(AsyncClient.what_is_left)
     balance_at = by_loop(AsyncClient.balance_at)
     statement = by_pages(AsyncClient.statement_pages, AsyncClient.statement)
     transfers = by_loop(AsyncClient.transfers)

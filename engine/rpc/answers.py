@@ -111,6 +111,7 @@ def account_results(answered: Answered) -> list[AccountResult]:
             timestamp=timestamp,
             group=group,
             position=None if position == NO_POSITION else position,
+            knows_limits=True,
         )
         for fault, position, timestamp, outcome, flags, group in _items(answered)
     ]

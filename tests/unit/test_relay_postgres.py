@@ -26,7 +26,7 @@ from cli.relay import postgres_tables
 from cli.relay.postgres import SESSION, SILENT_MS_MAX, Postgres, connect, target_of
 from cli.relay.running import SinkAway
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import Account, AccountFlag, AccountUpdate, Client, EventKind, new_id
+from postingengine import NO_LIMIT, Account, AccountFlag, AccountUpdate, Client, EventKind, Limits, new_id
 from postingengine.testing import Engine, executable
 from postingengine.v1.admin_service_pb2 import BusinessDay
 from tests.ports import free_address
@@ -259,6 +259,22 @@ def test_accounts_have_their_names(posting_engine: Engine, database: PostgresSer
     client.update_account(AccountUpdate(alice, 1, expected_version=1, name="Alice B."))
     relay_once(posting_engine, database.url, "--schema", "named")
     assert database.rows(named) == [("",), ("Alice B.",)]
+
+
+def test_accounts_have_their_limits_also_those_carried_before(posting_engine: Engine, database: PostgresServer) -> None:
+    client, card = posting_engine.client(), new_id()
+    client.create_account(Account(card, 1, debit_limits=Limits(1, 2, 10**30), credit_limits=Limits(day_max=0)))
+    columns = [f"{side}_{span}" for side in ("debit", "credit") for span in Limits._fields]
+    limits = f"SELECT {', '.join(columns)} FROM limited.accounts WHERE id = '{card}'"
+    relay_once(posting_engine, database.url, "--schema", "limited")
+    with database.connect() as connection:
+        connection.execute(f"ALTER TABLE limited.accounts DROP {', DROP '.join(columns)}")
+        connection.execute("UPDATE limited.relay SET version = 12")
+    relay_once(posting_engine, database.url, "--schema", "limited")
+    assert database.rows(limits) == [(1, 2, 10**30, None, 0, None)]
+    client.update_account(client.account(card).changed(debit_limits=Limits(NO_LIMIT, 7)))
+    relay_once(posting_engine, database.url, "--schema", "limited")
+    assert database.rows(limits) == [(None, 7, 10**30, None, 0, None)]
 
 
 def test_a_new_ledger_is_there_though_a_server_told_of_it_late(

@@ -66,9 +66,10 @@ class AccountItems:
     async def ask(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> Answers:
         """Ask for these."""
         path, field, asked, answered = self._method
-        request = asked(**{field: [self._items[item] for item in items]}, attempt=attempt).SerializeToString()
+        these = [self._items[item] for item in items]
+        request = asked(**{field: these}, attempt=attempt).SerializeToString()
         response = answered.FromString(await endpoint.call(path, request, timeout_s))
-        return account_answers(response.results, response.log_indexes)
+        return account_answers(these, response.results, response.log_indexes)
 
     def chain_of(self, item: int) -> range:
         """Each item stands alone."""

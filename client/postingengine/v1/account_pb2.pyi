@@ -112,20 +112,22 @@ class AccountUpdate(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., expected_version: _Optional[int] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., frozen: _Optional[bool] = ..., closed: _Optional[bool] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ...) -> None: ...
 
 class AccountResult(_message.Message):
-    __slots__ = ("outcome", "fault", "replayed", "timestamp", "group", "position")
+    __slots__ = ("outcome", "fault", "replayed", "timestamp", "group", "position", "knows_limits")
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     FAULT_FIELD_NUMBER: _ClassVar[int]
     REPLAYED_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_LIMITS_FIELD_NUMBER: _ClassVar[int]
     outcome: _outcome_pb2.Outcome
     fault: _status_pb2.Status
     replayed: bool
     timestamp: int
     group: int
     position: int
-    def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replayed: _Optional[bool] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ...) -> None: ...
+    knows_limits: bool
+    def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replayed: _Optional[bool] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., knows_limits: _Optional[bool] = ...) -> None: ...
 
 class Balances(_message.Message):
     __slots__ = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "balance", "available", "debits_under_way", "credits_under_way", "debit_allowance", "credit_allowance")

@@ -1,3 +1,4 @@
+from postingengine.v1 import account_pb2 as _account_pb2
 from postingengine.v1 import types_pb2 as _types_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
@@ -112,8 +113,18 @@ class EventTexts(_message.Message):
     description: str
     def __init__(self, event: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ...) -> None: ...
 
+class EventLimits(_message.Message):
+    __slots__ = ("event", "debit_limits", "credit_limits")
+    EVENT_FIELD_NUMBER: _ClassVar[int]
+    DEBIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
+    event: int
+    debit_limits: _account_pb2.Limits
+    credit_limits: _account_pb2.Limits
+    def __init__(self, event: _Optional[int] = ..., debit_limits: _Optional[_Union[_account_pb2.Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[_account_pb2.Limits, _Mapping]] = ...) -> None: ...
+
 class SubscribeResponse(_message.Message):
-    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts")
+    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -123,6 +134,7 @@ class SubscribeResponse(_message.Message):
     NEXT_FIELD_NUMBER: _ClassVar[int]
     AS_OF_FIELD_NUMBER: _ClassVar[int]
     TEXTS_FIELD_NUMBER: _ClassVar[int]
+    LIMITS_FIELD_NUMBER: _ClassVar[int]
     group: int
     packed: bytes
     positions: bytes
@@ -132,4 +144,5 @@ class SubscribeResponse(_message.Message):
     next: _containers.RepeatedCompositeFieldContainer[GroupPosition]
     as_of: int
     texts: _containers.RepeatedCompositeFieldContainer[EventTexts]
-    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ...) -> None: ...
+    limits: _containers.RepeatedCompositeFieldContainer[EventLimits]
+    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ...) -> None: ...

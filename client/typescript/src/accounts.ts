@@ -1,6 +1,6 @@
 // Accounts: what creates them, and what the engine tells of them.
 
-import { type Halves, halvesOf, signed, unsigned } from "./amounts.js";
+import { AMOUNT_ALL, type Halves, halvesOf, signed, unsigned } from "./amounts.js";
 import { line, oneOf, refuse, type Texts, textsMessage, textsOf, whole } from "./checks.js";
 import { memberOf } from "./contract.js";
 import type { StatusMessage } from "./faults.js";
@@ -31,7 +31,35 @@ export interface Allowance {
   nextMonthAt: Date;
 }
 
+/** In the `Limits` of an update: takes that limit off. */
+export const NO_LIMIT = AMOUNT_ALL;
+
+/** What a limit over time leaves after a refusal, minor units. */
+export interface Left {
+  account: AccountState;
+  side: "debit" | "credit";
+  /** That of a payment, or the one of day and month that leaves less. */
+  limit: keyof Limits;
+  most: bigint;
+  left: bigint;
+  /** When more is free; left out where waiting frees nothing. */
+  freeAt?: Date;
+}
+
+/** What to change of an account; what is left out stays as it is. */
+export interface AccountChange extends Pick<Account, "overdraftLimit" | "name" | "debitLimits" | "creditLimits"> {
+  /** Of the update: with the same one it takes effect once. Left out: a new one is made. */
+  id?: string;
+  frozen?: boolean;
+  /** For ever; only with equal debits and credits and nothing reserved. */
+  closed?: boolean;
+  /** Why, as you define it: 0 to 65535. */
+  code?: number;
+  reference?: string;
+}
+
 type LimitsMessage = Record<keyof Limits, Halves | null>;
+export type SidesMessage = Record<"debitLimits" | "creditLimits", LimitsMessage | null>;
 type AllowanceMessage = Record<"leftToday" | "leftThisMonth" | "spentToday" | "spentThisMonth", Halves | null> &
   Record<"nextDayAt" | "nextMonthAt", string>;
 
@@ -81,6 +109,13 @@ export interface FoundAccount extends Texts {
   creditLimits?: Limits;
 }
 
+/** An account as it was read by its id: what an update begins with. */
+export interface AccountState extends FoundAccount {
+  /** Grows by one with each update. */
+  version: number;
+  balance: Balance;
+}
+
 /** What a search for accounts finds: an id, what the account holds, the account. Programs may take it for a pair. */
 export type FoundEntry = [id: string, balance: Balance] & { 2: FoundAccount };
 
@@ -111,6 +146,7 @@ export interface AccountAnswer {
       debitLimits: LimitsMessage | null;
       creditLimits: LimitsMessage | null;
     };
+    version: number;
     balances: Record<"balance" | "available" | "debitsReserved" | "creditsReserved", Halves> &
       Record<"debitAllowance" | "creditAllowance", AllowanceMessage | null>;
   };
@@ -130,6 +166,66 @@ export function accountMessage(account: Account): object {
     reference: referenceBytes(reference),
     ...textsMessage(referenceText, description),
     name: line(name, "name", 256),
+    ...sidesMessage(debitLimits, creditLimits),
+  };
+}
+
+/** Returns an update of an account, as it was read, for the wire; throws an error that names the field at fault. */
+export function updateMessage(account: AccountState, change: AccountChange & { id: string }): object {
+  const { id, overdraftLimit, frozen, closed, code, reference, name, debitLimits, creditLimits, ...unknown } = change;
+  refuse(unknown, "a change of an account");
+  if (account?.version === undefined) {
+    throw new TypeError("an update is of an account as it was read: give what `account(id)` returns");
+  }
+  for (const [field, mark] of Object.entries({ frozen, closed })) {
+    if (mark !== undefined && typeof mark !== "boolean") {
+      throw new TypeError(`${field} is a ${typeof mark}; it must be true or false`);
+    }
+  }
+  return {
+    id: bytesOf(id, "id"),
+    account: bytesOf(account.id, "account"),
+    ledger: whole(account.ledger, "ledger", 2 ** 32 - 1),
+    expectedVersion: whole(account.version, "version", 2 ** 32 - 1),
+    overdraftLimit: halvesOf(overdraftLimit ?? account.overdraftLimit, "overdraftLimit"),
+    frozen: frozen ?? account.flags.includes("FROZEN"),
+    closed: closed ?? false,
+    code: whole(code ?? 0, "code", 65535),
+    reference: referenceBytes(reference),
+    ...(name !== undefined && { name: line(name, "name", 256) }),
+    ...sidesMessage(debitLimits, creditLimits),
+  };
+}
+
+/** Says whether an account, or a change, names any limit over time. */
+export function namesLimits({ debitLimits, creditLimits }: Account | AccountChange): boolean {
+  return [debitLimits, creditLimits].some((limits) => Object.values(limits ?? {}).some((most) => most !== undefined));
+}
+
+/** Returns what is left to one side of an account; undefined if it has no such limit. */
+export function leftOf(account: AccountState, side: Left["side"], isPayment: boolean): Left | undefined {
+  const [limits, told] = [account[`${side}Limits`] ?? {}, account.balance[`${side}Allowance`]];
+  const left = isPayment ? limits.paymentMax : told?.leftToday;
+  if (told === undefined || left === undefined) {
+    return undefined;
+  }
+  // Where the month leaves no more than the day does, the next day frees nothing.
+  const isMonth = left !== limits.dayMax && told.leftThisMonth === left;
+  const limit = isPayment ? "paymentMax" : isMonth ? "monthMax" : "dayMax";
+  const most = limits[limit]!;
+  return { account, side, limit, most, left, ...(left < most && { freeAt: isMonth ? told.nextMonthAt : told.nextDayAt }) };
+}
+
+/** Reads the limits over time of those sides that have any. */
+export function sidesOf({ debitLimits, creditLimits }: SidesMessage): Pick<Account, keyof SidesMessage> {
+  return {
+    ...(debitLimits && { debitLimits: amountsOf(debitLimits) }),
+    ...(creditLimits && { creditLimits: amountsOf(creditLimits) }),
+  };
+}
+
+function sidesMessage(debitLimits: Limits | undefined, creditLimits: Limits | undefined): object {
+  return {
     ...(debitLimits !== undefined && { debitLimits: limitsMessage(debitLimits, "debitLimits") }),
     ...(creditLimits !== undefined && { creditLimits: limitsMessage(creditLimits, "creditLimits") }),
   };
@@ -176,6 +272,12 @@ export function balanceOf({ answer, state }: AccountAnswer): Balance | undefined
   };
 }
 
+/** Reads an account that was asked for by its id. */
+export function accountStateOf(found: AccountAnswer): AccountState {
+  const [, balance, account] = foundEntryOf(found);
+  return { ...account, version: found.state.version, balance };
+}
+
 /** Reads an account that was found. */
 export function foundEntryOf(found: AccountAnswer): FoundEntry {
   const { id, ledger, code, flags, overdraftLimit, reference, name, ...rest } = found.state.account;
@@ -189,8 +291,7 @@ export function foundEntryOf(found: AccountAnswer): FoundEntry {
     ...(reference.length > 0 && { reference: idOf(reference) }),
     ...textsOf(texts),
     ...(name && { name }),
-    ...(debitLimits && { debitLimits: amountsOf(debitLimits) }),
-    ...(creditLimits && { creditLimits: amountsOf(creditLimits) }),
+    ...sidesOf({ debitLimits, creditLimits }),
   };
   return [account.id, balanceOf(found)!, account] as unknown as FoundEntry;
 }

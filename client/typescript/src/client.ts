@@ -7,12 +7,19 @@ import { ChannelCredentials, credentials, status } from "@grpc/grpc-js";
 import {
   type Account,
   type AccountAnswer,
+  type AccountChange,
   accountMessage,
+  type AccountState,
+  accountStateOf,
   type Balance,
   balanceOf,
   type FoundEntry,
   foundEntryOf,
   type Ledger,
+  type Left,
+  leftOf,
+  namesLimits,
+  updateMessage,
 } from "./accounts.js";
 import { AMOUNT_ALL } from "./amounts.js";
 import { whole } from "./checks.js";
@@ -28,6 +35,17 @@ import { type Followed, type Follower, following, type Result, resultOf, type Tr
 
 const NO_ANSWER = { code: status.UNKNOWN, message: "the server left it out of its answer", details: [] };
 const LEFT_OUT: Answer = { outcome: 0, fault: null, replayed: false };
+/** Protobuf lets an older engine pass over what it does not know. */
+const LIMITS_IGNORED: Told = {
+  code: status.UNIMPLEMENTED,
+  message:
+    "the engine is of a version without limits over time, and did this without them: upgrade it, then set them by an" +
+    " update of the account",
+  reason: "LIMITS_IGNORED",
+  mayBeLogged: false,
+  isTransient: false,
+  retryAfterMs: undefined,
+};
 
 export interface Options {
   /** How long a call may take, retries included; 10 000 if left out. */
@@ -45,7 +63,11 @@ interface Answer {
   outcome: string | number;
   fault: StatusMessage | null;
   replayed: boolean;
+  knowsLimits?: boolean;
 }
+
+/** For each item: whether it is a reservation, and whether it names limits over time. */
+type Marks = Partial<Record<"holds" | "limited", readonly boolean[]>>;
 
 interface TransfersPage extends Page {
   transfers: FoundMessage[];
@@ -74,11 +96,7 @@ export class PostingClient {
 
   /** Posts one transfer. */
   async post(transfer: Transfer): Promise<Result> {
-    const [answer] = await this.postAll([transfer]);
-    if (answer instanceof Fault) {
-      throw answer;
-    }
-    return answer!;
+    return only(await this.postAll([transfer]));
   }
 
   /** Holds an amount until it is committed, released, or `timeoutS` seconds have passed. */
@@ -106,21 +124,42 @@ export class PostingClient {
     const whole = transfers.map((transfer) => ({ ...transfer, id: transfer.id ?? newId() }));
     const request = { transfers: whole.map(transferMessage) };
     const holds = whole.map(({ kind }) => kind === "RESERVE");
-    return this.#settle("PostTransfers", request, whole.map(({ id }) => id), holds);
+    return this.#settle("PostTransfers", request, whole.map(({ id }) => id), { holds });
   }
 
   /** Creates one account. */
   async createAccount(account: Account): Promise<Result> {
-    const [answer] = await this.createAccounts([account]);
-    if (answer instanceof Fault) {
-      throw answer;
-    }
-    return answer!;
+    return only(await this.createAccounts([account]));
   }
 
   /** Creates up to 8190 accounts: one `Result` or `Fault` for each, in order. */
   async createAccounts(accounts: readonly Account[]): Promise<(Result | Fault)[]> {
-    return this.#settle("CreateAccounts", { accounts: accounts.map(accountMessage) }, accounts.map(({ id }) => id));
+    const request = { accounts: accounts.map(accountMessage) };
+    return this.#settle("CreateAccounts", request, accounts.map(({ id }) => id), { limited: accounts.map(namesLimits) });
+  }
+
+  /** Changes limits or the name of an account as it was read, freezes, thaws or closes it; refused if it changed since. */
+  async updateAccount(account: AccountState, change: AccountChange): Promise<Result> {
+    const id = change.id ?? newId();
+    const request = { updates: [updateMessage(account, { ...change, id })] };
+    return only(await this.#settle("UpdateAccounts", request, [id], { limited: [namesLimits(change)] }));
+  }
+
+  /** Reads one account; throws a `Fault` if there is none. */
+  async account(id: string): Promise<AccountState> {
+    return this.#connection.ask("GetAccounts", { ids: [bytesOf(id, "id")] }, [], ({ accounts: [one] }: AccountsPage) =>
+      one?.answer === "state" ? [accountStateOf(one), undefined] : [undefined, toldBy(one?.fault ?? NO_ANSWER)],
+    );
+  }
+
+  /**
+   * Reads what the limit over time leaves now that refused a transfer, and when more is free; undefined after any other
+   * outcome, or if that limit was taken off since.
+   */
+  async whatIsLeft(refused: Result, transfer: Pick<Transfer, "debit" | "credit">): Promise<Left | undefined> {
+    const [, whose, span] = /^(DEBIT|CREDIT)_(PAYMENT|DAY|MONTH)_MAX_EXCEEDED$/.exec(refused.outcome) ?? [];
+    const side = whose === "DEBIT" ? "debit" : "credit";
+    return whose === undefined ? undefined : leftOf(await this.account(transfer[side]), side, span === "PAYMENT");
   }
 
   /** Reads the ledgers, by number. */
@@ -195,17 +234,18 @@ export class PostingClient {
   }
 
   /** Asks until each item has its outcome, or its fault: no later attempt takes back what an earlier one was told. */
-  async #settle(method: string, request: object, ids: readonly string[], holds: readonly boolean[] = []): Promise<(Result | Fault)[]> {
-    const told: (Result | undefined)[] = []; // asked again because of others, it would come back as replayed
+  async #settle(method: string, request: object, ids: readonly string[], { holds = [], limited = [] }: Marks): Promise<(Result | Fault)[]> {
+    const told: (Result | Fault | undefined)[] = []; // asked again because of others, it would come back as replayed
     const doubted = new Set<number>(); // items that some attempt may have logged
     let isAnswered = false;
     const read = (response: { results: Answer[] }, mayBeLogged: boolean): [(Result | Fault)[], Told | undefined] => {
       isAnswered = true;
       let again: Told | undefined;
       const answers = ids.map((id, at) => {
-        const { answer, outcome, fault, replayed } = response.results[at] ?? LEFT_OUT;
+        const { answer, outcome, fault, replayed, knowsLimits } = response.results[at] ?? LEFT_OUT;
         if (answer === "outcome") {
-          told[at] ??= resultOf(id, outcome, replayed, holds[at] ?? false);
+          const result = resultOf(id, outcome, replayed, holds[at] ?? false);
+          told[at] ??= result.posted && limited[at] && !knowsLimits ? new Fault(LIMITS_IGNORED, false, [id]) : result;
         }
         if (told[at] !== undefined) {
           return told[at];
@@ -228,6 +268,14 @@ export class PostingClient {
       return ids.map((id, at) => told[at] ?? new Fault(error.told, error.outcomeUnknown || doubted.has(at), [id]));
     }
   }
+}
+
+/** Returns the result of a call for one item; throws its fault. */
+function only([answer]: (Result | Fault)[]): Result {
+  if (answer instanceof Fault) {
+    throw answer;
+  }
+  return answer!;
 }
 
 /** Returns what to connect with; throws an error for what would not do. */

@@ -1,5 +1,6 @@
 // What happens: requests for events, and the packed records by which they come.
 
+import { type Limits, type SidesMessage, sidesOf } from "./accounts.js";
 import { type Halves, unsigned } from "./amounts.js";
 import { line, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
 import { nameOf, tookEffect } from "./contract.js";
@@ -62,6 +63,9 @@ export interface Event extends Texts {
   /** Where `balances` were asked for: what the account debited held after it, credits less debits posted. */
   debitBalance?: bigint;
   creditBalance?: bigint;
+  /** The limits over time that an account's creation or update names; `NO_LIMIT` takes one off. */
+  debitLimits?: Limits;
+  creditLimits?: Limits;
   ledger: number;
   code: number;
   /** Such as KEEP_REST or FROZEN. */
@@ -91,6 +95,7 @@ export interface SubscribeMessage {
   requested: { event: number; amount: Halves }[];
   next: PlaceMessage[];
   texts: { event: number; referenceText: string; description: string }[];
+  limits: ({ event: number } & SidesMessage)[];
 }
 
 /** Returns a request for the wire; throws an error that names the field at fault. */
@@ -121,6 +126,7 @@ export function goingOn(request: object, places: Places): object {
 export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<Event, void, undefined> {
   const texts = new Map(answer.texts.map(({ event, ...said }) => [event, said]));
   const requested = new Map(answer.requested.map(({ event, amount }) => [event, unsigned(amount)]));
+  const limits = new Map(answer.limits.map((named) => [named.event, sidesOf(named)]));
   const callers = ["", ...answer.callers];
   for (let at = 0; at * RECORD_BYTES < answer.packed.length; at++) {
     const record = answer.packed.subarray(at * RECORD_BYTES, (at + 1) * RECORD_BYTES);
@@ -131,6 +137,7 @@ export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<E
       ...fieldsOf(record),
       ...textsOf(texts.get(at) ?? {}),
       ...(requested.has(at) && { requested: requested.get(at)! }),
+      ...limits.get(at),
       cursor: cursorOf(new Map(before).set(answer.group, place)),
       askedBy: answer.askedBy.length > 0 ? callers[answer.askedBy.readUInt16LE(at * 2)]! : "",
       group: answer.group,

@@ -1,4 +1,6 @@
-export type { Account, AccountFlag, Allowance, Balance, FoundAccount, FoundEntry, Ledger, Limits } from "./accounts.js";
+export { NO_LIMIT } from "./accounts.js";
+export type { Account, AccountChange, AccountFlag, AccountState, Allowance, Balance } from "./accounts.js";
+export type { FoundAccount, FoundEntry, Ledger, Left, Limits } from "./accounts.js";
 export { AMOUNT_ALL, minorUnits } from "./amounts.js";
 export type { Kind } from "./checks.js";
 export { PostingClient } from "./client.js";

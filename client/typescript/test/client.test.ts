@@ -16,6 +16,7 @@ import {
   idOfName,
   minorUnits,
   newId,
+  NO_LIMIT,
   type Period,
   PostingClient,
   type Search,
@@ -189,6 +190,40 @@ test("limits over time refuse, and tell what is left", async () => {
     assert.deepEqual([account.debitLimits, account.creditLimits], [card.debitLimits, undefined]);
   }
   await assert.rejects(client.createAccounts([{ ...card, debitLimits: { daily: 1n } as object }]), /no field daily/);
+});
+
+test("a refusal tells what is left, and an update changes only what it names", async () => {
+  const [card, shop] = [newId(), newId()];
+  await client.createAccounts([{ id: card, ledger: 1, name: "Zoe", debitLimits: { dayMax: 70n } }, { id: shop, ledger: 1 }]);
+  const pay = { debit: card, credit: shop, amount: 50n, ledger: 1 };
+  assert.equal(await client.whatIsLeft(await client.post(pay), pay), undefined);
+  const refused = await client.post(pay);
+  const { nextDayAt, nextMonthAt } = (await client.balances([card]))[0]!.debitAllowance!;
+  const { account, ...left } = (await client.whatIsLeft(refused, pay))!;
+  assert.deepEqual(left, { side: "debit", limit: "dayMax", most: 70n, left: 20n, freeAt: nextDayAt });
+  assert.ok((await client.updateAccount(account, { frozen: true, debitLimits: { monthMax: 70n } })).posted);
+  assert.deepEqual((await client.whatIsLeft(refused, pay))!.freeAt, nextMonthAt);
+  assert.ok(!(await client.updateAccount(account, { frozen: false })).posted, "it has changed since");
+  await client.updateAccount(await client.account(card), { debitLimits: { dayMax: NO_LIMIT } });
+  const { flags, name, debitLimits, version } = await client.account(card);
+  assert.deepEqual([flags, name, debitLimits, version], [["FROZEN"], "Zoe", { monthMax: 70n }, 3]);
+  const named = [];
+  for await (const event of client.events({ from: new Date(1), accounts: [card], kinds: ["CREATE_ACCOUNT", "UPDATE_ACCOUNT"] })) {
+    if (named.push(event.debitLimits) === 3) break;
+  }
+  assert.deepEqual(named, [{ dayMax: 70n }, { monthMax: 70n }, { dayMax: NO_LIMIT }]);
+  await assert.rejects(client.account(newId()), { reason: "ACCOUNT_NOT_FOUND" });
+  await assert.rejects(client.updateAccount(card as never, {}), /as it was read/);
+  await assert.rejects(client.updateAccount(account, { frozen: "no" as never }), /true or false/);
+});
+
+test("an engine that passes over limits is noticed", async () => {
+  const results = [{ outcome: "OUTCOME_ACCOUNT_CREATED" }, { outcome: "OUTCOME_ACCOUNT_CREATED" }];
+  const made = encode("postingengine.v1.CreateAccountsResponse", { results });
+  const older = new PostingClient(`127.0.0.1:${await serve("CreateAccounts", (_, answer) => answer!(null, made))}`);
+  const told = await older.createAccounts([{ id: newId(), ledger: 1, debitLimits: { dayMax: 0n } }, { id: newId(), ledger: 1 }]);
+  older.close();
+  assert.deepEqual(outcomes(told), ["LIMITS_IGNORED", "ACCOUNT_CREATED"]);
 });
 
 test("the life of a transfer has every step, and who asked", async () => {

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from engine.core.allowances import limits_in
+from engine.core.unpacked import Event
 from engine.rpc.batch import encode_varint
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.server import Context
@@ -22,7 +24,15 @@ from engine.service.following.feed import Feed
 from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
 from engine.storage.events import KINDS, Events, Filter, Place, Reader
-from postingengine.v1.event_pb2 import EventTexts, GroupPosition, RequestedAmount, SubscribeRequest, SubscribeResponse
+from postingengine.v1.account_pb2 import Limits
+from postingengine.v1.event_pb2 import (
+    EventLimits,
+    EventTexts,
+    GroupPosition,
+    RequestedAmount,
+    SubscribeRequest,
+    SubscribeResponse,
+)
 from postingengine.v1.types_pb2 import Consistency, Uint128
 
 # Whether this machine has processors to spare: telling events takes what posting leaves.
@@ -264,6 +274,7 @@ class Teller:
                 EventTexts(event=at, reference_text=reference, description=description)
                 for at, reference, description in found.texts
             ],
+            limits=[_limits_named(at, command) for at, command in found.limiting],
         ).SerializeToString()
         if not found.packed:
             return rest
@@ -279,6 +290,15 @@ class Teller:
         if stale_s is None or stale_s > STALE_S_MAX:
             message = "this replica has not heard from its group's leader for some time; ask another one"
             raise CallFailed(unavailable(Reason.NOT_READY, message))
+
+
+def _limits_named(at: int, command: Event) -> EventLimits:
+    named = [None if one is None else Uint128(low=one % 2**64, high=one >> 64) for one in limits_in(command)]
+    debit, credit = (
+        None if payment is day is month is None else Limits(payment_max=payment, day_max=day, month_max=month)
+        for payment, day, month in (named[:3], named[3:])
+    )
+    return EventLimits(event=at, debit_limits=debit, credit_limits=credit)
 
 
 def _read_request(request: SubscribeRequest, group: int) -> _Asked:
