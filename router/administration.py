@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
@@ -10,6 +10,7 @@ from engine.config import LimitsConfig
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.group_client import GroupClient
+from engine.rpc.process.process import installed_version
 from engine.rpc.security.callers import asker_of
 from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.day_report_pb2 import ReportDayRequest
@@ -21,6 +22,8 @@ from router.settings import LoggedSettings
 from router.survey import Survey
 
 M = TypeVar("M", bound=Message)
+VERSION: Final = installed_version()
+"""Read once: an upgrade changes what is installed, not what runs."""
 
 
 class Administration:
@@ -36,7 +39,7 @@ class Administration:
         survey, directory = self._survey, self._directory
         settings = LoggedSettings(survey, directory.config, lambda: directory.replicas.placed)
         return {
-            "DescribeCluster": self._handler(messages.DescribeClusterRequest, survey.describe),
+            "DescribeCluster": self._handler(messages.DescribeClusterRequest, self._describe),
             "ListOpen": self._handler(messages.ListOpenRequest, survey.list_open),
             "Audit": self._handler(messages.AuditRequest, survey.audit),
             "ReportHeat": self._handler(messages.ReportHeatRequest, survey.report_heat),
@@ -52,6 +55,13 @@ class Administration:
             "ReadSettings": self._handler(messages.ReadSettingsRequest, settings.read),
             "ChangeRoles": partial(self._change_roles, settings),
         }
+
+    async def _describe(
+        self, request: messages.DescribeClusterRequest, caller: Caller
+    ) -> messages.DescribeClusterResponse:
+        described = await self._survey.describe(request, caller)
+        described.router_version = VERSION
+        return described
 
     async def _change_roles(self, settings: LoggedSettings, request: bytes, context: ServerContext) -> bytes:
         """Change roles, and go by them from now on."""

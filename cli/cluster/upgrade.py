@@ -87,6 +87,8 @@ def upgrade(target: Target, only_checks: bool, restart: str | None) -> None:
         for group in described.groups:
             for one in group.replicas:
                 require_version(one, group.group, installed)
+        for router in config.routers:
+            require_router_version(router.grpc, target, installed)
     else:
         with target.connect() as server:
             _restart_all(server, target, config, shlex.split(restart or ""), installed)
@@ -122,8 +124,23 @@ def require_version(replica: ReplicaDescription, group: int, installed: str) -> 
     """Raise `EngineStopped` if a replica that was restarted runs other code than this command."""
     if replica.version not in {"", installed}:
         words = f"replica {replica.replica} of group {group} was restarted with version {replica.version}"
-        mend = "install that for whatever starts it, then run this again"
-        raise EngineStopped(ExitCode.INCOMPLETE, f"{words}, and this command is of {installed}: {mend}")
+        raise _other_code(words, installed)
+
+
+def require_router_version(address: str, target: Target, installed: str) -> None:
+    """The same of a router, once the deadline has passed: until then the one before it may still answer."""
+    until_s, request = time.monotonic() + target.deadline, DescribeClusterRequest(return_partial_success=True)
+    with Server(address, target.deadline, target.credentials()) as router:
+        while (runs := router.ask(router.admin.DescribeCluster, request).router_version) != installed:
+            if time.monotonic() > until_s:
+                version = f"version {runs}" if runs else "an older version"
+                raise _other_code(f"the router at {address} runs {version}", installed)
+            time.sleep(LOOK_S)
+
+
+def _other_code(words: str, installed: str) -> EngineStopped:
+    mend = "install that for whatever starts it, then run this again"
+    return EngineStopped(ExitCode.INCOMPLETE, f"{words}, and this command is of {installed}: {mend}")
 
 
 def _deciding(group: GroupDescription) -> list[str]:
@@ -177,6 +194,7 @@ def _restart_all(server: Server, target: Target, config: ClusterConfig, command:
     for number, router in enumerate(config.routers):
         _run([*command, "router", str(number), split_address(router.grpc)[0]])
         _until_there(router.grpc, target, "")
+        require_router_version(router.grpc, target, installed)
         say(f"router {number} is restarted")
 
 

@@ -5,10 +5,12 @@ from typing import Any
 
 import pytest
 
-from cli.cluster.upgrade import look_over, not_restarted, require_version
+from cli.cluster.upgrade import look_over, not_restarted, require_router_version, require_version
+from cli.options import Target
 from engine.exit_codes import EngineStopped
 from engine.rpc.process import process
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, ReplicaDescription
+from tests.scripted_admin import serving
 
 
 def group(*replicas: dict[str, Any], leader: str = "a") -> DescribeClusterResponse:
@@ -46,6 +48,15 @@ def test_what_would_be_refused_is_said_with_its_reason(described: DescribeCluste
     assert len(refused) == bool(sentence), refused
     assert sentence in "".join(refused)
     assert ["callers wait" in one for one in notes] == [True] * (len(described.groups[0].replicas) < 3)
+
+
+@pytest.mark.parametrize(("runs", "said"), [("1.2", "runs version 1.2, and this"), ("", "runs an older version")])
+def test_a_router_with_other_code_is_named(tmp_path: Path, runs: str, said: str) -> None:
+    target = Target(None, tmp_path, 0.3, None, None, None, None)
+    with serving({"DescribeCluster": DescribeClusterResponse(router_version=runs)}) as address:
+        require_router_version(address, target._replace(deadline=60), runs)
+        with pytest.raises(EngineStopped, match=said):
+            require_router_version(address, target, "1.3")
 
 
 def test_who_runs_for_longer_than_the_upgrade_took_was_not_restarted() -> None:
