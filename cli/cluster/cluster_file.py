@@ -145,16 +145,19 @@ def free_ports(count: int, taken: Collection[int] = (), after: int | None = None
     the first rows to try are those behind this port, so that whoever names one knows where all are.
     """
     for first in () if after is None else range(after + 1, min(after + BEHIND_MAX, 65536 - count) + 1):
-        if all(map(is_free, range(first, first + count))):
-            return list(range(first, first + count))
+        if _are_free(row := range(first, first + count), taken):
+            return list(row)
     # Not the ids' kind of randomness: it only keeps clusters that start together from trying the same ports.
     draw = random.SystemRandom()
     for _ in range(PORT_TRIES_MAX if count <= PORT_LAST - PORT_FIRST else 0):
         first = draw.randint(PORT_FIRST, PORT_LAST - count)
-        row = range(first, first + count)
-        if not any(one in row for one in taken) and all(map(is_free, row)):
+        if _are_free(row := range(first, first + count), taken):
             return list(row)
     raise EngineStopped(ExitCode.ADDRESS_IN_USE, f"no {count} ports in a row from {PORT_FIRST} to {PORT_LAST} are free")
+
+
+def _are_free(row: range, taken: Collection[int]) -> bool:
+    return not any(one in row for one in taken) and all(map(is_free, row))
 
 
 def is_free(port: int, host: str = LOOPBACK) -> bool:

@@ -24,7 +24,7 @@ from cli.output import json_option, print_json, print_table, say
 from cli.security.certs import certify_new_groups
 from cli.server import Server, require_complete
 from cli.values import NS_PER_S, id_text, time_text
-from engine.config import ClusterConfig, group_config, load_config, parse_config
+from engine.config import ClusterConfig, group_config, load_config, parse_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, Client, EventKind, Unavailable
 from postingengine.following import Wanted
@@ -109,13 +109,16 @@ def add_group(path: Path, splits: int, replicas: int) -> int:
 
 
 def write_group(path: Path, group: int, replicas: int, splits: int | None = None) -> None:
-    """Write one more group, on free ports of this machine, into a cluster's file.
+    """Write one more group, on free ports of this machine behind those that it has, into a cluster's file.
 
     splits: the group whose accounts it takes a half of; None: it has some. Raises `EngineStopped`, the file as it was.
     """
     config, text = load_config(path), path.read_text()
     taken = {int(number) for number in _PORT.findall(text)}  # nobody may listen there at this moment
-    addresses = map(loopback, free_ports(PORTS_A_REPLICA * replicas, taken))
+    last = split_address(config.groups[-1].replicas[-1].grpc)[1]
+    while last + 1 in taken:
+        last += 1
+    addresses = map(loopback, free_ports(PORTS_A_REPLICA * replicas, taken, after=last))
     section = group_lines(group, replicas, addresses, splits)
     new = _inserted(text, section)
     if new is None or not _is_added(config, new, path):

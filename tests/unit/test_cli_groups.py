@@ -27,6 +27,15 @@ def test_a_group_is_added_and_all_else_stays(tmp_path: Path) -> None:
     assert add_group(path, splits=0, replicas=1) == 3
 
 
+def test_new_groups_stay_in_the_range_that_the_first_port_begins(tmp_path: Path) -> None:
+    (first, *_) = cluster_file.free_ports(200)
+    write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(4, 7, routers=2, port=first))
+    for _ in range(2):
+        add_group(tmp_path / FILE_NAME, splits=0, replicas=3)
+    ports = [int(port) for port in re.findall(r"127\.0\.0\.1:(\d+)", (tmp_path / FILE_NAME).read_text())]
+    assert len(set(ports)) == len(ports) and set(ports) < set(range(first, first + 200))
+
+
 def test_a_new_group_gets_no_port_of_a_process_that_is_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(1, 1))
     path = tmp_path / FILE_NAME
