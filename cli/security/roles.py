@@ -70,9 +70,7 @@ def list_roles(cluster: ClusterReader, as_json: bool) -> None:
         print_json({"policy": policy, "roles": callers, "history": [_json(one, own) for one in changes]})
         return
     say(f"The policy is {policy}.")
-    for difference in cluster.description.differences:
-        if "roles" in difference:
-            say(f"But {difference}")
+    _say_exceptions(cluster)
     print_table(["caller", "roles"], list(callers.items()))
     if changes:
         say("")
@@ -123,6 +121,15 @@ def policy(cluster: ClusterReader, policy: str, as_json: bool) -> None:
     off: nobody asks. trial: it is served, logged and counted. enforced: it is denied.
     """
     _change(cluster, ChangeRolesRequest(policy=policy), as_json)
+    if policy == Policy.ENFORCED and not as_json:
+        _say_exceptions(cluster)
+
+
+def _say_exceptions(cluster: ClusterReader) -> None:
+    """Say where the policy does not hold."""
+    for difference in cluster.description.differences:
+        if "roles" in difference:
+            say(f"But {difference}")
 
 
 def _grants(cluster: ClusterReader, name: str, roles: tuple[str, ...], ledgers: tuple[str, ...]) -> list[RoleGrant]:

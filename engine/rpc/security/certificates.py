@@ -260,19 +260,21 @@ def security_of(config: ClusterConfig, name: str) -> Security | None:
 
 
 def unprotected(config: ClusterConfig) -> list[str]:
-    """Say that other machines may reach ports at which nobody asks who calls; nothing where none can."""
+    """Say that other machines may reach ports at which nobody asks who calls; of a cluster that looks closed, as it has
+    certificates, also where only this machine can."""
     is_secure = isinstance(config.security, SecurityConfig)
     if isinstance(config.security, SecurityConfig) and config.security.plain is PlainText.REFUSED:
         return []
     servers: list[tuple[str | None, ...]] = [(one.grpc, one.link) for one in config.routers]
     servers += [(one.grpc, one.link, one.callers) for group in config.groups for one in group.replicas]
     addresses = [address for served in servers for address in served if address is not None]
-    open_at = [address for address in addresses if not is_loopback(split_address(address)[0])]
+    open_at = [address for address in addresses if is_secure or not is_loopback(split_address(address)[0])]
     if not open_at:
         return []
     words = f"whoever reaches {open_at[0]}{' or others' * (len(open_at) > 1)} may post, as"
     if is_secure:
-        return [f"{words} ports still take plain text: take `plain` out of `security` once all callers speak TLS"]
+        mend = "take `plain` out of `security` once all callers speak TLS"
+        return [f"{words} ports still take plain text, for which roles do not count: {mend}"]
     return [f"{words} no port speaks TLS: keep them on a private network, or see `posting-engine certs`"]
 
 
