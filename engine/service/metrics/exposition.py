@@ -151,16 +151,24 @@ class NodeMetrics:
         self._ages, self._transit = ReservationAges(), TransitRows()
 
     async def collect(self) -> Iterable[Metric]:
-        """Return every metric of this replica; raises TimeoutError where the apply thread is too busy."""
-        async with asyncio.timeout(BOOK_S_MAX):
-            await counted(self._replica.machine.book)
-            await self._look_through(lambda: self._transit.look(self._replica.machine.book))
-            stale_ns = time.time_ns() - STALE_RESERVATION_S * NS_PER_S
-            await self._look_through(lambda: self._ages.look(self._replica.machine.book, stale_ns))
-            book = await self._replica.applier.run(self._read_book)
+        """Return every metric of this replica; of one that has too much to apply all but the book's, so that it is
+        seen to be behind. Raises TimeoutError where the apply thread stands still."""
+        applied_index = self._replica.machine.applied_index
+        try:
+            async with asyncio.timeout(BOOK_S_MAX):
+                await counted(self._replica.machine.book)
+                await self._look_through(lambda: self._transit.look(self._replica.machine.book))
+                stale_ns = time.time_ns() - STALE_RESERVATION_S * NS_PER_S
+                await self._look_through(lambda: self._ages.look(self._replica.machine.book, stale_ns))
+                book = await self._replica.applier.run(self._read_book)
+            of_book = [*self._of_books(book), *_of_heat(book.window)]
+        except TimeoutError:
+            if self._replica.machine.applied_index == applied_index:
+                raise
+            of_book = []
         own = (self._of_process(), self._of_log(), self._of_clocks(), self._of_queues())
         of_callers = (self._rules.metrics(), self._replica.place.caller_figures.metrics())
-        return list(chain(*own, self._of_books(book), _of_heat(book.window), *of_callers))
+        return list(chain(*own, of_book, *of_callers))
 
     async def _look_through(self, look: Callable[[], bool]) -> None:
         """Look at part after part, until that was the last one; on a busy machine whoever collects next goes on."""
