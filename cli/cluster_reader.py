@@ -477,7 +477,7 @@ class ReadingServer(Server):
             described = self.admin.DescribeCluster(request, timeout=timeout_s)
         except grpc.RpcError:
             return ()
-        away = _without_majority(described)
+        away = without_majority(described)
         found = tuple(one for one in described.unreachable if one.group in away)
         return found if len(away) < len(described.groups) else ()
 
@@ -500,7 +500,7 @@ def _sentences(missing: Iterable[UnreachableGroup]) -> str:
     return "; ".join(map(missing_sentence, missing))
 
 
-def _without_majority(described: DescribeClusterResponse) -> set[int]:
+def without_majority(described: DescribeClusterResponse) -> set[int]:
     """Return the groups of which at least half of the replicas are silent."""
     replicas = {group.group: [one.HasField("fault") for one in group.replicas] for group in described.groups}
     return {group for group, silent in replicas.items() if silent and 2 * sum(silent) >= len(silent)}

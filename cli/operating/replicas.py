@@ -4,6 +4,7 @@ import errno
 import shutil
 import socket
 import time
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -13,15 +14,18 @@ from click.core import ParameterSource
 from cli.cluster.cluster_file import FILE_NAME
 from cli.cluster.running import supervisor_of
 from cli.cluster.up import LOGS_FOLDER
+from cli.cluster_reader import without_majority
+from cli.operating.describe import voters_of
 from cli.options import folder_option, process_config_option, with_server
 from cli.output import say
-from cli.server import Server
+from cli.server import Server, missing_sentence
 from engine.config import group_config, load_config, replica_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.shown import as_text
 from postingengine.v1.admin_service_pb2 import (
     ChangeReplicasRequest,
     DescribeClusterRequest,
+    GroupDescription,
     ReplicaDescription,
     TransferLeadershipRequest,
 )
@@ -38,9 +42,9 @@ def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
 
     Each is in cluster.yml already, and its node runs. It gets a vote once it has what the leader has, and others lose
     theirs one by one, while the group serves. Interrupted, or ended early, it goes on when it is run again. Refused
-    where too few of REPLICAS are up.
+    where too few of REPLICAS are up, or have room.
     """
-    _replicas_of(server, group)
+    _require_room(_led_group(server, group), set(replicas))
     request = ChangeReplicasRequest(group=group, replicas=replicas)
     voters: tuple[str, ...] = ()
     waits_for, moved_s = "", time.monotonic()
@@ -61,18 +65,36 @@ def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
         time.sleep(PAUSE_S)
 
 
-def _replicas_of(server: Server, group: int) -> list[ReplicaDescription]:
-    """Return what a group's replicas say; raises `EngineStopped` for a standby's, as no leader will ever answer."""
+def _led_group(server: Server, group: int) -> GroupDescription:
+    """Return what a group's replicas say; raises `EngineStopped` where it is in vain to wait for a leader."""
     described = server.ask(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
-    found = [one for each in described.groups if each.group == group for one in each.replicas]
-    if any(one.HasField("standby") for one in found):
+    found = next((one for one in described.groups if one.group == group), GroupDescription(group=group))
+    if any(one.HasField("standby") for one in found.replicas):
         raise EngineStopped(ExitCode.REFUSED, "nobody leads or votes in a standby: promote it first")
+    for missing in described.unreachable:
+        if missing.group == group and group in without_majority(described):
+            raise EngineStopped(ExitCode.UNREACHABLE, f"nothing is changed: {missing_sentence(missing)}")
     return found
+
+
+def _require_room(group: GroupDescription, wanted: Collection[str]) -> None:
+    """Raise `EngineStopped` if the group does without its full disks now, and would need one of them."""
+    short = {one.replica: one.shortage for one in group.replicas if one.shortage}
+
+    def needs_one(voters: Collection[str]) -> bool:
+        return 2 * sum(one in short for one in voters) >= len(voters)
+
+    if needs_one(wanted) and not needs_one(voters_of(group)):
+        name = min(short.keys() & wanted)
+        words = f"nothing is changed: group {group.group} would need replica {name} for each write"
+        raise EngineStopped(ExitCode.REFUSED, f"{words}, and {short[name]}")
 
 
 # `posting-engine lead`: let another replica lead its group.
 
 LEADER_PAUSE_S: Final = 0.2
+SILENT: Final = (" to be up", " to answer")
+"""How `waits_for` ends where the leader does not hear the replica."""
 
 
 @click.command()
@@ -83,20 +105,37 @@ def lead(server: Server, replica: str, group: int) -> None:
     """Let REPLICA lead its group, before its leader's machine is worked on for example.
 
     It takes over within milliseconds once it can serve. Until then the present leader leads on, and this command says
-    what it waits for. It ends when that has not changed for as long as --deadline.
+    what it waits for. It ends when that has not changed for as long as --deadline. Refused where REPLICA is down, or
+    has a full disk, a wrong clock or damage while another one has not.
     """
-    named = next((one for one in _replicas_of(server, group) if one.replica == replica), ReplicaDescription())
-    hand_over(server, replica, group)
+    found = _led_group(server, group)
+    voters = voters_of(found)
+    unfit = _unfit(next((one for one in found.replicas if one.replica == replica), ReplicaDescription()))
+    others = (one for one in found.replicas if one.version and one.replica in voters)
+    if unfit and found.leader != replica and not all(map(_unfit, others)):
+        raise EngineStopped(ExitCode.REFUSED, f"replica {replica} of group {group} is not made its leader: {unfit}")
+    if voters and replica not in voters and any(one.replica == replica for one in found.replicas):
+        mend = f"it gets one by `posting-engine replicas {' '.join([*voters, replica])} --group {group}`"
+        raise EngineStopped(ExitCode.REFUSED, f"replica {replica} of group {group} has no vote: {mend}")
+    hand_over(server, replica, group, is_starting=False)
     say(f"Replica {replica} leads group {group}.")
-    if unfit := named.shortage or named.clock_warning:
-        say(f"note: it hands over again as soon as another one is better off: {unfit}")
+    if unfit:
+        say(f"note: {unfit}")
 
 
-def hand_over(server: Server, replica: str, group: int) -> None:
-    """Return once a replica leads its group; raise `EngineStopped` (REFUSED) where nothing brings it nearer to that."""
+def _unfit(replica: ReplicaDescription) -> str:
+    return replica.shortage or replica.clock_warning or replica.damage
+
+
+def hand_over(server: Server, replica: str, group: int, *, is_starting: bool = True) -> None:
+    """Return once a replica leads its group; raise `EngineStopped` (REFUSED) where nothing brings it nearer to that.
+    is_starting: it is waited for also while its leader does not hear it."""
     request = TransferLeadershipRequest(group=group, replica=replica)
     waits_for, moved_s = "", time.monotonic()
     while (told := server.ask(server.admin.TransferLeadership, request)).leader != replica:
+        if told.waits_for.endswith(SILENT) and not is_starting:
+            words = f"replica {replica} of group {group} did not take over, as replica {told.leader}, which leads on"
+            raise EngineStopped(ExitCode.REFUSED, f"{words}, does not hear it: start it, or see `describe`")
         if told.waits_for != waits_for:
             waits_for, moved_s = told.waits_for, time.monotonic()
             if waits_for:

@@ -5,6 +5,8 @@ import json
 import msgspec
 import pytest
 
+from cli.operating.replicas import hand_over
+from cli.server import Server
 from engine.exit_codes import ExitCode
 from tests.chaos.processes import Cluster, run
 
@@ -27,9 +29,8 @@ def test_a_leader_without_room_lets_one_lead_that_has_some(cluster: Cluster) -> 
     cluster.until_level()
     assert "the disk of" in cluster.described()["a"]["shortage"]
 
-    led = run("lead", "a", *server)
-    assert led.returncode == 0, led.stderr + cluster.outputs()
-    assert "note: it hands over again" in led.stdout
+    with Server(cluster.router, float(WAIT_S)) as router:  # as an election may; `lead` would refuse
+        hand_over(router, "a", 0)
     posted = run("post", "name:a", "name:b", "1.00", *server)
     assert posted.returncode == 0, posted.stderr + cluster.outputs()
     assert cluster.leader() != "a"
@@ -41,7 +42,7 @@ def test_a_replica_that_is_down_does_not_lead(cluster: Cluster) -> None:
     leader = cluster.leader()
     down = next(name for name in cluster.replicas if name != leader)
     cluster.kill(down)
-    refused = run("lead", down, "--server", cluster.router, "--deadline", "3")
+    refused = run("lead", down, "--server", cluster.router, "--deadline", "3600")
     assert refused.returncode == ExitCode.REFUSED
     assert f"replica {down} of group 0 did not take over" in refused.stderr
     described = json.loads(run("describe", "--server", cluster.router, "--json").stdout)

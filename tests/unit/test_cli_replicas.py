@@ -5,11 +5,12 @@ from postingengine.v1.admin_service_pb2 import ChangeReplicasResponse, ReplicaDe
 from tests.scripted_admin import described, leader, run
 
 DEADLINE = ("--deadline", "0.5")
+LED = {"DescribeCluster": described(leader(0))}
 
 
 def test_a_change_ends_once_nothing_is_left_to_do() -> None:
     done = ChangeReplicasResponse(replicas=["a", "b", "c"])
-    assert run("replicas", {"ChangeReplicas": done}, "a", "b", "c") == (
+    assert run("replicas", {**LED, "ChangeReplicas": done}, "a", "b", "c") == (
         "group 0 is decided by a, b, c\n",
         ExitCode.OK,
     )
@@ -17,7 +18,7 @@ def test_a_change_ends_once_nothing_is_left_to_do() -> None:
 
 def test_a_change_that_does_not_go_on_ends_and_can_be_repeated() -> None:
     stuck = ChangeReplicasResponse(replicas=["a"], waits_for="b to catch up: it has record 3 of 9")
-    assert run("replicas", {"ChangeReplicas": stuck}, "a", "b", *DEADLINE) == (
+    assert run("replicas", {**LED, "ChangeReplicas": stuck}, "a", "b", *DEADLINE) == (
         "group 0 is decided by a\n",
         ExitCode.REFUSED,
     )
