@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
+from engine.core.allowances import with_limits
 from engine.core.chains.driver import Facts, next_steps
 from engine.core.chains.plan import Chain, Original, Plan, Side, chain_of, lay_out, lay_out_alone
 from engine.core.chains.states import ChainState, Order, Step
@@ -21,6 +22,7 @@ from engine.core.placement import slot_of
 from engine.core.records import AMOUNT_ALL, RECORD, AccountFlag, Flag, Kind
 from engine.core.settings import Ledger, Settings, SlotRange
 from engine.core.split.buckets import bucket_row
+from engine.core.unpacked import Event, pack
 from engine.service.api.buckets import states_of
 from engine.storage.folder import Identity, open_folder
 from engine.storage.journal.step_rows import times_brought
@@ -61,6 +63,12 @@ def group_of(account: bytes) -> int:
     return next(one.group for one in SETTINGS.slots if one.first <= slot <= one.last)
 
 
+def limiting(account: bytes, ledger: int = 1) -> Event:
+    """Return an account's first update, with limits over time that histories come upon."""
+    update = Event(b"u" + account[1:], Kind.UPDATE_ACCOUNT, account, amount=50, ledger=ledger, timeout_or_version=1)
+    return with_limits(update, (50, 150, 900, None, 200, None))
+
+
 class Sent(NamedTuple):
     """A leg that others may follow."""
 
@@ -97,6 +105,12 @@ class World:
                 self._local()
             else:
                 self._drive()
+
+    def limit(self) -> None:
+        """Give all accounts limits over time; those that are split refuse them."""
+        for group, accounts in self.accounts.items():
+            rows = b"".join(map(pack, map(limiting, accounts)))
+            self.log(group, record_of(np.frombuffer(rows, RECORD), self._tick()))
 
     def group_of(self, account: bytes) -> int:
         """The group that has an account now."""

@@ -1,5 +1,5 @@
-"""The power goes off under a store that saves steps of cross-group chains: every image opens at a saved moment, goes on
-to the same hash, and is verified from genesis."""
+"""The power goes off under a store that saves steps of cross-group chains, and limits over time: every image opens at a
+saved moment, goes on to the same hash, and is verified from genesis."""
 
 import os
 import pickle
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from engine.core.days import DAY_NS
 from engine.storage.verify.verify import verify
 from tests.chaos.recorded_writes import Recording, build_recorder
 from tests.step_histories import Logged, opened_group, world
@@ -17,13 +18,20 @@ from tests.storage_histories import TINY
 
 GROUP = 0
 RECORDS = 90
+DAYS = 3
 IMAGES = int(os.environ.get("IMAGES", "12"))
 PROCESS_S_MAX = 300
 
 
 @pytest.fixture(scope="module")
 def log(tmp_path_factory: pytest.TempPathFactory) -> list[Logged]:
-    with world(tmp_path_factory.mktemp("world"), seed=5, records=RECORDS, splits=True) as lived:
+    with world(tmp_path_factory.mktemp("world"), seed=3, records=0, splits=True) as lived:
+        lived.limit()
+        for _ in range(DAYS):
+            lived.run(RECORDS // DAYS)
+            lived.time_ns += DAY_NS
+        lived.machines[GROUP].save()
+        assert any(len(block.origins) for block in lived.machines[GROUP].store.journal.blocks_from(0))
         return lived.logs[GROUP]
 
 

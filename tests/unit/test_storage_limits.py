@@ -26,7 +26,7 @@ from engine.storage.verify.derived import check_checkpoint
 from engine.storage.verify.verify import verify
 from tests.archives import back_up
 from tests.seeds import seeds
-from tests.step_histories import GROUPS, World, opened_group
+from tests.step_histories import GROUPS, World, limiting, opened_group
 from tests.storage_histories import (
     GENESIS_NS,
     IDENTITY,
@@ -41,16 +41,9 @@ from tests.storage_histories import (
     settings_record,
 )
 
-LIMITS = (50, 150, 900, None, 200, None)
-
 
 def record(events: Iterable[Event], time_ns: int = GENESIS_NS) -> bytes:
     return record_of(as_words(b"".join(map(pack, events))), time_ns)
-
-
-def limiting(account: bytes, ledger: int = 1) -> Event:
-    update = Event(b"u" + account[1:], Kind.UPDATE_ACCOUNT, account, amount=50, ledger=ledger, timeout_or_version=1)
-    return with_limits(update, LIMITS)
 
 
 def counted(machine: StateMachine) -> object:
@@ -130,8 +123,7 @@ def test_what_counts_between_groups_is_rolled_forward_and_verified(tmp_path: Pat
     with ExitStack() as stack:
         machines = [stack.enter_context(opened_group(tmp_path / str(group), group, ROOMY)) for group in range(GROUPS)]
         world = World(machines, seed)
-        for group, accounts in world.accounts.items():
-            world.log(group, record(map(limiting, accounts)))
+        world.limit()
         for _ in range(5):
             world.run(25)
             world.time_ns += DAY_NS
