@@ -32,9 +32,9 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.allowances import COUNTED, DAY, MONTH, UNTIL
+from engine.core.allowances import COUNTED, DAY, MONTH, SINCE, UNTIL
 from engine.core.cuts import ENGINES_OWN, Relaid, noting_cuts
-from engine.core.days import Calendar, DayEnds, periods_at
+from engine.core.days import DayEnds, Days, day_begins, month_ends, periods_at
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     ALLOWANCE_COUNT,
@@ -344,9 +344,13 @@ class Book:
         """Return a view, shape (allowance_count, 16), valid until the next record is applied."""
         return self.tables.allowances[: self.allowance_count]
 
+    @property
+    def _calendar(self) -> tuple[Days, DayEnds | None]:
+        return Days() if self.settings is None else self.settings.days, self.day_ends
+
     def periods_at(self, time_ns: int) -> tuple[int, int]:
         """Return when the business day ends that is open at a time, and its month."""
-        return periods_at(Calendar() if self.settings is None else self.settings.days.calendar, self.day_ends, time_ns)
+        return periods_at(*self._calendar, time_ns)
 
     def set_time(self, time_ns: int) -> None:
         """Tell the kernel when it is, for allowances: one time for all rows of a record."""
@@ -357,11 +361,15 @@ class Book:
             self._today = range(time_ns, ends[0] + 1)
 
     def follow_calendar(self, time_ns: int) -> None:
-        """Let the days and months that go on end by a calendar that was just changed: what counts in them stays."""
+        """Let days and months end by a calendar that was just changed: what counts in them stays. Each month remains
+        the month that it was, and no day outlasts it. A day that was over goes on if it began in what is today now."""
         self._today, rows = range(0), self.allowance_rows()
         if len(rows):
-            for period, until_ns in zip((DAY, MONTH), self.periods_at(time_ns), strict=True):
-                rows[rows[:, period + UNTIL] >= time_ns, period + UNTIL] = until_ns
+            before, which = np.unique(rows[:, MONTH + UNTIL], return_inverse=True)
+            months = [month_ends(*self._calendar, until_ns) for until_ns in before.tolist()]
+            rows[:, MONTH + UNTIL] = np.array(months, np.uint64)[which]
+            today = (rows[:, DAY + UNTIL] >= time_ns) | (rows[:, DAY + SINCE] >= day_begins(*self._calendar, time_ns))
+            rows[today, DAY + UNTIL] = np.minimum(rows[today, MONTH + UNTIL], np.uint64(self.periods_at(time_ns)[0]))
             self.tables.dirty_accounts[:] = 1
 
     def account_rows(self) -> Words:
@@ -462,6 +470,7 @@ class Book:
 
     def adopt_settings(self, settings: Settings) -> None:
         """Take over checked settings: ledgers, slot map, seed. (`apply_settings` is the logged way.)"""
+        self._today = range(0)
         owners = np.array(group_of_slots(settings), np.int64)
         ledgers = np.array(sorted(ledger.ledger for ledger in settings.ledgers), np.uint64)
         reseeded = settings.hash_seed != self.hash_seed

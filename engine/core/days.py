@@ -8,7 +8,7 @@ Callers date a transfer by a time, or by a date, which is midnight UTC. A date m
 wherever its zone has its midnight.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from datetime import date
 from typing import Final
 
@@ -101,8 +101,9 @@ class DayEnds(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set 
     """(day, seconds), ascending: from that day on, each ends so long behind the midnight UTC that begins its date."""
 
 
-def periods_at(calendar: Calendar, ends: DayEnds | None, time_ns: int) -> tuple[int, int]:
+def periods_at(days: Days, ends: DayEnds | None, time_ns: int) -> tuple[int, int]:
     """Return the last nanosecond of the business day that is open at a time, and of the last one of its month."""
+    calendar = days.calendar
     shifts = ends.shifts if ends is not None and ends.shifts else ((0, calendar.ends * 60),)
 
     def cut_ns(day: int) -> int:
@@ -110,11 +111,29 @@ def periods_at(calendar: Calendar, ends: DayEnds | None, time_ns: int) -> tuple[
         return (day - _EPOCH) * DAY_NS + seconds * 10**9 - 1
 
     day = time_ns // DAY_NS + _EPOCH - 2  # no zone is two days behind
+    if days.last.cut_ns < time_ns:  # a closed day is over, though a later calendar may say otherwise
+        day = max(day, days.last.day + 1)
     while cut_ns(day) < time_ns or not calendar.has_business(day):
         day += 1
     month = date.fromordinal(day).month
     rest = (one for one in range(day, day + 31) if date.fromordinal(one).month == month)
     return cut_ns(day), cut_ns(max(filter(calendar.has_business, rest)))
+
+
+def day_begins(days: Days, ends: DayEnds | None, time_ns: int) -> int:
+    """Return the first nanosecond of the business day that is open at a time; that time, until a zone's are logged."""
+    if ends is None and days.calendar.zone != "UTC":
+        return time_ns
+    until_ns, _ = periods_at(days, ends, time_ns)
+    first_ns = days.last.cut_ns + 1
+    return bisect_left(range(time_ns), until_ns, first_ns, key=lambda at_ns: periods_at(days, ends, at_ns)[0])
+
+
+def month_ends(days: Days, ends: DayEnds | None, until_ns: int) -> int:
+    """Return the last nanosecond of the month that by another calendar lasts until a time: both share its middle."""
+    if until_ns <= days.last.cut_ns:
+        return until_ns
+    return periods_at(days, ends, max(0, until_ns - 15 * DAY_NS))[1]
 
 
 def days_behind(days: Days, change: CloseDay | SetCalendar, time_ns: int) -> Days:

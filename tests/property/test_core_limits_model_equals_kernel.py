@@ -2,13 +2,14 @@
 and what they count is what the history adds up to."""
 
 from collections import Counter
+from datetime import UTC, datetime
 from random import Random
 
 import msgspec
 import pytest
 
 from engine.core.allowances import NO_LIMIT, with_limits
-from engine.core.days import DAY_NS, Calendar, DayEnds
+from engine.core.days import DAY_NS, Calendar, CloseDay, ClosedDay, DayEnds, SetCalendar
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.records import TURN, Kind
@@ -116,6 +117,52 @@ def test_every_refusal_is_reached_and_the_same_in_both() -> None:
 @pytest.mark.long
 def test_many_histories_are_the_same_in_both() -> None:
     play(range(100), history)
+
+
+@pytest.mark.parametrize(
+    ("limits", "story"),
+    [
+        pytest.param((None, None, 10), "05-05T10 yes; 05-30T10 weekend; 06-10T10 yes; 06-30T10 no", id="ends sooner"),
+        pytest.param((None, None, 10), "05-05T10 yes; 05-31T19 at18; 06-01T10 yes; 06-30T10 no", id="ends earlier"),
+        pytest.param((None, None, 10), "05-05T09 at18; 05-05T10 yes; 05-31T19 at24; 05-31T20 no", id="ends later"),
+        pytest.param((None, None, 10), "05-05T09 at18; 05-31T19 yes; 05-31T20 at24; 06-01T10 no", id="has begun"),
+        pytest.param((None, 10, None), "05-05T09 at18; 05-06T10 yes; 05-06T19 at24; 05-06T20 no", id="day ends later"),
+        pytest.param((None, 10, None), "05-05T10 yes; 05-06T10 at18; 05-06T11 yes; 05-06T12 no", id="day stays over"),
+        pytest.param((None, 10, 10), "05-31T10 yes; 05-31T19 at18; 05-31T20 yes; 06-02T10 no", id="day with month"),
+        pytest.param((None, 10, None), "05-05T20 yes; 05-06T10 tokyo; 05-06T10 told; 05-06T11 yes", id="zone"),
+        pytest.param((None, 10, 10), "05-31T09 at18; 05-31T10 yes; 05-31T19 close; 05-31T20 at24; 05-31T21 yes"),
+        pytest.param((None, 10, None), "05-05T09 at18; 05-05T19 close; 05-05T20 yes; 05-05T21 at24; 05-06T10 no"),
+    ],
+)
+def test_a_changed_calendar_neither_gives_a_day_or_month_twice_nor_takes_one(
+    limits: tuple[int | None, ...], story: str
+) -> None:
+    """story: when the calendar changes, and whether all that is allowed can be paid."""
+
+    def ns(text: str) -> int:
+        return int(datetime.fromisoformat(f"2026-{text}").replace(tzinfo=UTC).timestamp()) * SECOND
+
+    calendars = {
+        "weekend": Calendar(weekend=(6, 7)),
+        "at18": Calendar(ends=18 * 60),
+        "at24": Calendar(),
+        "tokyo": Calendar(zone="Asia/Tokyo", ends=18 * 60),
+    }
+    twins, (card, shop) = Twins(), HERE[3:5]
+    twins.settings(settings(), ns("04-01"))
+    made = [Event(name, Kind.CREATE_ACCOUNT, ledger=1) for name in (card, shop)]
+    twins.apply([with_limits(made[0], (*limits, None, None, None)), made[1]], ns("04-01"))
+    for number, (time, word) in enumerate(map(str.split, story.split(";")), 1):
+        if word in calendars:
+            twins.change(SetCalendar(msgspec.structs.replace(calendars[word], version=number)), ns(time))
+        elif word == "close":
+            day = datetime.fromisoformat(f"2026-{time}").toordinal()
+            twins.change(CloseDay(ClosedDay(day, ns(f"{time[:5]}T18") - 1)), ns(time))
+        elif word == "told":
+            twins.change(DayEnds(((0, 9 * 3600),)), ns(time))
+        else:
+            payment = Event(bytes([number]) * 16, Kind.POST, card, shop, 10, ledger=1)
+            assert (twins.apply_unchecked([payment], ns(time)) == [Outcome.POSTED]) == (word == "yes"), time
 
 
 @pytest.mark.parametrize("seed", seeds(2, 30))

@@ -11,7 +11,7 @@ import pytest
 
 from engine.core.allowances import NO_LIMIT, allowance_in, is_limit, limits_in, with_limits, without_limits
 from engine.core.book import CHUNK_ROWS
-from engine.core.days import DAY_NS, Calendar, DayEnds, periods_at
+from engine.core.days import DAY_NS, Calendar, DayEnds, Days, periods_at
 from engine.core.records import Kind, as_words
 from engine.core.unpacked import Event, pack
 from engine.exit_codes import EngineStopped
@@ -70,7 +70,7 @@ def test_days_end_for_limits_when_they_do_for_closing_though_apply_knows_no_zone
     ends = None if zone == "UTC" else day_ends(calendar, 2024)
     for time_ns in (GENESIS_NS + random.randrange(9000 * DAY_NS) for _ in range(100)):
         cut_ns = ending(calendar, business_day_at(calendar, time_ns)).cut_ns
-        assert [periods_at(calendar, ends, at)[0] == cut_ns for at in (time_ns, cut_ns, cut_ns + 1)] == [
+        assert [periods_at(Days(calendar), ends, at)[0] == cut_ns for at in (time_ns, cut_ns, cut_ns + 1)] == [
             True,
             True,
             False,
@@ -82,8 +82,8 @@ def test_a_weekend_at_the_end_of_a_month_belongs_to_the_next() -> None:
         return int(datetime(2026, month, day, tzinfo=UTC).timestamp()) * 10**9
 
     calendar = Calendar(weekend=(6, 7))
-    assert periods_at(calendar, None, ns(5, 5)) == (ns(5, 6) - 1, ns(5, 30) - 1)
-    assert periods_at(calendar, None, ns(5, 30)) == (ns(6, 2) - 1, ns(7, 1) - 1)
+    assert periods_at(Days(calendar), None, ns(5, 5)) == (ns(5, 6) - 1, ns(5, 30) - 1)
+    assert periods_at(Days(calendar), None, ns(5, 30)) == (ns(6, 2) - 1, ns(7, 1) - 1)
 
 
 @pytest.mark.parametrize("seed", seeds(1, 8))

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from engine.core.allowances import COUNTED, NO_LIMIT, Allowance, Period, limits_in
-from engine.core.days import Calendar, DayEnds, periods_at
+from engine.core.days import DayEnds, Days, day_begins, month_ends, periods_at
 from engine.core.log_record import FORMAT_VERSION, RULES_2
 from engine.core.model.state import Account, Stored
 from engine.core.outcomes import Outcome, took_effect
@@ -442,9 +442,11 @@ class Rules:
         sides = [(side, name, self.accounts[name]) for side, name in enumerate(names or ())]
         return [(side, name, one, allowance) for side, name, one in sides if (allowance := one.allowances[side])]
 
+    def _calendar(self) -> tuple[Days, DayEnds | None]:
+        return Days() if self.settings is None else self.settings.days, self.day_ends
+
     def _periods(self) -> tuple[int, int]:
-        calendar = Calendar() if self.settings is None else self.settings.days.calendar
-        return periods_at(calendar, self.day_ends, self.time)
+        return periods_at(*self._calendar(), self.time)
 
     def count(self, names: Iterable[bytes] | None, amount: int, undecided: int = 0) -> None:
         """Count a payment on its accounts, in a new day and month if the last ones are over."""
@@ -452,8 +454,8 @@ class Rules:
             limits, day, month, waiting = allowance
             if self.time > day.until_ns:
                 day = Period(0, self.time, self._periods()[0])
-            if self.time > month.until_ns:
-                month, waiting = Period(0, self.time, self._periods()[1]), 0
+                if self.time > month.until_ns:
+                    month, waiting = Period(0, self.time, self._periods()[1]), 0
             day, month = (one._replace(spent=(one.spent + amount) % _U128) for one in (day, month))
             account.allow(side, Allowance(limits, day, month, (waiting + undecided) % _U128))
 
@@ -497,14 +499,16 @@ class Rules:
         return rows
 
     def follow_calendar(self) -> None:
-        """Let the days and months that go on end by a calendar that was just changed."""
+        """Let days and months end by a calendar that was just changed. Each month remains the month that it was, and no
+        day outlasts it. A day that was over goes on if it began in what is today now."""
+        since_ns, until_ns = day_begins(*self._calendar(), self.time), self._periods()[0]
         for account in self.accounts.values():
             for side, allowance in enumerate(account.allowances):
                 if allowance is not None:
-                    day, month = (
-                        one._replace(until_ns=until_ns) if one.until_ns >= self.time else one
-                        for one, until_ns in zip((allowance.day, allowance.month), self._periods(), strict=True)
-                    )
+                    _, day, month, _ = allowance
+                    month = month._replace(until_ns=month_ends(*self._calendar(), month.until_ns))
+                    if day.until_ns >= self.time or day.since_ns >= since_ns:
+                        day = day._replace(until_ns=min(until_ns, month.until_ns))
                     account.allow(side, allowance._replace(day=day, month=month))
 
     # Accounts ---------------------------------------------------------------------------------------------------------

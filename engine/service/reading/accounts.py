@@ -172,7 +172,7 @@ def _tell_allowance(state: AccountState, side: int, own: allowances.Allowance, n
         spent_today=uint128(spent["day_max"]),
         spent_this_month=uint128(spent["month_max"]),
         next_day_at=ends_ns[0] + 1,
-        next_month_at=ends_ns[1] + 1,
+        next_month_at=max(ends_ns[1], own.month.until_ns) + 1,
     )
     account, balances = state.account, state.balances
     named = Limits(**{name: uint128(most) for name, most in limits.items()})
