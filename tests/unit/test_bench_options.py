@@ -43,7 +43,7 @@ def test_what_makes_no_sense_is_refused_at_once(options: list[str], words: str, 
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        (["--server", free_address()], "gave no answer within 10 s"),
+        pytest.param(["--server", free_address()], "gave no answer within 10 s", marks=pytest.mark.long, id="silent"),
         (["--tigerbeetle", "/nowhere/tigerbeetle"], "/nowhere/tigerbeetle is no program that you may run"),
         (["--report", "/proc/report"], "/proc/report"),
     ],

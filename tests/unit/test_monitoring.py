@@ -176,6 +176,7 @@ async def use(cluster: Running) -> None:
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.long
 async def test_a_real_prometheus_finds_figures_for_each_panel_and_no_false_alarm(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     program("prometheus")
