@@ -41,6 +41,8 @@ class ReplicaStatus(NamedTuple):
     """The last log index known to be durable there."""
     heard_s: float
     """Seconds since it was last heard from; 0 for oneself."""
+    is_earlier: bool = False
+    """Whether it greeted last as a release that stops at accounts' names and limits over time."""
 
 
 class ChangeRefused(Exception):

@@ -10,7 +10,7 @@ from typing import Final
 
 from engine.core.beside import FIRST_VERSION, Beside, SetBeside, composed, newer
 from engine.core.settings_change import encode_change
-from engine.rpc.faults import CallFailed, Logged, fate_unknown
+from engine.rpc.faults import CallFailed, Logged, Reason, fate_unknown, refused
 from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
 from postingengine.v1.account_pb2 import Account, AccountResult, AccountUpdate
@@ -21,16 +21,30 @@ ACCOUNTS_PER_RECORD_MAX: Final = 2048
 _UNNAMED: Final = "the accounts are there, but perhaps not their names; ask again with the same ids"
 
 
+def require_upgraded(replica: Replica) -> None:
+    """Raise `CallFailed` while a replica of the group would stop at a new name, or at limits over time."""
+    if earlier := _earlier(replica):
+        whose = f"replica {earlier[0]} of group {replica.place.group}"
+        message = f"{whose} is of a release without names and limits: finish `posting-engine upgrade`, and ask again"
+        raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
+
+
+def _earlier(replica: Replica) -> list[str]:
+    return [one.replica for one in replica.log.status().peers if one.is_earlier]
+
+
 async def note_created(
     replica: Replica, accounts: Sequence[Account], results: Sequence[AccountResult], identity: str, deadline_s: float
 ) -> None:
-    """Log what stands beside accounts that are there; raises `CallFailed`."""
+    """Log what stands beside accounts that are there; raises `CallFailed`. In the middle of an upgrade they are made
+    without it, whoever leads: commands of every day name accounts, and must neither fail nor stop a replica."""
     values = {
         one.id: Beside(FIRST_VERSION, composed(one.name), one.kept_by)
         for one, result in zip(accounts, results, strict=True)
         if (one.name or one.kept_by) and result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED
     }
-    await _log(replica, values, identity, deadline_s)
+    if values and not _earlier(replica):
+        await _log(replica, values, identity, deadline_s)
 
 
 async def note_updated(

@@ -9,6 +9,8 @@ import grpc
 import pytest
 
 from engine.core.outcomes import Outcome
+from engine.replication.interface import ReplicaStatus, Role
+from engine.replication.single import SingleLog
 from engine.rpc.faults import fault_of, fault_of_error
 from engine.storage.views.views import Views
 from postingengine.v1 import admin_service_pb2 as admin
@@ -254,6 +256,27 @@ async def test_overdraft_and_closing_go_through_updates(node: Node) -> None:
     read = await node.posting.GetAccounts(posting.GetAccountsRequest(ids=[BOB], consistency=STALE), timeout=5)
     assert signed(read.accounts[0].state.balances.available) == 0
     assert read.accounts[0].state.version == 2
+
+
+async def test_nothing_is_logged_of_names_and_limits_while_a_replica_would_stop_at_them(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    card, status = identity(7), SingleLog.status
+    earlier = ReplicaStatus("c", Role.FOLLOWER, 0, 0.0, is_earlier=True)
+
+    async def name() -> str:
+        return (await node.posting.GetAccounts(posting.GetAccountsRequest(ids=[card]))).accounts[0].state.account.name
+
+    with monkeypatch.context() as mixed:
+        mixed.setattr(SingleLog, "status", lambda log: status(log)._replace(peers=(*status(log).peers, earlier)))
+        assert [one.outcome for one in await node.make_accounts(card, name="card")] == [Outcome.ACCOUNT_CREATED]
+        assert await name() == ""
+        for change in ({"name": "other"}, {"debit_limits": {"day_max": {"low": 5}}}):
+            update = AccountUpdate(id=identity(8), account=card, ledger=1, expected_version=1, **change)
+            with pytest.raises(grpc.aio.AioRpcError, match="replica c of group 0 is of a release without"):
+                await node.posting.UpdateAccounts(posting.UpdateAccountsRequest(updates=[update]))
+    await node.make_accounts(card, name="card")
+    assert await name() == "card"
 
 
 async def test_accounts_have_names_by_which_they_are_found_and_what_commands_keep_is_not_listed(node: Node) -> None:

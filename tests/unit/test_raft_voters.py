@@ -127,6 +127,13 @@ def test_a_change_by_which_the_group_would_stop_is_refused(leader, wanted, sente
         leader.log.change_voters(wanted)
 
 
+def test_a_leader_knows_who_is_of_an_earlier_release(leader):
+    greet(leader, "b", boot=bytes(4) + NEW[4:])
+    assert [one.replica for one in leader.log.status().peers if one.is_earlier] == ["b"]
+    greet(leader, "b")
+    assert not any(one.is_earlier for one in leader.log.status().peers)
+
+
 def test_an_older_version_has_to_be_upgraded_first(leader):
     greet(leader, "b", boot=OLD)
     with pytest.raises(ChangeRefused, match="b runs a version that cannot change who votes: upgrade it first"):

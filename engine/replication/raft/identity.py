@@ -172,6 +172,10 @@ class Membership:
         """Whether it knows the one about what is applied."""
         return self._knows(peer, TELLS_APPLIED)
 
+    def is_earlier(self, peer: str) -> bool:
+        """Whether it has greeted, as a release before this one."""
+        return peer in self._boots and not self.tells_applied(peer)
+
     def hello(self) -> Hello:
         """See `transport.Handshake`."""
         me = self._identity

@@ -209,7 +209,12 @@ NEVER_HEARD_S: Final = 1e9
 
 
 def log_status(
-    core: RaftCore, wal: LibraryLog, sender: Sender, electorate: Electorate, silent_s: Mapping[str, float]
+    core: RaftCore,
+    wal: LibraryLog,
+    sender: Sender,
+    electorate: Electorate,
+    silent_s: Mapping[str, float],
+    is_earlier: Callable[[str], bool],
 ) -> LogStatus:
     """`silent_s`: seconds since each peer was heard from. Only a leader knows what its peers hold."""
     replica = electorate.replica
@@ -220,6 +225,7 @@ def log_status(
             Role.LEADER if peer == core.leader else Role.FOLLOWER,
             sender.followers[peer].match_index if core.is_leader else 0,
             silent_s.get(peer, NEVER_HEARD_S),
+            is_earlier(peer),
         )
         for peer in core.nodes
     ]
@@ -492,6 +498,7 @@ class RaftLog:
             components.acks,
             components.installer,
         )
+        self._membership = booted.membership
         self._sender, self._hand_over, self._election = components.sender, components.hand_over, components.election
         self._clocks, self._confirming = components.clocks, components.confirming
         self._electorate, self._changer = components.electorate, components.changer
@@ -588,7 +595,7 @@ class RaftLog:
         if not self._built:
             return LogStatus(self._placement.replica, Role.FOLLOWER, None, 0, 0, 0, 0, 0, 0, 0, ())
         silent_s = self._reception.silent_s()
-        return log_status(self._core, self._wal, self._sender, self._electorate, silent_s)
+        return log_status(self._core, self._wal, self._sender, self._electorate, silent_s, self._membership.is_earlier)
 
     # One turn.
 

@@ -25,7 +25,7 @@ from engine.rpc.typed import words_of_accounts, words_of_updates
 from engine.service.api.buckets import missing_buckets
 from engine.service.api.callers import address_of, identity_of, placed_by, require_placement, sender_of
 from engine.service.api.ledgers import keep_day_ends, not_in_use
-from engine.service.beside import note_created, note_updated
+from engine.service.beside import note_created, note_updated, require_upgraded
 from engine.service.following.places import Places
 from engine.service.reading import accounts, transfers
 from engine.service.reading.finding import list_accounts, list_transfers
@@ -264,6 +264,8 @@ class PostingServicer:
     async def UpdateAccounts(self, request: UpdateAccountsRequest, context: Context) -> UpdateAccountsResponse:  # noqa: N802
         """Update accounts through the log."""
         require_count(len(request.updates), "updates")
+        if any(one.HasField("name") for one in request.updates):
+            require_upgraded(self._replica)
         results, indexes = await self._post_accounts(*words_of_updates(request.updates), request.attempt, context)
         until_s = deadline_s(context, self._post_s)
         await note_updated(self._replica, request.updates, results, identity_of(context), until_s)
@@ -342,6 +344,7 @@ class PostingServicer:
         until_s = deadline_s(context, self._post_s)
         await self._freezes.may_close(words, until_s)
         if names_limits:
+            require_upgraded(self._replica)
             await keep_day_ends(self._replica, caller.identity, until_s)
         answered = await post(self._replica, words, faults, caller, until_s, texts)
         if names_limits:  # the calendar may have been changed meanwhile, by one who saw no limits yet
