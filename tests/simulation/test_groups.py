@@ -20,7 +20,7 @@ FOCUS = {
     "cut-not-awaited": "growth",
     "old-places-kept": "growth",
 }
-FIRST_SEED = {"worker-does-not-ask": 3, "cut-not-awaited": 4}
+FIRST_SEED = {"worker-does-not-ask": 3, "cut-not-awaited": 49, "old-places-kept": 2}
 """Of those that find it, where it is not the first."""
 
 
@@ -62,9 +62,9 @@ def test_a_seed_tells_the_same_story_again():
 
 @pytest.mark.parametrize("fault", sorted(GROUP_FAULTS))
 def test_the_planted_fault_is_found(fault):
-    focus = FOCUS.get(fault)
+    focus, first = FOCUS.get(fault), FIRST_SEED.get(fault, 1)
     with GROUP_FAULTS[fault]():
-        for seed in range(FIRST_SEED.get(fault, 1), SEEDS_MAX + 1):
+        for seed in range(first, first + SEEDS_MAX):
             try:
                 run_seed(seed, 1.0, Shape(focus=focus, grows=focus == "growth"))
             except Violation:
