@@ -102,7 +102,7 @@ proto: $(BUILD)/dev.stamp ## generate the Python code of the contract
 baseline: $(BUILD)/dev.stamp ## accept today's contract as the one that later changes must not break
 	$(BIN)/python proto/contract.py baseline
 
-check: $(BUILD)/dev.stamp $(BUILD)/kernels.stamp ## format, lint, types, import contracts, generated code, contract
+check: $(BUILD)/dev.stamp ## format, lint, types, import contracts, generated code, contract
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy --strict $(PACKAGES)
@@ -113,20 +113,21 @@ format: $(BUILD)/dev.stamp ## format and mend what ruff can mend
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-test: setup ## before each change: checks, and every test but the long ones
+test: ## before each change: checks, and every test but the long ones
 	$(MAKE) --keep-going check test-quick
 
 # Each processor takes the next test when it has none. A test that hangs fails in the end, and says where it stood.
-PYTEST = $(BIN)/pytest -q --numprocesses=$(PROCESSES) --dist=worksteal --max-worker-restart=4
+PYTEST = $(BIN)/pytest -q --dist=worksteal --max-worker-restart=4
 
-test-quick:
-	$(PYTEST) --timeout=300 -m "not long"
+# Quick tests wait for timers and sockets nearly half of their time: two processes more keep the processors busy.
+test-quick: setup
+	$(PYTEST) --numprocesses=$$(($(PROCESSES) + 2)) --timeout=300 -m "not long"
 
 test-failed: ## what failed in the last run, one test after the other
 	$(BIN)/pytest -q --timeout=900 --last-failed --last-failed-no-failures=none
 
 test-long: setup debian ## the rest: whole clusters killed at length, installs, and random tests with more examples
-	HYPOTHESIS_PROFILE=ci $(PYTEST) --timeout=900 -m "long or hypothesis"
+	HYPOTHESIS_PROFILE=ci $(PYTEST) --numprocesses=$(PROCESSES) --timeout=900 -m "long or hypothesis"
 
 demo: $(BUILD)/beancount.stamp $(BUILD)/kernels.stamp ## a real ledger through a cluster that is killed half-way
 	$(BIN)/posting-engine demo
