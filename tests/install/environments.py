@@ -43,6 +43,7 @@ class Environment:
         self.bin = folder / "bin"
         # The user's own cache may have machine code that an installation elsewhere left there.
         self._environment = {**os.environ, "XDG_CACHE_HOME": str(folder / "cache")}
+        self._environment.pop("NUMBA_CACHE_DIR", None)  # commands that other tests ran in this process have set it
 
     def install(self, *requirements: str, environment: Mapping[str, str] | None = None) -> str:
         """Install with one command; return what pip says at length."""

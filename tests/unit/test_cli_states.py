@@ -5,7 +5,7 @@ import os
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -105,9 +105,10 @@ class Three:
         """Wait for what an alarm looks at."""
         async with asyncio.timeout(CALL_S):
             while True:
-                told = await figures(self.sections[name].metrics or "")
-                if holds({" ".join(key).removeprefix("posting_engine_"): value for key, value in told.items()}):
-                    return
+                with suppress(ValueError):  # no figures this time: Prometheus, too, asks again
+                    told = await figures(self.sections[name].metrics or "")
+                    if holds({" ".join(key).removeprefix("posting_engine_"): value for key, value in told.items()}):
+                        return
                 await asyncio.sleep(0.05)
 
     async def pay(self) -> None:
@@ -284,10 +285,11 @@ async def _far_behind(group: Three, name: str) -> AsyncIterator[None]:
     replica, holds = group.replicas[name], list[threading.Event]()
 
     async def go_on(_: object) -> None:
-        holds[0].set()
+        if left := [one for one in holds[:-1] if not one.is_set()]:
+            left[0].set()
 
     with ExitStack() as stack:
-        for _ in range(2):
+        for _ in range(6):  # a look may come between two records, and find nothing applied
             holds.append(stack.enter_context(group.not_applying(name)))
             await group.pay()
             await replica.applier.handed_over(group.replicas["a"].machine.applied_index)

@@ -157,31 +157,33 @@ def said_by(engine: Engine, url: str, *options: str) -> str:
 
 
 @pytest.mark.long
-def test_what_is_wrong_is_one_sentence_and_then_it_goes_on(posting_engine: Engine, database: PostgresServer) -> None:
+def test_what_is_wrong_is_one_sentence_and_then_it_goes_on(
+    clean_posting_engine: Engine, database: PostgresServer
+) -> None:
     wrong = database.url.replace("books:", "books:not")
-    assert 'password authentication failed for user "books"; waits' in said_by(posting_engine, wrong)
+    assert 'password authentication failed for user "books"; waits' in said_by(clean_posting_engine, wrong)
     nobody = f"postgresql://books@{free_address()}/postgres"
-    assert "Connection refused" in said_by(posting_engine, nobody)
+    assert "Connection refused" in said_by(clean_posting_engine, nobody)
 
-    relay_once(posting_engine, database.url, "--schema", "altered")
-    with database.connect() as connection, posting_engine.client() as client:
+    relay_once(clean_posting_engine, database.url, "--schema", "altered")
+    with database.connect() as connection, clean_posting_engine.client() as client:
         connection.execute("ALTER TABLE altered.entries RENAME amount TO value")
         alice, shop = new_id(), new_id()
         client.create_accounts([Account(alice, 1), Account(shop, 1)])
         client.post(alice, shop, 5, ledger=1)
-        said = said_by(posting_engine, database.url, "--schema", "altered")
+        said = said_by(clean_posting_engine, database.url, "--schema", "altered")
         assert "column amount of table altered.entries is missing, and was made as numeric: put it back" in said
         connection.execute("ALTER TABLE altered.entries RENAME value TO amount")
         connection.execute("ALTER TABLE altered.entries ADD note text")
-        relay_once(posting_engine, database.url, "--schema", "altered")
+        relay_once(clean_posting_engine, database.url, "--schema", "altered")
         assert balances(client, database, "altered") >= 2
 
         with connection.transaction():
             lock = "SELECT pg_advisory_xact_lock(hashtextextended('posting-engine relay altered', 0))"
             connection.execute(lock)
-            assert "another relay writes" in said_by(posting_engine, database.url, "--schema", "altered")
+            assert "another relay writes" in said_by(clean_posting_engine, database.url, "--schema", "altered")
         connection.execute("UPDATE altered.relay SET version = 99")
-        assert "made by a newer posting-engine" in said_by(posting_engine, database.url, "--schema", "altered")
+        assert "made by a newer posting-engine" in said_by(clean_posting_engine, database.url, "--schema", "altered")
 
 
 def test_what_the_database_refuses_counts_once_it_is_taken(posting_engine: Engine, database: PostgresServer) -> None:
@@ -441,13 +443,13 @@ def test_what_a_release_gave_back_is_told_and_found_again_for_older_rows(
 
 @pytest.mark.long
 def test_tables_of_an_earlier_version_are_brought_to_this_one(
-    posting_engine: Engine, database: PostgresServer, monkeypatch: pytest.MonkeyPatch
+    clean_posting_engine: Engine, database: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    relay_once(posting_engine, database.url, "--schema", "earlier")
+    relay_once(clean_posting_engine, database.url, "--schema", "earlier")
     later = (*postgres_tables.MIGRATIONS, "ALTER TABLE transfers ADD note text DEFAULT 'new'")
     monkeypatch.setattr(postgres_tables, "MIGRATIONS", later)
     for _ in range(2):
-        relay_once(posting_engine, database.url, "--schema", "earlier")
+        relay_once(clean_posting_engine, database.url, "--schema", "earlier")
     assert database.rows("SELECT version FROM earlier.relay") == [(len(later),)]
     assert database.rows("SELECT count(*) FROM earlier.transfers WHERE note IS NULL") == [(0,)]
 
@@ -490,13 +492,13 @@ def test_an_entry_has_the_business_day_of_its_booking_once_that_is_closed(
 
 @pytest.mark.parametrize("mode", ["transaction", pytest.param("session", marks=pytest.mark.long)])
 def test_behind_a_pool_one_relay_writes_and_leaves_the_connections_clean(
-    posting_engine: Engine, database: PostgresServer, mode: str
+    clean_posting_engine: Engine, database: PostgresServer, mode: str
 ) -> None:
-    with pooled(database, mode) as url, posting_engine.client() as client:
+    with pooled(database, mode) as url, clean_posting_engine.client() as client:
         with closing(Postgres(url, mode, client)) as other:
             other.open()
             client.create_account(Account(new_id(), 1))
-            relay_once(posting_engine, url, "--schema", mode)
+            relay_once(clean_posting_engine, url, "--schema", mode)
             with pytest.raises(SinkAway, match="somebody else wrote"):
                 other.finish()
             other.close()
@@ -504,7 +506,7 @@ def test_behind_a_pool_one_relay_writes_and_leaves_the_connections_clean(
                 other.open()
             other.close()
             assert other.open(), "the first one has ended"
-        found, code = compared(posting_engine, url, mode)
+        found, code = compared(clean_posting_engine, url, mode)
         assert (found["different"], code) == (0, ExitCode.OK)
         with psycopg.connect(url, autocommit=True) as next_one:
             assert next_one.execute("SHOW search_path").fetchone() == ('"$user", public',)
