@@ -107,7 +107,7 @@ def _compile_all(announce: Announce) -> None:
     workers = min(processors(), len(_SHARES))
     announce(
         "Compiling the engine's kernels, once for this installation: no machine code for this Python, Numba and "
-        "processor came with it. It takes about a minute, more where processors are slow or busy."
+        "processor came with it. It takes a minute or two, more where processors are slow or busy."
     )
     shares = [sum(_SHARES[first::workers], ()) for first in range(workers)]
     # Whoever stops this process, or kills it, need not wait for these: as daemons they end with it.

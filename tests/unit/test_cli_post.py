@@ -99,6 +99,14 @@ def test_where_nobody_answers_nothing_was_sent() -> None:
     assert str(stopped).startswith("nothing was sent: ")
 
 
+async def test_force_passes_a_limit(tmp_path: Path) -> None:
+    async with running(two_groups(tmp_path)) as cluster:
+        for name in ("name:a", "name:b"):
+            await cluster.command("accounts", "create", name, "--ledger", "EUR", "--limit", "debits")
+        await cluster.command("post", "name:a", "name:b", "12.50", "--force")
+        assert "-12.50" in await cluster.command("balance", "name:a")
+
+
 async def test_a_transfer_can_be_looked_up(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         for name in ("a", "b"):
