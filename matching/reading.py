@@ -8,11 +8,11 @@ from typing import Final, NamedTuple
 from matching.bai2 import read_bai2
 from matching.camt import Misread, read_camt, read_text
 from matching.decoding import BAI2, CAMT, MT940, format_of, text_of
+from matching.given import NotRead, read_given, require_short
 from matching.lines import Refused, Statement, Wanted
 from matching.mt940 import read_mt940
 from matching.ordering import in_order
 from matching.settlement import READY, Mapping, Spelling, read_settlement, ready_mapping
-from postingengine.given import NotRead, read_given, require_short
 
 SHOWN_MAX: Final = 500
 """Characters at each end of a reason, which may quote a field of any length."""

@@ -11,10 +11,10 @@ from typing import Any, Final, NamedTuple
 
 from matching import paypal
 from matching.days import day_of, day_order
+from matching.given import NotRead, read_given, require_short
 from matching.lines import FEE_OF, Kind, Line, Refused, Statement, Wanted
 from matching.numbers import SHORTENED, SYMBOLS, Amounts
 from matching.tables import Row, Titles, possible_titles, rows_below
-from postingengine.given import NotRead, read_given, require_short
 
 # Which column of a settlement file says what: mappings in TOML, one for each provider, or your own.
 

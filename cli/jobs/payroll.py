@@ -21,9 +21,9 @@ from jobs.fixing import require_refused, stopped_before
 from jobs.payroll import Payroll, read_payroll
 from jobs.transfers import Ids, Job
 from matching.decoding import text_of
+from matching.given import NotRead, read_given, require_short
 from matching.lines import Refused, Wanted
 from matching.numbers import SIGNS
-from postingengine.given import NotRead, read_given, require_short
 
 
 class PayDayType(DateType):

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from matching.given import NotRead, read_given, require_short
 from matching.lines import Kind, Refused, Wanted
 from matching.reading import Told, read_file
 from matching.remittance import read_remittance, width_of
 from matching.settlement import Spelling, read_mapping
-from postingengine.given import NotRead, read_given, require_short
 from tests.statement_files import ADYEN, ADYEN_TITLES, BAI2, CAMT, MT940, camt, entry, payment, read
 
 
