@@ -11,8 +11,7 @@ from cli.cluster.cluster_file import FILE_NAME
 from engine.config import ClusterConfig, PlainText, SecurityConfig, load_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import AUTHORITY_FILE, client_name, files_of
-from postingengine.certificates import Shown, chosen
-from postingengine.tokens import token_credentials
+from postingengine.certificates import Shown, chosen, token_credentials
 
 OPERATOR: Final = "operator"
 """Whose certificate the commands use."""

@@ -23,6 +23,7 @@ from postingengine.accounts import (
 )
 from postingengine.aio import AsyncClient
 from postingengine.amounts import AMOUNT_ALL, Amount, minor_units, whole_units
+from postingengine.certificates import token_credentials
 from postingengine.events import Event, EventBatch, EventKind
 from postingengine.faults import (
     DeadlineExceeded,
@@ -48,7 +49,6 @@ from postingengine.statements import (
     StoredTransfer,
 )
 from postingengine.sync import Client
-from postingengine.tokens import token_credentials
 from postingengine.transfers import Flag, Kind, Time, Transfer
 from postingengine.v1.outcomes import Outcome
 

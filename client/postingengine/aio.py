@@ -1,12 +1,15 @@
 """The asyncio client: one object, one event loop, any number of tasks."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import aclosing
+from functools import partial
 from types import TracebackType
-from typing import Final
+from typing import Final, Unpack
 
 import grpc
 
+from postingengine import wire
 from postingengine.accounts import (
     LIMITED_SIDES,
     Account,
@@ -19,11 +22,20 @@ from postingengine.accounts import (
 )
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.certificates import Pem, Shown, chosen
+from postingengine.events import Event, EventBatch
 from postingengine.faults import Fault, NotFound, Told, each
-from postingengine.finding import AsyncFinding
-from postingengine.following import AsyncFollowing
+from postingengine.finding import AccountSearch, Search, TransferPage, accounts_request, transfers_request
+from postingengine.following import Begin, Following, Wanted
+from postingengine.history import TransferHistory, history_of
 from postingengine.ids import NO_ID, Id, IdBytes, as_id
-from postingengine.messages import account_message, update_message
+from postingengine.messages import (
+    account_message,
+    entry_of,
+    posted_balance,
+    read_point,
+    stored_transfer,
+    update_message,
+)
 from postingengine.posting import Posting
 from postingengine.reading import PAGE_ENTRIES, Consistency, Freshness, Reads
 from postingengine.results import BatchResults, Result, results_of_chain
@@ -35,13 +47,12 @@ from postingengine.sending.endpoints import Endpoints, addresses_of
 from postingengine.sending.items import CREATE, UPDATE, AccountItems, PackedTransfers
 from postingengine.shared import items_of
 from postingengine.statements import Basis, Entry, Listed, PostedBalance, StoredTransfer
-from postingengine.subscriptions import Subscription
 from postingengine.texts import Reference, texts_of
 from postingengine.tracing import Tracer, Traces
-from postingengine.transfers import Kind, Time, Transfer, follower, pack_transfer
-from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-
-# What is to be said, or done, once an id was looked up.
+from postingengine.transfers import Kind, Time, Transfer, follower, pack_transfer, time_ns
+from postingengine.v1 import posting_service_pb2 as api
+from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
+from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse
 
 
 def not_found(what: str, id: Id) -> NotFound:
@@ -73,7 +84,7 @@ TIMEOUT_S: Final = 10.0
 """How long a call may take where its caller does not say."""
 
 
-class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
+class AsyncClient(Posting):
     """Posts transfers and reads what became of them; belongs to the event loop that first uses it.
 
     Outcomes are values, refusals too; only faults are raised. Concurrent posts go together in packed calls. Whatever
@@ -122,8 +133,7 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
         """Wait for what was submitted, at the latest until its deadline, and disconnect."""
         if self._running is not None:
             await self._running.coalescer.close()
-            for kept in tuple(self._running.kept):  # the next instance need not wait then
-                await kept.__aexit__(None, None, None)
+            await self._running.following.close()
             while self._running.batches:
                 await asyncio.wait(self._running.batches)
             await self._running.endpoints.close()
@@ -157,7 +167,7 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
         """
         deadline_s = self._deadline_s(timeout_s)
         if debit is None or credit is None or ledger is None:
-            (stored,) = await self._run().reads.transfers([transfer], Consistency.LINEARIZABLE, deadline_s)
+            (stored,) = await self.transfers([transfer], timeout_s=timeout_s)
             if stored is None:
                 raise not_found("transfer", transfer)
             ledger = None if ledger is None else await self._number(ledger, timeout_s)
@@ -218,7 +228,13 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
         timeout_s: float | None = None,
     ) -> list[AccountState | None]:
         """Read up to 8190 accounts, in the order of the ids; None where there is no such account."""
-        return await self._run().reads.accounts(ids, consistency, self._deadline_s(timeout_s))
+        return await self._accounts(ids, consistency, self._deadline_s(timeout_s))
+
+    async def _accounts(self, ids: Iterable[Id], freshness: Freshness, deadline_s: float) -> list[AccountState | None]:
+        reads, wanted = self._run().reads, [as_id(one, "account") for one in ids]
+        request = api.GetAccountsRequest(ids=wanted, consistency=reads.consistency(freshness))
+        response = await reads.ask(wire.GET_ACCOUNTS, request, api.GetAccountsResponse, deadline_s)
+        return await reads.states(response.accounts, deadline_s)
 
     async def account(
         self, id: Id, *, consistency: Freshness = Consistency.LINEARIZABLE, timeout_s: float | None = None
@@ -267,7 +283,13 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
         timeout_s: float | None = None,
     ) -> PostedBalance:
         """Read what was posted to an account up to and including a time."""
-        return await self._run().reads.balance_at(account, time, basis, consistency, self._deadline_s(timeout_s))
+        deadline_s = self._deadline_s(timeout_s)
+        response = await self._run().reads.posted_at(account, time, basis, consistency, deadline_s)
+        # The answer does not name the ledger; the account does, at any time, but where a replica is behind.
+        (now,) = await self._accounts([account], Consistency.STALE, deadline_s)
+        if now is None:
+            (now,) = await self._accounts([account], {response.read_at.group: response.read_at.log_index}, deadline_s)
+        return posted_balance(response, 0 if now is None else now.balance.scale)
 
     async def statement_pages(
         self,
@@ -281,11 +303,19 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
         timeout_s: float | None = None,
     ) -> AsyncIterator[list[Entry]]:
         """As `statement`, page by page, as they are fetched."""
-        pages = self._run().reads.statement_pages(
-            account, basis, from_time, to_time, page_entries, consistency, lambda: self._deadline_s(timeout_s)
+        reads, deadline_of = self._run().reads, partial(self._deadline_s, timeout_s)
+        request = api.ListEntriesRequest(
+            account=as_id(account, "account"),
+            basis=f"BASIS_{Basis(basis).name}",
+            from_time=time_ns(from_time, "from_time", is_of_old=True),
+            to_time=time_ns(to_time, "to_time", is_of_old=True),
+            page_size=page_entries,
+            consistency=reads.consistency(consistency),
         )
-        async for page in pages:
-            yield page
+        async for page in reads.pages(wire.LIST_ENTRIES, request, api.ListEntriesResponse, deadline_of):
+            scales = await reads.scales({entry.ledger for entry in page.entries}, deadline_of())
+            if page.entries:
+                yield [entry_of(entry, scales[entry.ledger]) for entry in page.entries]
 
     statement = items_of(
         statement_pages,
@@ -304,7 +334,108 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
         timeout_s: float | None = None,
     ) -> Listed[StoredTransfer | None]:
         """Read up to 8190 transfers with their outcomes, in the order of the ids; None where there is none."""
-        return await self._run().reads.transfers(ids, consistency, self._deadline_s(timeout_s))
+        reads = self._run().reads
+        request = api.GetTransfersRequest(ids=[as_id(one) for one in ids], consistency=reads.consistency(consistency))
+        response = await reads.ask(wire.GET_TRANSFERS, request, api.GetTransfersResponse, self._deadline_s(timeout_s))
+        found = (
+            stored_transfer(one.stored, one.duplicates) if one.WhichOneof("answer") == "stored" else None
+            for one in response.transfers
+        )
+        return Listed(found, tuple(map(read_point, response.read_at)))
+
+    async def transfer_pages(
+        self, *, timeout_s: float | None = None, **search: Unpack[Search]
+    ) -> AsyncGenerator[TransferPage, None]:
+        """As `find_transfers`, page by page, each with how far the list was; some may be empty."""
+        reads, deadline_of = self._run().reads, partial(self._deadline_s, timeout_s)
+        request = transfers_request(search, await self._number(search.get("ledger", 0), timeout_s))
+        request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
+        async for page in reads.pages(wire.LIST_TRANSFERS, request, ListTransfersResponse, deadline_of):
+            yield TransferPage(map(stored_transfer, page.transfers), tuple(map(read_point, page.read_at)))
+
+    find_transfers = items_of(
+        transfer_pages,
+        "find_transfers",
+        """Iterate over the transfers of an `account`, or those with a `reference`, as they stand, in order of booking.
+
+        `search` narrows that down: `ledger`; `side`, of the account; `kinds`; `codes`; booked from `from_time` on and
+        before `to_time`; `amount_min` to `amount_max`, minor units; `open_holds`, only open reservations of the
+        account. `refusals` adds what was refused, `newest_first` turns the order around, and `consistency` says how
+        fresh it is. Pages of `page_transfers` are fetched as needed, each with the whole `timeout_s`.
+        """,
+    )
+
+    async def account_pages(
+        self, *, timeout_s: float | None = None, **search: Unpack[AccountSearch]
+    ) -> AsyncGenerator[list[AccountState], None]:
+        """As `find_accounts`, page by page; some may be empty."""
+        reads, deadline_of = self._run().reads, partial(self._deadline_s, timeout_s)
+        request = accounts_request(search, await self._number(search.get("ledger", 0), timeout_s))
+        request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
+        async for page in reads.pages(wire.LIST_ACCOUNTS, request, ListAccountsResponse, deadline_of):
+            yield [one for one in await reads.states(page.accounts, deadline_of()) if one is not None]
+
+    find_accounts = items_of(
+        account_pages,
+        "find_accounts",
+        """Iterate over accounts by `ledger`, `codes`, `reference` or `name`, as they stand, with what they hold.
+
+        `with_kept` adds what programs made for themselves, and `consistency` says how fresh it is. Pages of
+        `page_accounts` are fetched as needed.
+        """,
+    )
+
+    def hold_pages(
+        self, account: Id, *, timeout_s: float | None = None, consistency: Freshness = Consistency.LINEARIZABLE
+    ) -> AsyncGenerator[TransferPage, None]:
+        """As `holds`, page by page; some may be empty."""
+        return self.transfer_pages(timeout_s=timeout_s, account=account, open_holds=True, consistency=consistency)
+
+    holds = items_of(hold_pages, "holds", """Iterate over an account's open reservations, oldest first.""")
+
+    async def history(
+        self, transfer: Id, *, timeout_s: float | None = None, consistency: Freshness = Consistency.LINEARIZABLE
+    ) -> TransferHistory:
+        """Tell the life of a transfer: what each group did, who asked, what followed it. Raises `NotFound`."""
+        reads = self._run().reads
+        request = GetTransferHistoryRequest(
+            id=as_id(transfer), consistency=reads.consistency(consistency), with_repeats=True
+        )
+        found = await reads.ask(
+            wire.GET_TRANSFER_HISTORY, request, GetTransferHistoryResponse, self._deadline_s(timeout_s)
+        )
+        return history_of(found)
+
+    async def ids_near(self, account: Id, count: int = 1, *, timeout_s: float | None = None) -> list[IdBytes]:
+        """Make up to 1000 ids for new accounts that pay this one, or each other, all day: they will live in its group
+        for ever, where transfers cost a third. Accounts that exist do not move."""
+        request = api.MakeIdsRequest(near=as_id(account, "account"), count=count)
+        answer = await self._run().reads.ask(wire.MAKE_IDS, request, api.MakeIdsResponse, self._deadline_s(timeout_s))
+        return [IdBytes(one) for one in answer.ids]
+
+    async def events(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> AsyncGenerator[Event, None]:
+        """Iterate over what happens, without end: from now on, from a time, or from behind an event's `cursor`.
+
+        Each transfer once, between groups too; the events of a group in its order, and a transfer before all that
+        follows it. `wanted`: `groups`, `ledgers`, `accounts`, `kinds`, `codes`, `refusals`, `balances`. Goes on by
+        itself wherever a server fails. Raises `Fault` if none answers at the beginning, or what is asked for cannot be.
+
+        With a `subscription`, `begin` counts for its first instance alone. One instance at a time is told events, the
+        others wait; an event is worked on once the next one is asked for. With `wait_s`, whoever waits so long for a
+        server's answer, or for another instance to end, gets a `Fault`; where nothing happens, it waits on.
+        """
+        async with aclosing(self.event_batches(begin, **wanted)) as batches:
+            async for batch in batches:
+                for event in batch:
+                    yield event
+                    if batch.worked_on is not None:
+                        batch.worked_on(event)
+
+    async def event_batches(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> AsyncGenerator[EventBatch, None]:
+        """As `events`, as they come, packed: for bulk. An empty batch says that nothing happened up to its `cursor`."""
+        async with aclosing(self._run().following.batches(begin, wanted)) as batches:
+            async for batch in batches:
+                yield batch
 
     async def ledgers(self, *, timeout_s: float | None = None) -> Mapping[int, Ledger]:
         """Read the ledgers, by number."""
@@ -313,6 +444,11 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
     async def minor(self, amount: Amount, ledger: LedgerName) -> int:
         """Return an amount in minor units of a ledger; raises `InvalidItem`, a ValueError too, if it is not exact."""
         return (await self._measure(amount, ledger, self._deadline_s(None)))[0]
+
+    async def _number(self, ledger: LedgerName, timeout_s: float | None) -> int:
+        if not isinstance(ledger, str):
+            return ledger
+        return (await self._run().reads.measured(0, ledger, self._deadline_s(timeout_s)))[1]
 
     async def _measure(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
         return await self._run().reads.measured(amount, ledger, deadline_s)
@@ -361,7 +497,7 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
         answers: Sequence[Waiter],
         timeout_s: float,
         address: str,
-        answer: PostTransfersResponse | Told,
+        answer: api.PostTransfersResponse | Told,
     ) -> None:
         """Go on with records, one chain, that were sent to a server by another way: see `Coalescer.take_over`."""
         running, batch, deadline_s = self._run(), Batch(), self._deadline_s(timeout_s)
@@ -395,7 +531,7 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
                 queue_transfers_max=self._queue_max,
                 traces=self._traces,
             )
-            self._running = running = _Running(endpoints, coalescer)
+            self._running = running = _Running(endpoints, coalescer, self._timeout_s)
         elif running.loop is not asyncio.get_running_loop():
             raise RuntimeError(
                 "this AsyncClient belongs to the event loop that first used it: make one in each loop, or use Client,"
@@ -407,12 +543,12 @@ class AsyncClient(Posting, AsyncFollowing, AsyncFinding):
 class _Running:
     """What lives on the event loop."""
 
-    __slots__ = ("batches", "coalescer", "endpoints", "kept", "loop", "reads")
+    __slots__ = ("batches", "coalescer", "endpoints", "following", "loop", "reads")
 
-    def __init__(self, endpoints: Endpoints, coalescer: Coalescer) -> None:
+    def __init__(self, endpoints: Endpoints, coalescer: Coalescer, timeout_s: float) -> None:
         self.loop = asyncio.get_running_loop()
         self.endpoints, self.coalescer = endpoints, coalescer
         self.reads = Reads(endpoints, lambda: coalescer.log_indexes)
-        self.kept: set[Subscription] = set()
+        self.following = Following(endpoints, coalescer, self.reads, timeout_s)
         self.batches: set[asyncio.Future[None]] = set()
         """One for each that its caller sent whole, and that is not settled yet."""

@@ -4,7 +4,7 @@ import os
 import re
 import ssl
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -242,3 +242,45 @@ def why(error: ssl.SSLError, certificate: str = "its certificate") -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{certificate} {_WHY.get(error.verify_code) or f'is not accepted ({error.verify_message})'}"
     return _disagreed(error.reason or str(error))
+
+
+# Tokens, for callers of a secure cluster who cannot hold a certificate.
+
+Token: TypeAlias = str | os.PathLike[str] | Callable[[], str]
+"""A signed JWT; the path of a file that has it, which may be renewed; or what returns one that is valid."""
+
+
+def token_credentials(token: Token, ca: Pem | None = None) -> grpc.ChannelCredentials:
+    """Return what to give a client as `credentials`. Without `ca`, the system's authorities count.
+
+    Raises ValueError, with one sentence, for a file that cannot be read.
+    """
+    channel = grpc.ssl_channel_credentials(None if ca is None else read_pem(ca))
+    if isinstance(token, os.PathLike):
+        _token_in(Path(token))
+    return grpc.composite_channel_credentials(channel, grpc.metadata_call_credentials(_Bearer(token)))
+
+
+class _Bearer(grpc.AuthMetadataPlugin):
+    """Shows the token at each call, as it is then."""
+
+    def __init__(self, token: Token) -> None:
+        self._token = token
+
+    def __call__(self, _: grpc.AuthMetadataContext, callback: grpc.AuthMetadataPluginCallback) -> None:
+        try:
+            callback((("authorization", f"Bearer {self._now()}"),), None)
+        except Exception as error:  # gRPC wants to be told
+            callback((), error)
+
+    def _now(self) -> str:
+        if isinstance(self._token, os.PathLike):
+            return _token_in(Path(self._token))
+        return self._token if isinstance(self._token, str) else self._token()
+
+
+def _token_in(path: Path) -> str:
+    try:
+        return path.read_text().strip()
+    except OSError as error:
+        raise ValueError(f"{path} cannot be read ({error.strerror}): it has the token") from error

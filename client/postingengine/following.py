@@ -3,35 +3,32 @@
 import asyncio
 import logging
 import math
-from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable, Mapping
-from concurrent.futures import CancelledError, Future, wait
-from contextlib import aclosing, closing
-from typing import Any, Final, Literal, Protocol, TypeAlias, TypedDict, Unpack, cast
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from contextlib import aclosing
+from typing import Any, Final, Literal, TypeAlias, TypedDict, cast
 
 import grpc
 import grpc.aio
 
 from postingengine.amounts import LedgerName
-from postingengine.events import Event, EventBatch, EventKind, Place, cursor_of, places_of, read_answer
+from postingengine.events import EventBatch, EventKind, Place, cursor_of, places_of, read_answer
 from postingengine.faults import Fault, NotFound, Told, Unavailable, fault_of, invalid, told_by_error, wrong_type
 from postingengine.ids import Id, as_id
-from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known
-from postingengine.reading import Reads
+from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, signed, whole
+from postingengine.reading import Consistency, Reads
 from postingengine.sending.coalescer import CLOSED, Coalescer
 from postingengine.sending.endpoints import Endpoint, Endpoints
 from postingengine.sending.retry import pause_s
 from postingengine.sending.stream import NotAnswered
-from postingengine.shared import documented_as
-from postingengine.subscriptions import CALL_S, TAKEN, Subscription
-from postingengine.transfers import Time, misfit_of, time_ns
+from postingengine.statements import Basis
+from postingengine.subscriptions import TAKEN, Subscription
+from postingengine.transfers import Time, time_ns
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
 
 LOG: Final = logging.getLogger(__name__)
 
 SILENT_S_MAX: Final = 5.0
 """Servers tell how far they are every second or two: one that says nothing for so long is left."""
-ENDING_S: Final = 0.01
-"""Between two looks whether what was cancelled has ended."""
 GROUP_MAX: Final = 1023
 READS_MAX: Final = 32
 """Balances read at a time."""
@@ -71,50 +68,28 @@ class Wanted(TypedDict, total=False):
     it, for ever."""
 
 
-class Running(Protocol):
-    """What an `AsyncClient` has on its event loop."""
+class Following:
+    """The events of one client. Lives on its event loop."""
 
-    endpoints: Endpoints
-    coalescer: Coalescer
-    reads: Reads
-    loop: asyncio.AbstractEventLoop
-    kept: set[Subscription]
-    """The named subscriptions that this client has."""
+    def __init__(self, endpoints: Endpoints, coalescer: Coalescer, reads: Reads, timeout_s: float) -> None:
+        self._endpoints, self._coalescer, self._reads, self._timeout_s = endpoints, coalescer, reads, timeout_s
+        self._now_s = asyncio.get_running_loop().time
+        self._kept: set[Subscription] = set()
+        """The named subscriptions that this client has."""
+        self._told_away: frozenset[int] = frozenset()
+        """The groups that were silent when somebody last began to follow: that is said once."""
 
+    async def close(self) -> None:
+        """Let go of the named subscriptions: the next instance need not wait then."""
+        for kept in tuple(self._kept):
+            await kept.__aexit__(None, None, None)
 
-class AsyncFollowing:
-    """The part of `AsyncClient` that follows the engine."""
-
-    _timeout_s: float
-    _told_away: frozenset[int] = frozenset()
-    """The groups that were silent when somebody last began to follow: that is said once."""
-
-    def _run(self) -> Running:
-        raise NotImplementedError
-
-    async def events(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> AsyncGenerator[Event, None]:
-        """Iterate over what happens, without end: from now on, from a time, or from behind an event's `cursor`.
-
-        Each transfer once, between groups too; the events of a group in its order, and a transfer before all that
-        follows it. `wanted`: `groups`, `ledgers`, `accounts`, `kinds`, `codes`, `refusals`, `balances`. Goes on by
-        itself wherever a server fails. Raises `Fault` if none answers at the beginning, or what is asked for cannot be.
-
-        With a `subscription`, `begin` counts for its first instance alone. One instance at a time is told events, the
-        others wait; an event is worked on once the next one is asked for. With `wait_s`, whoever waits so long for a
-        server's answer, or for another instance to end, gets a `Fault`; where nothing happens, it waits on.
-        """
-        async with aclosing(self.event_batches(begin, **wanted)) as batches:
-            async for batch in batches:
-                for event in batch:
-                    yield event
-                    if batch.worked_on is not None:
-                        batch.worked_on(event)
-
-    async def event_batches(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> AsyncGenerator[EventBatch, None]:
-        """As `events`, as they come, packed: for bulk. An empty batch says that nothing happened up to its `cursor`."""
-        running, ledgers = self._run(), [*_several(wanted, "ledgers")]
+    async def batches(self, begin: Begin, wanted: Wanted) -> AsyncGenerator[EventBatch, None]:
+        """See `AsyncClient.event_batches`."""
+        ledgers = [*_several(wanted, "ledgers")]
         if any(isinstance(one, str) for one in ledgers):
-            ledgers = await running.reads.numbers(ledgers, running.loop.time() + self._timeout_s)
+            until_s = self._now_s() + self._timeout_s
+            ledgers = [(await self._reads.measured(0, one, until_s))[1] for one in ledgers]
         wanted["ledgers"] = ledgers
         name = wanted.get("subscription")
         if name is None:
@@ -138,10 +113,8 @@ class AsyncFollowing:
     async def _kept_batches(self, name: str, begin: Begin, wanted: Wanted) -> AsyncGenerator[EventBatch, None]:
         """Yield batches under a name, once no other instance has it; raises `Fault` (`TAKEN`) where one took over."""
         wait_s = wanted.get("wait_s", math.inf)
-        async with Subscription(
-            self._run().endpoints, name, cast(list[int], wanted.get("ledgers", [])), wait_s
-        ) as kept:
-            self._run().kept.add(kept)
+        async with Subscription(self._endpoints, name, cast(list[int], wanted.get("ledgers", [])), wait_s) as kept:
+            self._kept.add(kept)
             try:
                 request = request_of(await self._behind(kept.places, begin, wanted) if kept.places else begin, wanted)
                 async with aclosing(self._batches(request, wait_s)) as batches:
@@ -154,7 +127,7 @@ class AsyncFollowing:
                             yield part
                             kept.worked_on(part)
             finally:
-                self._run().kept.discard(kept)
+                self._kept.discard(kept)
 
     async def _behind(self, kept: Mapping[int, Place], begin: Begin, wanted: Wanted) -> str:
         """Return the cursor of a subscription behind what the engine has kept. That may lack a group, where the first
@@ -177,7 +150,7 @@ class AsyncFollowing:
         """Read what accounts held after each transfer, if that is wanted: of the past, so it is the same each time."""
         if not (batch and wanted.get("balances")):
             return
-        until_s = asyncio.get_running_loop().time() + wanted.get("wait_s", math.inf)
+        until_s = self._now_s() + wanted.get("wait_s", math.inf)
         transfers = [event for event in batch if event.kind in TRANSFERS]
         asked = [*{(one, event.timestamp) for event in transfers for one in (event.debit, event.credit)}]
         waiting, found = iter(asked), dict[tuple[bytes, int], int]()
@@ -199,26 +172,26 @@ class AsyncFollowing:
     async def _held(self, account: bytes, time: int, until_s: float) -> int | None:
         """Return what an account held, as soon as its group says so; None if there is none. Raises `Fault` where nobody
         has said so at a time of the loop."""
-        failures, now_s = 0, asyncio.get_running_loop().time
+        failures = 0
         while True:
-            running = self._run()
             try:
-                return await running.reads.posted_at(account, time, now_s() + self._timeout_s)
+                deadline_s = self._now_s() + self._timeout_s
+                found = await self._reads.posted_at(account, time, Basis.BOOKED, Consistency.LINEARIZABLE, deadline_s)
+                return signed(found.balance.balance)
             except NotFound:
                 return None
             except Fault as fault:
                 failures += 1
                 pause = pause_s(fault.told, failures, 1)
-                if running.coalescer.is_closed or not fault.told.is_transient or now_s() + pause >= until_s:
+                if self._coalescer.is_closed or not fault.told.is_transient or self._now_s() + pause >= until_s:
                     raise
                 await asyncio.sleep(pause)
 
     async def _batches(self, request: SubscribeRequest, wait_s: float = math.inf) -> AsyncGenerator[EventBatch, None]:
         places: Mapping[int, Place] = {}
-        running, loop, failures = self._run(), asyncio.get_running_loop(), 0
-        until_s = loop.time() + self._timeout_s
+        failures, until_s = 0, self._now_s() + self._timeout_s
         while True:
-            endpoint = running.endpoints.current
+            endpoint = self._endpoints.current
             told, begun = _ENDED, False
             try:
                 async with aclosing(_answers(endpoint, request)) as answers:
@@ -230,20 +203,20 @@ class AsyncFollowing:
                             self._tell_away(batch.places)
                         places = batch.places
                         yield batch
-                        until_s = loop.time() + wait_s
+                        until_s = self._now_s() + wait_s
             except NotAnswered as failed:
                 told = failed.told
             failures += 1
-            pause = pause_s(told, failures, len(running.endpoints))
-            if running.coalescer.is_closed:
+            pause = pause_s(told, failures, len(self._endpoints))
+            if self._coalescer.is_closed:
                 raise Unavailable(CLOSED, outcome_unknown=False)
-            if not told.is_transient or loop.time() + pause >= until_s:
+            if not told.is_transient or self._now_s() + pause >= until_s:
                 raise fault_of(told, outcome_unknown=False, attempts=failures)
             if places:
                 request.ClearField("from_time")
                 del request.groups[:], request.begin[:]
                 _begin_at(request, places)
-            running.endpoints.leave(endpoint)
+            self._endpoints.leave(endpoint)
             await asyncio.sleep(pause)
 
     def _tell_away(self, places: Mapping[int, Place]) -> None:
@@ -256,73 +229,6 @@ class AsyncFollowing:
 
 def _parts(batch: EventBatch, wanted: Wanted) -> Iterable[EventBatch]:
     return batch.parts(WITH_BALANCES_MAX) if wanted.get("balances") else (batch,)
-
-
-class Following:
-    """The part of `Client` that follows the engine."""
-
-    _client: AsyncFollowing
-    _is_closed: bool
-
-    @property
-    def _loop(self) -> asyncio.AbstractEventLoop:
-        raise NotImplementedError
-
-    def _begun(self, coroutine: Coroutine[Any, Any, EventBatch]) -> Future[EventBatch]:
-        raise NotImplementedError
-
-    @documented_as(AsyncFollowing.events)
-    def events(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[Event, None, None]:
-        """As `AsyncClient.events`."""
-        with closing(self.event_batches(begin, **wanted)) as batches:
-            for batch in batches:
-                if batch.worked_on is None:
-                    yield from batch
-                    continue
-                for event in batch:
-                    yield event
-                    batch.worked_on(event)
-
-    @documented_as(AsyncFollowing.event_batches)
-    def event_batches(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[EventBatch, None, None]:
-        """As `AsyncClient.event_batches`."""
-        client, batches = self._client, self._client.event_batches(begin, **wanted)
-        try:
-            while True:
-                if client is not self._client:  # this process was forked
-                    client, batches = self._client, self._client.event_batches(begin, **wanted)
-                batch = self._next_of(batches)
-                begin = batch.cursor
-                yield batch
-        finally:
-            if client is self._client and not self._is_closed:
-                if "subscription" in wanted:  # the next instance need not wait then
-                    wait((asyncio.run_coroutine_threadsafe(_closed(batches), self._loop),), CALL_S)
-                else:
-                    asyncio.run_coroutine_threadsafe(batches.aclose(), self._loop)
-
-    def _next_of(self, batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
-        if self._is_closed:
-            raise Unavailable(CLOSED, outcome_unknown=False)
-        coming = self._begun(_next(batches))
-        try:
-            return coming.result()  # it has deadlines of its own
-        except CancelledError:
-            raise Unavailable(CLOSED, outcome_unknown=False) from None
-        except BaseException:
-            coming.cancel()  # as by Ctrl-C
-            raise
-
-
-async def _next(batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
-    return await anext(batches)
-
-
-async def _closed(batches: AsyncGenerator[EventBatch, None]) -> None:
-    """Return once all has ended, also what was cancelled, as by Ctrl-C, and still lets go of a subscription."""
-    while getattr(batches, "ag_running", False):
-        await asyncio.sleep(ENDING_S)
-    await batches.aclose()
 
 
 async def _answers(
@@ -394,9 +300,4 @@ def _several(wanted: Wanted, name: Literal["groups", "ledgers", "accounts", "kin
 
 
 def _whole(wanted: Wanted, name: Literal["groups", "ledgers", "codes"], most: int) -> list[int]:
-    numbers = list(_several(wanted, name))
-    for one in numbers:
-        misfit = misfit_of(one, name, most)
-        if misfit is not None:
-            raise misfit
-    return numbers
+    return [whole(one, name, most) for one in _several(wanted, name)]

@@ -69,8 +69,8 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
     name = account.name or (account.id.name if isinstance(account.id, NameId) else "")
     return account_pb2.Account(
         id=as_id(account.id),
-        ledger=_whole(account.ledger, "ledger", LEDGER_MAX),
-        code=_whole(account.code, "code", CODE_MAX),
+        ledger=whole(account.ledger, "ledger", LEDGER_MAX),
+        code=whole(account.code, "code", CODE_MAX),
         flags=[cast(account_pb2.AccountFlag, 1 << bit) for bit in range(FLAG_BITS) if account.flags >> bit & 1],
         overdraft_limit=uint128(overdraft_minor),
         reference=reference,
@@ -88,13 +88,13 @@ def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.A
     return account_pb2.AccountUpdate(
         id=as_id(update.id),
         account=as_id(update.account, "account"),
-        ledger=_whole(update.ledger, "ledger", LEDGER_MAX),
-        expected_version=_whole(update.expected_version, "expected_version", VERSION_MAX),
+        ledger=whole(update.ledger, "ledger", LEDGER_MAX),
+        expected_version=whole(update.expected_version, "expected_version", VERSION_MAX),
         overdraft_limit=uint128(overdraft_minor),
         frozen=update.frozen,
         closed=update.closed,
         reference=_optional(as_id(update.reference, "reference")),
-        code=_whole(update.code, "code", CODE_MAX),
+        code=whole(update.code, "code", CODE_MAX),
         name=None if update.name is None else checked(update.name, "name", NAME_BYTES_MAX),
         debit_limits=_limits_message(update.debit_limits),
         credit_limits=_limits_message(update.credit_limits),
@@ -295,7 +295,7 @@ def at_least(log_indexes: Mapping[int, int]) -> types_pb2.Consistency:
     return types_pb2.Consistency(at_least=types_pb2.Consistency.AtLeast(log_indexes=pairs))
 
 
-def _whole(value: int | str, field: str, most: int) -> int:
+def whole(value: int | str, field: str, most: int) -> int:
     """Return a number that fits its field; protobuf's own complaint would not name it."""
     misfit = misfit_of(value, field, most)
     if misfit is not None:

@@ -4,6 +4,7 @@
 loop: see `postingengine.sync`.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import TypeVar
@@ -19,24 +20,24 @@ from postingengine.transfers import Flag, Kind, Time, Transfer, chain_records, f
 Asked = TypeVar("Asked", Transfer, Account, AccountUpdate)
 
 
-class Posting:
+class Posting(ABC):
     """What posts, once it is said how records get there."""
 
+    @abstractmethod
     def _deadline_s(self, timeout_s: float | None) -> float:
         """Return the end of a call that may take so long, on the clock of whoever posts."""
-        raise NotImplementedError
 
+    @abstractmethod
     async def _measure(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
         """Return an amount in minor units, and the number of its ledger; raises `InvalidItem`."""
-        raise NotImplementedError
 
+    @abstractmethod
     async def _post_lone(self, record: bytes, deadline_s: float) -> Result:
         """Post the record of one transfer."""
-        raise NotImplementedError
 
+    @abstractmethod
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
         """Post the records of one chain."""
-        raise NotImplementedError
 
     async def post(
         self,

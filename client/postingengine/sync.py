@@ -8,14 +8,14 @@ import asyncio
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterable, Sequence
 from concurrent import futures
 from concurrent.futures import CancelledError, Future
-from contextlib import suppress
+from contextlib import closing, suppress
 from contextvars import copy_context
 from functools import partial, wraps
 from types import TracebackType
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Unpack, cast
 
 import grpc
 
@@ -23,8 +23,9 @@ from postingengine.accounts import Ledgers, by_name, measured, no_ledger
 from postingengine.aio import TIMEOUT_S, AsyncClient
 from postingengine.amounts import Amount, LedgerName
 from postingengine.certificates import Pem, Shown, chosen
+from postingengine.events import Event, EventBatch
 from postingengine.faults import DeadlineExceeded, Told, Unavailable
-from postingengine.following import Following
+from postingengine.following import Begin, Wanted
 from postingengine.ids import ID_BYTES
 from postingengine.posting import Posting
 from postingengine.results import Result, results_of_chain
@@ -32,6 +33,8 @@ from postingengine.sending import forking, greenlets
 from postingengine.sending.coalescer import CALLS_IN_FLIGHT_MAX, CLOSED, QUEUE_TRANSFERS_MAX
 from postingengine.sending.direct import RECORDS_MAX, Direct, Submission, Tried, places_of
 from postingengine.sending.endpoints import addresses_of
+from postingengine.shared import documented_as
+from postingengine.subscriptions import CALL_S
 from postingengine.tracing import Tracer, Traces
 
 Arguments = ParamSpec("Arguments")
@@ -40,6 +43,8 @@ Value = TypeVar("Value")
 STOP_S_MAX: Final = 30.0
 LAST_S_MAX: Final = 1.0
 """What other threads read as the client closes may take so much longer."""
+ENDING_S: Final = 0.01
+"""Between two looks whether what was cancelled has ended."""
 _STUCK: Final = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "the client's own thread was held up until after the deadline")
 _CUT_OFF: Final = Told(grpc.StatusCode.UNAVAILABLE, "the client was closed before the answer", "CLIENT_CLOSED")
 
@@ -107,7 +112,18 @@ async def _next(coming: AsyncIterator[Value]) -> Value | None:
     return await anext(coming, None)
 
 
-class Client(Following):
+async def _next_batch(batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
+    return await anext(batches)
+
+
+async def _closed(batches: AsyncGenerator[EventBatch, None]) -> None:
+    """Return once all has ended, also what was cancelled, as by Ctrl-C, and still lets go of a subscription."""
+    while getattr(batches, "ag_running", False):
+        await asyncio.sleep(ENDING_S)
+    await batches.aclose()
+
+
+class Client:
     """Posts transfers and reads what became of them, from any number of threads.
 
     The same promises as `AsyncClient`: outcomes are values, only faults are raised, posts of concurrent threads go
@@ -278,6 +294,48 @@ class Client(Following):
     holds = by_pages(AsyncClient.hold_pages, AsyncClient.holds)
     history = by_loop(AsyncClient.history)
     ids_near = by_loop(AsyncClient.ids_near)
+
+    @documented_as(AsyncClient.events)
+    def events(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[Event, None, None]:
+        """As `AsyncClient.events`."""
+        with closing(self.event_batches(begin, **wanted)) as batches:
+            for batch in batches:
+                if batch.worked_on is None:
+                    yield from batch
+                    continue
+                for event in batch:
+                    yield event
+                    batch.worked_on(event)
+
+    @documented_as(AsyncClient.event_batches)
+    def event_batches(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[EventBatch, None, None]:
+        """As `AsyncClient.event_batches`."""
+        client, batches = self._client, self._client.event_batches(begin, **wanted)
+        try:
+            while True:
+                if client is not self._client:  # this process was forked
+                    client, batches = self._client, self._client.event_batches(begin, **wanted)
+                batch = self._next_of(batches)
+                begin = batch.cursor
+                yield batch
+        finally:
+            if client is self._client and not self._is_closed:
+                if "subscription" in wanted:  # the next instance need not wait then
+                    futures.wait((asyncio.run_coroutine_threadsafe(_closed(batches), self._loop),), CALL_S)
+                else:
+                    asyncio.run_coroutine_threadsafe(batches.aclose(), self._loop)
+
+    def _next_of(self, batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
+        if self._is_closed:
+            raise Unavailable(CLOSED, outcome_unknown=False)
+        coming = self._begun(_next_batch(batches))
+        try:
+            return coming.result()  # it has deadlines of its own
+        except CancelledError:
+            raise Unavailable(CLOSED, outcome_unknown=False) from None
+        except BaseException:
+            coming.cancel()  # as by Ctrl-C
+            raise
 
     def minor(self, amount: Amount, ledger: LedgerName) -> int:
         """Return an amount in minor units of a ledger; raises `InvalidItem`, a ValueError too, if it is not exact."""

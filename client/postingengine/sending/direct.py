@@ -24,7 +24,7 @@ from postingengine.sending import forking
 from postingengine.sending.batch import Waiter
 from postingengine.sending.endpoints import CONNECT_MS_MAX, GRPC_PROXY, SILENT_S_MAX, STREAM_PAUSE_S_MAX, host_and_port
 from postingengine.sending.http2 import MESSAGE_BYTES_MAX, CallEnded, StreamCall
-from postingengine.sending.link import LEADER_SILENT_S_MAX, LinkCall, Linking
+from postingengine.sending.link import LEADER_SILENT_S_MAX, LinkCall, Linking, close_late, connecting
 from postingengine.sending.retry import ATTEMPT_S_MAX, pause_s
 from postingengine.sending.stream import LATE
 from postingengine.texts import texts_of
@@ -280,26 +280,14 @@ def places_of(addresses: Sequence[str], shown: Shown | None = None) -> tuple[Pla
 
 
 def _connected(place: Place, until_s: float) -> socket.socket:
-    """Connect; raises OSError, TimeoutError at a time of the monotonic clock.
-
-    In a thread of its own, as nothing bounds how long the name of a host may take.
-    """
-    made: Future[socket.socket] = Future()
+    """Connect; raises OSError, TimeoutError at a time of the monotonic clock."""
     timeout_s = max(until_s - time.monotonic(), 0.0)
-
-    def connect() -> None:
-        try:
-            made.set_result(_dialled(place, timeout_s))
-        except BaseException as error:
-            made.set_exception(error)
-
-    threading.Thread(target=connect, name="posting-engine-connect", daemon=True).start()
+    made = connecting(lambda: _dialled(place, timeout_s))
     try:
-        connection = made.result(timeout_s)
+        return made.result(timeout_s)
     except TimeoutError:
-        made.add_done_callback(_close_late)
+        made.add_done_callback(close_late)
         raise
-    return connection
 
 
 def _dialled(place: Place, timeout_s: float) -> socket.socket:
@@ -315,11 +303,6 @@ def _dialled(place: Place, timeout_s: float) -> socket.socket:
     except BaseException:
         connection.close()
         raise
-
-
-def _close_late(made: "Future[socket.socket]") -> None:
-    if made.exception() is None:
-        made.result().close()
 
 
 # What a blocking caller hands to the client's own thread.

@@ -13,7 +13,8 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
 
 from postingengine.sending.http2 import ANSWER_BYTES_MAX, CallEnded, left_s
 
@@ -137,6 +138,7 @@ class LinkCall:
         self._data += received
 
 
+Made = TypeVar("Made", socket.socket, LinkCall)
 Dial = Callable[[str, int, float], socket.socket]
 """Connects to a port of a host, of the stream's own where none is named, within so many seconds."""
 
@@ -167,7 +169,7 @@ class Linking:
         if self._offer is not None and (wanted := self._wanted(self._offer, is_linked)) is not None:
             self._posts += 1
             if self._posts >= POSTS_MIN:
-                self._asked, self._coming = wanted, _begun(wanted, dial)
+                self._asked, self._coming = wanted, connecting(partial(_best_link, wanted, dial))
         return None
 
     def lost(self, call: LinkCall) -> None:
@@ -181,7 +183,7 @@ class Linking:
         """The stream has ended: nobody waits for a link any more."""
         coming, self._coming, self._offer = self._coming, None, None
         if coming is not None:
-            coming.add_done_callback(_close)
+            coming.add_done_callback(close_late)
 
     def _wanted(self, offer: Offer, is_linked: bool) -> Offer | None:
         """Return what of an offer would be better than what there is."""
@@ -231,28 +233,34 @@ def _value_in(headers: bytes, key: str) -> bytes:
     return rest[at : at + length]
 
 
-def _begun(offer: Offer, dial: Dial) -> "Future[LinkCall]":
-    """Connect in a thread of its own: nobody waits for it."""
-    made: Future[LinkCall] = Future()
+def connecting(connect: Callable[[], Made]) -> "Future[Made]":
+    """Connect in a thread of its own, as nothing bounds how long the name of a host may take."""
+    made: Future[Made] = Future()
 
-    def connect() -> None:
+    def run() -> None:
         try:
-            made.set_result(_leaders_link(offer, dial) or _greeted(offer, dial, "", offer.port, CONNECT_S_MAX))
+            made.set_result(connect())
         except BaseException as error:
             made.set_exception(error)
 
-    threading.Thread(target=connect, name="posting-engine-connect", daemon=True).start()
+    threading.Thread(target=run, name="posting-engine-connect", daemon=True).start()
     return made
 
 
-def _leaders_link(offer: Offer, dial: Dial) -> LinkCall | None:
-    """Ask one replica after the other: only who leads greets."""
+def close_late(made: "Future[Made]") -> None:
+    """Close what was connected when nobody waited for it any more."""
+    if made.exception() is None:
+        made.result().close()
+
+
+def _best_link(offer: Offer, dial: Dial) -> LinkCall:
+    """Ask one replica after the other, as only who leads greets; then the router."""
     until_s = time.monotonic() + LEADERS_CONNECT_S_MAX
     for address in offer.leaders:
         host, _, port = address.rpartition(":")
         with suppress(OSError, CallEnded, ValueError):
             return _greeted(offer, dial, host.strip("[]"), int(port), left_s(until_s))
-    return None
+    return _greeted(offer, dial, "", offer.port, CONNECT_S_MAX)
 
 
 def _greeted(offer: Offer, dial: Dial, host: str, port: int, timeout_s: float) -> LinkCall:
@@ -265,8 +273,3 @@ def _greeted(offer: Offer, dial: Dial, host: str, port: int, timeout_s: float) -
     except BaseException:
         connection.close()
         raise
-
-
-def _close(made: "Future[LinkCall]") -> None:
-    if made.exception() is None:
-        made.result().close()
