@@ -75,6 +75,7 @@ def joined_description(answers: Sequence[Answered]) -> DescribeClusterResponse:
         placement_hash=newest.placement_hash,
         ledgers=newest.ledgers,
         differences=sorted({difference for one in described for difference in one.differences}),
+        has_certificates=any(one.has_certificates for one in described),
     )
     joined.differences.extend((*_lacking(answers), *_with_older_roles(answers)))
     # A replica that is just starting may know of no group but its own.

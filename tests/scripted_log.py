@@ -2,7 +2,7 @@
 
 from engine.core.limits import LOG_RECORD_BYTES_MAX
 from engine.core.log_record import LogRecord, decode_log_record
-from engine.replication.interface import ApplyRecord, LogStatus, NotProposed, Proposed, Role
+from engine.replication.interface import ApplyRecord, LogStatus, NotProposed, Proposed, Role, Trouble
 
 TERM = 1
 
@@ -65,6 +65,9 @@ class ScriptedLog:
         """Likewise."""
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
+        """Likewise."""
+
+    def note_trouble(self, trouble: Trouble) -> None:
         """Likewise."""
 
     def staleness_s(self) -> float | None:

@@ -178,10 +178,10 @@ def _restart_all(server: Server, target: Target, config: ClusterConfig, command:
         names = [one.id for one in section.replicas]
         restarted: list[str] = []
         while left := [name for name in names if name not in restarted]:
-            leader = _group(server, section.group).leader
-            name = next((one for one in left if one != leader), left[0])
-            if name == leader and restarted:
-                hand_over(server, restarted[-1], section.group)
+            group = _group(server, section.group)
+            name = next((one for one in left if one != group.leader), left[0])
+            if name == group.leader and (heir := heir_of(group, restarted)):
+                hand_over(server, heir, section.group)
             replica = next(one for one in section.replicas if one.id == name)
             began_s = time.monotonic()
             _run([*command, "node", str(section.group), name, split_address(replica.grpc)[0]])
@@ -196,6 +196,12 @@ def _restart_all(server: Server, target: Target, config: ClusterConfig, command:
         _until_there(router.grpc, target, "")
         require_router_version(router.grpc, target, installed)
         say(f"router {number} is restarted")
+
+
+def heir_of(group: GroupDescription, restarted: list[str]) -> str:
+    """Return a restarted replica that its leader would hand over to; without one, that does what it can as it stops."""
+    sound = {one.replica for one in group.replicas if not (one.clock_warning or one.shortage or one.damage)}
+    return next((one for one in reversed(restarted) if one in sound and one in voters_of(group)), "")
 
 
 def _run(command: list[str]) -> None:

@@ -4,7 +4,6 @@ import errno
 import shutil
 import socket
 import time
-from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +14,6 @@ from cli.cluster.cluster_file import FILE_NAME
 from cli.cluster.running import supervisor_of
 from cli.cluster.up import LOGS_FOLDER
 from cli.cluster_reader import without_majority
-from cli.operating.describe import voters_of
 from cli.options import folder_option, process_config_option, with_server
 from cli.output import say
 from cli.server import Server, missing_sentence
@@ -25,12 +23,11 @@ from engine.shown import as_text
 from postingengine.v1.admin_service_pb2 import (
     ChangeReplicasRequest,
     DescribeClusterRequest,
-    GroupDescription,
-    ReplicaDescription,
     TransferLeadershipRequest,
 )
 
 PAUSE_S: Final = 0.1
+SAY_EVERY_S: Final = 1.0
 
 
 @click.command()
@@ -44,55 +41,57 @@ def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
     theirs one by one, while the group serves. Interrupted, or ended early, it goes on when it is run again. Refused
     where too few of REPLICAS are up, or have room.
     """
-    _require_room(_led_group(server, group), set(replicas))
+    _require_majority(server, group)
     request = ChangeReplicasRequest(group=group, replicas=replicas)
     voters: tuple[str, ...] = ()
-    waits_for, moved_s = "", time.monotonic()
+    waiting = Waiting(group, server.deadline_s)
     while True:
         change = server.ask(server.admin.ChangeReplicas, request)
-        now = tuple(change.replicas)
-        if now != voters:
-            say(f"group {group} is decided by {', '.join(now)}")
+        if tuple(change.replicas) != voters:
+            voters, waiting.moved_s = tuple(change.replicas), time.monotonic()
+            say(f"group {group} is decided by {', '.join(voters)}")
         if not change.waits_for:
-            if len(now) == 2:
+            if len(voters) == 2:
                 say("note: two replicas are no better than one, as both must acknowledge")
             return
-        if (now, change.waits_for) != (voters, waits_for):
-            voters, waits_for, moved_s = now, change.waits_for, time.monotonic()
-        elif time.monotonic() - moved_s > server.deadline_s:
-            message = f"group {group} waits for {waits_for}: see to that, then run this command again"
+        if not waiting.goes_on(change.waits_for):
+            message = f"group {group} waits for {change.waits_for}: see to that, then run this command again"
             raise EngineStopped(ExitCode.REFUSED, message)
+
+
+class Waiting:
+    """Between two questions to a leader: says what its group waits for, as long as that changes."""
+
+    def __init__(self, group: int, deadline_s: float) -> None:
+        self._group, self._deadline_s = group, deadline_s
+        self._waits_for = self._said = ""
+        self.moved_s = time.monotonic()
+        self._say_at_s = self.moved_s
+
+    def goes_on(self, waits_for: str) -> bool:
+        """Pause, unless nothing has changed for as long as the deadline."""
+        now_s = time.monotonic()
+        if waits_for != self._waits_for:
+            self._waits_for, self.moved_s = waits_for, now_s
+        elif now_s + PAUSE_S - self.moved_s > self._deadline_s:
+            return False
+        if waits_for not in {"", self._said} and now_s >= self._say_at_s:
+            self._said, self._say_at_s = waits_for, now_s + SAY_EVERY_S
+            click.echo(as_text(f"Group {self._group} waits for {waits_for}."), err=True)
         time.sleep(PAUSE_S)
+        return True
 
 
-def _led_group(server: Server, group: int) -> GroupDescription:
-    """Return what a group's replicas say; raises `EngineStopped` where it is in vain to wait for a leader."""
+def _require_majority(server: Server, group: int) -> None:
+    """Raise `EngineStopped` where it is in vain to wait for a leader. All else that is refused, the leader refuses."""
     described = server.ask(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
-    found = next((one for one in described.groups if one.group == group), GroupDescription(group=group))
-    if any(one.HasField("standby") for one in found.replicas):
-        raise EngineStopped(ExitCode.REFUSED, "nobody leads or votes in a standby: promote it first")
     for missing in described.unreachable:
         if missing.group == group and group in without_majority(described):
             raise EngineStopped(ExitCode.UNREACHABLE, f"nothing is changed: {missing_sentence(missing)}")
-    return found
-
-
-def _require_room(group: GroupDescription, wanted: Collection[str]) -> None:
-    """Raise `EngineStopped` if the group does without its full disks now, and would need one of them."""
-    short = {one.replica: one.shortage for one in group.replicas if one.shortage}
-
-    def needs_one(voters: Collection[str]) -> bool:
-        return 2 * sum(one in short for one in voters) >= len(voters)
-
-    if needs_one(wanted) and not needs_one(voters_of(group)):
-        name = min(short.keys() & wanted)
-        words = f"nothing is changed: group {group.group} would need replica {name} for each write"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}, and {short[name]}")
 
 
 # `posting-engine lead`: let another replica lead its group.
 
-LEADER_PAUSE_S: Final = 0.2
 SILENT: Final = (" to be up", " to answer")
 """How `waits_for` ends where the leader does not hear the replica."""
 
@@ -108,44 +107,25 @@ def lead(server: Server, replica: str, group: int) -> None:
     what it waits for. It ends when that has not changed for as long as --deadline. Refused where REPLICA is down, or
     has a full disk, a wrong clock or damage while another one has not.
     """
-    found = _led_group(server, group)
-    voters = voters_of(found)
-    unfit = _unfit(next((one for one in found.replicas if one.replica == replica), ReplicaDescription()))
-    others = (one for one in found.replicas if one.version and one.replica in voters)
-    if unfit and found.leader != replica and not all(map(_unfit, others)):
-        raise EngineStopped(ExitCode.REFUSED, f"replica {replica} of group {group} is not made its leader: {unfit}")
-    if voters and replica not in voters and any(one.replica == replica for one in found.replicas):
-        mend = f"it gets one by `posting-engine replicas {' '.join([*voters, replica])} --group {group}`"
-        raise EngineStopped(ExitCode.REFUSED, f"replica {replica} of group {group} has no vote: {mend}")
+    _require_majority(server, group)
     hand_over(server, replica, group, is_starting=False)
     say(f"Replica {replica} leads group {group}.")
-    if unfit:
-        say(f"note: {unfit}")
-
-
-def _unfit(replica: ReplicaDescription) -> str:
-    return replica.shortage or replica.clock_warning or replica.damage
 
 
 def hand_over(server: Server, replica: str, group: int, *, is_starting: bool = True) -> None:
     """Return once a replica leads its group; raise `EngineStopped` (REFUSED) where nothing brings it nearer to that.
     is_starting: it is waited for also while its leader does not hear it."""
     request = TransferLeadershipRequest(group=group, replica=replica)
-    waits_for, moved_s = "", time.monotonic()
+    waiting = Waiting(group, server.deadline_s)
     while (told := server.ask(server.admin.TransferLeadership, request)).leader != replica:
         if told.waits_for.endswith(SILENT) and not is_starting:
             words = f"replica {replica} of group {group} did not take over, as replica {told.leader}, which leads on"
             raise EngineStopped(ExitCode.REFUSED, f"{words}, does not hear it: start it, or see `describe`")
-        if told.waits_for != waits_for:
-            waits_for, moved_s = told.waits_for, time.monotonic()
-            if waits_for:
-                click.echo(as_text(f"Group {group} waits for {waits_for}."), err=True)
-        elif time.monotonic() + LEADER_PAUSE_S - moved_s > server.deadline_s:
+        if not waiting.goes_on(told.waits_for):
             who = f"replica {told.leader} leads on" if told.leader else "nobody is known to lead"
-            why = f"the group waits for {waits_for}" if waits_for else "look at both with `describe`"
+            why = f"the group waits for {told.waits_for}" if told.waits_for else "look at both with `describe`"
             message = f"replica {replica} of group {group} did not take over, and {who}: {why}"
             raise EngineStopped(ExitCode.REFUSED, message)
-        time.sleep(LEADER_PAUSE_S)
 
 
 # `posting-engine replace`: make an empty data folder the successor of a lost replica's.

@@ -17,6 +17,7 @@ from engine.replication.interface import (
     Proposed,
     ReplicatedLog,
     Role,
+    Trouble,
     VoterChange,
 )
 from engine.replication.raft.snapshot import Snapshot, SnapshotStore
@@ -127,6 +128,10 @@ class BehindCopy:
         """As the log."""
         if log_index > self._first:
             self._log.note_state_hash(log_index - self._first, state_hash)
+
+    def note_trouble(self, trouble: Trouble) -> None:
+        """As the log."""
+        self._log.note_trouble(trouble)
 
     def staleness_s(self) -> float | None:
         """As the log."""

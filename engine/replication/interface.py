@@ -6,7 +6,7 @@ its store has applied already (exactly once by log index).
 """
 
 from collections.abc import Callable, Collection, Sequence
-from enum import Enum
+from enum import Enum, IntEnum
 from typing import Final, NamedTuple, Protocol
 
 from engine.replication.wal.segmented_log import Entry
@@ -32,6 +32,29 @@ class NotProposed(Exception):
         self.full = full
 
 
+class Grade(IntEnum):
+    """What may be wrong with a replica that runs: the greater, the worse a leader. Replicas tell each other."""
+
+    SOUND = 0
+    CLOCK_WRONG = 1
+    DAMAGED = 2
+    FULL = 3
+    """It takes no writes."""
+
+
+class Trouble(NamedTuple):
+    """The worst that a replica knows of itself."""
+
+    grade: int = Grade.SOUND
+    sentence: str = ""
+    """What it is, and what to do."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it would refuse writes as a leader."""
+        return self.grade >= Grade.FULL
+
+
 class ReplicaStatus(NamedTuple):
     """One replica as the leader, or itself, sees it."""
 
@@ -43,6 +66,8 @@ class ReplicaStatus(NamedTuple):
     """Seconds since it was last heard from; 0 for oneself."""
     is_earlier: bool = False
     """Whether it greeted last as a release that stops at accounts' names and limits over time."""
+    trouble: Trouble = Trouble()
+    """By its own word; none of one that does not say."""
 
 
 class ChangeRefused(Exception):
@@ -181,6 +206,9 @@ class ReplicatedLog(Protocol):
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
         """The store applied `log_index` and its running hash is this. Call it for every record, in order: replicas
         compare, and a difference ends the process with HASH_DIVERGED."""
+
+    def note_trouble(self, trouble: Trouble) -> None:
+        """This is how the replica is by now. Leadership goes to the soundest, and leaves one that is full."""
 
     def staleness_s(self) -> float | None:
         """How old this replica's state is at most: seconds since it had applied all that a leader had then committed;

@@ -21,6 +21,7 @@ from engine.replication.interface import (
     Proposed,
     ReplicaStatus,
     Role,
+    Trouble,
     VoterChange,
     records_behind,
 )
@@ -188,6 +189,9 @@ class SingleLog:
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
         """There is nobody to compare with."""
+
+    def note_trouble(self, trouble: Trouble) -> None:
+        """There is nobody else to lead."""
 
     def staleness_s(self) -> float | None:
         """Nobody has a newer state."""

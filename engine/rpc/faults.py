@@ -112,6 +112,8 @@ class Reason(StrEnum):
     """A sum of entries, times their weights, is more than an answer can hold."""
     REPLICAS_UNCHANGED = "REPLICAS_UNCHANGED"
     """The group would lose its majority, or somebody else changes who votes: the message says what to do."""
+    LEADER_UNCHANGED = "LEADER_UNCHANGED"
+    """The replica has no vote, or would be a worse leader than another one: the message says what to do."""
     MERGE_UNFINISHED = "MERGE_UNFINISHED"
     """Reservations are still open in other buckets: the rest was moved home, ask again later."""
     BUCKETS_CONTENDED = "BUCKETS_CONTENDED"

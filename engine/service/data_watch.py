@@ -1,24 +1,20 @@
-"""What a replica watches of its data folder: that it is there, has room, and reads as it was written."""
+"""What a replica watches of its data folder: that it is there, and reads as it was written."""
 
 import asyncio
 import contextlib
 import logging
 import os
 import random
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-import grpc
-
-from engine.config import ReplicaConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.inspection import records_folder
 from engine.replication.wal.rereading import read_again as log_again
 from engine.rpc.faults import CallFailed
-from engine.rpc.group_client import GroupClient
 from engine.service.background import begun, ended
 from engine.service.following.feed import Feed
 from engine.service.kept_data import mend_of, note_data
@@ -26,7 +22,6 @@ from engine.service.replica import Replica
 from engine.storage.folder import IDENTITY_FILE
 from engine.storage.journal.rereading import At
 from engine.storage.journal.rereading import read_again as journal_again
-from postingengine.v1.admin_service_pb2 import ReplicaDescription
 
 LOOK_EVERY_S: Final = 1.0
 
@@ -77,62 +72,9 @@ def is_there(path: Path, held: int) -> bool:
         return True
 
 
-# A leader whose disk or map is nearly full lets another replica lead that has room, so that its group takes writes.
+# Reads a replica's old journal and log again at leisure: a damaged byte is told while other replicas are whole.
 
 LOG: Final = logging.getLogger(__name__)
-
-AGAIN_S_MAX: Final = 60.0
-"""A follower that did not take over is asked again after growing pauses, up to this."""
-ANSWER_S_MAX: Final = 1.0
-
-
-class RoomElsewhere:
-    """One per replica of a group of several. On the event loop's thread."""
-
-    def __init__(self, replica: Replica, client: Callable[[int], GroupClient]) -> None:
-        """client: of the own group, by its number."""
-        self._replica, self._client = replica, client
-        self._task: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        """Begin to look."""
-        if len(self._replica.members.peers) > 1:
-            self._task = begun(self._run(), "looking for a leader with room")
-
-    async def stop(self) -> None:
-        """End."""
-        await ended(self._task)
-
-    async def _run(self) -> None:
-        pause_s = LOOK_EVERY_S
-        while True:
-            await asyncio.sleep(pause_s)
-            if not self._replica.is_leader or not self._replica.shortage:
-                pause_s = LOOK_EVERY_S
-                continue
-            pause_s = min(2 * pause_s, AGAIN_S_MAX)
-            if able := await self._with_room():
-                whom = " or ".join(able)
-                LOG.warning("replica %s has room, and is asked to lead: %s", whom, self._replica.shortage)
-                await self._replica.hand_over(*able)
-
-    async def _with_room(self) -> list[str]:
-        """Return the followers that have room."""
-        own = self._replica.place.replica.id
-        said = await asyncio.gather(*(self._ask(one) for one in self._replica.members.replicas if one.id != own))
-        return [one.replica for one in said if one is not None and not one.shortage]
-
-    async def _ask(self, other: ReplicaConfig) -> ReplicaDescription | None:
-        """Return what a replica says of itself; None if it does not answer."""
-        try:
-            described = await self._client(self._replica.place.group).describe(other.grpc, ANSWER_S_MAX)
-        except (grpc.aio.AioRpcError, CallFailed, EngineStopped):
-            return None
-        own = (one for group in described.groups for one in group.replicas if one.replica == other.id and one.version)
-        return next(own, None)
-
-
-# Reads a replica's old journal and log again at leisure: a damaged byte is told while other replicas are whole.
 
 PIECE_BYTES: Final = 128 << 10
 """Read in one go: short enough for those who wait for the processor."""

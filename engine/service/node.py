@@ -36,7 +36,7 @@ from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.background import begun, ended
 from engine.service.cutting.copying import step_aside
 from engine.service.cutting.reaching import takers_of
-from engine.service.data_watch import FolderWatch, Rereading, RoomElsewhere
+from engine.service.data_watch import FolderWatch, Rereading
 from engine.service.following.feed import Feed
 from engine.service.following.telling import Teller
 from engine.service.group_log import LOG_FOLDER, make_log
@@ -264,7 +264,6 @@ async def _serve(
         Rereading(replica, feed, folder.path / LOG_FOLDER),
         Standing(replica, server),
         FolderWatch(replica, folder.path),
-        RoomElsewhere(replica, neighbours.client),
         *_followers(replica, neighbours),
     )
     for one in servers:

@@ -14,7 +14,7 @@ from engine.core.log_record import RecordKind, kind_of
 from engine.core.records import Words
 from engine.core.settings import Settings, encode_settings
 from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
-from engine.replication.interface import NotProposed, ReplicatedLog, Role
+from engine.replication.interface import Grade, NotProposed, ReplicatedLog, Role, Trouble
 from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, overloaded, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts, needed
 from engine.service.background import shared
@@ -30,7 +30,7 @@ from engine.service.writing.chains_ended import ChainsEnded
 from engine.service.writing.clock import GroupClock
 from engine.service.writing.in_doubt import InDoubt, StepsInDoubt
 from engine.service.writing.step_queue import LoneStep, StepSubmission
-from engine.service.writing.submission import Caller, Submission, duplicates_among
+from engine.service.writing.submission import RECORD_WAIT_S_MAX, Caller, Submission, duplicates_among
 from engine.storage.repeats import Repeats
 from engine.storage.state_machine import StateMachine
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
@@ -47,6 +47,8 @@ HAND_OVER_S_MAX: Final = 5.0
 ALONE_S_MAX: Final = 1.0
 """It waits no longer where it has heard of no other one for so long, as when all of them stop."""
 HAND_OVER_LOOK_S: Final = 0.01
+LED_RECORD_S_MAX: Final = 0.5
+"""Callers wait no longer for a record at a replica that leads no more: it may have given way as it applies nothing."""
 _LATE: Final = "the deadline passed before this could be answered; retry with a longer one"
 _NOT_READY: Final = "this group has no settings yet; its first leader is about to log them"
 _COPYING: Final = "this group is new, and still copies the accounts that it will have; ask their group"
@@ -464,11 +466,17 @@ class Replica:
             self._quorum_watch.step()
             self._ensure_settings()
             self._expire_due()
-            self.batcher.give_up_overdue()
+            self.batcher.give_up_overdue(RECORD_WAIT_S_MAX if self.leads_log or self._stopping else LED_RECORD_S_MAX)
             self.log.truncate_below(self.machine.synced_log_index)
             if self._loop.time() >= space_s:
                 space_s = self._loop.time() + SPACE_EVERY_S
                 await self._measure_space()
+            self.log.note_trouble(self._trouble())
+
+    def _trouble(self) -> Trouble:
+        clock = self.clock_watch.warning if self.clock.is_off else ""
+        found = ((Grade.FULL, self.shortage), (Grade.DAMAGED, self.damage), (Grade.CLOCK_WRONG, clock))
+        return next((Trouble(grade, sentence) for grade, sentence in found if sentence), Trouble())
 
     def _upkeep_ended(self, upkeep: "asyncio.Task[None]") -> None:
         """A replica without it would answer on, and expire nothing."""

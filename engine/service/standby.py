@@ -17,6 +17,7 @@ from engine.replication.interface import (
     NotProposed,
     Proposed,
     Role,
+    Trouble,
     VoterChange,
 )
 from engine.rpc.faults import FAILED_PRECONDITION, Fault, Reason
@@ -101,6 +102,9 @@ class ArchiveLog:
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
         """Each block is checked against the one before it."""
+
+    def note_trouble(self, trouble: Trouble) -> None:
+        """Nobody leads."""
 
     def staleness_s(self) -> float | None:
         """How far the archive, and this replica behind it, is behind now."""

@@ -5,9 +5,9 @@ import json
 import msgspec
 import pytest
 
-from cli.operating.replicas import hand_over
 from cli.server import Server
-from engine.exit_codes import ExitCode
+from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.v1.admin_service_pb2 import TransferLeadershipRequest
 from tests.chaos.processes import Cluster, run
 
 pytestmark = pytest.mark.long
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.long
 WAIT_S = "60"
 
 
-def test_a_leader_without_room_lets_one_lead_that_has_some(cluster: Cluster) -> None:
+def test_a_replica_without_room_is_not_made_to_lead_while_another_has_some(cluster: Cluster) -> None:
     server = ("--server", cluster.router, "--deadline", WAIT_S)
     for name in ("name:a", "name:b"):
         assert run("accounts", "create", name, "--ledger", "EUR", *server).returncode == 0
@@ -29,12 +29,11 @@ def test_a_leader_without_room_lets_one_lead_that_has_some(cluster: Cluster) -> 
     cluster.until_level()
     assert "the disk of" in cluster.described()["a"]["shortage"]
 
-    with Server(cluster.router, float(WAIT_S)) as router:  # as an election may; `lead` would refuse
-        hand_over(router, "a", 0)
+    with Server(cluster.router, float(WAIT_S)) as router, pytest.raises(EngineStopped, match="is not made its leader"):
+        router.ask(router.admin.TransferLeadership, TransferLeadershipRequest(replica="a"))
     posted = run("post", "name:a", "name:b", "1.00", *server)
     assert posted.returncode == 0, posted.stderr + cluster.outputs()
     assert cluster.leader() != "a"
-    assert "has room, and is asked to lead" in cluster.output("a")
     assert "the disk of" in run("describe", *server).stdout
 
 

@@ -1,8 +1,14 @@
 """What operators are told of who decides in a group."""
 
+import pytest
+from click.testing import CliRunner
+
+from cli.main import posting_engine
 from engine.exit_codes import ExitCode
+from engine.replication.interface import Grade, LogStatus, ReplicaStatus, Role, Trouble
+from engine.service.api.admin import why_not_leader
 from postingengine.v1.admin_service_pb2 import ChangeReplicasResponse, ReplicaDescription, ReplicaRole
-from tests.scripted_admin import described, leader, run
+from tests.scripted_admin import described, leader, run, serving
 
 DEADLINE = ("--deadline", "0.5")
 LED = {"DescribeCluster": described(leader(0))}
@@ -22,6 +28,34 @@ def test_a_change_that_does_not_go_on_ends_and_can_be_repeated() -> None:
         "group 0 is decided by a\n",
         ExitCode.REFUSED,
     )
+
+
+def test_a_change_says_once_what_it_waits_for() -> None:
+    stuck = ChangeReplicasResponse(replicas=["a"], waits_for="b to be started")
+    with serving({**LED, "ChangeReplicas": stuck}) as address:
+        done = CliRunner().invoke(posting_engine, ["replicas", "a", "b", "--server", address, *DEADLINE])
+    assert done.stderr.count("Group 0 waits for b to be started.") == 1
+
+
+@pytest.mark.parametrize(
+    ("named", "grades", "why"),
+    [
+        ("b", {}, ""),
+        ("d", {}, "it gets one by `posting-engine replicas a b c d --group 0`"),
+        ("b", {"b": Grade.FULL}, "replica b of group 0 is not made its leader: FULL"),
+        ("b", {"b": Grade.CLOCK_WRONG, "a": Grade.FULL}, "CLOCK_WRONG"),
+        ("b", {"b": Grade.CLOCK_WRONG, "a": Grade.FULL, "c": Grade.DAMAGED}, ""),
+        ("b", dict.fromkeys("abc", Grade.FULL), ""),
+        ("", {"b": Grade.FULL}, ""),
+        ("", {"b": Grade.FULL, "c": Grade.DAMAGED}, "replica c of group 0 is not made its leader: DAMAGED"),
+    ],
+)
+def test_a_leader_refuses_a_worse_one_whoever_asks(named: str, grades: dict[str, Grade], why: str) -> None:
+    troubles = {name: Trouble(grade, grade.name) for name, grade in grades.items()}
+    peers = tuple(ReplicaStatus(one, Role.FOLLOWER, 9, 0.0, trouble=troubles.get(one, Trouble())) for one in "abcd")
+    said = why_not_leader(LogStatus("a", Role.LEADER, "a", 1, 1, 9, 9, 9, 9, 0, peers, ("a", "b", "c")), named, 0)
+    assert said.endswith(why)
+    assert bool(said) == bool(why)
 
 
 def test_a_replica_without_a_vote_is_named() -> None:

@@ -20,6 +20,7 @@ from cli.security.certs import secure_cluster
 from cli.security.credentials import own_credentials
 from engine.config import ClusterConfig, GroupConfig, PlainText, ReplicaConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.faults import CallFailed
 from engine.rpc.process.process import Lifetime
 from engine.service import data_watch
 from engine.service.api.admin import VERSION
@@ -27,6 +28,7 @@ from engine.service.metrics import exposition
 from engine.service.node import serve_node
 from engine.service.place import NotCounted, Place
 from engine.service.replica import Replica
+from engine.service.writing.submission import RECORD_WAIT_S_MAX
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription
 from tests.night import advised
 from tests.ports import free_address
@@ -235,6 +237,21 @@ async def test_a_command_works_or_refuses_and_says_why(tmp_path: Path, state: st
             await asyncio.to_thread(offered, "roles grant me admin", tmp_path, CALL_S)
             enforced = await asyncio.to_thread(offered, "roles policy enforced", tmp_path, CALL_S)
             assert "for which roles do not count" in enforced.output
+
+
+async def test_a_leader_that_cannot_serve_gives_way_and_its_callers_are_answered(tmp_path: Path) -> None:
+    async with three(tmp_path) as group:
+        with group.not_applying("a"):
+            batch = transfer(99, ALICE, BOB)
+            at_leader = asyncio.ensure_future(group.replicas["a"].batcher.advance(0))
+            assert await group.cluster.post(batch) == [1]
+            assert not group.replicas["a"].is_leader
+            with pytest.raises(CallFailed, match="same ids"):
+                await asyncio.wait_for(at_leader, RECORD_WAIT_S_MAX / 2)
+        await group.do("lead", "a")
+        group.leave_room("a", 1 << 60)
+        await group.until(lambda told: told.leader in {"b", "c"})
+        await group.pay()
 
 
 async def test_the_page_for_the_night_heals_disks_and_replicas(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from cli.cluster.upgrade import look_over, not_restarted, require_router_version, require_version
+from cli.cluster.upgrade import heir_of, look_over, not_restarted, require_router_version, require_version
 from cli.options import Target
 from engine.exit_codes import EngineStopped
 from engine.rpc.process import process
@@ -57,6 +57,11 @@ def test_a_router_with_other_code_is_named(tmp_path: Path, runs: str, said: str)
         require_router_version(address, target._replace(deadline=60), runs)
         with pytest.raises(EngineStopped, match=said):
             require_router_version(address, target, "1.3")
+
+
+def test_an_upgrade_asks_for_no_leader_that_would_be_refused() -> None:
+    (told,) = group({"voters": "abc"}, {}, {"clock_warning": "set it"}, {}).groups
+    assert (heir_of(told, ["b", "c", "d"]), heir_of(told, ["c", "d"])) == ("b", "")
 
 
 def test_who_runs_for_longer_than_the_upgrade_took_was_not_restarted() -> None:

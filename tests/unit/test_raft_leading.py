@@ -8,8 +8,8 @@ from blake3 import blake3
 from crc32c import crc32c
 
 from engine.exit_codes import ExitCode
-from engine.replication.interface import NotProposed, Role
-from engine.replication.raft.handover import FAR_RECORDS, LACKS_RECORDS_MAX, NEARLY_S, UNAPPLIED_S_MAX
+from engine.replication.interface import Grade, NotProposed, Role, Trouble
+from engine.replication.raft.handover import FAR_RECORDS, LACKS_RECORDS_MAX, NEARLY_S, STUCK_S_MAX, UNAPPLIED_S_MAX
 from engine.replication.raft.sender import FIRST_S_MAX, LONE_BYTES_MAX, PUT_OFF_BYTES_MAX, USUAL_RECORDS
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.transport.messages import (
@@ -477,6 +477,57 @@ def test_a_new_leader_with_much_to_apply_lets_one_lead_that_has_less(make_bench,
         bench.receive("c", Applied(FAR_RECORDS if is_outrun else FAR_RECORDS - 1))
         bench.acknowledge("c", FAR_RECORDS + 1)
     assert bool(bench.told(TimeoutNow, "c")) is is_outrun
+
+
+def go_on(bench, seconds: float, **said: Applied) -> list[str]:
+    """Let followers hold everything for so long, and say how they are; return who was asked to lead meanwhile."""
+    bench.transport.sent.clear()
+    for _ in range(round(seconds / 0.02)):
+        for peer in ("b", "c"):
+            bench.acknowledge(peer, bench.log.status().last_index)
+        for peer, word in said.items():
+            bench.receive(peer, word)
+        bench.run(0.02)
+    return [peer for peer, message, _ in bench.transport.sent if type(message) is TimeoutNow]
+
+
+def test_a_leader_that_applies_nothing_gives_way_to_who_does_and_with_more_patience_each_time(leader):
+    log_index, _ = leader.log.propose(b"one", lambda _: None)
+    assert go_on(leader, 5.0, b=Applied(1), c=Applied(1)) == [], "all are busy with it"
+    assert go_on(leader, STUCK_S_MAX / 2, c=Applied(log_index)) == []
+    assert go_on(leader, STUCK_S_MAX, c=Applied(log_index)) == ["c"]
+    leader.receive("c", StaleTerm(9))
+    leader.elect()
+    assert go_on(leader, 1.5 * STUCK_S_MAX, c=Applied(log_index)) == []
+    assert go_on(leader, STUCK_S_MAX, c=Applied(log_index)) == ["c"]
+
+
+def test_a_leader_that_gets_on_leads_on_though_its_followers_are_quicker(leader):
+    logged = [leader.log.propose(b"one", lambda _: None)[0] for _ in range(20)]
+    for log_index in logged:
+        assert go_on(leader, 0.8 * STUCK_S_MAX, b=Applied(logged[-1]), c=Applied(logged[-1])) == []
+        leader.log.note_state_hash(log_index, b"hash")
+    assert go_on(leader, 2.0) == []
+
+
+FULL = Applied(1, Grade.FULL, "its disk is full")
+
+
+@pytest.mark.parametrize("grade", [Grade.CLOCK_WRONG, Grade.DAMAGED, Grade.FULL])
+@pytest.mark.parametrize(("troubled", "sound"), ["bc", "cb"])
+def test_leadership_goes_to_the_soundest(leader, grade, troubled, sound):
+    go_on(leader, 0.1, **{troubled: Applied(1, grade, "see to it")})
+    assert {one.replica: one.trouble.grade for one in leader.log.status().peers}[troubled] == grade
+    assert not leader.log.transfer_leadership()
+    assert go_on(leader, 0.1) == [sound]
+
+
+def test_a_leader_without_room_gives_way_to_who_has_some_and_never_the_other_way(leader):
+    go_on(leader, 0.1, b=FULL, c=FULL)
+    assert leader.log.transfer_leadership("b") == "replica b to have room"
+    leader.log.note_trouble(Trouble(Grade.FULL, "its disk is full"))
+    assert go_on(leader, 2.0) == []
+    assert go_on(leader, 0.1, c=Applied(1)) == ["c"]
 
 
 def test_a_transfer_that_nobody_takes_ends_and_the_leader_goes_on(make_bench):

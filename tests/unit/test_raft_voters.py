@@ -5,11 +5,12 @@ import pysyncobj.syncobj as library
 import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.interface import ChangeRefused, NotProposed, Role
+from engine.replication.interface import ChangeRefused, Grade, NotProposed, Role
 from engine.replication.raft.changing import CLAIM_S
 from engine.replication.raft.election import OLDER_FIRST_S
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.transport.messages import (
+    Applied,
     PreVote,
     PreVoteRequest,
     Promote,
@@ -91,6 +92,15 @@ def test_a_replica_gets_its_vote_once_a_majority_knows_who_votes_and_then_counts
     leader.acknowledge("d", 2)
     leader.run()
     assert answers == [2]
+
+
+def test_voters_that_would_need_a_full_disk_are_refused_unless_the_present_ones_do(leader):
+    leader.receive("b", Applied(1, Grade.FULL, "its disk is full"))
+    for wanted in ("b", "ab"):
+        with pytest.raises(ChangeRefused, match="each write would need replica b, and its disk is full"):
+            leader.log.change_voters(wanted)
+    leader.receive("c", Applied(1, Grade.FULL, "its disk is full"))
+    assert leader.log.change_voters("ab").waits_for
 
 
 def test_who_votes_outlives_a_power_cut(leader):

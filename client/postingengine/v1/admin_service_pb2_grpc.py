@@ -194,7 +194,8 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeadership(self, request, context):
-        """Asks a group's leader to hand over to a replica that is caught up.
+        """Asks a group's leader to hand over to a replica that is caught up. FAILED_PRECONDITION (LEADER_UNCHANGED) for one
+        without a vote, or with a full disk, damage or a wrong clock while another voter is better off.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -203,7 +204,7 @@ class AdminServiceServicer:
     def ChangeReplicas(self, request, context):
         """Takes the next step towards the replicas that decide in a group: one gets or loses its vote at a time. Ask again
         until `waits_for` is empty. FAILED_PRECONDITION (REPLICAS_UNCHANGED) where the group would lose its majority, or
-        somebody else changes them.
+        need a full disk, or somebody else changes them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,7 +49,7 @@ def assemble(owner: CoreOwner, booted: Booted, around: Dependencies) -> Componen
     core = _core(owner, booted, around, electorate)
     core.count_on(electorate.others)
     wal.follow_commit(lambda: core.commit_index)
-    backlog = Backlog(transport, membership.tells_applied, now)
+    backlog = Backlog(around.placement.replica, transport, membership.tells_applied, now)
     installer = Installer(core, wal, membership, around.hashes, backlog, around.turn_soon)
     snapshots_out = SnapshotSender(
         around.store, booted.files, transport, settings, now=now, stop=around.stop, ready=around.turn_soon
@@ -85,7 +85,17 @@ def assemble(owner: CoreOwner, booted: Booted, around: Dependencies) -> Componen
         wal=wal,
         membership=membership,
         electorate=electorate,
-        changer=VoterChanger(core, wal, sender, electorate, membership, hand_over, connected=transport.peers, now=now),
+        changer=VoterChanger(
+            core,
+            wal,
+            sender,
+            electorate,
+            membership,
+            hand_over,
+            connected=transport.peers,
+            trouble_of=backlog.trouble_of,
+            now=now,
+        ),
         guard=Guard(wal, now),
         acks=Acks(lambda: not membership.voter),
         sender=sender,

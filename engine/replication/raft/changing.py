@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection
 from typing import Final
 
-from engine.replication.interface import ChangeRefused, VoterChange
+from engine.replication.interface import ChangeRefused, Trouble, VoterChange
 from engine.replication.raft.core import RaftCore
 from engine.replication.raft.handover import HandOver
 from engine.replication.raft.identity import Membership
@@ -30,11 +30,13 @@ class VoterChanger:
         hand_over: HandOver,
         *,
         connected: Callable[[], Collection[str]],
+        trouble_of: Callable[[str], Trouble],
         now: Callable[[], float],
     ) -> None:
         """`connected`: peers that are there; `now` is the monotonic clock, in seconds."""
         self._core, self._wal, self._sender, self._electorate = core, wal, sender, electorate
         self._membership, self._hand_over, self._connected, self._now = membership, hand_over, connected, now
+        self._trouble_of = trouble_of
         self._wanted: tuple[str, ...] = ()
         self._claimed_until_s = 0.0
 
@@ -63,6 +65,13 @@ class VoterChanger:
             silent = ", ".join(one for one in wanted if one not in up) or "nobody"
             words = f"without {silent} no majority of {', '.join(wanted) or 'no replica'} would be up"
             raise ChangeRefused(f"{words}, and the group would stop: start them first")
+        if self._needs_full(wanted) and not self._needs_full(self._electorate.voters.members):
+            full = next(one for one in wanted if self._trouble_of(one).is_full)
+            raise ChangeRefused(f"each write would need replica {full}, and {self._trouble_of(full).sentence}")
+
+    def _needs_full(self, voters: tuple[str, ...]) -> bool:
+        """Whether those that have room are no majority."""
+        return 2 * sum(self._trouble_of(one).is_full for one in voters) >= len(voters)
 
     def _take_step(self, wanted: tuple[str, ...]) -> str:
         """Return what is waited for; nothing if all is done."""

@@ -9,32 +9,38 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from engine.replication.interface import Trouble
 from engine.replication.raft.core import RaftCore
 from engine.replication.raft.library_log import LibraryLog
 from engine.replication.raft.sender import Sender
-from engine.replication.raft.settings import RaftSettings
+from engine.replication.raft.settings import TICK_S, RaftSettings
 from engine.replication.transport.messages import Applied, TimeoutNow
 from engine.replication.transport.transport import Transport
 
 # How far each replica's state is: one that holds the log, and has much of it to apply, would lead and answer nobody.
 #
-# Replicas tell each other, so that a leader hands over to one that can serve, and a candidate lets such a one go first.
+# Replicas tell each other, and what else troubles them, so that a leader hands over to one that can serve, and a
+# candidate lets such a one go first.
 
 TELL_EVERY_S: Final = 0.1
 NEARLY_S: Final = 0.5
 """Whoever has applied all that was committed so long ago has applied nearly all: what it lacks takes it no longer."""
 FAR_RECORDS: Final = 256
 """A replica that has applied so many records more than another one would serve sooner."""
+TROUBLE_CHARACTERS_MAX: Final = 1000
 
 
 class Backlog:
     """One per replica. On the event loop's thread."""
 
-    def __init__(self, transport: Transport, knows: Callable[[str], bool], now: Callable[[], float]) -> None:
+    def __init__(
+        self, replica: str, transport: Transport, knows: Callable[[str], bool], now: Callable[[], float]
+    ) -> None:
         """`knows` tells of a peer whether it understands `Applied`; `now` is monotonic."""
         self._transport, self._knows, self._now = transport, knows, now
         self._handed = self._through = self._store = 0
-        self._told, self._tell_at_s = 0, 0.0
+        self._told, self._tell_at_s = Applied(0), 0.0
+        self._replica, self._troubles = replica, {replica: Trouble()}
         self._peers: dict[str, int] = {}
         self._committed: deque[tuple[float, int]] = deque()
         """What was known to be committed, by time: no more than `NEARLY_S` of it."""
@@ -60,31 +66,53 @@ class Backlog:
         """Up to here this replica has applied everything."""
         return self._through if self._store >= self._handed else self._store
 
+    @property
+    def unapplied(self) -> tuple[int, int] | None:
+        """The last record that the service has applied, and the last that it was given; None if these are the same."""
+        return (self._store, self._handed) if self._store < self._handed else None
+
+    @property
+    def trouble(self) -> Trouble:
+        """This replica's own."""
+        return self._troubles[self._replica]
+
+    def note_trouble(self, trouble: Trouble) -> None:
+        """The others hear of it with a next step."""
+        self._troubles[self._replica] = trouble
+
     def step(self, commit_index: int) -> None:
         """Once a tick: note what is committed, and tell the others how far this replica is."""
         now_s = self._now()
         self._committed.append((now_s, commit_index))
         while self._committed[0][0] <= now_s - NEARLY_S:
             self._settled = self._committed.popleft()[1]
-        if self._told != self.own and now_s >= self._tell_at_s:
-            self._told, self._tell_at_s = self.own, now_s + TELL_EVERY_S
+        if now_s >= self._tell_at_s and self._told != (word := self._word()):
+            self._told, self._tell_at_s = word, now_s + TELL_EVERY_S
             for peer in list(self._transport.peers()):
                 self.tell(peer)
 
     def tell(self, peer: str) -> None:
         """Say it to one that understands it."""
         if self._knows(peer):
-            self._transport.send(peer, Applied(self.own))
+            self._transport.send(peer, self._word())
+
+    def _word(self) -> Applied:
+        return Applied(self.own, int(self.trouble.grade), self.trouble.sentence[:TROUBLE_CHARACTERS_MAX])
 
     # The others.
 
-    def heard(self, peer: str, log_index: int) -> None:
-        """A peer has applied all up to here."""
-        self._peers[peer] = log_index
+    def heard(self, peer: str, told: Applied) -> None:
+        """A peer has said how it is."""
+        self._peers[peer], self._troubles[peer] = told.log_index, Trouble(told.grade, told.trouble)
 
     def forget(self, peer: str) -> None:
         """Its connection ended."""
         self._peers.pop(peer, None)
+        self._troubles.pop(peer, None)
+
+    def trouble_of(self, replica: str) -> Trouble:
+        """Return what any replica said last, this one too."""
+        return self._troubles.get(replica, Trouble())
 
     def of(self, peer: str) -> int | None:
         """Return how far a peer is; None if it does not say."""
@@ -108,6 +136,11 @@ AGAIN_S: Final = 1.0
 """Posts waited for a follower that did not take over: so long they do not wait again."""
 UNAPPLIED_S_MAX: Final = 0.3
 """A new leader that has not applied by then what others logged before it lets one lead that has."""
+STUCK_S_MAX: Final = 0.2
+"""A leader that applies nothing for so long after a follower has said that it applied it gives way. Where all are busy
+with the same, none is so far ahead. Counted in ticks, which a process that gets no processor does not have."""
+GAVE_WAY_S: Final = 600.0
+"""Each time that it gave way within this doubles its patience: what holds up whoever leads is not passed around."""
 
 log = logging.getLogger(__name__)
 
@@ -142,6 +175,11 @@ class HandOver:
         """A log index that a quorum holds and this leader's disk does not, and since when."""
         self._led: tuple[int, float] | None = None
         """What this leader's term began behind, and when, until that is applied."""
+        self._stuck: tuple[int, int] | None = None
+        """`Backlog.unapplied` since this leader last applied something,"""
+        self._stuck_s = 0.0
+        """and for how long a follower has been past that."""
+        self._gave_way_at_s: list[float] = []
 
     @property
     def active(self) -> bool:
@@ -170,13 +208,16 @@ class HandOver:
 
     def end(self) -> None:
         """The role changed."""
-        self._until_s = self._awaited = self._led = None
+        self._until_s = self._awaited = self._led = self._stuck = None
 
     def step(self) -> None:
         """Once a tick, on a leader, and once a turn while it hands over: ask the follower that holds everything, or
         give the attempt up."""
         self._watch_own_disk()
         self._watch_own_state()
+        if not self.active:
+            self._watch_own_applying()
+            self._watch_own_room()
         if self._until_s is None:
             return
         peer = self._successor(self._among)
@@ -187,15 +228,22 @@ class HandOver:
             self._asked = True
 
     def _successor(self, among: tuple[str, ...]) -> str | None:
-        """Return the follower to take over: one that can serve, if there is any."""
-        peers = [one for one in self._transport.peers() if not among or one in among]
-        return self._sender.most_advanced([one for one in peers if not self._lacks(one)] or peers)
+        """Return the follower to take over: the soundest of those that can serve, if there is any."""
+        voters = [one for one in self._transport.peers() if self._sender.most_advanced([one])]
+        ranks = {
+            one: (bool(self._lacks(one)), self._backlog.trouble_of(one).grade)
+            for one in voters
+            if not among or one in among
+        }
+        return self._sender.most_advanced([one for one, rank in ranks.items() if rank == min(ranks.values())])
 
     def _lacks(self, peer: str) -> str:
         """Say what a follower has to do before posts may wait for it; nothing: it could take over at once."""
         last_index, match_index = self._wal.last_index, self._sender.followers[peer].match_index
         if self._now() - (self._core.heard_at_s(peer) or 0.0) > SILENT_S_MAX:
             return "answer"
+        if self._backlog.trouble_of(peer).is_full and not self._backlog.trouble.is_full:
+            return "have room"
         if last_index - match_index > LACKS_RECORDS_MAX:
             return f"get the log: it has record {match_index} of {last_index}"
         if not self._backlog.can_serve(peer):
@@ -220,3 +268,26 @@ class HandOver:
             sooner = [one for one in self._transport.peers() if self._backlog.is_outrun_by(one)]
             if sooner and not self.active and not self.begin(*sooner):
                 log.warning("this leader has much to apply, which %s has: handing over", " and ".join(sooner))
+
+    def _watch_own_applying(self) -> None:
+        """An apply thread that hangs stops all answers, and no heartbeat."""
+        unapplied = self._backlog.unapplied
+        if unapplied is None or self._stuck is None or self._stuck[0] != unapplied[0]:
+            self._stuck, self._stuck_s = unapplied, 0.0
+            return
+        past = [one for one in self._transport.peers() if (self._backlog.of(one) or 0) >= self._stuck[1]]
+        if not past:
+            return
+        self._stuck_s += TICK_S
+        self._gave_way_at_s = [one for one in self._gave_way_at_s if self._now() - one < GAVE_WAY_S]
+        if self._stuck_s >= STUCK_S_MAX * 2 ** len(self._gave_way_at_s) and not self.begin(*past):
+            self._gave_way_at_s.append(self._now())
+            log.warning("this leader does not get to apply what %s has: handing over", " and ".join(past))
+
+    def _watch_own_room(self) -> None:
+        """A leader that refuses writes lets one lead that would take them."""
+        if self._backlog.trouble.is_full and not self.active:
+            able = [one for one in self._transport.peers() if not self._backlog.trouble_of(one).is_full]
+            if able and not self.begin(*able):
+                whom = " or ".join(able)
+                log.warning("replica %s has room, and is asked to lead: %s", whom, self._backlog.trouble.sentence)

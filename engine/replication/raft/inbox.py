@@ -171,7 +171,7 @@ class Inbox:
         self._components.addresses.heard(peer, told)
 
     def _take_applied(self, peer: str, told: Applied, _: memoryview) -> None:
-        self._components.backlog.heard(peer, told.log_index)
+        self._components.backlog.heard(peer, told)
 
     @property
     def _may_vote(self) -> bool:

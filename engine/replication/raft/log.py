@@ -28,6 +28,7 @@ from engine.replication.interface import (
     Proposed,
     ReplicaStatus,
     Role,
+    Trouble,
     VoterChange,
     records_behind,
 )
@@ -215,10 +216,11 @@ def log_status(
     electorate: Electorate,
     silent_s: Mapping[str, float],
     is_earlier: Callable[[str], bool],
+    trouble_of: Callable[[str], Trouble],
 ) -> LogStatus:
     """`silent_s`: seconds since each peer was heard from. Only a leader knows what its peers hold."""
     replica = electorate.replica
-    own = ReplicaStatus(replica, core.role, wal.durable_index, 0.0)
+    own = ReplicaStatus(replica, core.role, wal.durable_index, 0.0, trouble=trouble_of(replica))
     peers = [
         ReplicaStatus(
             peer,
@@ -226,6 +228,7 @@ def log_status(
             sender.followers[peer].match_index if core.is_leader else 0,
             silent_s.get(peer, NEVER_HEARD_S),
             is_earlier(peer),
+            trouble_of(peer),
         )
         for peer in core.nodes
     ]
@@ -574,6 +577,10 @@ class RaftLog:
         self._applying.paused = False
         self._scheduler.soon()
 
+    def note_trouble(self, trouble: Trouble) -> None:
+        """See `interface.ReplicatedLog`."""
+        self._backlog.note_trouble(trouble)
+
     def staleness_s(self) -> float | None:
         """See `interface.ReplicatedLog`. Callers come before the log is open."""
         if not self._built:
@@ -594,8 +601,8 @@ class RaftLog:
         """See `interface.ReplicatedLog`. Before the log is open it knows nothing."""
         if not self._built:
             return LogStatus(self._placement.replica, Role.FOLLOWER, None, 0, 0, 0, 0, 0, 0, 0, ())
-        silent_s = self._reception.silent_s()
-        return log_status(self._core, self._wal, self._sender, self._electorate, silent_s, self._membership.is_earlier)
+        of_peers = self._reception.silent_s(), self._membership.is_earlier, self._backlog.trouble_of
+        return log_status(self._core, self._wal, self._sender, self._electorate, *of_peers)
 
     # One turn.
 

@@ -200,6 +200,9 @@ class Applied(Message, tag=19, forbid_unknown_fields=False):
     """The sender's state has everything up to here. Only for peers that said `TELLS_APPLIED`."""
 
     log_index: Count
+    grade: Count = 0
+    trouble: str = ""
+    """Both as `interface.Trouble`."""
 
 
 AnyMessage = (

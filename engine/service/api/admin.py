@@ -4,12 +4,12 @@ from collections.abc import Callable
 from math import ceil
 from typing import Final
 
-from engine.config import ReplicaConfig, metrics_address, settings_differences
+from engine.config import ReplicaConfig, SecurityConfig, metrics_address, settings_differences
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.replication.behind import BehindCopy
-from engine.replication.interface import ChangeRefused, NotProposed, ReplicaStatus, Role
+from engine.replication.interface import ChangeRefused, LogStatus, NotProposed, ReplicaStatus, Role
 from engine.rpc.faults import (
     FAILED_PRECONDITION,
     INVALID_ARGUMENT,
@@ -19,7 +19,6 @@ from engine.rpc.faults import (
     Reason,
     not_measured,
     status_of,
-    unavailable,
 )
 from engine.rpc.group_client import GroupClient, by_epoch
 from engine.rpc.process.process import installed_version
@@ -37,6 +36,7 @@ from engine.service.reading.settings import read_settings
 from engine.service.reading.statements import Statements
 from engine.service.replica import Replica
 from engine.service.standby import STANDBY, ArchiveLog
+from engine.service.watches import HEARD_S_MAX
 from engine.settings.days import DayChanges
 from engine.settings.ledgers import CHANGE_LEDGERS, Ask, LedgerChanges, in_use, ledger_messages, unfinished
 from engine.settings.roles import RoleChanges
@@ -175,6 +175,7 @@ class AdminServicer:
                 *([] if config.standby is None else [STANDBY.message]),
             ],
             roles=encode_roles(settings.roles) if settings and asker and asker.is_member else b"",
+            has_certificates=isinstance(config.security, SecurityConfig),
         )
 
     async def ListOpen(self, request: ListOpenRequest, context: Context) -> ListOpenResponse:  # noqa: N802
@@ -201,9 +202,11 @@ class AdminServicer:
             message = f"group {request.group} has no replica {request.replica[:80]!r}; its replicas are {sorted(names)}"
             raise CallFailed(Fault(INVALID_ARGUMENT, Reason.REQUEST_INVALID, message, field="replica"))
         if not replica.is_leader:
-            raise self._not_leading()
+            raise CallFailed(replica.not_leading())
         waits_for = ""
         if request.replica != replica.place.replica.id:
+            if why := why_not_leader(replica.log.status(), request.replica, request.group):
+                raise CallFailed(Fault(FAILED_PRECONDITION, Reason.LEADER_UNCHANGED, why))
             among = [request.replica] if request.replica else []
             waits_for = await replica.hand_over(*among, within_s=NEXT_LEADER_S_MAX)
         return TransferLeadershipResponse(leader=await replica.leader(NEXT_LEADER_S_MAX), waits_for=waits_for)
@@ -216,7 +219,7 @@ class AdminServicer:
         try:
             change = self._replica.log.change_voters(request.replicas)
         except NotProposed as refused:
-            raise self._not_leading() from refused
+            raise CallFailed(self._replica.not_leading()) from refused
         except ChangeRefused as refused:
             message = f"group {request.group}: {refused}"
             raise CallFailed(Fault(FAILED_PRECONDITION, Reason.REPLICAS_UNCHANGED, message)) from refused
@@ -227,10 +230,6 @@ class AdminServicer:
         if group != own:
             message = f"this node serves group {own}, not group {group}"
             raise CallFailed(Fault(INVALID_ARGUMENT, Reason.GROUP_UNKNOWN, message, field="group"))
-
-    def _not_leading(self) -> CallFailed:
-        leader = self._replica.members.address_of(self._replica.log.status().leader)
-        return CallFailed(unavailable(Reason.NOT_LEADER, "this replica does not lead its group", leader=leader))
 
     async def AddLedger(self, request: AddLedgerRequest, context: Context) -> AddLedgerResponse:  # noqa: N802
         """Add a ledger in every group, as a router would."""
@@ -367,6 +366,21 @@ class AdminServicer:
         if peer is not None:
             described.role, described.durable_index = ROLES[peer.role], peer.match_index
         return described
+
+
+def why_not_leader(status: LogStatus, named: str, group: int) -> str:
+    """Say why a leader hands over neither now nor later to who is named, or to anybody; nothing if it may. For one that
+    is silent or behind it waits."""
+    if named and status.voters and named not in status.voters:
+        mend = f"it gets one by `posting-engine replicas {' '.join([*status.voters, named])} --group {group}`"
+        return f"replica {named} of group {group} has no vote: {mend}"
+    heard = {one.replica: one.trouble for one in status.peers if one.heard_s <= HEARD_S_MAX}
+    troubles = {name: heard[name] for name in status.voters if name in heard}
+    asked = [name for name in troubles if name == named or (not named and name != status.replica)]
+    best = min(asked, key=troubles.__getitem__, default=None)
+    if best is None or troubles[best].grade <= min(troubles.values()).grade:
+        return ""
+    return f"replica {best} of group {group} is not made its leader: {troubles[best].sentence}"
 
 
 def _standby_place(log: ArchiveLog) -> StandbyPlace:

@@ -23,7 +23,15 @@ from engine.rpc.faults import CallFailed, Fault, Logged, Reason, overloaded, sta
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.writing.clock import StampNs
 from engine.service.writing.step_queue import StepQueue, StepSubmission
-from engine.service.writing.submission import Answer, Caller, DuplicateTally, Flight, Submission, Ticket
+from engine.service.writing.submission import (
+    RECORD_WAIT_S_MAX,
+    Answer,
+    Caller,
+    DuplicateTally,
+    Flight,
+    Submission,
+    Ticket,
+)
 from engine.service.writing.text_queue import TextQueue
 from engine.service.writing.transfer_queue import TransferQueue
 
@@ -232,9 +240,9 @@ class Batcher:
         self.steps.give_up_waiting(fault)
         self._transfers.give_up_waiting(fault)
 
-    def give_up_overdue(self) -> None:
-        """Free the places of records whose fate the log never reported."""
-        self._flight.give_up_overdue()
+    def give_up_overdue(self, wait_s: float = RECORD_WAIT_S_MAX) -> None:
+        """Free the places of records that have had no answer for so long."""
+        self._flight.give_up_overdue(wait_s)
 
     async def drained(self, within_s: float) -> bool:
         """Wait until nothing waits or is in flight; False if that takes longer than `within_s`."""

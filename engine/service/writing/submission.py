@@ -291,9 +291,9 @@ class Flight:
                 self._settle(ticket)
                 ticket.answered(log_index, results)
 
-    def give_up_overdue(self) -> None:
-        """Free the places of records whose fate the log never reported."""
-        overdue_s = self._loop.time() - RECORD_WAIT_S_MAX
+    def give_up_overdue(self, wait_s: float) -> None:
+        """Free the places of records that have had no answer for so long."""
+        overdue_s = self._loop.time() - wait_s
         while self._tickets and (self._tickets[0].settled or self._tickets[0].proposed_s < overdue_s):
             ticket = self._tickets.popleft()
             if not ticket.settled:

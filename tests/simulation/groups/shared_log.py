@@ -18,6 +18,7 @@ from engine.replication.interface import (
     Proposed,
     ReplicaStatus,
     Role,
+    Trouble,
 )
 from tests.simulation.groups.process import CURRENT, Process
 
@@ -192,6 +193,9 @@ class ReplicaLog:
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
         """The truth compares replicas."""
+
+    def note_trouble(self, trouble: Trouble) -> None:
+        """The plan says who leads."""
 
     def staleness_s(self) -> float | None:
         return 0.0
