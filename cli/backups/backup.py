@@ -3,7 +3,8 @@
 import asyncio
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -16,8 +17,16 @@ from cli.options import Target, archive_argument, server_options
 from cli.output import say, say_now
 from cli.values import time_text
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.storage.archive.manifest import NAME, NS_PER_S, archives_in, is_archive, newest_archive, read_manifest
-from engine.storage.archive.writing import explained
+from engine.storage.archive.manifest import (
+    NAME,
+    NS_PER_S,
+    archives_in,
+    is_archive,
+    is_secure,
+    newest_archive,
+    read_manifest,
+)
+from engine.storage.archive.writing import explained, note_secure
 from engine.storage.files import sync_folder
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 
@@ -29,6 +38,7 @@ if TYPE_CHECKING:
 DAY_NS: Final = 86_400 * 10**9
 KEEP_DAYS_MAX: Final = 36_500
 FOLLOW_EVERY_S: Final = 2.0
+CERTIFICATES_EVERY_S: Final = 10.0
 REREAD_BYTES: Final = 16 << 20
 """Of old files, between two copies."""
 TRIED_AGAIN: Final = frozenset({ExitCode.UNREACHABLE, ExitCode.REFUSED})
@@ -87,12 +97,14 @@ def backup(target: Target, archive: Path, follow: bool, check: bool, keep_days: 
         archive = archive_to_add_to(folder, keep_ns, now_ns)
 
     def copied_into(archive: Path) -> "Copied":
-        with open_archive(archive, described.cluster_id, secure=shown is not None) as opened:
+        with open_archive(
+            archive, described.cluster_id, secure=shown is not None or described.has_certificates
+        ) as opened:
 
             async def run() -> "Copied":
                 copier = Copier(described, describe, target.deadline, credentials)
                 try:
-                    return await (_follow(copier, opened) if follow else copier.copy(opened))
+                    return await (_follow(copier, opened, describe) if follow else copier.copy(opened))
                 finally:
                     await copier.close()
 
@@ -120,11 +132,17 @@ def backup(target: Target, archive: Path, follow: bool, check: bool, keep_days: 
     remove()
 
 
-async def _follow(copier: "Copier", archive: "ArchiveWriter") -> "Copied":
+async def _follow(
+    copier: "Copier", archive: "ArchiveWriter", describe: Callable[[], DescribeClusterResponse]
+) -> "Copied":
     """Copy again and again; once that has worked, only a failure that no replica can mend ends it."""
     told, damaged = "", ""
     rereading: Iterator[int] = iter(())
+    look_at_s = 0.0
     while True:
+        if time.monotonic() >= look_at_s:
+            await asyncio.to_thread(note_certificates, archive.folder, describe)
+            look_at_s = time.monotonic() + CERTIFICATES_EVERY_S
         try:
             copied = await copier.copy(archive)
             now = shortfall(copied) or f"Following into {archive.folder}. Ctrl-C ends it."
@@ -143,6 +161,13 @@ async def _follow(copier: "Copier", archive: "ArchiveWriter") -> "Copied":
             if damaged:
                 say_now(damaged)
         await asyncio.sleep(FOLLOW_EVERY_S)
+
+
+def note_certificates(archive: Path, describe: Callable[[], DescribeClusterResponse]) -> None:
+    """A cluster may be switched over while it is followed in plain text: what is made of it from then on is closed."""
+    with suppress(EngineStopped):  # whoever copies next says what is wrong
+        if not is_secure(archive) and describe().has_certificates:
+            note_secure(archive)
 
 
 def _reread_some(archive: "ArchiveWriter", rereading: Iterator[int]) -> tuple[Iterator[int], str]:

@@ -128,7 +128,7 @@ def restore(
         shape = Shape(len(manifest.groups), replicas, routers, port)
         secure = _fill(made, archive, manifest, until_ns, shape, tails, beyond=beyond, plain=plain)
     say(f"{folder} holds a new cluster with {restored_text(until_ns, beyond=beyond)}.")
-    say_how_to_start(folder, secure=secure, plain=plain)
+    say_how_to_start(folder, secure=secure)
 
 
 def _moment(archive: Path, manifest: "Manifest", at_ns: int | None) -> int:

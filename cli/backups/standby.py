@@ -101,7 +101,7 @@ def standby(archive: Path, folder: Path, replicas: int, routers: int, port: int 
         secure = was_secure(archive, settings)
         write_durably(made / FILE_NAME, (with_section(text) if secure and not plain else text).encode())
     say(f"{folder} follows {kept}, and has all up to {time_text(until_ns)}.")
-    say_how_to_start(folder, secure=secure, plain=plain)
+    say_how_to_start(folder, secure=secure)
 
 
 def _add_groups(folder: Path, config: ClusterConfig, archive: Path, manifest: "Manifest", until_ns: int) -> None:
@@ -196,7 +196,7 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, plain: bool) -> None:
         made = (_promote_alone if is_alone else _promote)(folder, config, plain=plain)
     say(f"{folder} is a cluster of its own, with {restored_text(made.until_ns, beyond=made.beyond)}.")
     say("What was acknowledged later is missing: let callers send again, with the same ids, what they sent since then.")
-    say_how_to_start(folder, secure=made.secure, plain=plain)
+    say_how_to_start(folder, secure=made.secure)
 
 
 def _require_lost(kept: Path) -> None:

@@ -116,6 +116,14 @@ class Child:
         running = self._process is not None and self._process.returncode is None
         return self._process.pid if self._process is not None and running else None
 
+    @property
+    def is_frozen(self) -> bool:
+        """Whether a signal has stopped it: then no patience gets an answer. Known where there is a /proc."""
+        try:
+            return Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
+        except OSError:
+            return False
+
     def start(self, fell: Report, started: Started = lambda: None, *, after: int | None = None) -> None:
         """Start it, and again whenever it falls, with growing pauses, until it is stopped or given up.
 
@@ -143,6 +151,7 @@ class Child:
         if self._task is None:
             return True
         self._signal(signal.SIGTERM)
+        self._signal(signal.SIGCONT)  # one that is frozen hears it only then
         done, _ = await asyncio.wait({self._task}, timeout=deadline_s)
         if not done:
             self._signal(signal.SIGKILL)

@@ -65,6 +65,18 @@ def _room(_: Path, config: ClusterConfig, replica: ReplicaConfig) -> object:
     return True if disk_bytes_free(Path(replica.folder)) > config.limits.disk_free_bytes_min else None
 
 
+def lacking_room(config: ClusterConfig, groups: Iterable[GroupConfig]) -> Iterator[str]:
+    """Name the replicas, on this machine, that would take no writes once they are started by a file, or not start."""
+    for group in groups:
+        for replica in group.replicas:
+            folder = Path(replica.folder).absolute()
+            with contextlib.suppress(OSError):  # its start says what is wrong with it
+                free = disk_bytes_free(next(one for one in (folder, *folder.parents) if one.exists()))
+                if free < config.limits.disk_free_bytes_min:
+                    words = f"replica {replica.id} of group {group.group} has {free >> 20} MiB left for {folder}"
+                    yield f"{words}: free some space, or lower `disk_free_bytes_min`"
+
+
 def _files(config_path: Path, config: ClusterConfig, _: ReplicaConfig) -> object:
     certificates = Path(config.security.folder).glob("*") if isinstance(config.security, SecurityConfig) else ()
     return {(found.st_ino, found.st_mtime_ns) for found in map(Path.stat, (config_path, *certificates))}
@@ -328,7 +340,7 @@ class Supervisor:
         try:
             while not caught_up.done() and time.monotonic() < min(led_s + LEADERLESS_S_MAX, begun_s + START_S_MAX):
                 await asyncio.wait({caught_up}, timeout=LOOK_S)
-                if any(await asyncio.gather(*(holds(one.address, self.credentials, LEADS) for one in group))):
+                if any(await asyncio.gather(*(self._holds(one, LEADS) for one in group))):
                     led_s = time.monotonic()
         finally:
             caught_up.cancel()
@@ -349,6 +361,7 @@ class Supervisor:
             try:
                 config = load_config(self._config_path)
                 self._require_found(config)
+                self._require_room(config)
                 self.credentials = own_credentials(config)
             except EngineStopped as wrong:
                 said = fault = f"the cluster runs on as it was: {wrong}"
@@ -379,6 +392,12 @@ class Supervisor:
                 words = f"replicas {' and '.join(moved)} of group {group.group} have other addresses in cluster.yml"
                 mend = "change one replica's with each reload, or stop `up` and start it again"
                 raise EngineStopped(ExitCode.REFUSED, f"{words}, and would not find each other meanwhile: {mend}")
+
+    def _require_room(self, config: ClusterConfig) -> None:
+        """Refuse to start a replica on a full disk, or to take one away that its group needs in place of that one."""
+        kept = len(self.config.groups) if only_adds_groups(self.config, config) else 0
+        if lacking := next(lacking_room(config, config.groups[kept:]), ""):
+            raise EngineStopped(ExitCode.REFUSED, lacking)
 
     async def _go_by(self, config: ClusterConfig) -> Child | None:
         """Start what the file names anew, and restart all else one by one, what is down first, so that no caller misses
@@ -460,7 +479,7 @@ class Supervisor:
 
     async def _holds_soon(self, child: Child, what: str = "") -> bool:
         """The same as `_holds`, with patience for a process that is busy."""
-        if child.pid is not None:
+        if child.pid is not None and not child.is_frozen:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(until_serving(child.address, self.credentials, what), KNOWS_S_MAX)
                 return True
@@ -468,7 +487,7 @@ class Supervisor:
 
     async def _holds(self, child: Child, what: str = "") -> bool:
         """Ask a process whether it serves, or whether something else holds."""
-        return child.pid is not None and await holds(child.address, self.credentials, what)
+        return child.pid is not None and not child.is_frozen and await holds(child.address, self.credentials, what)
 
     async def _replace(self, before: Child, child: Child) -> bool:
         """Start a process in the place of another one. A router's serves before the other one ends: there may be no

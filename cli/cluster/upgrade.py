@@ -5,12 +5,14 @@ import shlex
 import subprocess
 import time
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 import click
 
 from cli.cluster.cluster_file import config_of
 from cli.cluster.running import loads_anew, supervisor_of
+from cli.cluster.supervisor import lacking_room
 from cli.cluster.up import LOGS_FOLDER, reload_cluster
 from cli.cluster_reader import cluster_reader
 from cli.operating.describe import voters_of
@@ -69,6 +71,8 @@ def upgrade(target: Target, only_checks: bool, restart: str | None) -> None:
         found.refused.append(f"{words}: stop it, and start it again, which upgrades all at once")
     elif supervisor is None and restart is None:
         (found.notes if only_checks else found.refused).append(by_nobody)
+    if supervisor is not None:  # also of replicas that are down for it, and cannot say so
+        found.refused.extend(islice(lacking_room(config, config.groups), 1))
     for note in found.notes:
         say(f"note: {note}")
     if found.refused:

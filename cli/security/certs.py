@@ -11,7 +11,7 @@ from cli.cluster.supervisor import write_atomically
 from cli.options import folder_option
 from cli.output import say
 from cli.security.credentials import OPERATOR
-from engine.config import NAME_PATTERN, ClusterConfig, SecurityConfig, load_config, parse_config
+from engine.config import NAME_PATTERN, ClusterConfig, PlainText, SecurityConfig, load_config, parse_config
 from engine.core.roles import Policy
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode
@@ -66,19 +66,19 @@ def was_secure(archive: Path | None, settings: Settings) -> bool:
     return settings.roles.policy is not Policy.OFF or (archive is not None and is_secure(archive))
 
 
-def say_how_to_start(folder: Path, *, secure: bool, plain: bool) -> None:
-    """End a command that made a cluster of another one's data. secure: that one was; plain: this one is not to be."""
-    start = f"posting-engine up --folder {folder}"
-    if not secure:
-        say(f"Start it with: {start}")
-        return
-    if plain:
-        words = "This cluster speaks plain text, though the one that it is made of was secure"
+def say_how_to_start(folder: Path, *, secure: bool) -> None:
+    """End a command that made a cluster of another one's data, by what its file says. secure: that one was."""
+    start, section = f"posting-engine up --folder {folder}", load_config(folder / FILE_NAME).security
+    is_closed = isinstance(section, SecurityConfig) and section.plain is PlainText.REFUSED
+    if secure and not is_closed:
+        words = "This cluster takes plain text, though the one that it is made of had certificates"
         warning = f"{words}: whoever reaches its ports may read and post everything, whatever `roles list` says."
         click.echo(f"warning: {warning}", err=True)
+    if not isinstance(section, SecurityConfig):
         say(f"Start it with: {start}")
         return
-    say("It was secure, and nobody gets in before it has certificates of its own. Make them, for each caller, too:")
+    needs = "It was secure, and nobody gets in" if is_closed else "It does not start"
+    say(f"{needs} before it has certificates of its own. Make them, for each caller, too:")
     say(f"  posting-engine certs --folder {folder} --client NAME")
     say(f"Then start it with: {start}")
 

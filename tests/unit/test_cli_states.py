@@ -239,6 +239,14 @@ async def test_a_command_works_or_refuses_and_says_why(tmp_path: Path, state: st
             assert "for which roles do not count" in enforced.output
 
 
+async def test_a_backup_of_a_cluster_that_still_prefers_plain_text_is_restored_closed(tmp_path: Path) -> None:
+    config = msgspec.structs.replace(two_groups(tmp_path), security=SecurityConfig(plain=PlainText.PREFERRED))
+    async with running(secure_cluster(write_cluster(config, tmp_path)), None):
+        assert (await asyncio.to_thread(offered, "backup FOLDER/archive", tmp_path, CALL_S)).exception is None
+    restored = await asyncio.to_thread(offered, "restore FOLDER/archive --to FOLDER/restored", tmp_path)
+    assert "nobody gets in" in restored.output
+
+
 async def test_a_leader_that_cannot_serve_gives_way_and_its_callers_are_answered(tmp_path: Path) -> None:
     async with three(tmp_path) as group:
         with group.not_applying("a"):

@@ -37,7 +37,7 @@ from engine.replication.raft.boot import Placement, prepare_replacement
 from engine.replication.raft.identity import IDENTITY_FILE, encode_identity, make_identity
 from engine.rpc.server import LEADS
 from tests.ports import free_address
-from tests.running_cluster import running, two_groups
+from tests.running_cluster import running, two_groups, until
 from tests.running_node import cluster, write_cluster
 
 
@@ -513,6 +513,33 @@ async def test_a_reload_takes_no_majority_from_a_group_whose_replica_stays_down(
     did, said = await reloaded(tmp_path, monkeypatch, lost="c")
     assert did == ["router-0", "node-0-c"]
     assert said.startswith("node-0-c does not serve by")
+
+
+@pytest.mark.parametrize(("folder", "started"), [("1b", 0), ("elsewhere", 7)])
+async def test_a_reload_restarts_nothing_while_a_disk_is_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str, started: int
+) -> None:
+    (tmp_path / folder).mkdir()
+    monkeypatch.setattr(supervising, "disk_bytes_free", lambda path: 3 << 20 if path.name == folder else 1 << 40)
+    did, said = await reloaded(tmp_path, monkeypatch)
+    assert len(did) == started
+    assert ("runs on as it was: replica b of group 1 has 3 MiB left" in said) == (not started)
+
+
+async def test_a_frozen_process_is_neither_asked_nor_waited_for(tmp_path: Path) -> None:
+    one = Supervisor(cluster(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", print)
+    child = Child("frozen", ["sleep", "600"], group=0, address=free_address(), log=tmp_path / "log")
+    child.start(print)
+    await until(lambda: child.pid, "it runs")
+    assert not child.is_frozen
+    child._signal(signal.SIGSTOP)
+    await until(lambda: child.is_frozen, "it is frozen")
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("holds", "until_serving"):
+            patch.setattr(supervising, name, None)
+        assert not await one._holds(child)
+        assert not await one._holds_soon(child)
+    assert await child.stop(30), "it was killed at the deadline"
 
 
 @pytest.mark.parametrize(("moved", "started"), [("b", 7), ("ab", 0), ("abc", 0)])

@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cli.backups import standby as promote_command
+from cli.backups.backup import note_certificates
 from cli.backups.standby import BEGUN_FILE
 from cli.main import posting_engine
 from cli.operating.groups import write_group
@@ -20,7 +21,7 @@ from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import node_name, security_of
 from engine.service import restoring, standby
-from engine.storage.archive.manifest import read_manifest
+from engine.storage.archive.manifest import is_secure, read_manifest
 from engine.storage.archive.pages import Place as PagePlace
 from engine.storage.archive.pages import open_page
 from engine.storage.archive.tail import Logged
@@ -29,6 +30,7 @@ from engine.storage.folder import open_existing
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
+from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 from tests.archives import CLUSTER, PART_BYTES, back_up
 from tests.storage_histories import ROOMY, apply_all, make_records, opened
 
@@ -335,6 +337,19 @@ def test_whoever_wants_plain_text_is_told_what_that_means(machine: StateMachine,
     done = asked(*words, "--plain")
     assert "whoever reaches its ports may read and post everything, whatever `roles list` says" in done.output
     assert own_credentials(load_config(folder / "cluster.yml")) is None
+
+
+def test_a_standby_that_is_half_switched_is_not_called_closed(machine: StateMachine, tmp_path: Path) -> None:
+    path = tmp_path / "standby/cluster.yml"
+    path.write_text(f"{path.read_text()}\nsecurity: {{plain: accepted}}\n")
+    said = asked("promote", "--folder", path.parent).output
+    assert ("may read and post everything" in said, "nobody gets in" in said) == (True, False)
+
+
+@pytest.mark.parametrize("has_certificates", [False, True])
+def test_who_follows_a_cluster_notes_that_it_got_certificates(tmp_path: Path, has_certificates: bool) -> None:
+    note_certificates(tmp_path, lambda: DescribeClusterResponse(has_certificates=has_certificates))
+    assert is_secure(tmp_path) == has_certificates
 
 
 def test_certificates_of_the_cluster_that_a_standby_followed_are_made_anew(

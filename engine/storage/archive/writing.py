@@ -343,6 +343,12 @@ class ArchiveWriter:
         self._lock.close()
 
 
+def note_secure(folder: Path) -> None:
+    """The cluster of an archive has certificates. Raises `EngineStopped`."""
+    with explained(folder):
+        write_durably(folder / SECURE_FILE, b"")
+
+
 def open_archive(folder: Path, cluster_id: str, part_bytes: int = PART_BYTES, *, secure: bool = False) -> ArchiveWriter:
     """Open the archive of a cluster, or begin one in a new or empty folder. secure: the cluster's ports speak TLS.
     Raises `EngineStopped`."""
@@ -358,7 +364,7 @@ def open_archive(folder: Path, cluster_id: str, part_bytes: int = PART_BYTES, *,
         try:
             manifest = _manifest_for(folder, cluster_id)
             if secure and not is_secure(folder):
-                write_durably(folder / SECURE_FILE, b"")
+                note_secure(folder)
             return ArchiveWriter(folder, manifest, lock, part_bytes)
         except BaseException:
             lock.close()
