@@ -3,9 +3,9 @@
 from collections.abc import Callable, Collection
 from typing import Final
 
-from engine.replication.interface import ChangeRefused, Trouble, VoterChange
+from engine.replication.interface import ChangeRefused, VoterChange
 from engine.replication.raft.core import RaftCore
-from engine.replication.raft.handover import HandOver
+from engine.replication.raft.handover import Backlog, HandOver
 from engine.replication.raft.identity import Membership
 from engine.replication.raft.library_log import LibraryLog
 from engine.replication.raft.sender import Sender
@@ -28,15 +28,15 @@ class VoterChanger:
         electorate: Electorate,
         membership: Membership,
         hand_over: HandOver,
-        *,
+        backlog: Backlog,
         connected: Callable[[], Collection[str]],
-        trouble_of: Callable[[str], Trouble],
+        *,
         now: Callable[[], float],
     ) -> None:
         """`connected`: peers that are there; `now` is the monotonic clock, in seconds."""
         self._core, self._wal, self._sender, self._electorate = core, wal, sender, electorate
         self._membership, self._hand_over, self._connected, self._now = membership, hand_over, connected, now
-        self._trouble_of = trouble_of
+        self._trouble_of = backlog.trouble_of
         self._wanted: tuple[str, ...] = ()
         self._claimed_until_s = 0.0
 
