@@ -11,7 +11,7 @@ from engine.core.beside import Beside, composed
 from engine.core.book import Book
 from engine.core.chains.states import Step
 from engine.core.kernel.u128 import FULL
-from engine.core.outcomes import EFFECT_MAX, took_effect
+from engine.core.outcomes import EFFECT_MAX
 from engine.core.records import ID, LAST, LEDGER, REFERENCE, TIMESTAMP, Kind, Words, codes_of, kinds_of, outcomes_of
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.page_tokens import arguments_of, make_token, page_size_of, read_token
@@ -145,19 +145,19 @@ def _find(views: Views, moment_ns: int, wanted: Wanted, stretch: Stretch) -> Fou
 
 
 async def _stored(replica: Replica, listed: Found, wanted: Wanted, deadline_s: float) -> list[StoredTransfer]:
-    """Return transfers as they stand now, each with the time at which it is booked; without refusals of what had taken
-    effect before, and was sent again."""
+    """Return transfers as they stand now, each with the time at which it is booked; without refusals under ids that
+    were on record before, and were sent again in another chain."""
     rows = listed.rows
     if not len(rows):
         return []
-    is_only_row = steps_of_rows(rows) == Step.NONE
-    known = Known(np.where(is_only_row, listed.positions.astype(np.int64), -1), listed.stored)
+    steps = steps_of_rows(rows)
+    known = Known(np.where(steps == Step.NONE, listed.positions.astype(np.int64), -1), listed.stored)
     ids = np.ascontiguousarray(rows[:, ID : ID + 2])
     told, _ = await read_transfers(replica, ids, AS_IT_IS, deadline_s, known)
     found, tells = list[StoredTransfer](), {replica.place.group, *wanted.in_place_of}
-    refused = outcomes_of(rows[:, LAST]) > EFFECT_MAX
-    for one, booked_ns, was_refused in zip(told, rows[:, TIMESTAMP].tolist(), refused.tolist(), strict=True):
-        if one is None or (was_refused and took_effect(one.outcome)):
+    refused_at = np.where((outcomes_of(rows[:, LAST]) > EFFECT_MAX) & (steps != Step.RELEASE), listed.positions, 0)
+    for one, booked_ns, position in zip(told, rows[:, TIMESTAMP].tolist(), refused_at.tolist(), strict=True):
+        if one is None or position > one.position:
             continue
         if wanted.open_holds and one.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
             continue
