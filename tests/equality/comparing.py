@@ -17,7 +17,6 @@ from tests.equality.seen_histories import SeenWriter
 
 WORDS = "|".join(one.words for one in OPEN if one.words)
 CALLERS_MAX = 3
-KINDS = tuple(kind for one in OPEN for kind in one.kinds)
 
 
 class Difference(NamedTuple):
@@ -42,7 +41,9 @@ class Difference(NamedTuple):
     @property
     def is_known(self) -> bool:
         """Whether it is on the list of what is still open."""
-        return any(re.fullmatch(kind, self.kind) for kind in KINDS)
+        act, astray = self.lines[self.at].act, astray_ids(self.lines)
+        is_astray = isinstance(act, Batch) and any(leg.id in astray for chain in act.chains for leg in chain)
+        return any(re.fullmatch(kind, self.kind) for one in OPEN if is_astray >= one.is_astray for kind in one.kinds)
 
     def __str__(self) -> str:
         played = "\n".join(map(str, self.lines[: self.at + 1]))

@@ -15,12 +15,19 @@ class Open(NamedTuple):
     """How random histories show it: regular expressions for `Difference.kind`. They are compared so far."""
     words: str = ""
     """A regular expression for what it adds to answers that are right otherwise. Other scripts do not mind it."""
+    is_astray: bool = False
+    """Whether only a leg shows it that names other accounts than what it follows."""
 
 
 OPEN = (
     Open("a-chain-follows-what-lives-elsewhere", (".*CHAIN_OF_SEVERAL_DECIDERS",)),
     Open("a-chain-takes-what-is-left", (".*BALANCING_IN_CHAIN",)),
     Open("what-is-followed-is-far-away", (r"post: (FOLLOWED|CREDIT_ACCOUNT|DEBIT_ACCOUNT)_\w+ \| FOLLOWED_MISSING",)),
+    Open(
+        "an-account-is-unknown-where-it-follows",
+        (r"post: (CREDIT|DEBIT)_ACCOUNT_(UNKNOWN|OF_ANOTHER_LEDGER) \| FOLLOWED_\w+",),
+        is_astray=True,
+    ),
     Open("a-refusal-is-listed-where-it-follows"),
     Open("a-batch-is-booked-in-its-order"),
 )
