@@ -17,6 +17,7 @@ from engine.core.chains.plan import (
     decode_chain,
     depends_on_balances,
     followed_by,
+    ids_of,
     inner_originals,
     is_followed,
     lay_out,
@@ -74,6 +75,9 @@ class IndividualChain:
         """Whether some group has it on record, though none has told its state here."""
         self._is_unheard = False
         """Whether a step got no answer: its group may have it on record."""
+        self.astray_leg: int | None = None
+        """One that names other accounts than what it follows, and runs where that did. If such an account has moved, a
+        third group takes the plan for an old one, however often it is laid out: then the coordinator refuses it."""
         self.on_logged: Callable[[int], None] = _nobody
         """Told each group that has it on record."""
         self.log_indexes: dict[int, int] = {}
@@ -202,6 +206,10 @@ class IndividualChain:
             burns = order.step is Step.ABORT and order.group != order.chain.decider
             if burns and failed.fault.reason == Reason.PLAN_DIFFERS:  # a node of an earlier release, which burns none
                 return Reply(ChainState(order.chain, State.TOMBSTONE, reason=order.reason, leg=order.leg), False, 0)
+            is_own = order.step is Step.RESERVE and order.chain.digest == self.own.digest
+            if is_own and failed.fault.reason == Reason.PLACEMENT_STALE and self.astray_leg is not None:
+                await self.refuse(Outcome.FOLLOWED_MISSING, self.astray_leg, deadline_s)  # it knows the better reason
+                return Reply(None, False, 0)
             raise
         answers = replies.answers
         one = answers.answers[0]
@@ -253,20 +261,21 @@ class Layout:
         self.followed: Mapping[int, bytes] = {leg: one for leg, one in followed_by(rows).items() if leg not in inner}
         self._follow_inner(self._sides)
         self._originals: dict[int, Original] = {}
+        self._accounts = {leg: _accounts(rows, original) for leg, original in inner.items()}
+        """Of what each leg follows."""
 
     @property
     def legs(self) -> int:
         """How many legs the chain has."""
         return len(self._sides)
 
-    def learn(self, chain: Chain) -> bool:
-        """Take over how a chain laid out what some leg follows; return whether that is news."""
-        before = dict(self._originals)
+    def learn(self, chain: Chain) -> None:
+        """Take over how a chain laid out what some leg follows."""
         for leg, followed in self.followed.items():
             original = original_in(chain, followed)
             if original is not None:
                 self._originals[leg] = original
-        return self._originals != before
+                self._accounts[leg] = _accounts(chain.rows, ids_of(chain).index(followed))
 
     def own(self) -> Chain | ChainFault:
         """Lay it out. What follows something of which nothing is known goes as if its original had no other leg."""
@@ -287,6 +296,11 @@ class Layout:
         """The first leg, of several, that follows what nobody knows."""
         unknown = [leg for leg in self.followed if leg not in self._originals]
         return unknown[0] if unknown and self.legs > 1 else None
+
+    @property
+    def astray_leg(self) -> int | None:
+        """The first leg that names other accounts than what it follows."""
+        return min((leg for leg, named in self._accounts.items() if named != _accounts(self.rows, leg)), default=None)
 
     def earlier(self) -> list[tuple[int, Chain]]:
         """Return (group, chain) to ask for an earlier attempt: however it was laid out, one of these groups has it on
@@ -316,6 +330,10 @@ class Layout:
         return chain_of(bytes(row), Plan((Side(group, group),), group))
 
 
+def _accounts(rows: bytes, leg: int) -> bytes:
+    return rows[leg * RECORD_BYTES + 16 : leg * RECORD_BYTES + 48]
+
+
 def chain_fault(fault: ChainFault) -> Fault:
     """Return why a chain cannot be laid out, for its caller."""
     return invalid(fault, CHAIN_FAULTS[fault])
@@ -324,7 +342,7 @@ def chain_fault(fault: ChainFault) -> Fault:
 async def ask_earlier(
     layout: Layout, sender_of: SenderOf, sent_as: SentAs, deadline_s: float, deadline_ns: int
 ) -> IndividualChain | None:
-    """Return the earlier attempt of a chain that is not to be laid out anew, because of what it follows, if any.
+    """Return the earlier attempt of a chain that cannot be laid out now, if there was one.
 
     Raises `CallFailed`.
     """

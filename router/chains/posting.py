@@ -443,16 +443,13 @@ class BatchRun:
 
     async def _laid_out(self, layout: Layout, redirected: bool) -> IndividualChain:
         own, network = layout.own(), self._network
-        if isinstance(own, ChainFault):
-            earlier = None
-            if layout.followed:  # it may have been laid out, and refused, when less was known
-                earlier = await ask_earlier(
-                    layout, network.sender_of, self._sent_as, self._deadline_s, self._deadline_ns
-                )
+        if isinstance(own, ChainFault):  # it may have been laid out when less was known, or before accounts moved
+            earlier = await ask_earlier(layout, network.sender_of, self._sent_as, self._deadline_s, self._deadline_ns)
             if earlier is None:
                 raise CallFailed(chain_fault(own))
             return earlier
         driven = IndividualChain(own, network.sender_of, self._sent_as, self._deadline_ns)
+        driven.astray_leg = layout.astray_leg
         if layout.missing_leg is not None and (own.crosses or redirected):
             await driven.refuse_missing(layout.missing_leg, self._deadline_s)
         return driven

@@ -6,7 +6,7 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.equality.acts import Line, Opening, read_lines
+from tests.equality.acts import Grow, Line, Opening, read_lines
 from tests.equality.cluster import Layout
 from tests.equality.play import play
 
@@ -41,13 +41,14 @@ def wrong_answers(lines: Sequence[Line], forgiven: str = "") -> Iterator[Wrong]:
 
 
 def places(lines: Sequence[Line]) -> list[Layout]:
-    """Where a script's accounts live: together; and as it says, or in every other way."""
+    """Where a script's accounts live: together; and as it says, with its new groups, or in every other way."""
     accounts = [line.act for line in lines if isinstance(line.act, Opening)]
     names = [one.name for one in accounts]
     together = Layout(1, tuple((name, 0) for name in names))
     if any(one.home is not None for one in accounts):
         homes = tuple((one.name, one.home or 0) for one in accounts)
-        return [together, Layout(1 + max(home for _, home in homes), homes)]
+        grows = tuple(int(line.act.of) for line in lines if isinstance(line.act, Grow))
+        return [together, Layout(1 + max(home for _, home in homes), homes, grows)]
     if len(names) > ANYWHERE_MAX:
         raise ValueError(f"more than {ANYWHERE_MAX} accounts: say where they live, with home=")
     shared = (homes for homes in product(range(GROUPS_MAX), repeat=len(names)) if _is_first_of_its_kind(homes))

@@ -142,6 +142,7 @@ def test_more_groups_than_a_chain_may_take_are_told() -> None:
     legs = [row(f"c{number}", debit=f"a{number}", credit=f"a{number + 1}") for number in range(20)]
     chain = laid_out(*legs, sides=tuple((number, number + 1) for number in range(20)))
     assert fault(step(Step.RESERVE, 0, chain), 0).reason == "PLAN_DIFFERS"
+    require_sound(step(Step.ASK, 0, chain), 0)  # it may have come to take so many since it was posted
 
 
 def test_a_chain_whose_later_steps_would_not_fit_into_a_record_is_refused_before_it_is_reserved() -> None:

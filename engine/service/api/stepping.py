@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from engine.core.chains.batched import batched_digests
 from engine.core.chains.plan import ChainFault, Plan, Side, chain_of, inner_originals
-from engine.core.chains.states import WHOLE, Step, lifecycle
+from engine.core.chains.states import JUDGED, WHOLE, Step, lifecycle
 from engine.core.chains.step_answers import IN_DOUBT, OTHER_CHAIN, StepAnswers, join_answers, split_answers
 from engine.core.chains.step_record import STEP_AMOUNT, StepRecord, step_words, take_steps
 from engine.core.kernel.step_payload import are_batched
@@ -324,14 +324,18 @@ def _has_batched_digests(record: StepRecord, batched: Flags) -> Flags:
 
 
 def _digest(record: StepRecord, step: int) -> bytes:
+    """A plan on record must pass as it is read since accounts have moved, or nobody could ask for its outcome: it may
+    take more groups by now, and a leg that was refused for naming other accounts than what it follows has gone with its
+    own."""
     one = record.steps[step]
     first, last = int(one["first_row"]), int(one["first_row"]) + int(one["rows"])
     sides = tuple(Side(debit, credit) for debit, credit in record.sides[first:last].tolist())
     chain = chain_of(np.ascontiguousarray(record.rows[first:last]).tobytes(), Plan(sides, int(one["decider"])))
-    if len(chain.groups) > CHAIN_GROUPS_MAX:
+    if len(chain.groups) > CHAIN_GROUPS_MAX and Step(one["step"]) in JUDGED:
         message = f"the chain of step {step} takes {len(chain.groups)} groups, more than {CHAIN_GROUPS_MAX}"
         raise CallFailed(invalid(Reason.PLAN_DIFFERS, message, item=step))
-    if any(sides[leg] != sides[original] for leg, original in inner_originals(chain.rows).items()):
+    accounts, inner = record.rows[first:last, 2:6], inner_originals(chain.rows).items()
+    if any(sides[leg] != sides[of] and (accounts[leg] == accounts[of]).all() for leg, of in inner):
         message = f"the chain of step {step} has a leg that runs elsewhere than the one that it follows"
         raise CallFailed(invalid(Reason.PLAN_DIFFERS, message, item=step))
     return chain.digest
