@@ -11,22 +11,21 @@ import click
 import grpc
 from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
-from grpc_health.v1 import health_pb2
 
 from cli.cluster.cluster_file import config_of
 from cli.server import (
-    CHECK_METHOD,
-    CHECK_S_MAX,
     NOT_ANSWERED,
+    PAGE_MAX,
+    STALE,
     Request,
     Response,
     Server,
+    answering,
     from_uint128,
     missing_sentence,
 )
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND, UNAVAILABLE, Reason, fault_of
-from engine.rpc.sockets import open_blocking_channel
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import (
     AuditRequest,
@@ -43,36 +42,7 @@ from postingengine.v1.admin_service_pb2 import (
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetBalanceAtRequest, ListEntriesRequest
 from postingengine.v1.transfer_pb2 import ChainState
-from postingengine.v1.types_pb2 import Consistency, Ledger
-
-# Which routers answer at all: each is asked for its health, all at once, and has a second.
-
-
-def answering(addresses: Sequence[str], credentials: grpc.ChannelCredentials | None = None) -> dict[str, bool]:
-    """Return by address whether a router answers, and serves: it does once a node has answered it."""
-    channels = [open_blocking_channel(address, credentials) for address in addresses]
-    try:
-        asked = [_check(channel).future(health_pb2.HealthCheckRequest(), timeout=CHECK_S_MAX) for channel in channels]
-        return {address: _serves(one) for address, one in zip(addresses, asked, strict=True)}
-    finally:
-        for channel in channels:
-            channel.close()
-
-
-def _check(channel: grpc.Channel) -> "grpc.UnaryUnaryMultiCallable[Any, Any]":
-    return channel.unary_unary(
-        CHECK_METHOD,
-        request_serializer=health_pb2.HealthCheckRequest.SerializeToString,
-        response_deserializer=health_pb2.HealthCheckResponse.FromString,
-    )
-
-
-def _serves(asked: Any) -> bool:
-    try:
-        return bool(asked.result().status == health_pb2.HealthCheckResponse.SERVING)
-    except grpc.RpcError:
-        return False
-
+from postingengine.v1.types_pb2 import Ledger
 
 # What is open, each thing once: where it touches several groups, each of them lists it.
 
@@ -163,7 +133,6 @@ def _by_id(found: Iterable[Entry]) -> list[list[Entry]]:
     return list(parts.values())
 
 
-PAGE_MAX: Final = 8190
 GROUPS_AT_ONCE: Final = 64
 LISTINGS_MAX: Final = 5
 """So often a list is read again because accounts moved to another group meanwhile."""
@@ -376,7 +345,6 @@ LOOK_AFTER_S: Final = 0.1
 LOOK_S_MAX: Final = 1.5
 REST_S: Final = 0.7
 """Who lives answers within this, where the rest does not."""
-_STALE: Final = Consistency(stale=Consistency.Stale())
 
 
 class _Away(Exception):
@@ -452,7 +420,7 @@ class ReadingServer(Server):
     def _is_over_groups(self) -> bool:
         """Whether several groups have a part in what was asked about."""
         if b"" not in self._asked and (unknown := self._asked - self._is_split.keys()):
-            self.ask(self.posting.GetAccounts, GetAccountsRequest(ids=unknown, consistency=_STALE))
+            self.ask(self.posting.GetAccounts, GetAccountsRequest(ids=unknown, consistency=STALE))
         return b"" in self._asked or any(self._is_split.values())
 
     def _call(
@@ -512,5 +480,5 @@ def _as_known(request: Request) -> Request:
         return request
     known = type(request)()
     known.CopyFrom(request)
-    known.MergeFrom(type(request)(consistency=_STALE))
+    known.MergeFrom(type(request)(consistency=STALE))
     return request if known == request else known

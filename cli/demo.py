@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 import click
 
 from cli.beancount.assertions import compare
-from cli.beancount.importing import Import, Report, read_ledgers
+from cli.beancount.importing import Import, Report
 from cli.beancount.plan import needed_scales
 from cli.beancount.posting import Pace, Tally, connect
 from cli.beancount.source import Balances, Source, read_source
@@ -249,8 +249,10 @@ def make_example(path: Path) -> None:
 
 
 async def _import_twice(cluster: DemoCluster, source: Source, ledger: Path, say: Say) -> tuple[Imported, Killing]:
+    with Server(cluster.router, ASK_S_MAX, cluster.credentials) as server:
+        ledgers = list(server.ledgers.values())
     async with connect(cluster.router, cluster.credentials) as channel:
-        work = Import(source, ledger, channel, await read_ledgers(channel))
+        work = Import(source, ledger, channel, ledgers)
         killing = Killing(cluster.leader_pids, sum(map(len, work.plan.chains)))
         first = await work.run(await work.prepare(), PACE, killing)
         _check_first(first, killing, say)

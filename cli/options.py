@@ -1,10 +1,11 @@
 """Options and parameter types that several commands share."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from datetime import date
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, cast
 from unicodedata import normalize
 
 import click
@@ -15,7 +16,7 @@ from cli.cluster_reader import ReadingServer, WholeServer, cluster_reader
 from cli.names import TYPED
 from cli.output import member_sentences
 from cli.security.credentials import shown_to
-from cli.server import Server
+from cli.server import STALE, Server
 from cli.values import id_text, parse_id, parse_time
 from engine.config import ROUTERS_MAX, split_address
 from engine.core.outcomes import is_conflict
@@ -26,6 +27,7 @@ from postingengine.v1.outcomes import Outcome
 from postingengine.v1.types_pb2 import Basis
 
 Command = TypeVar("Command", bound=Callable[..., Any])
+Value = TypeVar("Value")
 
 GROUPS_DEFAULT: Final = 2
 GROUPS_MAX: Final = 64
@@ -46,67 +48,55 @@ GRPC_SCHEMES: Final = ("dns:", "ipv4:", "ipv6:", "unix:")
 """Of addresses that are gRPC's own."""
 
 
-class IdType(click.ParamType[bytes]):
-    """An id on the command line; the value is its 16 bytes."""
+class Parsed(click.ParamType[Value]):
+    """A value on the command line, of the name that help shows. `read` raises ValueError with one sentence."""
 
-    name = "id"
+    def __init__(self, name: str, read: Callable[[str], Value]) -> None:
+        self.name, self._read = name, read
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> bytes:
-        """Read the text, or fail with its sentence."""
-        if isinstance(value, bytes):
-            return value
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Value:
+        """Read the text, or fail with its sentence; a default is no text, and stays as it is."""
         try:
-            id = parse_id(value)
+            return self._read(value) if isinstance(value, str) else cast(Value, value)
         except ValueError as error:
             self.fail(str(error), param, ctx)
-        if ctx is not None:
-            ctx.meta.setdefault(TYPED, {})[id] = value
-        return id
+
+
+def _id(text: str) -> bytes:
+    """Read an id, and remember how it was typed."""
+    id, ctx = parse_id(text), click.get_current_context(silent=True)
+    if ctx is not None:
+        ctx.meta.setdefault(TYPED, {})[id] = text
+    return id
+
+
+def _typed(id: bytes) -> str:
+    ctx = click.get_current_context(silent=True)
+    return "" if ctx is None else str(ctx.meta.get(TYPED, {}).get(id, ""))
 
 
 def as_typed(id: bytes) -> str:
     """Return an id for a message: the name that was typed for it, if one was, and the UUID that answers have."""
-    ctx = click.get_current_context(silent=True)
-    typed = "" if ctx is None else ctx.meta.get(TYPED, {}).get(id, "")
+    typed = _typed(id)
     return f"{typed} ({id_text(id)})" if typed.startswith(NAME_PREFIX) else id_text(id)
 
 
 def name_typed(id: bytes) -> str:
     """Return the name that was typed for an id; nothing if it was typed otherwise."""
-    ctx = click.get_current_context(silent=True)
-    typed = "" if ctx is None else ctx.meta.get(TYPED, {}).get(id, "")
+    typed = _typed(id)
     return normalize("NFC", typed.removeprefix(NAME_PREFIX)) if typed.startswith(NAME_PREFIX) else ""
 
 
-class TimeType(click.ParamType[int]):
-    """A date or time on the command line; the value is nanoseconds since 1970, UTC."""
-
-    name = "time"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Read the text, or fail with its sentence."""
-        if isinstance(value, int):
-            return value
-        try:
-            return parse_time(value)
-        except ValueError as error:
-            self.fail(str(error), param, ctx)
+def _new_ledger(text: str) -> str:
+    if not LEDGER_PATTERN.fullmatch(text):
+        raise ValueError(f"{text!r} is not CODE:SCALE, such as EUR:2")
+    return text
 
 
-class LedgerType(click.ParamType[str]):
-    """A new ledger, CODE:SCALE."""
-
-    name = "code:scale"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        """Check the form only."""
-        if not LEDGER_PATTERN.fullmatch(value):
-            self.fail(f"{value!r} is not CODE:SCALE, such as EUR:2", param, ctx)
-        return str(value)
-
-
-ID: Final = IdType()
-TIME: Final = TimeType()
+ID: Final = Parsed("id", _id)
+TIME: Final = Parsed("time", parse_time)
+"""Nanoseconds since 1970, UTC."""
+NEW_LEDGER: Final = Parsed("code:scale", _new_ledger)
 
 folder_option = click.option(
     "--folder",
@@ -157,7 +147,7 @@ port_option = click.option(
 ledger_option = click.option(
     "--ledger",
     "ledgers",
-    type=LedgerType(),
+    type=NEW_LEDGER,
     multiple=True,
     help="A ledger of a new cluster.yml, CODE:SCALE, such as EUR:2; repeat it for more.",
 )
@@ -188,6 +178,13 @@ basis_option = click.option(
     show_default=True,
     help="The clock: when the engine booked it, or the business date.",
 )
+stale_option = click.option(
+    "--stale",
+    "consistency",
+    is_flag=True,
+    callback=lambda _ctx, _param, is_stale: STALE if is_stale else None,
+    help="Answer from one replica, which may lag behind.",
+)
 
 
 class Target(NamedTuple):
@@ -214,54 +211,40 @@ class Target(NamedTuple):
         """Open a connection to the server, or to a router of the folder's cluster."""
         return kind(self.server or router_of(self.folder), self.deadline, self.shown())
 
-    def connect_to_read(self) -> ReadingServer:
-        """Likewise, for questions of which living groups can answer their part."""
+    @contextmanager
+    def connect_to_read(self) -> Iterator[ReadingServer]:
+        """Likewise, for questions of which living groups can answer their part: at the end it says what was lacking."""
         address = self.server or router_of(self.folder)
-        return ReadingServer(address, self.deadline, self.shown(), without_group=ExitCode.INCOMPLETE)
+        with ReadingServer(address, self.deadline, self.shown(), without_group=ExitCode.INCOMPLETE) as connection:
+            yield connection
+            connection.require_whole()
 
 
 def with_server(command: Command) -> Command:
     """Give a command a connection as its first argument, of `--server`, the environment, or cluster.yml."""
-
-    @functools.wraps(command)
-    def connected(*, target: Target, **arguments: Any) -> Any:
-        with target.connect() as connection:
-            return command(connection, **arguments)
-
-    return server_options(connected)  # type: ignore[return-value]
+    return _connected(command, Target.connect)
 
 
 def with_router(command: Command) -> Command:
     """As `with_server`, for a command that needs every group: a node that knows one of several is refused."""
-
-    @functools.wraps(command)
-    def connected(*, target: Target, **arguments: Any) -> Any:
-        with target.connect(WholeServer) as connection:
-            return command(connection, **arguments)
-
-    return server_options(connected)  # type: ignore[return-value]
+    return _connected(command, lambda target: target.connect(WholeServer))
 
 
 def with_server_to_read(command: Command) -> Command:
     """As `with_server`, for a command that shows what the living groups know."""
-
-    @functools.wraps(command)
-    def connected(*, target: Target, **arguments: Any) -> Any:
-        with target.connect_to_read() as connection:
-            answer = command(connection, **arguments)
-            connection.require_whole()
-            return answer
-
-    return server_options(connected)  # type: ignore[return-value]
+    return _connected(command, Target.connect_to_read)
 
 
 def with_cluster(command: Command) -> Command:
     """Give a command a reader of the whole cluster as its first argument, found as `with_server` finds its own."""
+    return _connected(command, lambda to: cluster_reader(to.server, to.folder, to.deadline, to.credentials()))
 
+
+def _connected(command: Command, connect: Callable[[Target], AbstractContextManager[object]]) -> Command:
     @functools.wraps(command)
     def connected(*, target: Target, **arguments: Any) -> Any:
-        with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as reader:
-            return command(reader, **arguments)
+        with connect(target) as connection:
+            return command(connection, **arguments)
 
     return server_options(connected)  # type: ignore[return-value]
 

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from functools import cached_property
 from types import TracebackType
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
@@ -12,7 +13,7 @@ import click
 import grpc
 from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
-from grpc_health.v1 import health_pb2
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from cli.names import read_names_by, tell_renamed
 from cli.security.credentials import speaks_tls
@@ -42,7 +43,6 @@ from postingengine.v1.types_pb2 import Consistency, Int128, ReadPoint, Uint128
 
 # Whether a server answers the standard gRPC health check with SERVING.
 
-CHECK_METHOD: Final = "/grpc.health.v1.Health/Check"
 CHECK_S_MAX: Final = 1.0
 PAUSE_S: Final = 0.05
 
@@ -61,16 +61,27 @@ async def holds(address: str, credentials: grpc.ChannelCredentials | None, what:
 
 
 async def _serving(channel: grpc.aio.Channel, service: str) -> bool:
-    check = channel.unary_unary(
-        CHECK_METHOD,
-        request_serializer=health_pb2.HealthCheckRequest.SerializeToString,
-        response_deserializer=health_pb2.HealthCheckResponse.FromString,
-    )
     try:
-        answer = await check(health_pb2.HealthCheckRequest(service=service), timeout=CHECK_S_MAX)
+        answer = await _check(channel)(health_pb2.HealthCheckRequest(service=service), timeout=CHECK_S_MAX)
     except grpc.aio.AioRpcError:
         return False
     return bool(answer.status == health_pb2.HealthCheckResponse.SERVING)
+
+
+def _check(channel: grpc.Channel | grpc.aio.Channel) -> Any:
+    stub: Any = health_pb2_grpc.HealthStub(channel)
+    return stub.Check
+
+
+def answering(addresses: Sequence[str], credentials: grpc.ChannelCredentials | None = None) -> dict[str, bool]:
+    """Return by address whether a router serves, as it does once a node has answered it; all are asked at once."""
+    with ExitStack() as stack:
+        channels = [stack.enter_context(open_blocking_channel(address, credentials)) for address in addresses]
+        asked = [_check(one).future(health_pb2.HealthCheckRequest(), timeout=CHECK_S_MAX) for one in channels]
+        return {
+            address: one.exception() is None and one.result().status == health_pb2.HealthCheckResponse.SERVING
+            for address, one in zip(addresses, asked, strict=True)
+        }
 
 
 Request = TypeVar("Request", bound=Message)
@@ -82,6 +93,7 @@ ASK_AGAIN: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORT
 NOT_ANSWERED: Final = frozenset({UNAVAILABLE, DEADLINE_EXCEEDED})
 PASSING: Final = frozenset({*NOT_ANSWERED, ABORTED, RESOURCE_EXHAUSTED})
 """Codes of faults that end without an operator."""
+STALE: Final = Consistency(stale=Consistency.Stale())
 
 
 class LedgerInfo(NamedTuple):
@@ -144,7 +156,7 @@ class Server:
 
     def names(self, accounts: Sequence[bytes]) -> dict[bytes, str]:
         """Return the names of accounts, as any replica knows them, by their ids."""
-        request = GetAccountsRequest(ids=accounts, consistency=Consistency(stale=Consistency.Stale()))
+        request = GetAccountsRequest(ids=accounts, consistency=STALE)
         found = (one.state.account for one in self.ask(self.posting.GetAccounts, request).accounts)
         return {one.id: one.name for one in found if one.name}
 
@@ -195,14 +207,8 @@ class Server:
     @cached_property
     def ledgers(self) -> dict[int, LedgerInfo]:
         """The cluster's ledgers by number."""
-        ledgers: dict[int, LedgerInfo] = {}
-        request = ListLedgersRequest()
-        while True:
-            page = self.ask(self.posting.ListLedgers, request)
-            ledgers |= {one.ledger: LedgerInfo(one.ledger, one.code, one.scale) for one in page.ledgers}
-            if not page.next_page_token:
-                return ledgers
-            request = ListLedgersRequest(page_token=page.next_page_token)
+        found = (one for page in pages(self, self.posting.ListLedgers, ListLedgersRequest()) for one in page.ledgers)
+        return {one.ledger: LedgerInfo(one.ledger, one.code, one.scale) for one in found}
 
     def forget_ledgers(self) -> None:
         """Read the ledgers again when they are next asked for."""
@@ -226,9 +232,8 @@ class Server:
 
     def _why_refused(self) -> str:
         """Ask once more without waiting for a connection: only then gRPC says why there is none."""
-        check: Any = self._channel.unary_unary(CHECK_METHOD)
         try:
-            check(b"", timeout=CHECK_S_MAX)
+            _check(self._channel)(health_pb2.HealthCheckRequest(), timeout=CHECK_S_MAX)
         except grpc.RpcError as error:
             return refused_by_grpc(status_of(error).message)
         return ""
@@ -308,6 +313,11 @@ def fault_sentence(fault: Status) -> str:
     return f"{fault.message} ({names.get(fault.code, fault.code)})"
 
 
+def name_of(enum: Any, number: int) -> str:
+    """Return a member of one of the contract's enums without the prefix that all have; empty for 0, which is none."""
+    return str(enum.Name(number)).removeprefix(enum.Name(0).removesuffix("UNSPECIFIED")) if number else ""
+
+
 def to_uint128(value: int) -> Uint128:
     """Split a number from 0 to 2^128 - 1."""
     return Uint128(low=value & ((1 << 64) - 1), high=value >> 64)
@@ -340,9 +350,10 @@ T = TypeVar("T")
 PAGE_MAX: Final = 8190
 
 
-def pages(server: Server, method: Any, request: Any, limit: int) -> Iterator[Any]:
+def pages(server: Server, method: Any, request: Any, limit: int | None = None) -> Iterator[Any]:
     """Yield the answers to a list's request, page by page, for `limit` entries and a look at whether more follow."""
-    request.page_size = min(limit + 1, PAGE_MAX)
+    if limit is not None:
+        request.page_size = min(limit + 1, PAGE_MAX)
     while True:
         page = server.ask(method, request)
         yield page

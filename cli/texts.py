@@ -1,12 +1,13 @@
 """References and descriptions as people write and read them."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, NamedTuple
+from contextlib import suppress
+from typing import Final, NamedTuple
 from unicodedata import normalize
 
 import click
 
-from cli.options import Command
+from cli.options import Command, Parsed
 from cli.values import id_text, parse_id
 from engine.rpc.texts import Worded
 from postingengine.ids import NAME_PREFIX
@@ -26,35 +27,32 @@ class Reference(NamedTuple):
 NO_REFERENCE: Final = Reference()
 
 
-class ReferenceType(click.ParamType[Reference]):
-    """An id, or else a text."""
-
-    name = "id|text"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Reference:
-        """Read it, or fail with its sentence."""
-        if isinstance(value, Reference):
-            return value
-        if not value.startswith(TEXT_PREFIX):
-            try:
-                return Reference(parse_id(value))
-            except ValueError:
-                pass  # then it is a text
-        text = value.removeprefix(TEXT_PREFIX)
-        fault = fault_in(text, "the reference", REFERENCE_BYTES_MAX) or ("" if text else "the reference is empty")
-        if not fault and text == value != text.strip():
-            fault = f"{text!r} has blanks around it: leave them out, or write text: before it if they belong to it"
-        return self.fail(fault, param, ctx) if fault else Reference(reference_text=text)
+def _reference(typed: str) -> Reference:
+    """Read an id, or else a text."""
+    if not typed.startswith(TEXT_PREFIX):
+        with suppress(ValueError):
+            return Reference(parse_id(typed))
+    text = _checked(typed.removeprefix(TEXT_PREFIX), "the reference", REFERENCE_BYTES_MAX)
+    if not text:
+        raise ValueError("the reference is empty")
+    if text == typed != text.strip():
+        raise ValueError(
+            f"{text!r} has blanks around it: leave them out, or write text: before it if they belong to it"
+        )
+    return Reference(reference_text=text)
 
 
-class SoughtType(click.ParamType[tuple[Reference, ...]]):
-    """A reference to look for: what could be an id or a text may have been given as either."""
+def _checked(text: str, what: str, bytes_max: int) -> str:
+    if fault := fault_in(text, what, bytes_max):
+        raise ValueError(fault)
+    return text
 
-    name = "id|text"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[Reference, ...]:
-        """Read all that it can be, or fail with its sentence."""
-        return value if isinstance(value, tuple) else either_of(ReferenceType().convert(value, param, ctx), value)
+REFERENCE: Final = Parsed("id|text", _reference)
+SOUGHT: Final = Parsed("id|text", lambda typed: either_of(_reference(typed), typed))
+"""A reference to look for: what could be an id or a text may have been given as either."""
+DESCRIPTION: Final = Parsed("text", lambda typed: _checked(typed, "the description", DESCRIPTION_BYTES_MAX))
+NAME: Final = Parsed("text", lambda typed: _checked(typed.removeprefix(NAME_PREFIX), "the name", NAME_BYTES_MAX))
 
 
 def either_of(read: Reference, typed: str) -> tuple[Reference, ...]:
@@ -68,43 +66,20 @@ def is_same_text(one: str, other: str) -> bool:
     return normalize("NFC", one) == normalize("NFC", other)
 
 
-class DescriptionType(click.ParamType[str]):
-    """One line for people to read."""
-
-    name = "text"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        """Check it."""
-        fault = fault_in(value, "the description", DESCRIPTION_BYTES_MAX)
-        return self.fail(fault, param, ctx) if fault else str(value)
-
-
-class NameType(click.ParamType[str]):
-    """An account's name."""
-
-    name = "text"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        """Check it."""
-        named = value.removeprefix(NAME_PREFIX)
-        fault = fault_in(named, "the name", NAME_BYTES_MAX)
-        return self.fail(fault, param, ctx) if fault else str(named)
-
-
 def reference_option(what: str) -> Callable[[Command], Command]:
     """Give a command `--reference`; `what`: what its help says of it."""
     help = f"{what}: an id, or a text; text:2024 where it could be either."
-    return click.option("--reference", type=ReferenceType(), default=NO_REFERENCE, help=help)
+    return click.option("--reference", type=REFERENCE, default=NO_REFERENCE, help=help)
 
 
 def sought_option(what: str) -> Callable[[Command], Command]:
     """Give a command that searches `--reference`, which may mean several; `what`: what its help says of it."""
     help = f"{what}: an id, or a text. 2024 finds both; text:2024 only the text."
-    return click.option("--reference", "references", type=SoughtType(), default=(NO_REFERENCE,), help=help)
+    return click.option("--reference", "references", type=SOUGHT, default=(NO_REFERENCE,), help=help)
 
 
 description_option = click.option(
-    "--description", type=DescriptionType(), default="", help="For people to read: payee, purpose."
+    "--description", type=DESCRIPTION, default="", help="For people to read: payee, purpose."
 )
 
 

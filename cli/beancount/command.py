@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from cli.beancount.changes import Book, Changes, Gone
-from cli.beancount.importing import Import, Report, missing_scales, read_ledgers
+from cli.beancount.importing import Import, Report, missing_scales
 from cli.beancount.plan import needed_scales
 from cli.beancount.posting import Pace, connect
 from cli.beancount.source import Source, read_source
@@ -144,7 +144,7 @@ async def _import(
     new: ledgers that the cluster would have by then.
     """
     async with connect(server.address, server.credentials) as channel:
-        work = Import(source, file, channel, [*await read_ledgers(channel), *new], book)
+        work = Import(source, file, channel, [*server.ledgers.values(), *new], book)
         changes = await work.prepare()
         reversals = _reversals(server, work, changes)
         click.echo(f"new transactions: {changes.new}; to be reversed: {len(changes.reversals)}", err=True)

@@ -13,13 +13,13 @@ from cli.beancount.changes import Book, Changes, Comparison
 from cli.beancount.plan import Plan, PlannedAccount, make_plan, needed_scales
 from cli.beancount.posting import Pace, Poster, Progress
 from cli.beancount.source import Balances, Place, Source
-from cli.server import LedgerInfo
+from cli.server import LedgerInfo, name_of
 from cli.values import decimal_places
 from engine.core.limits import BATCH_TRANSFERS_MAX
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.outcome_pb2 import Outcome
-from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, ListLedgersRequest
+from postingengine.v1.posting_service_pb2 import CreateAccountsRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 
 
@@ -52,7 +52,7 @@ class Report(NamedTuple):
         if self.refused:
             transfer, outcome = self.refusals[0]
             words = f"{self.refused} transfers were refused, the first is {transfer}: {outcome}"
-            if outcome == Outcome.Name(Outcome.OUTCOME_DAY_CLOSED).removeprefix("OUTCOME_"):
+            if outcome == name_of(Outcome, Outcome.OUTCOME_DAY_CLOSED):
                 words += "; --late posts them all the same"
             if self.held_back:
                 words += f"; new transactions that may replace these were not posted: {self.held_back}"
@@ -152,18 +152,6 @@ class Import:
                     raise EngineStopped(ExitCode.REFUSED, words)
                 new += not result.replayed
         return new
-
-
-async def read_ledgers(channel: grpc.aio.Channel) -> list[LedgerInfo]:
-    """Return the cluster's ledgers."""
-    stub, request = PostingServiceStub(channel), ListLedgersRequest()
-    ledgers: list[LedgerInfo] = []
-    while True:
-        page = await ask(stub.ListLedgers, request)
-        ledgers += [LedgerInfo(one.ledger, one.code, one.scale) for one in page.ledgers]
-        if not page.next_page_token:
-            return ledgers
-        request = ListLedgersRequest(page_token=page.next_page_token)
 
 
 def missing_scales(source: Source, ledgers: Sequence[LedgerInfo]) -> dict[str, int]:

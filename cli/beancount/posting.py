@@ -10,7 +10,7 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from cli.beancount.plan import PlannedTransfer
-from cli.server import fault_sentence, logged_nothing, status_of, to_uint128
+from cli.server import fault_sentence, logged_nothing, name_of, status_of, to_uint128
 from cli.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.sockets import open_channel
@@ -81,7 +81,7 @@ class Tally:
         if result.outcome != Outcome.OUTCOME_POSTED:
             self.refused += 1
             if len(self.refusals) < REFUSALS_KEPT_MAX:
-                self.refusals.append((id_text(transfer.id), Outcome.Name(result.outcome).removeprefix("OUTCOME_")))
+                self.refusals.append((id_text(transfer.id), name_of(Outcome, result.outcome)))
         elif result.replayed:
             self.replayed += 1
         else:

@@ -17,11 +17,13 @@ from cli.options import (
     basis_option,
     name_typed,
     refused_command,
+    stale_option,
     with_server,
     with_server_to_read,
 )
 from cli.output import json_option, print_json, print_json_list, print_table, say
 from cli.server import (
+    STALE,
     Listing,
     Server,
     age_ms_of,
@@ -29,6 +31,7 @@ from cli.server import (
     from_int128,
     from_uint128,
     keep_read_at,
+    name_of,
     names_missing_group,
     pages,
     require_complete,
@@ -37,7 +40,7 @@ from cli.server import (
     to_uint128,
 )
 from cli.texts import (
-    NameType,
+    NAME,
     Reference,
     description_option,
     reference_of,
@@ -80,8 +83,6 @@ from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 # Accounts as commands show them: amounts in units of their ledger, flags by name.
 
-STALE: Final = Consistency(stale=Consistency.Stale())
-FLAG_PREFIX: Final = "ACCOUNT_FLAG_"
 RESERVED: Final = ("reserved out", "reserved in")
 """Apart: a limit check takes one of them off, and the other one is not there yet."""
 COLUMNS: Final = ("account", "ledger", "balance", "available", "debits", "credits", *RESERVED, "limits", "version")
@@ -94,13 +95,13 @@ WAYS: Final = {"debit": "leave", "credit": "reach"}
 
 
 def read_accounts(
-    server: Server, ids: Iterable[bytes], *, stale: bool = False, buckets: bool = False
+    server: Server, ids: Iterable[bytes], *, consistency: Consistency | None = None, buckets: bool = False
 ) -> list[AccountAnswer]:
     """Read accounts, linearizable unless a stale answer will do; `EngineStopped` for the first that there is not.
 
     Those whose group is away have a fault: `require_all` says so once the others are shown.
     """
-    request = GetAccountsRequest(ids=ids, consistency=STALE if stale else None, with_buckets=buckets)
+    request = GetAccountsRequest(ids=ids, consistency=consistency, with_buckets=buckets)
     answers = list(server.ask(server.posting.GetAccounts, request).accounts)
     for wanted, answer in zip(request.ids, answers, strict=True):
         if answer.HasField("fault") and not names_missing_group(answer.fault):
@@ -268,7 +269,7 @@ def account_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
 
 def flag_names(flags: Iterable[AccountFlag]) -> list[str]:
     """Return flags as words: `debits-must-not-exceed-credits`."""
-    return [AccountFlag.Name(flag).removeprefix(FLAG_PREFIX).lower().replace("_", "-") for flag in flags]
+    return [name_of(AccountFlag, flag).lower().replace("_", "-") for flag in flags]
 
 
 def reserved_in(balances: Balances) -> tuple[int, int]:
@@ -334,7 +335,6 @@ LIMITS: Final = {
     "credits": AccountFlag.ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS,
 }
 CODE_MAX: Final = (1 << 16) - 1
-OUTCOME_PREFIX: Final = "OUTCOME_"
 
 
 def _limit_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -371,7 +371,7 @@ def accounts() -> None:
 @click.option("--code", type=click.IntRange(0, CODE_MAX), default=0, help="Chart of accounts, as you define it.")
 @reference_option("Your business key")
 @description_option
-@click.option("--name", type=NameType(), help="What people call it. Without it, the TEXT of name:TEXT.")
+@click.option("--name", type=NAME, help="What people call it. Without it, the TEXT of name:TEXT.")
 @click.option("--frozen", is_flag=True, help="Create it frozen.")
 @json_option
 @with_server
@@ -414,12 +414,12 @@ def create(
 
 @accounts.command()
 @click.argument("ids", type=ID, nargs=-1, required=True)
-@click.option("--stale", is_flag=True, help="Answer from one replica, which may lag behind.")
+@stale_option
 @json_option
 @with_server_to_read
-def show(server: Server, ids: tuple[bytes, ...], stale: bool, as_json: bool) -> None:
+def show(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None, as_json: bool) -> None:
     """Show accounts by id, with what they hold."""
-    print_accounts(server, read_accounts(server, ids, stale=stale), as_json=as_json)
+    print_accounts(server, read_accounts(server, ids, consistency=consistency), as_json=as_json)
 
 
 @accounts.command(name="list")
@@ -429,7 +429,7 @@ def show(server: Server, ids: tuple[bytes, ...], stale: bool, as_json: bool) -> 
 @click.option("--name", default="", help="Only of this name; 'Assets:*' finds all that begin so.")
 @click.option("--all", "with_kept", is_flag=True, help="Also accounts that commands made for themselves.")
 @click.option("--limit", type=click.IntRange(1), default=1000, show_default=True, help="Accounts at most.")
-@click.option("--stale", is_flag=True, help="Answer from one replica, which may lag behind.")
+@stale_option
 @json_option
 @with_server_to_read
 def list_accounts(
@@ -440,7 +440,7 @@ def list_accounts(
     name: str,
     with_kept: bool,
     limit: int,
-    stale: bool,
+    consistency: Consistency | None,
     as_json: bool,
 ) -> None:
     """Find accounts by ledger, code, reference or name, with what they hold."""
@@ -455,7 +455,7 @@ def list_accounts(
                 **reference._asdict(),
                 name=name.removeprefix(NAME_PREFIX),
                 with_kept=with_kept,
-                consistency=STALE if stale else None,
+                consistency=consistency,
                 return_partial_success=True,
             )
             for page in pages(server, server.posting.ListAccounts, request, limit):
@@ -493,7 +493,7 @@ def list_accounts(
 @_limit_options
 @click.option("--freeze/--thaw", "frozen", default=None, help="Freeze or thaw it.")
 @click.option("--close", "closed", is_flag=True, help="Close it, for ever; only at zero and with nothing reserved.")
-@click.option("--name", type=NameType(), help="What people call it from now on; its id stays. '' for none.")
+@click.option("--name", type=NAME, help="What people call it from now on; its id stays. '' for none.")
 @click.option("--id", "update_id", type=ID, help="The update's own id, for a retry. Default: a new one, printed.")
 @json_option
 @with_server
@@ -550,7 +550,7 @@ def _tell(result: AccountResult, asked: Account | AccountUpdate, wanted: Outcome
         raise EngineStopped(code, fault_sentence(result.fault))
     if ignored_limits(asked, result):
         raise EngineStopped(ExitCode.REFUSED, LIMITS_IGNORED)
-    name = Outcome.Name(result.outcome).removeprefix(OUTCOME_PREFIX)
+    name = name_of(Outcome, result.outcome)
     if as_json:
         print_json(
             {
@@ -574,7 +574,7 @@ def _tell(result: AccountResult, asked: Account | AccountUpdate, wanted: Outcome
 @click.argument("accounts", type=ID, nargs=-1, required=True)
 @click.option("--at", "time_ns", type=TIME, help="As of this date (when it begins) or time, UTC; default: now.")
 @basis_option
-@click.option("--stale", is_flag=True, help="Answer from one replica, which may lag behind.")
+@stale_option
 @click.option("--buckets", is_flag=True, help="Show the buckets of split accounts, too.")
 @json_option
 @with_server_to_read
@@ -583,7 +583,7 @@ def balance(
     accounts: tuple[bytes, ...],
     time_ns: int | None,
     basis: str,
-    stale: bool,
+    consistency: Consistency | None,
     buckets: bool,
     as_json: bool,
 ) -> None:
@@ -593,9 +593,13 @@ def balance(
     Left today, and room today, are what limits over time still let leave an account, and reach it.
     """
     if time_ns is None:
-        print_accounts(server, read_accounts(server, accounts, stale=stale, buckets=buckets), as_json=as_json)
+        print_accounts(
+            server, read_accounts(server, accounts, consistency=consistency, buckets=buckets), as_json=as_json
+        )
         return
-    rows = [(account, ledger_of(server, account), _at(server, account, time_ns, basis, stale)) for account in accounts]
+    rows = [
+        (account, ledger_of(server, account), _at(server, account, time_ns, basis, consistency)) for account in accounts
+    ]
     if as_json:
         print_json([_json(account, ledger, found, time_ns, basis) for account, ledger, found in rows])
         return
@@ -620,17 +624,18 @@ def balance(
         click.echo("so far: that time is yet to come")
 
 
-def _at(server: Server, account: bytes, time_ns: int, basis: str, stale: bool) -> GetBalanceAtResponse:
+def _at(
+    server: Server, account: bytes, time_ns: int, basis: str, consistency: Consistency | None
+) -> GetBalanceAtResponse:
     # The contract includes the time itself; as of a time means before it, so that a date is the state when it begins.
     request = GetBalanceAtRequest(
         account=account,
         basis=BASES[basis],
         time=time_ns - 1,
-        consistency=STALE if stale else None,
+        consistency=consistency,
         with_reserved=True,
     )
-    found: GetBalanceAtResponse = server.ask(server.posting.GetBalanceAt, request)
-    return found
+    return server.ask(server.posting.GetBalanceAt, request)
 
 
 def _held(balance: PostedBalance) -> tuple[int | None, int | None]:

@@ -3,13 +3,13 @@
 import functools
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from time import monotonic
 from typing import Any, Final, TypedDict
 
 import click
 
-from cli.options import ID, Command
+from cli.options import ID, Command, Parsed
 from cli.server import Server, fault_behind
 from cli.values import parse_time
 from engine.exit_codes import EngineStopped, ExitCode
@@ -101,22 +101,15 @@ ACCOUNTS: Final = frozenset({EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT}
 """The kinds of event that are of an account, and of no transfer."""
 
 
-class BeginType(click.ParamType[str | int]):
-    """A time, or a cursor as `--json` shows it."""
-
-    name = "time|cursor"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str | int:
-        """Read the text, or fail with its sentence."""
-        try:
-            places_of(value)
-            return str(value)
-        except ValueError:
-            pass
-        try:
-            return parse_time(value)
-        except ValueError as error:
-            self.fail(f"{error}, or a cursor that --json showed", param, ctx)
+def _begin(text: str) -> str | int:
+    """Read a time, or a cursor as `--json` shows it."""
+    with suppress(ValueError):
+        places_of(text)
+        return text
+    try:
+        return parse_time(text)
+    except ValueError as error:
+        raise ValueError(f"{error}, or a cursor that --json showed") from error
 
 
 class Chosen(TypedDict):
@@ -134,7 +127,7 @@ def choosing(begin: str) -> Callable[[Command], Command]:
     """Give a command the options that choose events, as its `chosen`; `begin`: what its help says of --from."""
     kinds = click.Choice([one.name.lower().replace("_", "-") for one in EventKind], case_sensitive=False)
     options = (
-        click.option("--from", "begin", type=BeginType(), help=begin),
+        click.option("--from", "begin", type=Parsed("time|cursor", _begin), help=begin),
         click.option("--account", "accounts", type=ID, multiple=True, help="Only of this account; repeat it for more."),
         click.option("--ledger", "ledgers", multiple=True, help="Only of this ledger, by code; repeat it for more."),
         click.option("--kind", "kinds", type=kinds, multiple=True, help="Only of this kind; repeat it for more."),
@@ -240,7 +233,8 @@ def events_until_now(
 ) -> Generator[Event, None, None]:
     """Yield events by time, up to those of this moment; before the first, `away` gets the groups that are missing.
     Raises `EngineStopped` where one falls silent meanwhile, for so long."""
-    places = _first(client, None, wanted.get("ledgers", ())).places
+    with closing(client.event_batches(ledgers=wanted.get("ledgers", ()))) as batches:  # the caller may read no others
+        places = next(batches).places
     away += [UnreachableGroup(group=group) for group, place in places.items() if place.was_away]
     end = {group: place.position for group, place in places.items()}
     for group, (position, _) in places_of(begin).items() if isinstance(begin, str) else ():
@@ -249,12 +243,3 @@ def events_until_now(
             raise EngineStopped(ExitCode.REFUSED, f"{sentence}; the cursor is of another cluster")
     with closing(client.event_batches(begin, **Wanted(**wanted, wait_s=patience_s))) as batches:
         yield from in_time(until(batches, end, patience_s, "not all is shown"), end)
-
-
-def _first(client: Client, begin: Begin, ledgers: Iterable[int | str] = ()) -> EventBatch:
-    """Return where events begin; ledgers: those that the caller may read, if not all."""
-    batches = client.event_batches(begin, ledgers=ledgers)
-    try:
-        return next(batches)
-    finally:
-        batches.close()

@@ -5,19 +5,29 @@ from typing import Final
 
 import click
 
-from cli.books.accounts import STALE
 from cli.books.reconcile import is_move
 from cli.books.transfers import found_transfers, transfer_json
 from cli.cluster_reader import DECISIONS, ClusterReader, Crossing, Hold, committed_of, crossings_of, holds_of, is_over
-from cli.options import ID, with_cluster, with_server_to_read
+from cli.options import ID, stale_option, with_cluster, with_server_to_read
 from cli.output import json_option, print_json, print_table, say
-from cli.server import Server, from_uint128, marked, missing_json, missing_sentence, require_complete, say_age, say_more
+from cli.server import (
+    Server,
+    from_uint128,
+    marked,
+    missing_json,
+    missing_sentence,
+    name_of,
+    require_complete,
+    say_age,
+    say_more,
+)
 from cli.texts import reference_of, texts_json, with_descriptions
 from cli.values import NS_PER_S, amount_text, id_text, time_text
 from engine.core.records import AMOUNT_ALL
 from postingengine.v1.admin_service_pb2 import OpenLeg, OpenReservation
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferKind
+from postingengine.v1.types_pb2 import Consistency
 
 RESERVATION_COLUMNS: Final = (
     "reservation",
@@ -121,7 +131,10 @@ def _chain_rows(cluster: ClusterReader, crossing: Crossing) -> list[list[str]]:
         _numbers(crossing.waits_for),
         str(chain.age_ns // NS_PER_S),
     ]
-    rows = [_leg_row(cluster, leg, "between buckets" if ours else _kind(leg).lower()) for leg in chain.legs]
+    rows = [
+        _leg_row(cluster, leg, "between buckets" if ours else name_of(TransferKind, leg.kind).lower())
+        for leg in chain.legs
+    ]
     return [
         [*row, *(whole if not number else [""] * len(whole)), str(leg.code), reference_of(leg)]
         for number, (row, leg) in enumerate(zip(rows, chain.legs, strict=True))
@@ -139,10 +152,6 @@ def _leg_row(cluster: ClusterReader, leg: OpenLeg, kind: str) -> list[str]:
         ALL if amount == AMOUNT_ALL else amount_text(amount, cluster.scale(leg.ledger)),
         f"{leg.debit_group} - {leg.credit_group}",
     ]
-
-
-def _kind(leg: OpenLeg) -> str:
-    return TransferKind.Name(leg.kind).removeprefix("TRANSFER_KIND_")
 
 
 def _numbers(groups: Iterable[int]) -> str:
@@ -178,7 +187,7 @@ def _chain_json(crossing: Crossing) -> dict[str, object]:
         "chain": id_text(one.id),
         "group": one.group,
         "decider": one.decider,
-        "decision": ChainState.Name(state).removeprefix("CHAIN_STATE_") if state else None,
+        "decision": name_of(ChainState, state) or None,
         "groups": list(one.groups),
         "open_in": crossing.open_in,
         "waits_for": crossing.waits_for,
@@ -189,7 +198,7 @@ def _chain_json(crossing: Crossing) -> dict[str, object]:
         "legs": [
             {
                 "id": id_text(leg.id),
-                "kind": _kind(leg),
+                "kind": name_of(TransferKind, leg.kind),
                 "debit_account": id_text(leg.debit_account),
                 "credit_account": id_text(leg.credit_account),
                 "ledger": leg.ledger,
@@ -212,12 +221,12 @@ COLUMNS = ("reservation", "debit", "credit", "amount", "left", "ledger", "made",
 @click.command()
 @click.argument("account", type=ID)
 @click.option("--limit", type=click.IntRange(1), default=1000, show_default=True, help="Reservations at most.")
-@click.option("--stale", is_flag=True, help="Answer from one replica, which may lag behind.")
+@stale_option
 @json_option
 @with_server_to_read
-def holds(server: Server, account: bytes, limit: int, stale: bool, as_json: bool) -> None:
+def holds(server: Server, account: bytes, limit: int, consistency: Consistency | None, as_json: bool) -> None:
     """Show what is reserved on an account, on either side, oldest first."""
-    request = ListTransfersRequest(account=account, open_holds=True, consistency=STALE if stale else None)
+    request = ListTransfersRequest(account=account, open_holds=True, consistency=consistency)
     found, more_follow, read_at = found_transfers(server, request, limit)
     if more_follow:
         say_more(limit)

@@ -1,7 +1,6 @@
 """`posting-engine post`: one transfer."""
 
 import re
-import secrets
 import time
 from typing import Final
 
@@ -13,12 +12,14 @@ from cli.books.accounts import ledger_of, what_is_left
 from cli.options import ID, TIME, refused_transfer, with_server
 from cli.output import json_option, print_json
 from cli.server import (
+    PASSING,
     RETRY_PAUSE_S,
     LedgerInfo,
     Server,
     fault_sentence,
     is_denied,
     logged_nothing,
+    name_of,
     status_of,
     to_uint128,
     worth_telling,
@@ -27,7 +28,7 @@ from cli.texts import Reference, description_option, reference_option
 from cli.values import id_text, parse_amount, time_text
 from engine.core.records import AMOUNT_ALL
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import ABORTED, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNAVAILABLE
+from postingengine.ids import new_id_bytes
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind, TransferResult
@@ -39,8 +40,6 @@ FOLLOWER_KINDS: Final = {
 }
 CODE_MAX: Final = (1 << 16) - 1
 TIMEOUT_S_MAX: Final = (1 << 32) - 1
-FATE_CODES: Final = frozenset({UNAVAILABLE, DEADLINE_EXCEEDED, ABORTED, RESOURCE_EXHAUSTED})
-"""Of faults after which the same id can be asked again."""
 ALL: Final = "all"
 NEGATIVE: Final = re.compile(r"-[0-9.]+")
 
@@ -111,7 +110,7 @@ def post(
         raise EngineStopped(stopped.code, f"nothing was sent: {stopped}") from stopped
     kind, follows = _kind(reserve, followed)
     asked = Transfer(
-        id=transfer_id or new_id(),
+        id=transfer_id or new_id_bytes(),
         debit_account=debit,
         credit_account=credit,
         amount=to_uint128(_amount(amount, kind, ledger)),
@@ -162,23 +161,15 @@ def _posted(server: Server, asked: Transfer) -> TransferResult:
                 return result
             fault = result.fault
         said = worth_telling(fault, said)
-        may_be_logged |= fault.code in FATE_CODES and not logged_nothing(fault)
-        if fault.code not in FATE_CODES or time.monotonic() + RETRY_PAUSE_S > until_s:
+        may_be_logged |= fault.code in PASSING and not logged_nothing(fault)
+        if fault.code not in PASSING or time.monotonic() + RETRY_PAUSE_S > until_s:
             break
         time.sleep(RETRY_PAUSE_S)
     if not may_be_logged:
-        code = ExitCode.UNREACHABLE if said.code in FATE_CODES else ExitCode.REFUSED
+        code = ExitCode.UNREACHABLE if said.code in PASSING else ExitCode.REFUSED
         raise EngineStopped(code, f"nothing was posted: {fault_sentence(said)}")
     words = f"the money may have moved: post it again with --id {id_text(asked.id)}, and it moves once"
     raise EngineStopped(ExitCode.UNREACHABLE, f"{server.address} gave no outcome, {fault_sentence(said)}; {words}")
-
-
-def new_id() -> bytes:
-    """Return a fresh time-ordered id: 48 bits of milliseconds, then random bits (UUID version 7, RFC 9562)."""
-    value = bytearray((time.time_ns() // 1_000_000).to_bytes(6, "big") + secrets.token_bytes(10))
-    value[6] = (value[6] & 0x0F) | 0x70
-    value[8] = (value[8] & 0x3F) | 0x80
-    return bytes(value)
 
 
 def _kind(reserve: bool, followed: dict[str, bytes | None]) -> tuple[TransferKind, bytes]:
@@ -215,7 +206,7 @@ def _flags(keep_rest: bool, force: bool, late: bool) -> list[TransferFlag]:
 
 def _tell(result: TransferResult, transfer_id: bytes, kind: TransferKind, *, as_json: bool) -> None:
     """Print the outcome."""
-    name = Outcome.Name(result.outcome).removeprefix("OUTCOME_")
+    name = name_of(Outcome, result.outcome)
     if as_json:
         print_json(
             {

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import click
 
 from cli.books.audit import require_balanced
+from cli.books.transfers import kind_of
 from cli.cluster_reader import ClusterReader
 from cli.options import with_cluster
 from cli.output import json_option, print_json, print_table, say
@@ -161,7 +162,7 @@ def rows(cluster: ClusterReader, pairs: Iterable[ReusedPair]) -> list[list[str]]
         [
             id_text(one.transfer.id),
             str(one.group),
-            _kind(one),
+            kind_of(one),
             id_text(one.transfer.debit_account),
             id_text(one.transfer.credit_account),
             amount_text(from_uint128(one.moved), cluster.scale(one.transfer.ledger)),
@@ -177,7 +178,7 @@ def reused_json(pair: ReusedPair) -> dict[str, object]:
     transfers = [
         {
             "group": one.group,
-            "kind": _kind(one),
+            "kind": kind_of(one),
             "debit_account": id_text(one.transfer.debit_account),
             "credit_account": id_text(one.transfer.credit_account),
             "ledger": one.transfer.ledger,
@@ -200,10 +201,6 @@ def sentence(pairs: list[ReusedPair]) -> str:
 
 def _in_order(pair: ReusedId) -> ReusedPair:
     return (pair.own, pair.other) if pair.own.group < pair.other.group else (pair.other, pair.own)
-
-
-def _kind(one: StoredTransfer) -> str:
-    return TransferKind.Name(one.transfer.kind).removeprefix("TRANSFER_KIND_")
 
 
 COLUMNS: Final = (

@@ -5,8 +5,8 @@ from typing import Final
 
 import click
 
-from cli.books.accounts import STALE, ledger_of
-from cli.options import BASES, ID, TIME, basis_option, with_server_to_read
+from cli.books.accounts import ledger_of
+from cli.options import BASES, ID, TIME, basis_option, stale_option, with_server_to_read
 from cli.output import json_option, print_json_list, print_table
 from cli.server import (
     Listing,
@@ -14,6 +14,7 @@ from cli.server import (
     from_int128,
     from_uint128,
     keep_read_at,
+    name_of,
     pages,
     say_age,
     say_if_nothing_fits,
@@ -24,7 +25,7 @@ from cli.values import amount_text, id_text, time_text
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.transfer_pb2 import TransferKind
-from postingengine.v1.types_pb2 import ReadPoint
+from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 COLUMNS: Final = ("debit", "credit", "balance", "other account", "kind", "transfer", "reference")
 
@@ -35,11 +36,18 @@ COLUMNS: Final = ("debit", "credit", "balance", "other account", "kind", "transf
 @click.option("--from", "from_ns", type=TIME, default=0, help="The first date or time shown, UTC.")
 @click.option("--to", "to_ns", type=TIME, default=0, help="The first date or time no longer shown, UTC.")
 @click.option("--limit", type=click.IntRange(1), default=1000, show_default=True, help="Lines at most.")
-@click.option("--stale", is_flag=True, help="Answer from one replica, which may lag behind.")
+@stale_option
 @json_option
 @with_server_to_read
 def statement(
-    server: Server, account: bytes, basis: str, from_ns: int, to_ns: int, limit: int, stale: bool, as_json: bool
+    server: Server,
+    account: bytes,
+    basis: str,
+    from_ns: int,
+    to_ns: int,
+    limit: int,
+    consistency: Consistency | None,
+    as_json: bool,
 ) -> None:
     """Show an account's entries, oldest first, with the running balance (credits less debits)."""
     request = ListEntriesRequest(
@@ -47,7 +55,7 @@ def statement(
         basis=BASES[basis],
         from_time=from_ns,
         to_time=to_ns,
-        consistency=STALE if stale else None,
+        consistency=consistency,
     )
     say_if_nothing_fits(from_ns, to_ns)
     read_at = dict[int, ReadPoint]()
@@ -82,7 +90,7 @@ def _row(entry: Entry, scale: int, basis: str) -> list[str]:
         "" if is_debit else amount,
         amount_text(from_int128(entry.running_balance), scale),
         id_text(entry.counter_account),
-        TransferKind.Name(entry.kind).removeprefix("TRANSFER_KIND_"),
+        name_of(TransferKind, entry.kind),
         id_text(entry.transfer_id),
         reference_of(entry),
     ]
@@ -91,8 +99,8 @@ def _row(entry: Entry, scale: int, basis: str) -> list[str]:
 def _json(entry: Entry) -> dict[str, object]:
     return {
         "transfer": id_text(entry.transfer_id),
-        "kind": TransferKind.Name(entry.kind).removeprefix("TRANSFER_KIND_"),
-        "side": EntrySide.Name(entry.side).removeprefix("ENTRY_SIDE_"),
+        "kind": name_of(TransferKind, entry.kind),
+        "side": name_of(EntrySide, entry.side),
         "amount": from_uint128(entry.amount),
         "running_balance": from_int128(entry.running_balance),
         "counter_account": id_text(entry.counter_account),

@@ -7,7 +7,6 @@ from typing import Final, NamedTuple
 import click
 import grpc
 
-from cli.books.accounts import STALE
 from cli.books.transfers import (
     asks_for_all,
     chain_of,
@@ -20,9 +19,19 @@ from cli.books.transfers import (
     reversed_not_told,
     transfer_json,
 )
-from cli.options import ID, as_typed, meaning_of, with_server_to_read
+from cli.options import ID, as_typed, meaning_of, stale_option, with_server_to_read
 from cli.output import json_option, print_json, print_table, say
-from cli.server import Server, from_int128, from_uint128, names_missing_group, require_complete, say_age, status_code
+from cli.server import (
+    STALE,
+    Server,
+    from_int128,
+    from_uint128,
+    name_of,
+    names_missing_group,
+    require_complete,
+    say_age,
+    status_code,
+)
 from cli.texts import reference_of
 from cli.values import NS_PER_S, amount_text, id_text, time_text
 from engine.core.outcomes import took_effect
@@ -159,10 +168,10 @@ def _row(one: TransferEvent, scale: int) -> list[str]:
     return [
         time_text(one.timestamp),
         str(one.group),
-        _kind(one),
-        "refused" if refuses(one) else _step(one).replace("_", " "),
+        name_of(EventKind, one.kind),
+        "refused" if refuses(one) else name_of(TransferStep, one.step).lower().replace("_", " "),
         "all" if _is_of_all(one) else amount_text(from_uint128(one.amount), scale),
-        _outcome(one),
+        name_of(Outcome, one.outcome),
         balance("debit_balance", one.debit_balance),
         balance("credit_balance", one.credit_balance),
         one.asked_by,
@@ -174,9 +183,9 @@ def _row(one: TransferEvent, scale: int) -> list[str]:
 def _json(one: TransferEvent) -> dict[str, object]:
     return {
         "transfer": id_text(one.transfer_id),
-        "kind": _kind(one),
-        "step": _step(one),
-        "outcome": _outcome(one) or None,
+        "kind": name_of(EventKind, one.kind),
+        "step": name_of(TransferStep, one.step).lower(),
+        "outcome": name_of(Outcome, one.outcome) or None,
         "amount": from_uint128(one.amount),
         "timestamp": time_text(one.timestamp),
         "group": one.group,
@@ -190,18 +199,6 @@ def _json(one: TransferEvent) -> dict[str, object]:
         "block_hash": one.block_hash.hex(),
         "description": one.description,
     }
-
-
-def _kind(one: TransferEvent) -> str:
-    return EventKind.Name(one.kind).removeprefix("EVENT_KIND_")
-
-
-def _step(one: TransferEvent) -> str:
-    return TransferStep.Name(one.step).removeprefix("TRANSFER_STEP_").lower()
-
-
-def _outcome(one: TransferEvent) -> str:
-    return Outcome.Name(one.outcome).removeprefix("OUTCOME_") if one.outcome else ""
 
 
 # What an account had when it could not pay: for whoever is asked about it later.
@@ -246,16 +243,16 @@ NOT_TOLD: Final = "refused; the group that knows why does not answer"
 
 @click.command()
 @click.argument("ids", metavar="ID...", type=ID, nargs=-1, required=True)
-@click.option("--stale", is_flag=True, help="Answer from one replica, which may lag behind.")
+@stale_option
 @json_option
 @with_server_to_read
-def transfer(server: Server, ids: tuple[bytes, ...], stale: bool, as_json: bool) -> None:
+def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None, as_json: bool) -> None:
     """Show transfers: what was asked for, how it ended, what is left of it; then its life, step by step.
 
     Ends with REFUSED where nothing is stored under an id: the transfer never arrived, and may be posted. Ends with
     INCOMPLETE where a group does not answer.
     """
-    request = GetTransfersRequest(ids=ids, consistency=STALE if stale else None)
+    request = GetTransfersRequest(ids=ids, consistency=consistency)
     response = server.ask(server.posting.GetTransfers, request)
     answers = list(response.transfers)
     if any(names_missing_group(answer.fault) for answer in answers):  # what the others know is better than nothing
@@ -263,10 +260,9 @@ def transfer(server: Server, ids: tuple[bytes, ...], stale: bool, as_json: bool)
             server.ask(server.posting.GetTransfers, GetTransfersRequest(ids=ids, consistency=STALE)).transfers
         )
     stored = [one for answer in answers if answer.HasField("stored") for one in (answer.stored, *answer.duplicates)]
-    lives = [life_of(server, one, STALE if stale else None) for one in stored]
+    lives = [life_of(server, one, consistency) for one in stored]
     funds = [
-        funds_then(server, one, life, STALE if stale else None) if life else None
-        for one, life in zip(stored, lives, strict=True)
+        funds_then(server, one, life, consistency) if life else None for one, life in zip(stored, lives, strict=True)
     ]
     if as_json:
         told = zip(stored, lives, funds, strict=True)

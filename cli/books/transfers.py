@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 import click
 
-from cli.books.accounts import STALE, ledger_of
+from cli.books.accounts import ledger_of
 from cli.cluster_reader import Crossing, crossings_of, reader_of
-from cli.options import ID, TIME, with_server_to_read
+from cli.options import ID, TIME, stale_option, with_server_to_read
 from cli.output import json_option, print_json, print_table, say
 from cli.server import (
     Server,
@@ -15,6 +15,7 @@ from cli.server import (
     from_uint128,
     marked,
     missing_sentence,
+    name_of,
     pages,
     require_complete,
     say_age,
@@ -38,7 +39,7 @@ from postingengine.v1.transfer_pb2 import (
     TransferFlag,
     TransferKind,
 )
-from postingengine.v1.types_pb2 import ReadPoint, Uint128
+from postingengine.v1.types_pb2 import Consistency, ReadPoint, Uint128
 
 
 def found_transfers(
@@ -88,7 +89,7 @@ def transfer_json(one: StoredTransfer) -> dict[str, object]:
 
 def outcome_of(one: StoredTransfer) -> str:
     """Return how it ended; empty while that is not decided, or not known."""
-    return Outcome.Name(one.outcome).removeprefix("OUTCOME_") if one.outcome else ""
+    return name_of(Outcome, one.outcome)
 
 
 def is_refused_somewhere(one: StoredTransfer) -> bool:
@@ -105,7 +106,7 @@ def reversed_not_told(one: StoredTransfer) -> str:
 
 def kind_of(one: StoredTransfer) -> str:
     """Return what it does."""
-    return TransferKind.Name(one.transfer.kind).removeprefix("TRANSFER_KIND_")
+    return name_of(TransferKind, one.transfer.kind)
 
 
 def asks_for_all(asked: Transfer) -> bool:
@@ -122,18 +123,17 @@ def units_of(one: StoredTransfer) -> int:
 
 def flags_of(one: StoredTransfer) -> list[str]:
     """Return its flags by name."""
-    return [TransferFlag.Name(flag).removeprefix("TRANSFER_FLAG_") for flag in one.transfer.flags]
+    return [name_of(TransferFlag, flag) for flag in one.transfer.flags]
 
 
 def reservation_of(one: StoredTransfer) -> str:
     """Return how far a reservation is; empty of all else."""
-    state = one.reservation_state
-    return ReservationState.Name(state).removeprefix("RESERVATION_STATE_") if state else ""
+    return name_of(ReservationState, one.reservation_state)
 
 
 def chain_of(one: StoredTransfer) -> str:
     """Return how far its chain is; empty of a transfer that stands alone."""
-    return ChainState.Name(one.chain_state).removeprefix("CHAIN_STATE_") if one.chain_state else ""
+    return name_of(ChainState, one.chain_state)
 
 
 def id_if_any(value: bytes) -> str:
@@ -291,7 +291,7 @@ NO_NAME = (
 @click.option("--refusals", is_flag=True, help="Show refusals too.")
 @click.option("--newest", is_flag=True, help="Begin with the newest.")
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Transfers at most.")
-@click.option("--stale", is_flag=True, help="Answer from one replica, which may lag behind.")
+@stale_option
 @json_option
 @with_server_to_read
 def transfers(
@@ -309,7 +309,7 @@ def transfers(
     refusals: bool,
     newest: bool,
     limit: int,
-    stale: bool,
+    consistency: Consistency | None,
     as_json: bool,
 ) -> None:
     """Find the transfers with a reference, or of an account, oldest first.
@@ -337,7 +337,7 @@ def transfers(
         amount_max=_amount(server, number, most, "--max"),
         with_refusals=refusals,
         newest_first=newest,
-        consistency=STALE if stale else None,
+        consistency=consistency,
     )
     most_units = from_uint128(request.amount_max) if most else None
     say_if_nothing_fits(from_ns, to_ns, from_uint128(request.amount_min), most_units)

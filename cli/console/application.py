@@ -23,13 +23,13 @@ from starlette.responses import (
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from cli.books.accounts import STALE
 from cli.cluster_reader import ClusterReader
 from cli.console.live import Live, Moment, Servers
 from cli.console.reading import FOUND_MAX, Account, Books, NothingFound, Reading, Wanted, books_of
 from cli.console.rendering import Renderer
 from cli.console.views import OF_ACCOUNTS, OF_HEALTH, balance_curve, context_of, parts
 from cli.console.visitors import ANYBODY, VISITOR, Visitor
+from cli.server import STALE
 from cli.statements.sheet import statement_csv
 from cli.values import NS_PER_S, TIME_NS_MAX, id_text, parse_id
 from engine.core.roles import Role

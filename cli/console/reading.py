@@ -11,12 +11,11 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from cli.books.accounts import STALE
 from cli.books.reconcile import PairState, ReusedPair, findings, fitting_cut
 from cli.books.transfer import Funds, funds_then
 from cli.cluster_reader import ClusterReader
 from cli.console.visitors import Visitor
-from cli.server import Server, names_missing_group
+from cli.server import STALE, Server, names_missing_group
 from cli.texts import TEXT_PREFIX, Reference, either_of
 from cli.values import NS_PER_S, NS_PER_US, id_text, parse_id
 from engine.exit_codes import EngineStopped, ExitCode

@@ -14,7 +14,7 @@ from cli.books.transfer import refuses, waits_text
 from cli.books.transfers import is_refused_somewhere, kind_of, outcome_of, reservation_of, reversed_not_told, units_of
 from cli.cluster_reader import DECISIONS
 from cli.output import member_sentences
-from cli.server import from_int128, from_uint128
+from cli.server import from_int128, from_uint128, name_of
 from cli.texts import reference_of
 from cli.values import NS_PER_S, NS_PER_US, amount_text, id_text, time_text
 from engine.core.records import AMOUNT_ALL
@@ -151,14 +151,14 @@ def _words(name: str) -> str:
 
 
 def _outcome(one: TransferEvent) -> str:
-    kind = EventKind.Name(one.kind).removeprefix("EVENT_KIND_")
+    kind = name_of(EventKind, one.kind)
     if int(one.outcome) == outcomes.Outcome.POSTED and kind in ENDED:
         return ENDED[kind][0]
-    return _words(outcome_pb2.Outcome.Name(one.outcome).removeprefix("OUTCOME_"))
+    return _words(name_of(outcome_pb2.Outcome, one.outcome))
 
 
 def _did(one: TransferEvent) -> str:
-    kind = EventKind.Name(one.kind).removeprefix("EVENT_KIND_")
+    kind = name_of(EventKind, one.kind)
     did = "refused its part of the {}" if refuses(one) else DID[one.step]
     return did.format(NOUNS.get(kind) or _words(kind))
 

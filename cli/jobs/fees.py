@@ -22,7 +22,7 @@ from cli.statements.reading import (
     interest_accounts,
     month_end,
 )
-from cli.texts import DescriptionType
+from cli.texts import DESCRIPTION
 from cli.values import amount_text, id_text, parse_amount
 from engine.exit_codes import EngineStopped, ExitCode
 from jobs.fixing import LIST, is_note
@@ -57,7 +57,7 @@ class Terms(NamedTuple):
 @click.option("--amount", help="For each account, such as 2.50.")
 @click.option("--per-payment", help="For each transfer that an account paid in the month, such as 0.10.")
 @click.option("--to", type=ID, required=True, help="The account that gets the fees.")
-@click.option("--description", type=DescriptionType(), help="For people to read.  [default: fees of the month]")
+@click.option("--description", type=DESCRIPTION, help="For people to read.  [default: fees of the month]")
 @name_option
 @paying
 @with_router

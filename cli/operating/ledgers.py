@@ -11,7 +11,7 @@ from click.core import ParameterSource
 
 from cli.cluster.cluster_file import parse_ledgers
 from cli.cluster_reader import ClusterReader
-from cli.options import LedgerType, Target, server_options, with_cluster
+from cli.options import NEW_LEDGER, Target, server_options, with_cluster
 from cli.output import json_option, print_json, print_table, say
 from cli.server import Server, missing_json, missing_sentence
 from engine.config import ledger_entry
@@ -94,7 +94,7 @@ def _list(server: Server, as_json: bool) -> None:
 
 
 @ledgers.command()
-@click.argument("ledger", type=LedgerType(), nargs=-1, required=True)
+@click.argument("ledger", type=NEW_LEDGER, nargs=-1, required=True)
 @click.option("--number", type=click.IntRange(1, NUMBER_MAX), help="The ledger's number; without it, the next one.")
 @by_option
 @json_option

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from cli.cluster_reader import Crossing, Hold
-from cli.server import age_text
+from cli.server import age_text, name_of
 from cli.watching.figures import Figures
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
@@ -37,9 +37,7 @@ class Process(NamedTuple):
     @property
     def role(self) -> str:
         """Return Raft's role, in small letters, as it last was; empty if that is not known."""
-        if self.said is None or not self.said.role:
-            return ""
-        return ReplicaRole.Name(self.said.role).removeprefix("REPLICA_ROLE_").lower()
+        return name_of(ReplicaRole, self.said.role).lower() if self.said else ""
 
 
 class Group(NamedTuple):

@@ -19,10 +19,10 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from cli.cluster.cluster_file import FILE_NAME, config_of
-from cli.cluster_reader import Ask, ClusterReader, answering, crossings_of, holds_of, reader_of
+from cli.cluster_reader import Ask, ClusterReader, crossings_of, holds_of, reader_of
 from cli.nodes import Nodes
 from cli.options import Target
-from cli.server import Server
+from cli.server import Server, answering
 from cli.watching.figures import Figures
 from cli.watching.snapshot import Group, Opened, Process, Snapshot
 from engine.config import ClusterConfig, metrics_address, split_address

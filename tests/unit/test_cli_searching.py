@@ -5,9 +5,8 @@ from typing import Any, cast
 
 from google.rpc.status_pb2 import Status
 
-from cli.books.accounts import STALE
 from cli.books.transfers import search
-from cli.server import Server, to_uint128
+from cli.server import STALE, Server, to_uint128
 from postingengine.v1.admin_service_pb2 import ListOpenResponse, OpenChain, OpenLeg, UnreachableGroup
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.statement_pb2 import EntrySide
