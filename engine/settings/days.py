@@ -32,10 +32,8 @@ from engine.core.days import (
     day_text,
     decode_days,
 )
-from engine.core.settings_change import encode_change
-from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, overloaded, refused, status_of
-from engine.settings.ledgers import CHANGED_BY_BYTES_MAX, ROUNDS_MAX, Ask
+from engine.settings.ledgers import ROUNDS_MAX, Ask, Changes
 from engine.shown import EPOCH, NS_PER_US, time_text
 from postingengine.v1.admin_service_pb2 import (
     BusinessCalendar,
@@ -164,8 +162,8 @@ BEHIND_S_MAX: Final = 10.0
 PAUSE_S: Final = 0.02
 
 
-class DayChanges:
-    """Changes business days on behalf of one caller."""
+class DayChanges(Changes):
+    """Changes business days."""
 
     def __init__(
         self,
@@ -176,12 +174,9 @@ class DayChanges:
         *,
         now_ns: Callable[[], int] = time.time_ns,
     ) -> None:
-        """groups: all of the cluster, ascending; changed_by: who asks. Raises `CallFailed` if that is too long."""
-        if len(changed_by.encode()) > CHANGED_BY_BYTES_MAX:
-            message = f"changed_by has more than {CHANGED_BY_BYTES_MAX} bytes of UTF-8; shorten it"
-            raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="changed_by"))
-        self._cluster_id, self._ask, self._changed_by, self._now_ns = cluster_id, ask, changed_by, now_ns
-        self._groups, self._first = groups, groups[0]
+        """See `Changes`."""
+        super().__init__(cluster_id, groups, ask, changed_by)
+        self._now_ns = now_ns
         self._begun_ns = 0
         """When the first group's log began, once that is known and matters."""
 
@@ -250,9 +245,8 @@ class DayChanges:
         first = await self._brought(self._first, known[self._first], days)
         if isinstance(first, Fault):
             raise CallFailed(first)
-        others = [group for group in self._groups if group != self._first]
-        found = await asyncio.gather(*(self._brought(group, known[group], first) for group in others))
-        return self._answer(first, {group: one for group, one in zip(others, found, strict=True) if one != first})
+        found = await asyncio.gather(*(self._brought(group, known[group], first) for group in self._others))
+        return self._answer(first, {group: one for group, one in zip(self._others, found, strict=True) if one != first})
 
     async def _brought(self, group: int, known: Days | Fault, days: Days) -> Days | Fault:
         """Let a group have these days, one change after another; return what it has then."""
@@ -286,13 +280,7 @@ class DayChanges:
         return Days(max((one.calendar for one in all_days), key=lambda one: one.version), closed)
 
     async def _changed(self, group: int, change: CloseDay | SetCalendar | None) -> Days | Fault:
-        request = ChangeLedgersRequest(
-            cluster_id=self._cluster_id,
-            group=group,
-            change=b"" if change is None else encode_change(change),
-            changed_by=self._changed_by,
-        )
-        found = await self._ask(group, request)
+        found = await self._logged(group, change)
         if isinstance(found, Fault):
             return found
         if group == self._first:

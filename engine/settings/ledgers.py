@@ -55,16 +55,28 @@ class _Missing(Exception):
         self.unreachable = [UnreachableGroup(group=group, fault=status_of(one)) for group, one in faults.items()]
 
 
-class LedgerChanges:
-    """Changes ledgers on behalf of one caller."""
+class Changes:
+    """Changes settings in all groups on behalf of one caller."""
 
-    def __init__(self, cluster_id: str, groups: Sequence[int], ask: Ask, changed_by: str) -> None:
+    def __init__(self, cluster_id: str, groups: Sequence[int], ask: Ask, changed_by: str = "") -> None:
         """groups: all of the cluster, ascending; changed_by: who asks. Raises `CallFailed` if that is too long."""
         if len(changed_by.encode()) > CHANGED_BY_BYTES_MAX:
             message = f"changed_by has more than {CHANGED_BY_BYTES_MAX} bytes of UTF-8; shorten it"
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="changed_by"))
         self._cluster_id, self._ask, self._changed_by = cluster_id, ask, changed_by
         self._groups, self._first, self._others = groups, groups[0], groups[1:]
+
+    async def _logged(self, group: int, change: Change | None) -> ChangeLedgersResponse | Fault:
+        """Return what a group has, behind a change if one is given."""
+        encoded = b"" if change is None else encode_change(change)
+        request = ChangeLedgersRequest(
+            cluster_id=self._cluster_id, group=group, change=encoded, changed_by=self._changed_by
+        )
+        return await self._ask(group, request)
+
+
+class LedgerChanges(Changes):
+    """Changes ledgers."""
 
     async def add(self, request: AddLedgerRequest) -> AddLedgerResponse:
         """Add a ledger, or finish adding it; raises `CallFailed` for one that cannot be."""
@@ -129,20 +141,12 @@ class LedgerChanges:
 
     async def _each(self, changes: Mapping[int, Change | None]) -> dict[int, Known]:
         """Ask groups for a change each, all at once, and return what they know then; raises `_Missing`."""
-        answers = await asyncio.gather(*(self._ask(group, self._request(group, one)) for group, one in changes.items()))
+        answers = await asyncio.gather(*(self._logged(group, one) for group, one in changes.items()))
         found = dict(zip(changes, answers, strict=True))
         faults = {group: one for group, one in found.items() if isinstance(one, Fault)}
         if faults:
             raise _Missing(faults)
         return {group: _known(one) for group, one in found.items() if isinstance(one, ChangeLedgersResponse)}
-
-    def _request(self, group: int, change: Change | None) -> ChangeLedgersRequest:
-        return ChangeLedgersRequest(
-            cluster_id=self._cluster_id,
-            group=group,
-            change=b"" if change is None else encode_change(change),
-            changed_by=self._changed_by,
-        )
 
 
 def _known(answer: ChangeLedgersResponse) -> Known:

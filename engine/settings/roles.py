@@ -15,15 +15,12 @@ import msgspec
 
 from engine.core.limits import IDENTITY_BYTES_MAX
 from engine.core.roles import ALL_LEDGERS, PER_LEDGER, Grant, Policy, Role, Roles, decode_roles, problem_with
-from engine.core.settings_change import SetRoles, encode_change
-from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
+from engine.core.settings_change import SetRoles
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, invalid, overloaded, refused, status_of
 from engine.rpc.security.callers import Asker
-from engine.settings.ledgers import Ask
+from engine.settings.ledgers import ROUNDS_MAX, Ask, Changes
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, ChangeRolesResponse, RoleGrant, UnreachableGroup
 
-ROUNDS_MAX: Final = 8
-"""So often other administrators may come first, before one is told to ask again."""
 ME: Final = "posting-engine roles grant me admin"
 _UNPROVEN: Final = refused(
     Reason.NAME_UNPROVEN,
@@ -32,15 +29,15 @@ _UNPROVEN: Final = refused(
 )
 
 
-class RoleChanges:
-    """Changes roles on behalf of one caller."""
+class RoleChanges(Changes):
+    """Changes roles."""
 
     def __init__(self, cluster_id: str, groups: Sequence[int], ask: Ask, asker: Asker | None) -> None:
         """groups: all of the cluster, ascending. Raises `CallFailed` where nobody can tell who asks."""
         if asker is None:
             raise CallFailed(_UNPROVEN)
-        self._cluster_id, self._ask, self._asker = cluster_id, ask, asker
-        self._first, self._others = groups[0], groups[1:]
+        super().__init__(cluster_id, groups, ask)
+        self._asker = asker
 
     async def change(self, request: ChangeRolesRequest) -> ChangeRolesResponse:
         """Change what is asked for, or finish doing so; raises `CallFailed`."""
@@ -96,9 +93,7 @@ class RoleChanges:
         )
 
     async def _changed(self, group: int, roles: Roles | None) -> Roles | Fault:
-        change = b"" if roles is None else encode_change(SetRoles(roles))
-        request = ChangeLedgersRequest(cluster_id=self._cluster_id, group=group, change=change)
-        found = await self._ask(group, request)
+        found = await self._logged(group, None if roles is None else SetRoles(roles))
         return found if isinstance(found, Fault) else decode_roles(found.roles)
 
     def _grants(self, items: Iterable[RoleGrant]) -> set[Grant]:
