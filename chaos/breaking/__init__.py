@@ -5,5 +5,4 @@ processes.py    kills and freezes processes, or runs the tester's own commands
 folders.py      empties data folders, and flips bits in them
 machines.py     machines of their own for processes, whose network can be cut
 bad_machine.py  disks and clocks that fail at a word
-hosts.py        the faults of such machines
 """

@@ -4,7 +4,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from chaos.history import REMARK, UNMENDED
 
@@ -18,14 +18,13 @@ WHOLE_S_MAX: Final = 60.0
 LOOK_S: Final = 0.25
 
 
-class Hurt(Protocol):
+class Hurt(NamedTuple):
     """What a fault may ask of who does it."""
 
-    async def rest(self, seconds: float) -> None:
-        """Let the fault last; no longer than the cluster is to be broken."""
-
-    def tell(self, words: str) -> None:
-        """Add to the history what exactly it does."""
+    rest: Callable[[float], Awaitable[None]]
+    """Lets the fault last so many seconds; no longer than the cluster is to be broken."""
+    tell: Callable[[str], None]
+    """Adds to the history what exactly it does."""
 
 
 Do = Callable[[Hurt], Awaitable[str]]
@@ -118,7 +117,7 @@ class Breaker:
     async def _do(self, fault: Fault, note: Note) -> None:
         note(str(fault), fault.kind)
         try:
-            failed = await fault.do(_Hurt(self._pause, lambda words: note(f"{fault}: {words}", REMARK)))
+            failed = await fault.do(Hurt(self._pause, lambda words: note(f"{fault}: {words}", REMARK)))
         except (OSError, RuntimeError) as error:
             failed = str(error)
         if failed:
@@ -135,14 +134,3 @@ class Breaker:
             if lacking:
                 await asyncio.sleep(LOOK_S)
         return lacking
-
-
-class _Hurt:
-    def __init__(self, pause: Callable[[float], Awaitable[None]], tell: Callable[[str], None]) -> None:
-        self._pause, self._tell = pause, tell
-
-    async def rest(self, seconds: float) -> None:
-        await self._pause(seconds)
-
-    def tell(self, words: str) -> None:
-        self._tell(words)

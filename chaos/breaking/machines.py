@@ -4,11 +4,16 @@ What is cut here is silent: nothing resets a connection, as nothing does when a 
 iproute2; all is gone once the namespaces are.
 """
 
+import asyncio
 import os
+import random
 import shutil
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
+
+from chaos.breaking.breaker import Do, Fault, Hurt
+from chaos.breaking.processes import LASTS_S, place_of
 
 NETWORK: Final = "10.77.0."
 IP_S_MAX: Final = 60.0
@@ -109,3 +114,23 @@ def _ip(*words: str) -> None:
     )
     if done.returncode:
         raise RuntimeError(f"no network namespaces here: 'ip {' '.join(words)}' says {done.stderr.strip()!r}")
+
+
+def network_faults(machines: Machines, nodes: Mapping[str, str], rng: random.Random) -> Iterator[Fault]:
+    """`nodes`: the machine of each."""
+    for name, machine in nodes.items():
+        ways = {"cut off": machines.cut, "mute": machines.mute, "deafen": machines.deafen}
+        for kind, way in ways.items():
+            yield Fault(kind, name, place_of(name), _cut(machines, machine, way, rng))
+
+
+def _cut(machines: Machines, machine: str, way: Callable[[str], None], rng: random.Random) -> Do:
+    async def cut(hurt: Hurt) -> str:
+        try:
+            await asyncio.to_thread(way, machine)
+            await hurt.rest(rng.choice(LASTS_S))
+        finally:
+            await asyncio.shield(asyncio.to_thread(machines.mend, machine))
+        return ""
+
+    return cut

@@ -16,11 +16,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from chaos.breaking.bad_machine import BadMachine, compiled
+from chaos.breaking.bad_machine import BadMachine, compiled, disk_and_clock_faults
 from chaos.breaking.breaker import Fault
 from chaos.breaking.folders import Replace
-from chaos.breaking.hosts import disk_and_clock_faults, network_faults
-from chaos.breaking.machines import Machines
+from chaos.breaking.machines import Machines, network_faults
 from cli.cluster.cluster_file import DEFAULT_LEDGERS, FILE_NAME, LOOPBACK, Shape, open_or_make
 from cli.cluster.fork_server.client import Host
 from cli.cluster.supervisor import write_atomically
