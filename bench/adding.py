@@ -16,7 +16,7 @@ from typing import Final
 import numpy as np
 
 from bench.batches import account_ids, uniform_batch
-from bench.bulk import create_accounts, open_stub, post_batches
+from bench.bulk import LEDGER, create_accounts, open_stub, post_batches
 from bench.cluster import run_benchmark, run_command, say
 from bench.live import live_posts, taken, waits
 from bench.machine import MachineRun
@@ -24,7 +24,6 @@ from bench.options import at_least, parser_of
 from postingengine import AsyncClient
 from postingengine.testing import Engine
 
-LEDGER: Final = 1
 BATCH_TRANSFERS: Final = 8000
 SEED: Final = 1
 WAIT_S_MAX: Final = 300.0

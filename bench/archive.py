@@ -17,47 +17,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-import numpy as np
-
-from bench.batches import account_ids, expected_balances, uniform_batch
-from bench.bulk import balances, create_accounts, open_stub, post_batches
+from bench.bulk import BATCH_TRANSFERS, LEDGER, MILLION_BATCHES, Load, create_accounts, open_stub
 from bench.cluster import BenchCluster, run_benchmark, running_cluster, say, stop
 from bench.machine import MachineRun
 from bench.options import at_least, parser_of
+from postingengine.testing import executable
 
-ACCOUNTS: Final = 10_000
-BATCH_TRANSFERS: Final = 8190
-CALLS_IN_FLIGHT: Final = 4
-LEDGER: Final = 1
 SEED: Final = 1
-MILLION: Final = -(-1_000_000 // BATCH_TRANSFERS)
-COMMAND: Final = str(Path(sys.executable).parent / "posting-engine")
-
-
-class Ledger:
-    """What was posted so far, and what each account must hold for it."""
-
-    def __init__(self, stub: Any) -> None:
-        """Nothing yet."""
-        self.stub, self.ids, self.batches = stub, account_ids(ACCOUNTS, SEED), 0
-        self.expected = np.zeros(ACCOUNTS, np.int64)
-
-    async def grow(self, batches: int) -> float:
-        """Post so many more batches; return the transfers a second."""
-        rng = np.random.default_rng([SEED, self.batches])
-        numbers = range(self.batches, self.batches + batches)
-        made = [
-            uniform_batch(self.ids, BATCH_TRANSFERS, 1 + one * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
-            for one in numbers
-        ]
-        run = await post_batches(self.stub, [batch.tobytes() for batch in made], in_flight=CALLS_IN_FLIGHT)
-        self.batches += batches
-        self.expected += expected_balances(made, self.ids)
-        return run.posted / run.seconds
-
-    async def differences(self, stub: Any) -> int:
-        """Return how many accounts do not hold what they must."""
-        return int((await balances(stub, self.ids) != self.expected).sum())
 
 
 def main() -> None:
@@ -66,53 +32,53 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="bench-archive-") as made:
         folder = Path(made)
         with running_cluster(folder, replicas=3) as cluster:
-            found, ledger = asyncio.run(_back_up(cluster, folder, options))
+            found, load = asyncio.run(_back_up(cluster, folder, options))
         archive, restored = folder / "archive", folder / "new" / "cluster"
         restored.parent.mkdir()
         say("restoring")
         found["restore_s"] = timed("restore", str(archive), "--to", str(restored), "--replicas", "1")
         with running_cluster(restored.parent, replicas=1) as cluster:
-            found["differences"] = asyncio.run(_differences(cluster, ledger))
+            found["differences"] = asyncio.run(_differences(cluster, load))
     print(json.dumps({**machine.figures(), **found}))
     if found["differences"]:
         sys.exit("the restored balances differ from the batches: the figures above are void")
 
 
-async def _back_up(cluster: BenchCluster, folder: Path, options: argparse.Namespace) -> tuple[dict[str, Any], Ledger]:
+async def _back_up(cluster: BenchCluster, folder: Path, options: argparse.Namespace) -> tuple[dict[str, Any], Load]:
     backup = ("backup", str(folder / "archive"), "--server", cluster.router)
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
-        ledger = Ledger(stub)
-        await create_accounts(stub, ledger.ids, ledger=LEDGER)
+        load = Load(SEED)
+        await create_accounts(stub, load.ids, ledger=LEDGER)
         for _ in range(options.millions):
-            await ledger.grow(MILLION)
-            say(f"{ledger.batches * BATCH_TRANSFERS / 1e6:.0f} million transfers are posted")
+            await load.post(stub, MILLION_BATCHES)
+            say(f"{load.batches * BATCH_TRANSFERS / 1e6:.0f} million transfers are posted")
         say("the first backup")
         first_s = await asyncio.to_thread(timed, *backup)
-        await ledger.grow(MILLION // 10)
+        await load.post(stub, MILLION_BATCHES // 10)
         next_s = await asyncio.to_thread(timed, *backup)
         alone, beside = list[float](), list[float]()
         for _ in range(options.turns):
             say("a million without a backup, and one beside it")
-            alone.append(await ledger.grow(MILLION))
+            alone.append(await load.post(stub, MILLION_BATCHES))
             with _following(backup, folder / "following.txt"):
-                beside.append(await ledger.grow(MILLION))
+                beside.append(await load.post(stub, MILLION_BATCHES))
         await asyncio.to_thread(timed, *backup)
     ratio = statistics.median(beside) / statistics.median(alone) if alone else None
-    return {"first_backup_s": first_s, "next_backup_s": next_s, "rate_beside_a_backup": ratio}, ledger
+    return {"first_backup_s": first_s, "next_backup_s": next_s, "rate_beside_a_backup": ratio}, load
 
 
-async def _differences(cluster: BenchCluster, ledger: Ledger) -> int:
+async def _differences(cluster: BenchCluster, load: Load) -> int:
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
-        return await ledger.differences(stub)
+        return await load.differences(stub)
 
 
 @contextmanager
 def _following(backup: tuple[str, ...], output: Path) -> Iterator[None]:
     """Keep the archive seconds behind the cluster."""
     with output.open("wb") as text:
-        process = subprocess.Popen([COMMAND, *backup, "--follow"], stdout=text, stderr=text)
+        process = subprocess.Popen([executable(), *backup, "--follow"], stdout=text, stderr=text)
     try:
         while b"Following" not in output.read_bytes():
             if process.poll() is not None:
@@ -126,7 +92,7 @@ def _following(backup: tuple[str, ...], output: Path) -> Iterator[None]:
 def timed(*arguments: str) -> float:
     """Run a command; return how long it took, seconds."""
     began_s = time.monotonic()
-    subprocess.run([COMMAND, *arguments], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run([executable(), *arguments], check=True, stdout=subprocess.DEVNULL)
     return round(time.monotonic() - began_s, 2)
 
 

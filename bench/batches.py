@@ -8,7 +8,6 @@ import numpy.typing as npt
 from engine.core.records import RECORD_WORDS, Kind, Words
 
 AMOUNT_MAX: Final = 100
-WORD_BITS: Final = np.uint64(32)
 
 
 def account_ids(count: int, seed: int) -> npt.NDArray[np.uint64]:

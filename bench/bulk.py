@@ -3,12 +3,13 @@
 import asyncio
 import time
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import grpc
 import numpy as np
 import numpy.typing as npt
 
+from bench.batches import account_ids, expected_balances, uniform_batch
 from engine.core.known import RESULT
 from engine.core.outcomes import Outcome
 from engine.rpc.sockets import open_channel
@@ -16,6 +17,13 @@ from postingengine.v1 import account_pb2, posting_service_pb2, posting_service_p
 
 CALL_S_MAX: Final = 60
 ACCOUNTS_A_CALL: Final = 4000
+ACCOUNTS: Final = 10_000
+BATCH_TRANSFERS: Final = 8190
+MILLION_BATCHES: Final = -(-1_000_000 // BATCH_TRANSFERS)
+CALLS_IN_FLIGHT: Final = 4
+LEDGER: Final = 1
+
+Stub: TypeAlias = "posting_service_pb2_grpc.PostingServiceAsyncStub"
 
 
 class BulkRun(NamedTuple):
@@ -27,16 +35,14 @@ class BulkRun(NamedTuple):
     """One per call, sorted."""
 
 
-def open_stub(
-    address: str, credentials: grpc.ChannelCredentials | None = None
-) -> tuple[grpc.aio.Channel, "posting_service_pb2_grpc.PostingServiceAsyncStub"]:
+def open_stub(address: str, credentials: grpc.ChannelCredentials | None = None) -> tuple[grpc.aio.Channel, Stub]:
     """Open a channel to a router or node; the caller closes it."""
     channel = open_channel(address, credentials)
     return channel, posting_service_pb2_grpc.PostingServiceStub(channel)
 
 
 async def create_accounts(
-    stub: "posting_service_pb2_grpc.PostingServiceAsyncStub",
+    stub: Stub,
     ids: npt.NDArray[np.uint64],
     *,
     ledger: int,
@@ -55,9 +61,7 @@ async def create_accounts(
             raise RuntimeError(f"an account was not created: {answer.results[0]}")
 
 
-async def post_batches(
-    stub: "posting_service_pb2_grpc.PostingServiceAsyncStub", batches: Sequence[bytes], *, in_flight: int
-) -> BulkRun:
+async def post_batches(stub: Stub, batches: Sequence[bytes], *, in_flight: int = CALLS_IN_FLIGHT) -> BulkRun:
     """Send packed batches with `in_flight` calls at a time; raise RuntimeError unless every transfer is POSTED."""
     waiting = iter(batches)
     latencies: list[float] = []
@@ -84,9 +88,7 @@ def _count_posted(answer: posting_service_pb2.PostTransfersResponse) -> int:
     return len(outcomes)
 
 
-async def balances(
-    stub: "posting_service_pb2_grpc.PostingServiceAsyncStub", ids: npt.NDArray[np.uint64]
-) -> npt.NDArray[np.int64]:
+async def balances(stub: Stub, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
     """Read credits less debits posted of each account, linearizable, shape (n,), minor units."""
     found = []
     for start in range(0, len(ids), ACCOUNTS_A_CALL):
@@ -98,3 +100,32 @@ async def balances(
 
 def _net(balances_of: account_pb2.Balances) -> int:
     return int(balances_of.credits_posted.low) - int(balances_of.debits_posted.low)
+
+
+class Load:
+    """Batches between all accounts, made before they are posted, and the balances that they leave."""
+
+    def __init__(self, seed: int, accounts: int = ACCOUNTS) -> None:
+        """The same seed gives the same batches behind the same number of them."""
+        self.ids, self._seed = account_ids(accounts, seed), seed
+        self.batches, self.expected = 0, np.zeros(accounts, np.int64)
+
+    def take(self, count: int) -> list[bytes]:
+        """Return the next batches, packed."""
+        rng = np.random.default_rng([self._seed, self.batches])
+        made = [
+            uniform_batch(self.ids, BATCH_TRANSFERS, 1 + number * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
+            for number in range(self.batches, self.batches + count)
+        ]
+        self.batches += count
+        self.expected += expected_balances(made, self.ids)
+        return [batch.tobytes() for batch in made]
+
+    async def post(self, stub: Stub, count: int) -> float:
+        """Post the next batches; return the transfers a second."""
+        run = await post_batches(stub, self.take(count))
+        return run.posted / run.seconds
+
+    async def differences(self, stub: Stub, moved: npt.NDArray[np.int64] | int = 0) -> int:
+        """Return how many accounts do not hold what they must; moved: what was posted beside the batches."""
+        return int((await balances(stub, self.ids) != self.expected + moved).sum())

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bench.batches import account_ids, batch_between, drawn_pairs, expected_balances
-from bench.bulk import BulkRun, balances, create_accounts, open_stub, post_batches
+from bench.bulk import ACCOUNTS, BATCH_TRANSFERS, LEDGER, BulkRun, balances, create_accounts, open_stub, post_batches
 from bench.cluster import BenchCluster, say, until_idle
 from bench.single import SingleRun, post_one_by_one
 from cli.cluster.cluster_file import FILE_NAME
@@ -19,12 +19,8 @@ from engine.core.records import Words
 from engine.core.settings import group_of_slots
 from postingengine.v1 import admin_service_pb2, admin_service_pb2_grpc
 
-ACCOUNTS: Final = 10_000
-BATCH_TRANSFERS: Final = 8190
-CALLS_IN_FLIGHT: Final = 4
 WARM_UP_BATCHES: Final = 4
 WARM_UP_POSTS: Final = 20
-LEDGER: Final = 1
 SETTLE_S_MAX: Final = 30.0
 SETTLE_PAUSE_S: Final = 0.5
 
@@ -92,10 +88,10 @@ class _Bench:
         packed = [batch.tobytes() for batch in batches]
         channel, stub = open_stub(self._cluster.router, self._cluster.credentials)
         async with channel:
-            await post_batches(stub, packed[:warm_up], in_flight=CALLS_IN_FLIGHT)
+            await post_batches(stub, packed[:warm_up])
             await self.until_settled()
             before = self._cluster.node_cpu_s()
-            bulk = await post_batches(stub, packed[warm_up:], in_flight=CALLS_IN_FLIGHT)
+            bulk = await post_batches(stub, packed[warm_up:])
             await self.until_settled()
             cpu_us = (self._cluster.node_cpu_s() - before) / bulk.posted * 1e6
         pairs = drawn_pairs(self._groups, WARM_UP_POSTS + options.idle_posts, crossing=crossing, rng=self._rng)

@@ -23,7 +23,7 @@ from typing import Any, Final
 import numpy as np
 
 from bench.batches import uniform_batch
-from bench.bulk import open_stub, post_batches
+from bench.bulk import LEDGER, open_stub, post_batches
 from bench.cluster import BenchCluster, end_at_once, run_benchmark, run_command, running_cluster, say
 from bench.live import live_posts, taken, waits
 from bench.machine import MachineRun
@@ -34,11 +34,9 @@ from postingengine.transfers import Kind, pack
 from postingengine.v1.admin_service_pb2 import CloseDayRequest
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 
-LEDGER: Final = 1
 CUSTOMERS: Final = 200
 """The code of the accounts that are paid, and earn."""
 BATCH_TRANSFERS: Final = 8000
-CALLS_IN_FLIGHT: Final = 4
 BATCHES_AT_ONCE: Final = 32
 CALL_S_MAX: Final = 60.0
 ALONE_S: Final = 5.0
@@ -178,7 +176,7 @@ async def _post_bulk(address: str) -> None:
                 uniform_batch(ids, BATCH_TRANSFERS, first + at * BATCH_TRANSFERS, ledger=LEDGER, rng=rng).tobytes()
                 for at in range(BATCHES_AT_ONCE)
             ]
-            await post_batches(stub, batches, in_flight=CALLS_IN_FLIGHT)
+            await post_batches(stub, batches)
 
 
 async def _close(address: str, days: Sequence[str]) -> list[tuple[float, float]]:

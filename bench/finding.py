@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bench.batches import account_ids, uniform_batch
-from bench.bulk import create_accounts, open_stub, post_batches
+from bench.bulk import ACCOUNTS, BATCH_TRANSFERS, LEDGER, Stub, create_accounts, open_stub, post_batches
 from bench.cluster import BenchCluster, run_benchmark, running_cluster, say
 from bench.machine import MachineRun
 from bench.options import at_least, parser_of
@@ -26,13 +26,8 @@ from bench.usage import bytes_on_disk
 from engine.core.records import DEBIT, ID, REFERENCE
 from engine.storage.folder import VIEWS_FOLDER
 from postingengine import AsyncClient, StoredTransfer
-from postingengine.v1 import posting_service_pb2_grpc
 
-ACCOUNTS: Final = 10_000
-BATCH_TRANSFERS: Final = 8190
-CALLS_IN_FLIGHT: Final = 4
 BATCHES_AT_ONCE: Final = 128
-LEDGER: Final = 1
 BUSY_EVERY: Final = 1000
 NEWEST: Final = 50
 IN_ORDER: Final = 8
@@ -102,7 +97,7 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
 
 
 async def _post(
-    stub: "posting_service_pb2_grpc.PostingServiceAsyncStub",
+    stub: Stub,
     ids: npt.NDArray[np.uint64],
     numbers: range,
     rng: np.random.Generator,
@@ -120,7 +115,7 @@ async def _post(
         busy += [row.tobytes() for row in batch[::BUSY_EVERY, ID : ID + 2]]
         kept.append((batch[KEPT, REFERENCE : REFERENCE + 2].tobytes(), batch[KEPT, ID : ID + 2].tobytes()))
         batches.append(batch.tobytes())
-    await post_batches(stub, batches[:-IN_ORDER], in_flight=CALLS_IN_FLIGHT)
+    await post_batches(stub, batches[:-IN_ORDER])
     await post_batches(stub, batches[-IN_ORDER:], in_flight=1)
 
 

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
-from bench.batches import account_ids, expected_balances, uniform_batch
-from bench.bulk import BulkRun, balances, create_accounts, open_stub, post_batches
+from bench.bulk import BATCH_TRANSFERS, LEDGER, BulkRun, Load, Stub, create_accounts, open_stub, post_batches
 from bench.cluster import BenchCluster, end_at_once, run_benchmark, running_cluster, say
 from bench.machine import MachineRun
 from bench.options import at_least, parser_of
@@ -31,30 +31,8 @@ from bench.usage import usage_of
 from engine.config import REPLICAS_MAX
 from engine.core.records import TIMESTAMP, as_words
 from postingengine import Client
-from postingengine.v1 import posting_service_pb2_grpc
 
-ACCOUNTS: Final = 10_000
-BATCH_TRANSFERS: Final = 8190
-CALLS_IN_FLIGHT: Final = 4
-LEDGER: Final = 1
 TOLD_S_MAX: Final = 60.0
-
-
-class Load:
-    """Bulk batches, made before they are posted, and the balances that they leave."""
-
-    def __init__(self, seed: int) -> None:
-        """Pay between as many accounts as the benchmark has."""
-        self.ids, self._rng = account_ids(ACCOUNTS, seed), np.random.default_rng(seed)
-        self._made, self.balances = 0, np.zeros(ACCOUNTS, np.int64)
-
-    def take(self, count: int) -> list[bytes]:
-        """Return so many batches, packed."""
-        ids = range(1 + self._made * BATCH_TRANSFERS, 1 + (self._made + count) * BATCH_TRANSFERS, BATCH_TRANSFERS)
-        batches = [uniform_batch(self.ids, BATCH_TRANSFERS, first, ledger=LEDGER, rng=self._rng) for first in ids]
-        self._made += count
-        self.balances += expected_balances(batches, self.ids)
-        return [batch.tobytes() for batch in batches]
 
 
 class Turn(NamedTuple):
@@ -132,7 +110,7 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         with _subscriber(cluster.router) as subscriber:
             answered_ms = await _steadily(stub, steady, rate)
             half = await _told(subscriber, len(steady))
-        found = await balances(stub, load.ids)
+        differences = await load.differences(stub)
     return {
         "replicas": options.replicas,
         "alone_transfers_per_s": round(statistics.median(one.per_s for one in alone)),
@@ -147,13 +125,13 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         "half_load_call_ms_p99": round(answered_ms[1]),
         "half_load_lag_ms_p50": round(half.lags_ms[0]),
         "half_load_lag_ms_p99": round(half.lags_ms[1]),
-        "differences": int((found != load.balances).sum()),
+        "differences": differences,
     }
 
 
 async def _bulk(
     cluster: BenchCluster,
-    stub: "posting_service_pb2_grpc.PostingServiceAsyncStub",
+    stub: Stub,
     before: Sequence[bytes],
     counted: Sequence[bytes],
     subscriber: int | None = None,
@@ -164,15 +142,13 @@ async def _bulk(
         served = [*cluster.node_usage(), *cluster.router_usage(), *([usage_of(subscriber)] if subscriber else [])]
         return time.process_time() + sum(one.cpu_s for one in served)
 
-    await post_batches(stub, before, in_flight=CALLS_IN_FLIGHT)
+    await post_batches(stub, before)
     before_s = cpu_s()
-    run = await post_batches(stub, counted, in_flight=CALLS_IN_FLIGHT)
+    run = await post_batches(stub, counted)
     return Turn(run.posted / run.seconds, (cpu_s() - before_s) / run.posted * 1e6)
 
 
-async def _steadily(
-    stub: "posting_service_pb2_grpc.PostingServiceAsyncStub", batches: Sequence[bytes], rate: float
-) -> tuple[float, float]:
+async def _steadily(stub: Stub, batches: Sequence[bytes], rate: float) -> tuple[float, float]:
     """Post so many transfers a second, whether the calls before are answered or not; return how long answers take, as
     `Told.lags_ms` has it."""
     calls: list[asyncio.Task[BulkRun]] = []
@@ -213,7 +189,7 @@ async def _told(subscriber: Subscriber, batches: int) -> Told:
 def _follow(address: str, line: Connection) -> None:
     """Follow everything, in a process of its own."""
     end_at_once()
-    lags: list[np.ndarray[tuple[int], np.dtype[np.float64]]] = []
+    lags: list[npt.NDArray[np.float64]] = []
     wanted: tuple[int, float] | None = None
     events, cpu_s = 0, 0.0
     with Client(address) as client, closing(client.event_batches()) as batches:
@@ -233,9 +209,7 @@ def _follow(address: str, line: Connection) -> None:
                 return
 
 
-def _percentiles(
-    lags: Sequence["np.ndarray[tuple[int], np.dtype[np.float64]]"],
-) -> tuple[float, float]:
+def _percentiles(lags: Sequence[npt.NDArray[np.float64]]) -> tuple[float, float]:
     median, most = np.percentile(np.concatenate(lags), (50, 99))
     return float(median), float(most)
 

@@ -16,21 +16,14 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
-from bench.batches import account_ids, expected_balances, uniform_batch
-from bench.bulk import BulkRun, balances, create_accounts, open_stub, post_batches
+from bench.bulk import ACCOUNTS, LEDGER, MILLION_BATCHES, Load, create_accounts, open_stub
 from bench.cluster import BenchCluster, run_benchmark, running_cluster
 from bench.machine import MachineRun
 from bench.options import at_least, parser_of, seconds
 from bench.usage import resident_mb
 
-ACCOUNTS: Final = 10_000
-BATCH_TRANSFERS: Final = 8190
-CALLS_IN_FLIGHT: Final = 4
-LEDGER: Final = 1
 SEED: Final = 1
-MILLION_BATCHES: Final = -(-1_000_000 // BATCH_TRANSFERS)
 BOOKS: Final = "expected.npy"
 """The balances so far, beside the cluster, and behind them how many batches made them."""
 
@@ -70,44 +63,28 @@ def main() -> None:
 
 async def grow(cluster: BenchCluster, books: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Post million after million; `books` has what earlier runs left, and gets what this one leaves."""
-    ids, until_s = account_ids(ACCOUNTS, SEED), time.monotonic() + options.seconds
+    load, until_s = Load(SEED, ACCOUNTS), time.monotonic() + options.seconds
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
         if books.exists():
-            expected, batches = _read(books)
+            kept = np.load(books)
+            load.expected, load.batches = kept[:-1], int(kept[-1])
         else:
-            expected, batches = np.zeros(ACCOUNTS, np.int64), 0
-            await create_accounts(stub, ids, ledger=LEDGER)
-            np.save(books, np.append(expected, batches))  # a run that is stopped from here on can go on
+            await create_accounts(stub, load.ids, ledger=LEDGER)
+            np.save(books, np.append(load.expected, load.batches))  # a run that is stopped from here on can go on
         grown: list[Million] = []
         while len(grown) < options.millions and time.monotonic() < until_s:
-            made = _batches(ids, batches)
-            run = await post_batches(stub, [batch.tobytes() for batch in made], in_flight=CALLS_IN_FLIGHT)
-            batches += len(made)
-            expected += expected_balances(made, ids)
-            np.save(books, np.append(expected, batches))
-            grown.append(_seen(cluster, run, batches))
+            per_s = await load.post(stub, MILLION_BATCHES)
+            np.save(books, np.append(load.expected, load.batches))
+            grown.append(_seen(cluster, round(per_s), load.batches))
             words = "million {}: {:,} transfers a second; a replica has {} MB, and {} of files; {} MB on all disks"
             print(words.format(*grown[-1]), file=sys.stderr)
-        differences = int((await balances(stub, ids) != expected).sum())
+        differences = await load.differences(stub)
     return {"millions": [million._asdict() for million in grown], "differences": differences}
 
 
-def _read(books: Path) -> tuple[npt.NDArray[np.int64], int]:
-    kept: npt.NDArray[np.int64] = np.load(books)
-    return kept[:-1], int(kept[-1])
-
-
-def _batches(ids: npt.NDArray[np.uint64], made: int) -> list[npt.NDArray[np.uint64]]:
-    """Make the next million behind so many batches."""
-    rng = np.random.default_rng([SEED, made])
-    numbers = range(made, made + MILLION_BATCHES)
-    return [uniform_batch(ids, BATCH_TRANSFERS, 1 + one * BATCH_TRANSFERS, ledger=LEDGER, rng=rng) for one in numbers]
-
-
-def _seen(cluster: BenchCluster, run: BulkRun, batches: int) -> Million:
+def _seen(cluster: BenchCluster, per_s: int, batches: int) -> Million:
     own_mb, mapped_mb = max(map(resident_mb, cluster.node_pids))
-    per_s = round(run.posted / run.seconds)
     return Million(
         round(batches / MILLION_BATCHES), per_s, round(own_mb), round(mapped_mb), round(cluster.data_bytes() / 1e6)
     )

@@ -17,10 +17,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
-from bench.batches import account_ids, expected_balances, uniform_batch
-from bench.bulk import balances, create_accounts, open_stub, post_batches
+from bench.bulk import LEDGER, Load, Stub, create_accounts, open_stub, post_batches
 from bench.cluster import BenchCluster, run_benchmark, running_cluster, say, until_idle
 from bench.machine import MachineRun
 from bench.options import at_least, parser_of
@@ -28,13 +26,9 @@ from bench.single import SingleRun, pairs_in_turn, post_singles
 from cli.security.credentials import shown_to
 from engine.config import REPLICAS_MAX
 from postingengine.certificates import Shown
-from postingengine.v1 import posting_service_pb2_grpc
 
 ACCOUNTS: Final = 1000
-BATCH_TRANSFERS: Final = 8190
-CALLS_IN_FLIGHT: Final = 4
 SINGLES_IN_FLIGHT: Final = 256
-LEDGER: Final = 1
 PLAIN, SECURE = "plain", "secure"
 
 
@@ -44,7 +38,7 @@ class Side(NamedTuple):
     cluster: BenchCluster
     shown: Shown | None
     """With the paths of its certificates, as callers have them: only then posts go by links."""
-    stub: "posting_service_pb2_grpc.PostingServiceAsyncStub"
+    stub: Stub
 
 
 def main() -> None:
@@ -84,12 +78,8 @@ async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Name
 
 
 async def _compare(sides: dict[str, Side], options: argparse.Namespace) -> dict[str, object]:
-    rng, ids = np.random.default_rng(options.seed), account_ids(ACCOUNTS, options.seed)
-    batches = [
-        uniform_batch(ids, BATCH_TRANSFERS, 1 + number * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
-        for number in range((options.turns + 1) * options.batches)
-    ]
-    packed = [batch.tobytes() for batch in batches]
+    load = Load(options.seed, ACCOUNTS)
+    ids, packed = load.ids, load.take((options.turns + 1) * options.batches)
     moved = {name: np.zeros(ACCOUNTS, np.int64) for name in sides}
     for side in sides.values():
         await create_accounts(side.stub, ids, ledger=LEDGER)
@@ -98,7 +88,7 @@ async def _compare(sides: dict[str, Side], options: argparse.Namespace) -> dict[
 
     async def bulk(name: str, turn: int) -> float:
         part, before_s = packed[turn * options.batches : (turn + 1) * options.batches], _cpu_s(sides[name])
-        run = await post_batches(sides[name].stub, part, in_flight=CALLS_IN_FLIGHT)
+        run = await post_batches(sides[name].stub, part)
         cpu_us[f"bulk_cpu_us_{name}"].append((_cpu_s(sides[name]) - before_s) / run.posted * 1e6)
         return run.posted / run.seconds
 
@@ -127,7 +117,6 @@ async def _compare(sides: dict[str, Side], options: argparse.Namespace) -> dict[
     for side in sides.values():
         await until_idle(side.cluster)
     latencies = await _in_turns(alone, options.turns)
-    expected = expected_balances(batches, ids)
     return {
         "replicas": options.replicas,
         **_figures("bulk_transfers_per_s", bulk_rates),
@@ -137,7 +126,7 @@ async def _compare(sides: dict[str, Side], options: argparse.Namespace) -> dict[
         **{f"idle_post_ms_p50_{name}": round(statistics.median(found), 2) for name, found in latencies.items()},
         "idle_post_ms_more": round(statistics.median(map(float.__sub__, latencies[SECURE], latencies[PLAIN])), 2),
         **{what: round(statistics.median(found), 2) for what, found in cpu_us.items()},
-        "differences": sum([await _differences(side, ids, expected + moved[name]) for name, side in sides.items()]),
+        "differences": sum([await load.differences(side.stub, moved[name]) for name, side in sides.items()]),
     }
 
 
@@ -163,10 +152,6 @@ def _figures(what: str, found: dict[str, list[float]]) -> dict[str, int]:
 def _ratio(rates: dict[str, list[float]]) -> float:
     """Return the median of what the secure side did in a turn, against the other one's next to it."""
     return round(statistics.median(map(float.__truediv__, rates[SECURE], rates[PLAIN])), 2)
-
-
-async def _differences(side: Side, ids: npt.NDArray[np.uint64], expected: npt.NDArray[np.int64]) -> int:
-    return int((await balances(side.stub, ids) != expected).sum())
 
 
 if __name__ == "__main__":

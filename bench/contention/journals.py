@@ -4,19 +4,14 @@ Told by the replicas themselves, by what they applied (`/metrics`): nothing is i
 """
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 from urllib.request import urlopen
 
-from prometheus_client.metrics_core import Metric
-from prometheus_client.parser import text_string_to_metric_families
+from cli.watching.figures import Figures
+from cli.watching.history import DECIDED, TRANSFERS
 
 READ_S_MAX: Final = 10.0
-ROWS: Final = "posting_engine_journal_rows"
-LEADS: Final = "posting_engine_is_leader"
-TRANSFERS: Final = frozenset({"post", "reserve", "commit", "release", "reverse"})
-_STEP_OF_DECIDERS: Final = "decide"
-_NO_STEP: Final = "local"
 
 
 class JournalRows(NamedTuple):
@@ -55,19 +50,11 @@ class Journals:
 
 def rows_of(text: str) -> JournalRows:
     """Read one replica's metrics; a follower applies what its leader has counted."""
-    families = {family.name: family for family in text_string_to_metric_families(text)}
-    if not any(sample.value for sample in families[LEADS].samples):
+    told = Figures(0, text)
+    if not told.total("is_leader"):
         return JournalRows()
-    return JournalRows(*(_rows(families.get(ROWS), step) for step in (_NO_STEP, _STEP_OF_DECIDERS)))
-
-
-def _rows(family: Metric | None, step: str) -> int:
-    samples: Iterable[tuple[dict[str, str], float]] = (
-        (sample.labels, sample.value) for sample in (family.samples if family is not None else ())
-    )
-    return sum(
-        int(value) for labels, value in samples if labels.get("step") == step and labels.get("kind") in TRANSFERS
-    )
+    by_kind = (told.by("journal_rows_total", "kind", step=step) for step in DECIDED)
+    return JournalRows(*(int(sum(one.get(kind, 0) for kind in TRANSFERS)) for one in by_kind))
 
 
 def _read(address: str) -> str:
