@@ -1,10 +1,10 @@
 """Calls the cluster by the public client. The history has each call before it is sent, and its answer after."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from itertools import cycle
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 from chaos.history import (
     BALANCES,
@@ -25,22 +25,7 @@ from chaos.history import (
     Told,
     Writer,
 )
-from postingengine import Account as NewAccount
-from postingengine import (
-    AccountFlag,
-    AccountState,
-    BatchResults,
-    Consistency,
-    Entry,
-    EventBatch,
-    Fault,
-    Flag,
-    Kind,
-    PostedBalance,
-    Result,
-    StoredTransfer,
-    Transfer,
-)
+from postingengine import AccountFlag, AccountState, AsyncClient, Consistency, Fault, Flag, Kind, Transfer
 from postingengine import Event as Happened
 from postingengine.events import Place
 
@@ -58,43 +43,12 @@ _CONSISTENCIES: Final = {
 }
 
 
-class Ledger(Protocol):
-    """What the workload uses of `postingengine.AsyncClient`."""
-
-    async def create_accounts(self, accounts: Iterable[NewAccount], *, timeout_s: float | None = None) -> BatchResults:
-        """Create accounts."""
-
-    async def post_chain(self, transfers: Sequence[Transfer], *, timeout_s: float | None = None) -> list[Result]:
-        """Post all or none."""
-
-    async def accounts(
-        self, ids: Iterable[bytes], *, consistency: Consistency, timeout_s: float | None = None
-    ) -> list[AccountState | None]:
-        """Read accounts."""
-
-    async def balance_at(self, account: bytes, time: int, *, timeout_s: float | None = None) -> PostedBalance:
-        """Read a balance of the past."""
-
-    async def transfers(self, ids: Iterable[bytes], *, timeout_s: float | None = None) -> list[StoredTransfer | None]:
-        """Read transfers."""
-
-    def statement_pages(
-        self, account: bytes, *, page_entries: int, timeout_s: float | None = None
-    ) -> AsyncIterator[list[Entry]]:
-        """Read a statement."""
-
-    def event_batches(
-        self, begin: str | int, *, accounts: Iterable[bytes], refusals: bool
-    ) -> AsyncGenerator[EventBatch, None]:
-        """Follow what happens."""
-
-
 class Recorder:
     """Of one run. Every method returns None where there was no answer."""
 
     def __init__(
         self,
-        servers: Sequence[Ledger],
+        servers: Sequence[AsyncClient],
         writer: Writer,
         accounts: dict[str, Account],
         ledger: int,

@@ -14,9 +14,9 @@ from chaos.breaking.breaker import Breaker
 from chaos.history import EVENTS, Account, Writer
 from chaos.judge.facts import Facts
 from chaos.workload.callers import PATIENT_S, Callers, accounts_of
-from chaos.workload.recorder import NS_PER_S, Ledger, Recorder
+from chaos.workload.recorder import NS_PER_S, Recorder
 from postingengine import Account as NewAccount
-from postingengine import AccountFlag, Limits
+from postingengine import AccountFlag, AsyncClient, Limits
 
 SCENARIOS_MAX: Final = 300
 """Under way at a time: while nothing is answered, no more are begun."""
@@ -60,7 +60,7 @@ class Progress(NamedTuple):
 
 
 async def run(
-    servers: Sequence[Ledger],
+    servers: Sequence[AsyncClient],
     path: Path,
     plan: Plan,
     stopped: asyncio.Event,
@@ -97,7 +97,7 @@ async def run(
                 await asyncio.gather(breaking, return_exceptions=True)
 
 
-async def settle(servers: Sequence[Ledger], path: Path, settle_s: float, tell: Callable[[Progress], None]) -> None:
+async def settle(servers: Sequence[AsyncClient], path: Path, settle_s: float, tell: Callable[[Progress], None]) -> None:
     """Go on with a run that ended before all was answered: ask for that again, and look at the books."""
     writer, history = Writer.going_on(path)
     facts = Facts(history)
@@ -140,7 +140,7 @@ class _Following:
         await asyncio.gather(self._live, return_exceptions=True)
 
 
-async def _open_accounts(server: Ledger, accounts: dict[str, Account], ledger: int) -> int:
+async def _open_accounts(server: AsyncClient, accounts: dict[str, Account], ledger: int) -> int:
     """Return when the first of them was made, nanoseconds since 1970."""
     limited = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     new = [

@@ -7,7 +7,7 @@ import itertools
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
@@ -54,13 +54,8 @@ MOMENT_NS: Final = 1000 * NS_PER_US
 """What was booked within so long is read whole, however much it is."""
 
 
-class Ask(Protocol):
-    """Asks a server; what is returned waits for the answer, which is `nothing` where a group keeps it back."""
-
-    def __call__(
-        self, rpc: str, request: ListEntriesRequest, nothing: ListEntriesResponse, /
-    ) -> Callable[[], ListEntriesResponse]:
-        """Ask."""
+Ask = Callable[[str, ListEntriesRequest, ListEntriesResponse], Callable[[], ListEntriesResponse]]
+"""Asks an rpc; what is returned waits for the answer, which is the third argument where a group keeps it back."""
 
 
 class _KeptBack(Exception):

@@ -15,7 +15,7 @@ from engine.rpc.links.callers import ROUTER, ClientLinks, told_of
 from engine.rpc.links.frames import greeting
 from engine.rpc.server import streaming
 from postingengine import AsyncClient, Client, InvalidRequest, Transfer, new_id
-from postingengine.sending import link, stream, ways
+from postingengine.sending import link, stream
 from postingengine.sending.link import LinkCall, Offer, offer_in
 from postingengine.sending.link_connection import Host, LinkConnection
 from tests.client_served import WAIT_S_MAX, Served, until
@@ -206,7 +206,7 @@ async def test_a_link_that_nobody_used_for_long_is_made_anew(monkeypatch: pytest
     with linked() as there:
         async with AsyncClient(there.served.address) as client:
             old = await post_until_linked(client)
-            monkeypatch.setattr(ways, "IDLE_S_MAX", -1.0)
+            monkeypatch.setattr(stream, "IDLE_S_MAX", -1.0)
             await client.post(A, B, 5, ledger=1)
             monkeypatch.undo()
             assert await post_until_linked(client) is not old

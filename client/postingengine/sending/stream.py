@@ -15,9 +15,17 @@ import grpc
 import grpc.aio
 
 from postingengine.faults import Told, told_by
-from postingengine.sending.link import KEY, LEADER_SILENT_S_MAX, LEADERS_KEY, offer_of
+from postingengine.sending.link import (
+    KEY,
+    LEADER_SILENT_S_MAX,
+    LEADERS_KEY,
+    PAUSE_S,
+    POSTS_MIN,
+    LeadersPause,
+    Offer,
+    offer_of,
+)
 from postingengine.sending.link_connection import Host, LinkConnection
-from postingengine.sending.ways import Ways
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY, numbered_request
 
@@ -52,7 +60,7 @@ class Stream:
         `patience_s`: how long it may answer nothing while batches wait; None: as long as they wait."""
         self._loop = asyncio.get_running_loop()
         self._host, self._patience_s = host, patience_s
-        self._ways: Ways[Stream] | None = None
+        self._ways: Ways | None = None
         self._call = call
         self.is_ready = self.has_answered = False
         """Whether posts may go by it; whether any was answered."""
@@ -144,7 +152,7 @@ class Stream:
                 self.is_ready = True
                 offer = offer_of(*(str(told.get(key, "")).encode() for key in (KEY, LEADERS_KEY)))
                 if offer is not None and self._host is not None:
-                    self._ways = Ways(self._host, offer, _by_link)
+                    self._ways = Ways(self._host, offer)
                 await self._hand_on()
         except grpc.aio.AioRpcError as error:
             why = f"{error.code().name}: {error.details()}"
@@ -215,5 +223,93 @@ class Stream:
                 answered.set_exception(NotAnswered(told))
 
 
-def _by_link(connection: LinkConnection, is_leaders: bool) -> Stream:
-    return Stream(connection, patience_s=LEADER_SILENT_S_MAX if is_leaders else None)
+# What an event loop's posts take instead of a stream of gRPC: its router's port for links, then that of a leader.
+#
+# Each is connected to in the background, once there are posts enough, and left for the next best once it ends.
+
+IDLE_S_MAX: Final = 10.0
+"""After so long a pause a link is made anew: unlike gRPC's connections, nobody pings it."""
+
+
+class Ways:
+    """The links beside one stream. Lives on its event loop."""
+
+    def __init__(self, host: Host, offer: Offer) -> None:
+        self._host, self._offer = host, offer
+        self._loop = asyncio.get_running_loop()
+        self._used: Stream | None = None
+        self._is_leaders = False
+        """Whether what is used leads to a replica."""
+        self._coming: Stream | None = None
+        """A leader's, perhaps: not ready yet."""
+        self._tried = 0
+        """How many of the replicas have not answered as leaders since one was last looked for."""
+        self._used_s = self._no_link_until_s = 0.0
+        self._leaders_pause = LeadersPause()
+        self._closing: set[asyncio.Task[None]] = set()
+
+    def best(self, posts: int) -> Stream | None:
+        """Return the way for the next post, if there is a better one than the stream, by which so many went."""
+        now_s = self._loop.time()
+        if self._used is None:
+            if posts >= POSTS_MIN and now_s >= self._no_link_until_s:
+                self._used, self._is_leaders, self._used_s = self._open(self._host, self._offer.port), False, now_s
+            return None
+        if self._used.ended_s is not None:
+            self._lost(now_s)
+            return None
+        if now_s - self._used_s > IDLE_S_MAX:
+            self._used.end("nobody used it")
+            self._used = None
+            return None
+        self._used_s = now_s
+        if not self._used.is_ready:
+            return None
+        if not self._is_leaders and self._offer.leaders and self._host.takes_leaders:
+            self._look_for_leader(now_s)
+        return self._used
+
+    async def close(self) -> None:
+        """Let go of all, as `Stream.close`."""
+        for one in (self._used, self._coming):
+            if one is not None:
+                await one.close()
+        if self._closing:
+            await asyncio.wait(self._closing)
+
+    def end(self, why: str) -> None:
+        """Disconnect."""
+        for one in (self._used, self._coming):
+            if one is not None:
+                one.end(why)
+
+    def _open(self, host: Host, port: int, *, is_leaders: bool = False) -> Stream:
+        connection = LinkConnection(host, self._offer._replace(port=port))
+        return Stream(connection, patience_s=LEADER_SILENT_S_MAX if is_leaders else None)
+
+    def _lost(self, now_s: float) -> None:
+        self._used = None
+        if self._is_leaders:
+            self._leaders_pause.begin(now_s)
+        else:
+            self._no_link_until_s = now_s + PAUSE_S
+
+    def _look_for_leader(self, now_s: float) -> None:
+        """Ask one replica after the other: only who leads greets."""
+        coming = self._coming
+        if coming is None:
+            if self._leaders_pause.is_over(now_s):
+                name, _, port = self._offer.leaders[self._tried].rpartition(":")
+                self._coming = self._open(self._host._replace(name=name.strip("[]")), int(port), is_leaders=True)
+        elif coming.is_ready:
+            if self._used is not None:
+                closing = self._loop.create_task(self._used.close())
+                self._closing.add(closing)
+                closing.add_done_callback(self._closing.discard)
+            self._used, self._is_leaders, self._coming, self._tried = coming, True, None, 0
+            self._leaders_pause.found(now_s)
+        elif coming.ended_s is not None:
+            self._coming, self._tried = None, self._tried + 1
+            if self._tried == len(self._offer.leaders):
+                self._tried = 0
+                self._leaders_pause.begin(now_s)
