@@ -13,7 +13,7 @@ from matching.entries import PAGE_ENTRIES, WORDS_MAX, Columns, Entries, ReadPage
 from matching.lines import Refused, Stored, unspent, with_earlier
 from matching.ordering import Numbered
 from matching.placing import Files, lines_in_spans, spans_of
-from matching.summing import Part, Sums
+from matching.summing import EverySum, Part, Sums
 from postingengine import Account, Client, Entry, Result, Side, StoredTransfer, Transfer, id_of_name
 from postingengine.ids import NO_ID, IdBytes, as_id, custom
 from postingengine.texts import fitted
@@ -392,8 +392,9 @@ def _summed(decision: Decision, item: Item) -> Item | None:
 
 def reserved_for(
     line: Stored, lacking: int, holds: Sequence[StoredTransfer], account: bytes, comes_in: Side
-) -> list[bytes]:
-    """Return the reservations of an account that a line names, or that add up to what it lacks, by ids."""
+) -> list[bytes] | None:
+    """Return the reservations of an account that a line names, or that add up to what it lacks, by ids; None where they
+    are too many to be certain that none do."""
     named = {*keys_of(line.reference), *keys_within(f"{line.reference} {line.text}", WORDS_MAX)}
     parts, found = list[Part](), list[int]()
     for place, one in enumerate(holds):
@@ -403,7 +404,11 @@ def reserved_for(
         key = reference if isinstance(reference, str) else getattr(reference, "text", "") or as_id(reference)
         if is_in == (lacking > 0) and named & {as_id(one.transfer.id), key.casefold() if isinstance(key, str) else key}:
             found.append(place)
-    found = found or [one.places[0] for one in Sums(parts).of_any_day(lacking)]
+    if not found:
+        summed = Sums(parts).of_any_day(lacking) or EverySum(parts).of(lacking)
+        if summed is None:
+            return None
+        found = [one.places[0] for one in summed]
     return [as_id(holds[place].transfer.id) for place in found]
 
 

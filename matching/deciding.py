@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from matching.entries import Entries, Key, keys_of, keys_within
 from matching.lines import Kind, Stored, is_fee_of, is_of_bank
-from matching.summing import WITHIN_DAYS, Names, Part, Sums
+from matching.summing import SEARCHED_MAX, WITHIN_DAYS, EverySum, Names, Part, Sums
 
 # What references link: a line with an entry of ours, a payout with the bank's line, a repair with what it repairs.
 
@@ -159,7 +159,7 @@ def pairs(
 NEAR_DAYS: Final = 5
 """So far apart the same payment may be booked on both sides; what has its reference and amount later is another one."""
 EARLY_DAYS: Final = 21
-"""So long before a line an entry from before the first statement may be it; last month's fee is not this month's."""
+"""So long before a line an entry from before the first statement may be it, whatever the opening balance says."""
 SHOWN_MAX: Final = 3
 Dated = list[tuple[int, int]]
 """(day, place), in order."""
@@ -237,7 +237,7 @@ class State(Enum):
     TIMING = "timing"
     """An entry of ours that the next statements may still have."""
     MISSING_HERE = "missing here"
-    """A line without an entry of ours."""
+    """A line without an entry of ours, and for certain no sum of open ones."""
     MISSING_THERE = "missing there"
     """An entry of ours that the bank should have told by now."""
     AMOUNT_DIFFERS = "amount differs"
@@ -271,6 +271,8 @@ class Item(NamedTuple):
     """Entries (of an entry: lines) that no other has, and that have the amount of the difference."""
     together: tuple[int, ...] = ()
     """Where none has: entries (of an entry: lines) that make it up with each other, or that its text names."""
+    among: int = 0
+    """Where nothing is known to be it, and that nothing is is not certain: among how many open entries."""
 
 
 class Decision(NamedTuple):
@@ -289,6 +291,8 @@ class Decision(NamedTuple):
     """Batches whose payout may be booked as one sum, for there is such an entry, and the bank's lines of them."""
     parts: Mapping[int, Sequence[int]]
     """Entries that may be a part of what a line sums up, and the lines."""
+    among: int
+    """As of an `Item`, for entries: each may be a part of a line that has it."""
 
     def items(self) -> Iterator[Item]:
         """Yield all that is open."""
@@ -298,7 +302,9 @@ class Decision(NamedTuple):
             if state not in EXPECTED and place not in linked:
                 found = tuple(self.suggested.lines_for(place)) if state is State.AMBIGUOUS else ()
                 together = () if found else tuple(self.parts.get(place, ()))
-                yield Item(state, (), (place,), -self.amounts[place], found, together)
+                yield Item(
+                    state, (), (place,), -self.amounts[place], found, together, 0 if found or together else self.among
+                )
 
 
 def decide(
@@ -362,6 +368,9 @@ class _Deciding:
         self._told_twice: dict[int, str] = {}
         """The bank's lines of payouts without an entry -> their batches."""
         self._parts: dict[int, list[int]] = defaultdict(list)
+        self._among = 0
+        self._told = [day for day, one in zip(self._days, lines, strict=True) if is_of_bank(one)] or self._days
+        """Where the bank tells anything, a provider's days do not count: they may be of before, or after."""
 
     def decided(self, grace_days: int, told_until: date | None) -> Decision:
         """Settle what references link, then what a payout sums up; say why the rest is open."""
@@ -384,7 +393,7 @@ class _Deciding:
         payouts = ((batch, line) for line, batch in self._told_twice.items() if line in lacking)
         sums = {batch: line for batch, line in payouts if next(found.entries_for(line), None) is not None}
         states, amounts = (self._line_states, self._entry_states), self._entries.amounts
-        return Decision(*states, items, found, amounts, self._held, sums, self._parts)
+        return Decision(*states, items, found, amounts, self._held, sums, self._parts, self._among)
 
     def _lacking(self) -> dict[int, int]:
         """Return lines with the amounts for which an entry is looked for: what is open, and payouts of which no part is
@@ -427,7 +436,7 @@ class _Deciding:
         for one in ours if len(lacking) > 1 else ():
             for part in parts.of(one.amount, one.day):
                 part_of.setdefault(part.places[0], one.places)
-        found = dict[int, tuple[int, ...]]()
+        found, unsure = dict[int, tuple[int, ...]](), set[int]()
         for place, item in lacking.items():
             line, own, day = self._lines[place], set(item.entries), self._days[place]
             named = tuple(one for one in names.within(f"{line.reference} {line.text}") if one not in own)
@@ -439,26 +448,69 @@ class _Deciding:
             late = far.of_any_day(item.difference) if day <= first + EARLY_DAYS else ()
             if not late or late[0].day < day - EARLY_DAYS:
                 late = since.of_any_day(item.difference)
-            found[place] = (
-                together
-                or part_of.get(place)
-                or _places(late or far.of_many(item.difference, day))
-                or _places(() if own else far.nearly(item.difference, day))
-            )
+            found[place] = together or part_of.get(place) or _places(late or far.of_many(item.difference, day))
+            if not (found[place] or own) and (short := far.nearly(item.difference, day)):
+                if far.is_crowded(item.difference, day):
+                    unsure.add(place)
+                else:
+                    found[place] = _places(short)
         left = [place for place, together in found.items() if not together]
         if len(left) > 1 and (total := sum(lacking[place].difference for place in left)):  # several for several
             found |= dict.fromkeys(left, _places(far.of(total, self._days[left[-1]])))
-        return [self._explained(one, found.get(one.lines[0], ())) if one.lines else one for one in items]
+        left = [place for place in left if not found[place]]
+        ours = self._outstanding(ours)
+        for place, certain in self._tried([lacking[one] for one in left], items, ours) if ours else ():
+            found[place] = certain or ()
+            unsure.update([] if certain else [place])
+        self._among = max(len(ours), 1) if any(not found[place] for place in unsure) else 0
+        return [self._explained(one, found, unsure) if one.lines else one for one in items]
 
-    def _explained(self, item: Item, together: tuple[int, ...]) -> Item:
-        if not together:
+    def _outstanding(self, ours: list[Part]) -> list[Part]:
+        """Return what is open without what came before the first statement, if its opening balance is just that: last
+        month's fee is not this month's. Else any of it may still be under way."""
+        first = min(self._told)
+        opening = sum(one.amount for one in self._lines if one.kind == Kind.OPENING)
+        is_told = opening == sum(one.amount for one in ours if one.day < first)
+        return [one for one in ours if one.day >= first] if is_told else ours
+
+    def _tried(
+        self, left: Sequence[Item], items: Sequence[Item], ours: Sequence[Part]
+    ) -> Iterator[tuple[int, tuple[int, ...] | None]]:
+        """Yield those lines of `left` of which it is not certain that they are no sum of open entries, and no part of
+        one: with the entries, or None where these are not known."""
+        if not left:
+            return
+        entries = EverySum(ours)
+        lines = EverySum(Part(0, one.difference, one.lines[:1]) for one in items if one.lines)
+        amounts = sorted({one.amount for one in ours})
+        wholes = [one for one in amounts if lines.of(one) != ()]
+        """The amounts of entries that lines may add up to."""
+        is_few = len(lines.parts) <= SEARCHED_MAX and len(wholes) <= SEARCHED_MAX
+        for item in left:
+            amount, found = item.difference, entries.of(item.difference)
+            if found and item.entries in [one.places for one in found]:  # what it lacks itself
+                is_tried = len(ours) <= SEARCHED_MAX
+                found = EverySum(one for one in ours if one.places != item.entries).of(amount) if is_tried else None
+            if found != ():
+                yield item.lines[0], found and _places(found)
+            elif is_few:
+                if any(lines.of(one - amount) != () for one in wholes):
+                    yield item.lines[0], None
+            elif any(lines.may_have(one, amount) for one in (*wholes[:1], *wholes[-1:])):
+                yield item.lines[0], None
+
+    def _explained(self, item: Item, found: Mapping[int, tuple[int, ...]], unsure: Collection[int]) -> Item:
+        line = item.lines[0]
+        together = found.get(line, ())
+        if not together and line not in unsure:
             return item
         for entry in together:
-            self._parts[entry].append(item.lines[0])
+            self._parts[entry].append(line)
+        item = item._replace(together=together, among=0 if together else self._among)
         if item.state is not State.MISSING_HERE:
-            return item._replace(together=together)
-        self._line_states[item.lines[0]] = State.AMBIGUOUS
-        return item._replace(state=State.AMBIGUOUS, together=together)
+            return item
+        self._line_states[line] = State.AMBIGUOUS
+        return item._replace(state=State.AMBIGUOUS)
 
     def _match(self, line: int, entry: int) -> None:
         self._line_states[line] = self._entry_states[entry] = State.MATCHED
@@ -626,9 +678,8 @@ class _Deciding:
     def _judge_by_date(
         self, loose: Iterable[int], found: Suggestions, grace_days: int, told_until: date | None
     ) -> None:
-        """Say of entries without a line whether the bank may still tell them, or should have. Where it tells anything,
-        a provider's days do not count: they may be of before its statements, or after."""
-        told = [day for day, one in zip(self._days, self._lines, strict=True) if is_of_bank(one)] or self._days
+        """Say of entries without a line whether the bank may still tell them, or should have."""
+        told = self._told
         if not told:
             return
         first, days = min(told), self._entries.days

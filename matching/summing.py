@@ -1,15 +1,15 @@
 """What a line may be without a reference that links it: entries that its text names otherwise, or that add up to it.
 
-Found is what keeps money from being booked twice, so in doubt too much is.
+`Sums` and `Names` find what is likely. That there is no sum only `EverySum` says, where it has tried all.
 """
 
 import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from itertools import accumulate, combinations, groupby
-from math import comb
+from itertools import accumulate, combinations, groupby, islice
+from math import comb, gcd
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -28,6 +28,10 @@ SEARCHED_MAX: Final = 28
 SEARCH_STEPS_MAX: Final = 1 << 24
 """Of all such searches for one account: a third of a second."""
 STEPS_OF_A_PART, STEPS_OF_A_SEARCH = 32, 4096
+FIRST_HALF_MAX: Final = 10
+"""Where many amounts are looked for, each takes time by the sums of so many; those of the others are kept in order."""
+CROWD_PERCENT, CROWD_MAX = 30, 5
+"""Among more amounts so near to another one, one is a little above it by chance."""
 SEARCHED_UNITS_MAX: Final = (1 << 63) // SEARCHED_MAX
 SUMS_MAX: Final = 5000
 """How many sums of amounts near a day are kept: all of 12 amounts, those of three of 30, of two of 100."""
@@ -99,6 +103,11 @@ class Sums:
         found = self._among(start, end).above(amount)
         return (found,) if found and (found.amount - amount) * 100 <= abs(found.amount) * KEPT_PERCENT_MAX else ()
 
+    def is_crowded(self, amount: int, day: int) -> bool:
+        """Whether so many from about a day are about an amount that it says little if one is `nearly` it."""
+        by = abs(amount) * CROWD_PERCENT // 100
+        return self._among(*self._about(day)).between(amount - by, amount + by) > CROWD_MAX
+
     def _about(self, day: int) -> tuple[int, int]:
         return bisect_left(self._days, day - WITHIN_DAYS), bisect_right(self._days, day + WITHIN_DAYS)
 
@@ -130,7 +139,7 @@ class Sums:
         return tuple(way[start:end])
 
     def _searched(self, parts: Sequence[Part], amount: int) -> tuple[Part, ...]:
-        """Return the fewest that add up to an amount: each sum of one half meets what it lacks among the other's."""
+        """Return the fewest that add up to an amount, unless some would by chance."""
         if alone := next((one for one in parts if one.amount == amount), None):
             return (alone,)
         some = [one for one in parts if abs(one.amount) < abs(amount) < SEARCHED_UNITS_MAX][:SEARCHED_MAX]
@@ -138,15 +147,72 @@ class Sums:
         if not half or self._steps < 0:
             return ()
         self._steps -= STEPS_OF_A_SEARCH + (4 << half)
-        (left, left_sizes), (right, right_sizes) = _all_sums(some[:half]), _all_sums(some[half:])
-        order = np.lexsort((right_sizes, right))
-        met = order[np.searchsorted(right[order], amount - left).clip(max=len(order) - 1)]
-        found = np.flatnonzero(left + right[met] == amount)
+        found = _Halves(some, half).of(amount)
+        return () if _is_chance(len(found), len(parts), amount // gcd(*(one.amount for one in some))) else found
+
+
+def _is_chance(chosen: int, among: int, sums: int) -> bool:
+    """Whether there are more such choices than sums up to the one that is looked for: then one fits anyhow."""
+    return chosen > 1 and comb(among, chosen) > abs(sums)
+
+
+class EverySum:
+    """All that any number of amounts add up to, of any days, and less those that went the other way."""
+
+    def __init__(self, parts: Iterable[Part]) -> None:
+        self.parts = sorted((one for one in parts if one.amount), key=lambda one: abs(one.amount))
+        self._alone = {one.amount: one for one in self.parts}
+        self._unit = gcd(*self._alone) or 1
+        self._ways = {sign: sum(abs(one) for one in self._amounts(0) if one * sign > 0) for sign in (1, -1)}
+        """All that came in, and all that went out."""
+        self._tried = [one for one in self.parts[:SEARCHED_MAX] if abs(one.amount) < SEARCHED_UNITS_MAX]
+        rest = (next((one for one in self._amounts(len(self._tried)) if one * sign > 0), 0) for sign in (1, -1))
+        self._untried = [one for one in rest if one]
+        """Of each way the least that is not tried."""
+
+    def of(self, amount: int) -> tuple[Part, ...] | None:
+        """Return the fewest that add up to an amount; nothing if it is certain that none do, and None if that is not
+        known: there are too many to try, or so many that some do by chance."""
+        if amount in self._alone:
+            return (self._alone[amount],)
+        if not amount or amount % self._unit or abs(amount) > self._ways[1 if amount > 0 else -1]:
+            return ()
+        if abs(amount) < SEARCHED_UNITS_MAX * len(self._tried) and (found := self._halves.of(amount)):
+            return None if _is_chance(len(found), len(self.parts), amount // self._unit) else found
+        return None if any(self.may_have(amount, one) for one in self._untried) else ()
+
+    def may_have(self, amount: int, part: int) -> bool:
+        """Whether a sum may have a part: what went the other way must make up for one that is too great."""
+        sign = 1 if part > 0 else -1
+        return abs(part) - self._ways[-sign] <= amount * sign
+
+    def _amounts(self, start: int) -> Iterator[int]:
+        return (one.amount for one in islice(self.parts, start, None))
+
+    @cached_property
+    def _halves(self) -> "_Halves":
+        return _Halves(self._tried, min(len(self._tried) // 2, FIRST_HALF_MAX))
+
+
+class _Halves:
+    """Tries each choice of some amounts: each sum of the first ones meets what it lacks among those of the others."""
+
+    def __init__(self, parts: Sequence[Part], first: int) -> None:
+        self._parts, self._first = parts, first
+        self._left, self._left_sizes = _all_sums(parts[:first])
+        right, sizes = _all_sums(parts[first:])
+        self._order = np.lexsort((sizes, right))
+        self._right, self._right_sizes = right[self._order], sizes[self._order]
+
+    def of(self, amount: int) -> tuple[Part, ...]:
+        """Return the fewest that add up to an amount."""
+        met = np.minimum(self._right.searchsorted(amount - self._left), len(self._right) - 1)
+        (found,) = (self._left + self._right[met] == amount).nonzero()
         if not len(found):
             return ()
-        best = found[np.argmin(left_sizes[found] + right_sizes[met[found]])]
-        chosen = int(best) | int(met[best]) << half
-        return tuple(one for place, one in enumerate(some) if chosen >> place & 1)
+        best = found[np.argmin(self._left_sizes[found] + self._right_sizes[met[found]])]
+        chosen = int(best) | int(self._order[met[best]]) << self._first
+        return tuple(one for place, one in enumerate(self._parts) if chosen >> place & 1)
 
 
 def _all_sums(parts: Sequence[Part]) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
@@ -185,6 +251,10 @@ class _Near:
         """Return the next greater one."""
         place = bisect_right(self._ordered, amount)
         return self._alone[self._ordered[place]] if place < len(self._ordered) else None
+
+    def between(self, least: int, most: int) -> int:
+        """Return how many different ones there are from one amount to another."""
+        return bisect_right(self._ordered, most) - bisect_left(self._ordered, least)
 
     def of(self, amount: int, *, several: bool) -> tuple[Part, ...]:
         """Return the fewest that add up to an amount."""

@@ -152,7 +152,8 @@ def files(
 
     References decide: a line's own, or one within its text that has a digit and 5 characters or more, is the reference
     or the id of one of our transfers. An amount alone only suggests (`perhaps`), as does one that several open entries
-    add up to, one that is up to 3 % short, or a text that names them otherwise: `match accept` decides then.
+    add up to, one that is up to 3 % short, or a text that names them otherwise: `match accept` decides then. Where
+    too much is open to try each sum, or some fit by chance, a line is `not ruled out`.
 
     \b
     Each line, and each entry of ours, has one state:
@@ -160,7 +161,7 @@ def files(
       grouped         several that are linked, and add up to the same
       timing          an entry that the bank may still tell
       earlier         from before the first statement, as is its opening balance
-      missing here    a line that no open entry explains, nor several together
+      missing here    a line that no open entry explains, nor any sum of them
       missing there   an entry that the bank should have told by now
       amount differs  linked, and the sums are not the same
       duplicate       the same reference and amount again, on one side only
@@ -212,9 +213,17 @@ def files(
 @account_options
 @click.option("--to", "other", type=ID, required=True, help="The account that takes the difference: fees, suspense.")
 @click.option("--anyway", is_flag=True, help="Post even where open entries or lines may be what ITEM lacks.")
+@click.option("--checked", is_flag=True, help="Post where a sum is only `not ruled out`: you know that ITEM is none.")
 @with_router
 def repair(
-    server: Server, item: bytes, account: bytes, money_in: str | None, grace_days: int, other: bytes, anyway: bool
+    server: Server,
+    item: bytes,
+    account: bytes,
+    money_in: str | None,
+    grace_days: int,
+    other: bytes,
+    anyway: bool,
+    checked: bool,
 ) -> None:
     """Post what ITEM lacks, an open line or entry, so that both sides are the same: once, however often it is asked.
 
@@ -232,7 +241,7 @@ def repair(
         if found is None:
             say(f"{id_text(item)}: nothing is open, and nothing was posted")
             return
-        transfer = session.repair(matched, found, other, anyway=anyway)
+        transfer = session.repair(matched, found, other, anyway=anyway, checked=checked)
     side = "debited" if transfer.debit == account else "credited"
     say(f"{id_text(as_id(transfer.id))}: the account is {side} with {session.wanted.shown(int(transfer.amount))}")
 

@@ -111,6 +111,7 @@ def item_json(found: Matched, item: Item) -> dict[str, object]:
         "entries": [_entry_json(found.entries, place) for place in item.entries],
         "perhaps": perhaps_of(found, item),
         "together": together_of(found, item),
+        "among": item.among,
     }
 
 
@@ -176,6 +177,8 @@ def _row(found: Matched, item: Item) -> list[str]:
         what = [str(entries.day(place)), amount, id, _reference(entries, place), "ours"]
     day, amount, id, reference, text = what
     perhaps = next(iter(perhaps_of(found, item)), "") or " ".join(together_of(found, item))
+    if item.among and item.lines:
+        perhaps = f"not ruled out: {item.among} open"
     return [item.state.value, day, amount, found.amount(item.difference), id, reference, text, perhaps]
 
 
@@ -348,9 +351,11 @@ class Session:
             raise Refused(f"{words}; still free of its amount: {free or 'none'}")
         return self.books.accept(id, transfers, ledger, found.lines[line].earlier)
 
-    def repair(self, found: Matched, item: Item, other: bytes, *, anyway: bool = False) -> Transfer:
+    def repair(
+        self, found: Matched, item: Item, other: bytes, *, anyway: bool = False, checked: bool = False
+    ) -> Transfer:
         """Post what an item lacks, and return that; raises `EngineStopped` if it is refused, and `Refused` where that
-        amount may be booked already, but `anyway`."""
+        amount may be booked already, but `anyway`; `checked` is enough where nothing in particular looks like it."""
         known = None if anyway else better_accepted(found.decision, found.lines, found.entries, item)
         if known is not None:
             line, entries = known
@@ -360,9 +365,17 @@ class Session:
                 f"{words}, which no other line has; `posting-engine match accept {accept}` says so, and --anyway posts"
                 " all the same"
             )
-        if not anyway and (held := self._reserved(found, item)):
+        held = [] if anyway else self._reserved(found, item)
+        if held:
             words = f"nothing was posted: it may be what {' and '.join(map(id_text, held))} reserved"
             raise Refused(f"{words}; a commit would book it once more: commit first, or --anyway posts all the same")
+        if (item.among or held is None) and not (anyway or checked):
+            which = f"open entries ({item.among})" if item.among else "open reservations"
+            words = f"nothing was posted: nothing in particular looks like it, but sums of {which} and lines"
+            raise Refused(
+                f"{words} cannot be ruled out; settle those first, or look whether it is booked, and if not say"
+                " --checked, which unlike --anyway still stops at what looks like it"
+            )
         accounts = (self._chosen.account, other)
         transfer = repair_of(item, found.lines, found.entries, accounts, self.ledger, self.comes_in)
         result = self._client.post_transfer(transfer)
@@ -373,12 +386,13 @@ class Session:
             raise refused_transfer(result.id, result.outcome)
         return transfer
 
-    def _reserved(self, found: Matched, item: Item) -> list[bytes]:
-        """Return the open reservations that a line may be, by ids: they are no entries yet."""
+    def _reserved(self, found: Matched, item: Item) -> list[bytes] | None:
+        """Return the open reservations that a line may be, by ids: they are no entries yet. None: it is not known."""
         if not item.lines:
             return []
         holds = list(islice(self._client.holds(self._chosen.account), HOLDS_MAX))
-        return reserved_for(found.lines[item.lines[0]], item.difference, holds, self._chosen.account, self.comes_in)
+        held = reserved_for(found.lines[item.lines[0]], item.difference, holds, self._chosen.account, self.comes_in)
+        return held if held or len(holds) < HOLDS_MAX else None
 
     def book_differences(self, tolerance: int, other: bytes) -> None:
         """Post each difference of linked amounts up to a tolerance, minor units."""

@@ -296,7 +296,7 @@ def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
         "other amounts": ([(2, 8000, "INV-1009")], "", both[:1], [HERE]),
         "paid late": ([(1, 1, ""), (28, 8000, "")], "", [(2, 3000, "cash"), (2, 5000, "rest")], [HERE, MAYBE]),
         "before the first statement": ([(20, 8000, "")], "", [(2, 3000, "cash"), (3, 5000, "rest")], [MAYBE]),
-        "last month's fee": ([(3, 1, ""), (30, -450, "")], "", [(1, -450, "")], [HERE, HERE]),
+        "a fee that no opening balance has": ([(3, 1, ""), (30, -450, "")], "", [(1, -450, "")], [HERE, MAYBE]),
         "booked late": ([(2, 8000, "")], "", [(28, 8000, "cash")], [MAYBE]),
         "by their numbers, less a discount": ([(2, 7840, "")], "Rechnungen 1006, 1007", both, [MAYBE]),
         "a year names nothing": ([(2, 7840, "")], "fees 2027", [(2, 3000, "RENT/2027")], [HERE]),
@@ -309,7 +309,7 @@ def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
         "two for two": ([(2, 2000, ""), (3, 6000, "")], "", both, [MAYBE, MAYBE]),
         "a month's fees": ([(day, -35, "") for day in range(1, 29)], "", [(28, -980, "FEES")], [MAYBE] * 28),
         "a day's, less fees": ([(2, 1000, ""), (2, -35, "")] * 20, "", [(3, 19300, "DAY")], [MAYBE] * 40),
-        "long ago": ([(28, 8000, "")], "", [(2, 3000, "cash"), (2, 5000, "rest")], [HERE]),
+        "long ago": ([(28, 8000, "")], "", [(2, 3000, "cash"), (2, 5000, "rest")], [MAYBE]),
     }
     for name, (told, text, ours, expected) in cases.items():
         bank, entries = lines(*told, text=text), Entries([entry(*one) for one in ours])
@@ -322,6 +322,36 @@ def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
             accepted = [(bank[line.lines[0]].id, entries.id(one)) for one in line.together or line.suggested[:1]]
             after = decide(bank, entries, accepted=accepted)
             assert after.lines[line.lines[0]] in (M, G, DIFFERS), name
+
+
+def test_what_the_opening_balance_has_is_no_line() -> None:
+    told = Statement("S", "", -450, -900, [Line(date(2027, 1, 30), -450, (), "fee")], date(2027, 1, 28))
+    assert states(new_lines(BANK, [told], [], EURO), entry(1, -450))[0] == [State.EARLIER, HERE]
+
+
+@pytest.mark.parametrize("seed", seeds(3, 40))
+def test_no_sum_of_open_entries_is_missing_however_many_there_are(seed: int) -> None:
+    chance = random.Random(seed)
+    signs = chance.choice([(1,), (1, 1, -1)])
+    told = [(chance.randint(1, 31), chance.choice(signs) * chance.randint(1, 10**9), "") for _ in range(20 + seed % 40)]
+    total = sum(amount for _, amount, _ in chance.sample(told, chance.randint(4, 12)))
+    assert states(lines((31, total, "")), *(entry(*one) for one in told))[0] == [MAYBE]
+    assert HERE not in _of_parts(told, chance)
+
+
+def _of_parts(told: list[tuple[int, int, str]], chance: random.Random) -> list[State]:
+    """Return the states of some lines that one entry is the sum of."""
+    chosen = chance.sample(range(len(told)), chance.randint(4, 12))
+    found = states(lines(*told), entry(31, sum(told[place][1] for place in chosen)))[0]
+    return [found[place] for place in chosen]
+
+
+def test_among_many_a_line_is_missing_by_proof_and_a_sum_by_chance_is_not_offered() -> None:
+    chance = random.Random(1)
+    ours = Entries(entry(2, 5 * chance.randint(2000, 100_000)) for _ in range(60))
+    for amount, among in ((-450, 0), (995, 0), (900_001, 0), (10**9, 0), (900_000, 60)):
+        (item,) = decide(lines((2, amount, "")), ours).linked
+        assert (item.state, item.among, item.together) == (MAYBE if among else HERE, among, ()), amount
 
 
 def booked(transfer: Transfer, day: int) -> Entry:

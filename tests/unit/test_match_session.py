@@ -392,6 +392,21 @@ def test_what_is_told_to_go_on_is_repaired_though_an_entry_is_free(
     assert states(session) == {State.MATCHED: 1, State.AMBIGUOUS: 1}
 
 
+def test_who_has_checked_repairs_what_is_not_ruled_out_and_not_what_looks_booked(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    for number in range(40):
+        pay(client, 1009 + 13 * number**2, "")
+    session.take_all([saved(tmp_path, "a.xml", camt(entry("1000.01") + entry("10.09"), closing="1110.10"))])
+    found = session.matched()
+    unsure, likely = found.decision.linked
+    with pytest.raises(Refused, match=r"sums of open entries \(40\) and lines cannot be ruled out.*--checked"):
+        session.repair(found, unsure, OTHER)
+    with pytest.raises(Refused, match="match accept"):
+        session.repair(found, likely, OTHER, checked=True)
+    assert session.repair(found, unsure, OTHER, checked=True).amount == 100001
+
+
 def test_a_difference_is_not_booked_while_an_entry_makes_it_up(
     session: Session, client: ListedClient, tmp_path: Path
 ) -> None:
