@@ -1,7 +1,7 @@
 """Reads whom to pay from a CSV file, as spreadsheets save it: all of it, or nothing where a line cannot be read."""
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -213,7 +213,7 @@ def _lines(text: str, found: Titles, titles: Sequence[str]) -> Iterator[Line]:
     for row in rows_below(text, found, keys, str.strip, may_lack=True):
         if row.place > LINES_MAX:
             raise Refused(f"it has more than {LINES_MAX} lines: divide it, and give each part a --name")
-        cells = {title: cell for title in TITLES if (cell := _bare(title, row.cells.get(title, "")))}
+        cells = {title: cell for title in TITLES if (cell := _bare(title, row.cell(title)))}
         if any(cells.get(need) != found.cells[titles.index(need)] for need in NEEDED):
             if commas:
                 commas.see(row)
@@ -230,9 +230,9 @@ def _bare(title: str, cell: str) -> str:
     return cell[2:-1] if cell.startswith('="') and cell.endswith('"') and title != "description" else cell
 
 
-def _with_label(cells: dict[str, str], every: Mapping[str, str]) -> dict[str, str]:
+def _with_label(cells: dict[str, str], every: Iterable[str]) -> dict[str, str]:
     """Let a line without an account have the word Total there, in whichever column that stands."""
-    label = next((one for one in every.values() if TOTAL.fullmatch(one)), None)
+    label = next((one for one in every if TOTAL.fullmatch(one)), None)
     return cells | {"account": label} if label else cells
 
 

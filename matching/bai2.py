@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from datetime import date
 from typing import Final, NamedTuple
 
-from matching.lines import Line, OtherCurrency, Refused, Statement, Wanted, of_another, require_currency
+from matching.decoding import lines_of_text
+from matching.lines import Line, Lines, OtherCurrency, Refused, Statement, Wanted, of_another, require_currency
 from matching.numbers import digits_of
 from postingengine.amounts import whole_units
 
@@ -58,7 +59,7 @@ class _Account(NamedTuple):
     closing: int | None
     amounts: list[int]
     """All that its control total adds up, as it is in the file."""
-    lines: list[Line]
+    lines: Lines
     other: OtherCurrency | None
     """Why it is none of ours."""
 
@@ -92,7 +93,7 @@ def read_bai2(text: str, wanted: Wanted) -> Iterator[Statement]:
         elif record.code == DETAIL:
             if account is None:
                 raise Refused(f"{where}: a booking before its account")
-            account.lines.append(_line(fields, groups[-1].day, account, wanted, where))
+            account.lines.extend([_line(fields, groups[-1].day, account, wanted, where)])
         elif record.code in ENDS:
             if record.code == ACCOUNT_ENDS:
                 if account is None:
@@ -139,7 +140,7 @@ def _lines(text: str) -> Iterator[tuple[int, str]]:
     """Yield records with the numbers of their lines. Several may share one, and a text may go on in the next without
     the code for it, as it does where a program has broken long lines."""
     place, found = 0, ""
-    for number, line in enumerate(text.splitlines(), 1):
+    for number, line in enumerate(lines_of_text(text), 1):
         if not line.strip():
             continue
         if found and not found.endswith("/") and not _BEGINS.match(line):
@@ -191,7 +192,7 @@ def _account(fields: list[str], currency: str, wanted: Wanted, where: str) -> _A
         has_funds = not _TYPE.fullmatch(_at(fields, at + 3))  # else a comma is missing
         at = _behind_funds(fields, at + 3, where) if has_funds else at + 3
     held = [None if other or code not in found else _ours(found[code], wanted, where) for code in (OPENING, CLOSING)]
-    return _Account(f"the account at {where}", _at(fields, 0), held[0], held[1], amounts, [], other)
+    return _Account(f"the account at {where}", _at(fields, 0), held[0], held[1], amounts, Lines(), other)
 
 
 def _line(fields: list[str], day: date, account: _Account, wanted: Wanted, where: str) -> Line:

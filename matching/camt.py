@@ -9,7 +9,7 @@ from xml.etree.ElementTree import Element, ParseError, XMLPullParser
 from xml.parsers import expat
 
 from matching.days import day_of
-from matching.lines import Line, OtherCurrency, Refused, Statement, Wanted, clean, of_another, require_currency
+from matching.lines import Line, Lines, OtherCurrency, Refused, Statement, Wanted, clean, of_another, require_currency
 from matching.numbers import units_of
 
 MESSAGE: Final = re.compile(r"\b[a-z]{4}\.[0-9]{3}\b")
@@ -71,7 +71,7 @@ def read_camt(data: bytes, wanted: Wanted) -> Iterator[Statement]:
     found = 0
     names: dict[str, str] = {}
     """Tags without their namespace, by tags."""
-    lines: list[Line] = []
+    lines = Lines()
     reversals = set[int]()
     """Places of lines that take back others."""
     entries = 0
@@ -89,7 +89,7 @@ def read_camt(data: bytes, wanted: Wanted) -> Iterator[Statement]:
                     entries += 1
                     if wanted.currency.upper() in currencies or not currencies:
                         first = len(lines)
-                        lines += _lines(element, entries, found + 1, wanted, until)
+                        lines.extend(_lines(element, entries, found + 1, wanted, until))
                         if _text(element, "RvslInd") in YES:
                             reversals.update(range(first, len(lines)))
                     element.clear()
@@ -100,7 +100,7 @@ def read_camt(data: bytes, wanted: Wanted) -> Iterator[Statement]:
                 elif name == "Stmt":
                     found += 1
                     yield _with_reversals(_statement(element, lines, found, wanted), reversals)
-                    lines, entries = [], 0
+                    lines, entries = Lines(), 0
                     reversals.clear()
                     currencies.clear()
                     element.clear()
@@ -167,7 +167,7 @@ def _require_statement(tag: str, data: bytes) -> None:
         raise Refused(f"it is {found[0] if found else 'XML'}, but no camt.053")
 
 
-def _statement(parts: Element, lines: list[Line], place: int, wanted: Wanted) -> Statement:
+def _statement(parts: Element, lines: Lines, place: int, wanted: Wanted) -> Statement:
     where = f"statement {place} ({_text(parts, 'Id')})"
     balances: dict[str, list[Element]] = {}
     for one in parts.findall("Bal"):
@@ -193,13 +193,13 @@ def _statement(parts: Element, lines: list[Line], place: int, wanted: Wanted) ->
 def _with_reversals(told: Statement, reversals: Collection[int]) -> Statement:
     """Return a statement whose reversals have the side on which they move money. Some banks tell that of the entry that
     is taken back instead: the balances say which."""
-    taken_back = sum(told.lines[place].amount for place in reversals)
+    if not reversals:
+        return told
+    taken_back = sum(line.amount for place, line in enumerate(told.lines) if place in reversals)
     lacking = (told.closing or 0) - (told.opening or 0) - sum(line.amount for line in told.lines)
     if not taken_back or lacking != -2 * taken_back:
         return told
-    lines = [
-        line._replace(amount=-line.amount) if place in reversals else line for place, line in enumerate(told.lines)
-    ]
+    lines = Lines(line._replace(amount=-line.amount) if at in reversals else line for at, line in enumerate(told.lines))
     return told._replace(lines=lines)
 
 

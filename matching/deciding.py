@@ -1,5 +1,6 @@
 """Which lines and entries belong together: references decide, amounts only suggest. The same of the same books."""
 
+from array import array
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -34,21 +35,26 @@ def places_of_accepted(lines: Sequence[Stored], entries: Entries, accepted: Acce
     return [(line, entry) for line, found in known for entry in found]
 
 
-def linked(lines: Sequence[Stored], entries: Entries, accepted: Iterable[tuple[int, int]] = ()) -> list[Component]:
-    """Return what is linked, each line in one component; entries that nothing links are in none.
+def linked(
+    lines: Sequence[Stored], entries: Entries, accepted: Sequence[tuple[int, int]]
+) -> tuple[list[Component], list[int]]:
+    """Return what is linked, or of a batch, and the other lines; entries that nothing links are in neither.
 
     accepted: lines with entries, by places.
     """
     links = _Links()
-    payouts = _payouts(lines)
+    payouts, named = _payouts(lines), {line for line, _ in accepted}
     for place, line in enumerate(lines):
         if line.kind != Kind.OPENING:
+            if line.batch or line.kind == Kind.PAYOUT or place in named:
+                links.top(place)  # in the order of the lines, whatever joins it later
             _link_line(links, place, lines, entries, payouts)
     for entry, other in entries.followers():
         links.join(~entry, ~other)
     for said, entry in accepted:
         links.join(said, ~entry)
-    return links.components()
+    alone = [place for place, line in enumerate(lines) if place not in links and line.kind != Kind.OPENING]
+    return links.components(), alone
 
 
 class _Links:
@@ -58,6 +64,10 @@ class _Links:
         self._above: dict[int, int] = {}
         self.whole: set[Key] = set()
         """Keys whose entries are joined already."""
+
+    def __contains__(self, one: int) -> bool:
+        """Whether it was seen."""
+        return one in self._above
 
     def top(self, one: int) -> int:
         """Return what stands for all that one is joined with."""
@@ -88,7 +98,6 @@ def _link_line(
     links: _Links, place: int, lines: Sequence[Stored], entries: Entries, payouts: Mapping[Key, Sequence[int]]
 ) -> None:
     line = lines[place]
-    links.top(place)
     if not is_of_bank(line):
         payouts = {}
     for key in _keys(line, entries.words_max):
@@ -172,12 +181,14 @@ class Suggestions:
     nothing twice.
     """
 
-    def __init__(self, wanted: Mapping[int, int], days: Sequence[int], entries: Entries, free: Iterable[int]) -> None:
+    def __init__(self, wanted: Mapping[int, int], days: Sequence[int], entries: Entries, free: Sequence[int]) -> None:
         """wanted: lines with the amounts that they lack; days: of all lines; free: entries that no line has."""
         self._wanted, self._days, self._of = wanted, days, entries
         self._lines: dict[int, Dated] = defaultdict(list)
+        amounts = {entries.amounts[place] for place in free}
         for place, amount in wanted.items():
-            self._lines[amount].append((days[place], place))
+            if amount in amounts:
+                self._lines[amount].append((days[place], place))
         self._entries: dict[int, Dated] = defaultdict(list)
         for place in free:
             if entries.amounts[place] in self._lines:
@@ -349,7 +360,7 @@ class _Deciding:
     def __init__(self, lines: Sequence[Stored], entries: Entries, accepted: Accepted) -> None:
         self._lines, self._entries = lines, entries
         self._accepted = places_of_accepted(lines, entries, accepted)
-        self._days = [one.day.toordinal() for one in lines]
+        self._days = array("i", (one.day.toordinal() for one in lines))
         self._line_states = [State.EARLIER if one.kind == Kind.OPENING else State.MISSING_HERE for one in lines]
         self._entry_states = [State.TIMING] * len(entries)
         self._open: list[Item] = []
@@ -369,21 +380,21 @@ class _Deciding:
         """The bank's lines of payouts without an entry -> their batches."""
         self._parts: dict[int, list[int]] = defaultdict(list)
         self._among = 0
-        self._told = [day for day, one in zip(self._days, lines, strict=True) if is_of_bank(one)] or self._days
+        self._told = {day for day, one in zip(self._days, lines, strict=True) if is_of_bank(one)} or set(self._days)
         """Where the bank tells anything, a provider's days do not count: they may be of before, or after."""
 
     def decided(self, grace_days: int, told_until: date | None) -> Decision:
         """Settle what references link, then what a payout sums up; say why the rest is open."""
-        components = linked(self._lines, self._entries, self._accepted)
-        rests = [(one, self._without_pairs(one)) for one in components]
+        components, alone = linked(self._lines, self._entries, self._accepted)
+        rests = [(one, rest) for one in components if any(rest := self._without_pairs(one))]
+        del components
         self._close_batches(rests)
-        alone: list[int] = []
         for whole, rest in rests:
             if not whole.entries and len(whole.lines) == 1:
                 alone += rest.lines
             elif rest.lines or rest.entries:
                 self._explain(whole, rest)
-        self._tell(Component(alone, []))
+        self._tell(Component(sorted(alone), []))
         loose = [place for place, state in enumerate(self._entry_states) if state is State.TIMING]
         again = [place for one in self._open if not one.lines for place in one.entries]
         lacking = self._lacking()
@@ -409,7 +420,9 @@ class _Deciding:
         if not item.lines:
             return item._replace(suggested=tuple(found.lines_for(item.entries[0])))
         entries = tuple(found.entries_for(item.lines[0]))
-        if not entries or item.state is not State.MISSING_HERE:
+        if not entries:
+            return item
+        if item.state is not State.MISSING_HERE:
             return item._replace(suggested=entries)
         self._line_states[item.lines[0]] = State.AMBIGUOUS
         return item._replace(state=State.AMBIGUOUS, suggested=entries)
@@ -420,9 +433,9 @@ class _Deciding:
         free: entries that no line has. Those that are linked with too little count for the rest of them.
         """
         amounts, days = self._entries.amounts, self._entries.days
-        lacking = {one.lines[0]: one for one in items if one.lines and not one.suggested}
         rests = [one for one in items if one.lines and one.entries]
-        if not lacking or not (free or rests):
+        lacking = {one.lines[0]: one for one in items if one.lines and not one.suggested} if free or rests else {}
+        if not lacking:
             return list(items)
         ours = [Part(days[place], amounts[place], (place,)) for place in free]
         first = min(self._days)

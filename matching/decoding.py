@@ -2,6 +2,7 @@
 
 import codecs
 import re
+from collections.abc import Iterator
 from pathlib import PurePath
 from typing import Final
 
@@ -22,6 +23,7 @@ PACKED: Final = {
 }
 ENDS: Final = "\x1a\0"
 """What old programs write behind the last line."""
+PIECE_CHARACTERS: Final = 1 << 16
 CAMT, MT940, BAI2, CSV = "camt.053", "MT940", "BAI2", "CSV"
 MT940_BEGINS: Final = re.compile(r"\{[14]:|:[0-9]{2}[A-Z]?:|:940:")
 NAMED: Final = {
@@ -72,9 +74,23 @@ def text_of(data: bytes, encoding: str | None = None) -> str:
             raise Refused(f"line {line} is not {chosen}: the file is damaged, or in another encoding") from error
         raise Refused(f"line {line} is not UTF-8: name its code page, such as --encoding cp1252") from error
     text = text.rstrip(ENDS)
-    if not text.strip():
+    if not text or text.isspace():
         raise Refused("it is empty")
     return text
+
+
+def pieces_of(text: str) -> Iterator[str]:
+    """Yield a text in pieces that end with a line: a list of all its lines takes several times its memory."""
+    start, ends = 0, "\n" if "\n" in text else "\r"
+    while start < len(text):
+        end = text.find(ends, start + PIECE_CHARACTERS) + 1 or len(text)
+        yield text[start:end]
+        start = end
+
+
+def lines_of_text(text: str) -> Iterator[str]:
+    """Yield the lines of a text, without their ends."""
+    return (line for piece in pieces_of(text) for line in piece.splitlines())
 
 
 def marked(data: bytes) -> str | None:

@@ -36,13 +36,14 @@ def read_given(path: Path, bytes_max: int = BYTES_MAX, wait_s: float = WAIT_S) -
 
 def _read(file: int, bytes_max: int, wait_s: float) -> bytes:
     parts, size = list[bytes](), 0
-    is_regular = S_ISREG(os.fstat(file).st_mode)
+    found = os.fstat(file)
+    is_regular = S_ISREG(found.st_mode)
     waiting = select.poll()
     waiting.register(file, select.POLLIN)
     while True:
         if not is_regular and not waiting.poll(wait_s * 1000):
             raise NotRead(f"it is a pipe to which nobody has written for {wait_s:g} s")
-        part = os.read(file, _READ_BYTES)
+        part = os.read(file, max(found.st_size - size, _READ_BYTES))  # one part needs no copy
         if not part:
             return b"".join(parts)
         parts.append(part)

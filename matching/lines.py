@@ -1,12 +1,15 @@
 """What files of banks and payment providers are read as, and why one is refused."""
 
 import hashlib
+import pickle
 import re
 import sys
+import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from datetime import date
 from enum import IntEnum
+from itertools import islice
 from typing import Final, NamedTuple
 
 from postingengine.amounts import whole_units
@@ -59,6 +62,46 @@ class Line(NamedTuple):
     """What its provider calls it, in each report and language; one of its references."""
 
 
+PIECE_LINES: Final = 1000
+
+
+class Lines:
+    """Lines in their order. All but the last few are kept packed, a piece at a time, in a tenth of the memory."""
+
+    def __init__(self, lines: Iterable[Line] = ()) -> None:
+        self._pieces: list[bytes] = []
+        self._last: list[Line] = []
+        self.extend(lines)
+
+    def extend(self, lines: Iterable[Line]) -> None:
+        """Add some at the end."""
+        for line in lines:
+            if len(self._last) == PIECE_LINES:
+                self._pieces.append(zlib.compress(pickle.dumps(list(map(tuple, self._last))), 1))
+                self._last = []
+            self._last.append(line)
+
+    def __iter__(self) -> Iterator[Line]:
+        """Yield all of them."""
+        for piece in self._pieces:
+            yield from map(Line._make, pickle.loads(zlib.decompress(piece)))
+        yield from self._last
+
+    def __len__(self) -> int:
+        """Return how many there are."""
+        return len(self._pieces) * PIECE_LINES + len(self._last)
+
+    def __getitem__(self, place: int) -> Line:
+        """Return one; that takes as long as to go through those before it."""
+        return next(islice(self, range(len(self))[place], None))
+
+    def __eq__(self, other: object) -> bool:
+        """Whether they say the same."""
+        return isinstance(other, Lines | list) and list(self) == list(other)
+
+    __hash__ = None  # type: ignore[assignment]
+
+
 class Statement(NamedTuple):
     """A run of lines with what was there before and after, where the file says so."""
 
@@ -68,7 +111,7 @@ class Statement(NamedTuple):
     """The account's, as the file has it; empty where it has none."""
     opening: int | None
     closing: int | None
-    lines: list[Line]
+    lines: Lines | list[Line]
     first_day: date | None = None
     """Of the opening balance."""
     last_day: date | None = None
@@ -188,16 +231,17 @@ def numbered(
 
     taken: ids of lines that are known; gone: of those that were taken back, and whose ids are spent.
     """
-    seen = Counter[bytes]()
-    found = []
+    found, repeated = dict[bytes, Stored](), dict[bytes, int]()
     for line in lines:
         same = digest_of(account, line)
-        id = b""
-        while not id or id in taken:
-            id = unspent(custom(hashlib.sha256(same + seen[same].to_bytes(8, "big")).digest()), gone)
-            seen[same] += 1
-        found.append(line._replace(id=id))
-    return with_earlier(found, gone)
+        id, count = b"", repeated.get(same, 0)
+        while not id or id in taken or id in found:
+            id = unspent(custom(hashlib.sha256(same + count.to_bytes(8, "big")).digest()), gone)
+            count += 1
+        if count > 1:
+            repeated[same] = count
+        found[id] = Stored(id, *line[1:])
+    return with_earlier(found.values(), gone)
 
 
 def numbered_in(account: bytes, lines: Iterable[tuple[str, Stored]], gone: Collection[bytes] = ()) -> list[Stored]:

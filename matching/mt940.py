@@ -5,14 +5,16 @@ line.
 """
 
 import re
+from bisect import bisect_right
 from calendar import monthrange
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date, timedelta
-from itertools import chain
+from itertools import chain, groupby
 from typing import Final, NamedTuple
 
-from matching.lines import Line, OtherCurrency, Refused, Statement, Wanted, clean, of_another, require_currency
+from matching.decoding import lines_of_text
+from matching.lines import Line, Lines, OtherCurrency, Refused, Statement, Wanted, clean, of_another, require_currency
 from matching.numbers import units_of
 from matching.remittance import NO_REFERENCE, NO_REFERENCE_BEFORE, read_before, read_remittance, width_of
 
@@ -64,24 +66,34 @@ class _Field(NamedTuple):
 
 def read_mt940(text: str, wanted: Wanted) -> Iterator[Statement]:
     """Yield the statements of a file; raises `Refused`."""
-    begun: list[_Field] = []
-    fields = list(_fields(text))
-    width = width_of(one.text for one in fields if one.tag == "86")
-    for field in fields:
-        if field.tag == "20" and begun:
-            yield _statement(begun, wanted, width)
-            begun = []
-        begun.append(field)
-    if not begun:
+    if "\n:" not in text:
+        text = text.replace("@@", "\n")  # as German banks once ended lines
+    frames: list[list[_Field]] = []
+    """Of each statement, all but its bookings: these are read once its balances, and the width of lines, are known."""
+    width = width_of(_told_in(_fields(text), frames))
+    if not frames:
         raise Refused("it has no statement")
-    yield _statement(begun, wanted, width)
+    starts = [one[0].place for one in frames]
+    for number, fields in groupby(_fields(text), lambda one: bisect_right(starts, one.place)):
+        yield _statement(frames[number - 1], _bookings(fields), wanted, width)
+
+
+def _told_in(fields: Iterable[_Field], frames: list[list[_Field]]) -> Iterator[str]:
+    """Yield each :86:, and add to the frames what is neither that nor a booking."""
+    for field in fields:
+        if field.tag == "20" or not frames:
+            frames.append([field])
+        elif field.tag not in ("61", "86", "NS"):
+            frames[-1].append(field)
+        if field.tag == "86":
+            yield field.text
 
 
 def _fields(text: str) -> Iterator[_Field]:
     tag, lines, place = "", list[str](), 0
-    all_lines = (text if "\n:" in text else text.replace("@@", "\n")).splitlines()  # as German banks once ended them
-    if all(line.endswith(" ") for line in all_lines if line):  # padded; else a blank at the end parts two words
-        all_lines = [line.rstrip() for line in all_lines]
+    all_lines = lines_of_text(text)
+    if all(line.endswith(" ") for line in lines_of_text(text) if line):  # padded; else a last blank parts two words
+        all_lines = map(str.rstrip, all_lines)
     for number, line in enumerate(all_lines, 1):
         found = _TAG.match(line.lstrip(_FRAMING).removeprefix("-}{5:}").removeprefix("-}"))
         if tag == "86" and found and _MINUTES.match(line) and _HOUR.fullmatch(lines[-1][-3:]):
@@ -97,8 +109,10 @@ def _fields(text: str) -> Iterator[_Field]:
         yield _Field(tag, "\n".join(lines).rstrip(), place)
 
 
-def _statement(fields: list[_Field], wanted: Wanted, width: int) -> Statement:
-    """Read one statement. width: of full lines in the file."""
+def _statement(
+    fields: list[_Field], bookings: Iterable[tuple[_Field, list[str]]], wanted: Wanted, width: int
+) -> Statement:
+    """Read one statement. fields: its frame; width: of full lines in the file."""
     balances: dict[str, tuple[int, date | None]] = {}
     first = f"the statement at line {fields[0].place}"
     account, sequence = "", None
@@ -122,22 +136,26 @@ def _statement(fields: list[_Field], wanted: Wanted, width: int) -> Statement:
             raise Refused(f"{first} has no {which} balance: the file is torn")
     (opening, day), (closing, last_day) = balances["opening"], balances["closing"]
     days = day or last_day, last_day or day
-    lines = [_line(one, about, wanted, days, width) for one, about in _bookings(fields)]
-    told = [one.day for one in lines]
+    lines = Lines(_line(one, about, wanted, days, width) for one, about in bookings)
+    told = {one.day for one in lines}
     last_day = last_day or max(chain(told, filter(None, [day])), default=None)
     day = day or min(chain(told, filter(None, [last_day])), default=None)
     is_over = day is not None and last_day is not None and day < last_day and all(one > day for one in told)
     return Statement(first, account, opening, closing, lines, day, last_day, sequence, is_over)
 
 
-def _bookings(fields: Sequence[_Field]) -> Iterator[tuple[_Field, list[str]]]:
+def _bookings(fields: Iterable[_Field]) -> Iterator[tuple[_Field, list[str]]]:
     """Yield each booking with its :86:, of which some banks write one for each line."""
-    for place, field in enumerate(fields):
-        if field.tag == "61":
-            end = place + 1
-            while end < len(fields) and fields[end].tag == "86":
-                end += 1
-            yield field, [one.text for one in fields[place + 1 : end]]
+    booking, told = None, list[str]()
+    for field in fields:
+        if field.tag == "86":
+            told.append(field.text)
+            continue
+        if booking:
+            yield booking, told
+        booking, told = field if field.tag == "61" else None, []
+    if booking:
+        yield booking, told
 
 
 def _balance(field: _Field, wanted: Wanted, known: str) -> tuple[int, date | None]:

@@ -5,7 +5,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import date, timedelta
-from itertools import accumulate, zip_longest
+from itertools import accumulate, chain, zip_longest
 from typing import Final, NamedTuple
 
 from matching.lines import (
@@ -41,22 +41,23 @@ def new_lines(
     lines may be others: then the `numbers` of the statements that were taken decide, and where a bank gives none, the
     balances. Lines that are `gone` were taken back, and may come again.
     """
-    lines = lines_in(statements)
     opening, closing = statements[0].opening, statements[-1].closing
     ids = {one.id for one in known}
     if opening is None or closing is None:
+        lines = lines_in(statements)
         new = _lacking(account, lines, known)
         _require_same_batches(account, lines, new, known)
         return numbered(account, new, ids, gone)
     banks = [one for one in known if is_of_bank(one)]
     if not banks:
-        return numbered(account, [*opening_of(statements[0]), *lines], ids, gone)
+        return numbered(account, chain(opening_of(statements[0]), each_line(statements)), ids, gone)
     held = held_by(banks)
     if later := next_of(statements, numbers):
         found = counted_lines(account, later, gone)
         new = [one for one in found if one.id not in ids]  # who was cut off asks again
         if held[-1] - sum(one.amount for one in found) + sum(one.amount for one in new) == later[0].opening:
             return new
+    lines = lines_in(statements)
     for place in (*places_of(lines, banks, held, opening), 0):  # lines may have been booked in another order
         new = _lacking(account, lines, banks[place:])
         fits = held[-1] + sum(one.amount for one in new) == closing if new else _is_past(held, opening, closing)
@@ -74,12 +75,17 @@ def new_lines(
 
 def lines_in(statements: Iterable[Statement]) -> list[Stored]:
     """Return the lines of a file that move money, without ids."""
-    return [stored(line) for one in statements for line in one.lines if line.amount]
+    return list(each_line(statements))
+
+
+def each_line(statements: Iterable[Statement]) -> Iterator[Stored]:
+    """Yield them."""
+    return (stored(line) for one in statements for line in one.lines if line.amount)
 
 
 def counted_lines(account: bytes, statements: Iterable[Statement], gone: Collection[bytes]) -> list[Stored]:
     """Return the lines of statements that the bank counts, with the ids that they get where these come next."""
-    told = [(f"{one.last_day} {one.sequence}", line) for one in statements for line in lines_in([one])]
+    told = ((f"{one.last_day} {one.sequence}", line) for one in statements for line in each_line([one]))
     return numbered_in(account, told, gone)
 
 
@@ -116,6 +122,8 @@ def _lacking(account: bytes, lines: Sequence[Stored], known: Iterable[Stored]) -
     """Return lines without those that are known: of equal ones the last."""
     days = {one.day for one in lines}
     left = Counter(digest_of(account, one) for one in known if one.day in days)
+    if not left:
+        return list(lines)
     new = []
     for line in lines:
         digest = digest_of(account, line)
@@ -273,7 +281,7 @@ def file_id(account: bytes, statements: Sequence[Statement]) -> bytes:
     digest = hashlib.sha256(_FILE + account)
     for one in statements:
         digest.update(f"{one.opening}\0{one.closing}\0{one.last_day}\0".encode())
-    for line in lines_in(statements):
+    for line in each_line(statements):
         digest.update(f"{line.amount}\0{line.reference}\0{line.description}\0".encode())
     return custom(digest.digest())
 
@@ -283,7 +291,7 @@ def covered(
 ) -> frozenset[bytes]:
     """Return the lines of a file that was just taken, by ids; `new` are those that it brought."""
     own = [one.id for one in new if one.kind != Kind.OPENING]
-    if len(own) < len(lines_in(statements)):
+    if len(own) < sum(1 for one in statements for line in one.lines if line.amount):
         found = found_of(account, statements, known)
         own = own if found is None else [one.id for one in found]
     return frozenset(own)
@@ -300,7 +308,9 @@ def is_told(
 
     Earlier versions kept them in the file's order, and the engine had booked them in another one: then some lack.
     """
-    wanted = Counter(digest_of(account, one) for one in lines_in(statements))
+    if not told:
+        return next(each_line(statements), None) is None
+    wanted = Counter(digest_of(account, one) for one in each_line(statements))
     here = Counter(digest_of(account, one) for one in known if one.id in told)
     return here <= wanted <= here + Counter(digest_of(account, gone[id]) for id in told if id in gone)
 

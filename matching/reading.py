@@ -16,6 +16,8 @@ from matching.settlement import READY, Mapping, Spelling, read_settlement, ready
 
 SHOWN_MAX: Final = 500
 """Characters at each end of a reason, which may quote a field of any length."""
+START_CHARACTERS: Final = 5000
+"""By which a format is known."""
 
 
 class Told(NamedTuple):
@@ -32,7 +34,7 @@ class Told(NamedTuple):
 def read_file(path: Path, wanted: Wanted, told: Told) -> list[Statement]:
     """Return a file's statements of one account, oldest first; raises `Refused`, which names the file."""
     try:
-        found = _statements(path.name, read_given(path), wanted, told)
+        found = _statements(path, wanted, told)
         return _checked(_oldest_first(_of_one_account(found, told.number)), wanted)
     except (Refused, NotRead) as refused:
         why = str(refused)
@@ -41,16 +43,20 @@ def read_file(path: Path, wanted: Wanted, told: Told) -> list[Statement]:
         raise Refused(f"{path}: {why}") from refused
 
 
-def _statements(name: str, data: bytes, wanted: Wanted, told: Told) -> list[Statement]:
-    if data.lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"<?xml"):  # names its encoding itself
+def _statements(path: Path, wanted: Wanted, told: Told) -> list[Statement]:
+    data = read_given(path)
+    name = path.name
+    if data[:START_CHARACTERS].lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"<?xml"):  # names its encoding itself
         format_of(name, "<")
         require_short(data, b">")
         return _statements_of_xml(data.removeprefix(b"\xef\xbb\xbf"), wanted, told.encoding)
     text = text_of(data, told.encoding)
-    found = format_of(name, text[:5000])
-    require_short(data, b">" if found == CAMT else b"\n")
+    found = format_of(name, text[:START_CHARACTERS])
+    require_short(data, b">" if found == CAMT else b"\n" if b"\n" in data else b"\r")
     if found == CAMT:
+        del text
         return _statements_of_xml(data, wanted, told.encoding)
+    del data
     if found == MT940:
         return list(read_mt940(text, wanted))
     if found == BAI2:

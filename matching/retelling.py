@@ -4,13 +4,13 @@ another version. Taken again they would be missing here, and a repair would book
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import date
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
-from matching.lines import DAY_CHARACTERS, Kind, Line, Refused, Statement, Stored, digest_of, is_of_bank, stored
+from matching.lines import DAY_CHARACTERS, Kind, Line, Lines, Refused, Statement, Stored, digest_of, is_of_bank, stored
 from matching.numbers import counted_number
 from matching.ordering import Numbered, numbers_of
-from matching.placing import held_by, lines_in
+from matching.placing import each_line, held_by
 
 ZONE_DAYS_MAX: Final = 1
 """By how much time zones move a row."""
@@ -26,12 +26,14 @@ def as_taken(
     """Return statements whose lines say what the same ones do that were taken, or taken back."""
     if not (known or gone):
         return list(statements)
+    left = _told_about(account, (line for one in statements for line in one.lines), chain(known, gone))
+    if not left:
+        return list(statements)
     lines = [line for one in statements for line in one.lines]
-    left = _told_about(account, lines, chain(known, gone))
     new = list[int]()
     for place, line in enumerate(lines):
         earlier = [line._replace(references=line.before[0], text=line.before[1])] if line.before else []
-        for one in (line, *earlier) if left else ():
+        for one in (line, *earlier):
             if same := left.get(digest_of(account, stored(one))):
                 lines[place] = one
                 same.pop()
@@ -46,7 +48,7 @@ def as_taken(
     for place, was in list(found):
         lines[place] = Line(was.day, was.amount, (was.reference,), was.description[DAY_CHARACTERS:], Kind(was.kind))
     told = iter(lines)
-    return [one._replace(lines=[next(told) for _ in one.lines]) for one in statements]
+    return [one._replace(lines=Lines(islice(told, len(one.lines)))) for one in statements]
 
 
 def _told_about(account: bytes, lines: Iterable[Line], known: Iterable[Stored]) -> dict[bytes, list[Stored]]:
@@ -117,15 +119,14 @@ def require_untold(
 ) -> None:
     """Raise `Refused` where new lines look like what other files told of their days, and no balance can decide: a
     bank's CSV beside its statement, or a CSV whose texts were changed."""
-    lines = [line for one in statements for line in one.lines]
     new = [one for one in new if one.kind != Kind.OPENING and not one.batch]
-    if not new or not known or any(line.key for line in lines):
+    if not new or not known or any(line.key for one in statements for line in one.lines):
         return
     days = {one.day for one in new}
     others = [one for one in known if one.kind != Kind.OPENING and one.day in days and not one.batch]
     if is_of_bank(new[0]):
         others = [one for one in others if not is_of_bank(one)]
-    told = {digest_of(account, one) for one in lines_in(statements)} if others else set()
+    told = {digest_of(account, one) for one in each_line(statements)} if others else set()
     for of_bank in (True, False):
         same = [one for one in others if is_of_bank(one) == of_bank and digest_of(account, one) not in told]
         is_alike = of_bank == is_of_bank(new[0])  # then references are in the same place

@@ -6,13 +6,14 @@ import tomllib
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import date
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from matching import paypal
 from matching.days import day_of, day_order
 from matching.given import NotRead, read_given, require_short
-from matching.lines import FEE_OF, Kind, Line, Refused, Statement, Wanted
+from matching.lines import FEE_OF, Kind, Line, Lines, Refused, Statement, Wanted
 from matching.numbers import SHORTENED, SYMBOLS, Amounts
 from matching.tables import Row, Titles, possible_titles, rows_below
 
@@ -220,7 +221,7 @@ def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, list[Row]]:
         for mapping in (each.of_file(titles) for each in mappings):
             lacking = mapping.lacking(titles)
             if not lacking:
-                return mapping, list(rows_below(text, one, titles))
+                return mapping, _rows(text, one, titles, mapping)
             if 3 * len(lacking) <= 2 * len(mapping.titles) or len(mappings) == 1:
                 nearest = min(nearest, _Near(len(lacking), mapping.name, lacking))
     if any(one.name == paypal.NAME for one in mappings) and (found := _paypal(text, possible)) is not None:
@@ -237,8 +238,18 @@ def _paypal(text: str, possible: Iterable[Titles]) -> tuple[Mapping, list[Row]] 
         width = next((place for place in range(len(one.cells), 0, -1) if one.cells[place - 1]), 0)
         titles = paypal.in_english(one.cells[:width], one.below)
         if titles is not None:
-            return ready_mapping(paypal.NAME), list(rows_below(text, one, titles))
+            mapping = ready_mapping(paypal.NAME)
+            return mapping, _rows(text, one, titles, mapping)
     return None
+
+
+def _rows(text: str, found: Titles, titles: list[str], mapping: Mapping) -> list[Row]:
+    """Return the rows of a file, with those of their cells that say something here."""
+    read = {*mapping.column.values(), *chain(*mapping.columns.values()), *mapping.skipped}
+    if mapping.name == paypal.NAME:
+        first = zip(titles, found.below[0] if found.below else (), strict=False)
+        read |= {*paypal.TITLES, *(title for title, cell in first if paypal.EVENT_CODE.fullmatch(cell))}
+    return list(rows_below(text, found, titles, only={one.lower() for one in read}))
 
 
 def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known) -> set[int]:
@@ -253,7 +264,7 @@ def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known) -> set[int]:
     by_currency: dict[str, list[Row]] = defaultdict(list)
     code = ""
     for row in rows:
-        code = code or next((title for title, cell in row.cells.items() if paypal.EVENT_CODE.fullmatch(cell)), "-")
+        code = code or next((title for title in row.places if paypal.EVENT_CODE.fullmatch(row.cell(title))), "-")
         by_currency[row.cell(mapping.column["currency"])].append(row)
     found = set[int]()
     for some in by_currency.values():
@@ -305,9 +316,9 @@ def _known(rows: Sequence[Row], mapping: Mapping, wanted: Wanted, given: Spellin
     return known._replace(debit_sign=-1) if is_signed else known
 
 
-def _batch(batch: str, rows: Sequence[Row], mapping: Mapping, known: _Known) -> list[Line]:
+def _batch(batch: str, rows: Sequence[Row], mapping: Mapping, known: _Known) -> Lines:
     """Return the lines of one payout: payments before fees, the fees in one line where there are many."""
-    lines: list[Line] = []
+    lines = Lines()
     fees = 0
     for row in rows:
         money = _money(row, mapping, known)
@@ -319,20 +330,20 @@ def _batch(batch: str, rows: Sequence[Row], mapping: Mapping, known: _Known) -> 
             kind = Kind.PAYMENT if money.gross > 0 and not mapping.kinds.get("payment") else Kind.OTHER
         key = _number(row.cell(paypal.ID)) if mapping.name == paypal.NAME else ""
         if money.gross:
-            lines.append(Line(day, money.gross, references, text, kind, batch, key=key))
+            lines.extend([Line(day, money.gross, references, text, kind, batch, key=key)])
         if batch:
             fees += money.fee
         elif money.fee:
-            lines.append(Line(day, -money.fee, references, f"{FEE_OF}{text}", Kind.FEE, key=key))
+            lines.extend([Line(day, -money.fee, references, f"{FEE_OF}{text}", Kind.FEE, key=key)])
     if fees:
         day = lines[-1].day if lines else _day(rows[-1], mapping.column["date"], known)
-        lines.append(Line(day, -fees, (), f"fees of {len(rows)} rows", Kind.FEE, batch))
+        lines.extend([Line(day, -fees, (), f"fees of {len(rows)} rows", Kind.FEE, batch)])
     if batch and not mapping.has_payout:
         row = rows[0]
         day = _day(row, mapping.column.get("payout_date", mapping.column["date"]), known)
         total = sum(one.amount for one in lines)
         if total:
-            lines.append(Line(day, -total, (batch,), "payout", Kind.PAYOUT, batch))
+            lines.extend([Line(day, -total, (batch,), "payout", Kind.PAYOUT, batch)])
     return lines
 
 

@@ -2,14 +2,18 @@
 
 import csv
 import io
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
+from matching.decoding import pieces_of
 from matching.lines import Refused, clean
 
 SEPARATORS: Final = ",;\t|"
 HEADER_ROWS_MAX: Final = 30
 """How far down the titles may stand: below a heading, say."""
+CELLS_KEPT: Final = 1000
+"""Rows share those that many have."""
 
 
 class Titles(NamedTuple):
@@ -28,14 +32,17 @@ class Row(NamedTuple):
 
     place: int
     """Its line in the file."""
-    cells: dict[str, str]
-    """By title, in small letters."""
-    length: int = 0
+    cells: tuple[str, ...]
+    """Of the columns that are read."""
+    places: Mapping[str, int]
+    """Among these, by title, in small letters; the same for all rows."""
+    length: int
     """How many cells it has, empty ones beyond the titles too."""
 
     def cell(self, title: str) -> str:
         """Return what stands in a column; empty where there is none."""
-        return self.cells.get(title.lower(), "")
+        place = self.places.get(title.lower())
+        return "" if place is None else self.cells[place]
 
 
 def possible_titles(text: str) -> Iterator[Titles]:
@@ -49,11 +56,21 @@ def possible_titles(text: str) -> Iterator[Titles]:
 
 
 def rows_below(
-    text: str, found: Titles, titles: Sequence[str], tidy: Callable[[str], str] = clean, *, may_lack: bool = False
+    text: str,
+    found: Titles,
+    titles: Sequence[str],
+    tidy: Callable[[str], str] = clean,
+    *,
+    may_lack: bool = False,
+    only: Collection[str] | None = None,
 ) -> Iterator[Row]:
     """Yield the rows below the titles that have anything in them; raises `Refused`. may_lack: whether cells of the last
-    row may; else the file is torn."""
-    reader = csv.reader(io.StringIO(text, newline=""), delimiter=found.separator, strict=True)
+    row may; else the file is torn. only: the titles whose cells are wanted."""
+    lines = (line for piece in pieces_of(text) for line in io.StringIO(piece, newline=""))
+    reader = csv.reader(lines, delimiter=found.separator, strict=True)
+    columns = {title: at for at, title in enumerate(titles) if only is None or title in only}
+    places = {title: at for at, title in enumerate(columns)}
+    tidy = lru_cache(CELLS_KEPT)(tidy)
     is_whole = may_lack or text.endswith(("\n", "\r"))
     place, cells = 0, list[str]()
     for number, (place, cells) in enumerate(_read(reader)):
@@ -61,7 +78,8 @@ def rows_below(
             continue
         if len(cells) > len(titles) and any(cells[len(titles) :]):
             raise Refused(f"line {place} has more cells than there are titles: is a text without quotes?")
-        yield Row(place, dict(zip(titles, map(tidy, cells), strict=False)), len(cells))
+        kept = [tidy(cells[at]) if at < len(cells) else "" for at in columns.values()]
+        yield Row(place, tuple(kept), places, len(cells))
     if not is_whole and len(cells) < len(titles):
         raise Refused(f"line {place} ends within a row: the file is torn")
 

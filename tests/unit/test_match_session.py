@@ -396,7 +396,7 @@ def test_who_has_checked_repairs_what_is_not_ruled_out_and_not_what_looks_booked
     session: Session, client: ListedClient, tmp_path: Path
 ) -> None:
     for number in range(40):
-        pay(client, 1009 + 13 * number**2, "")
+        pay(client, 1009 + 13 * number**2, "sale")
     session.take_all([saved(tmp_path, "a.xml", camt(entry("1000.01") + entry("10.09"), closing="1110.10"))])
     found = session.matched()
     unsure, likely = found.decision.linked
