@@ -505,7 +505,7 @@ class _Deciding:
                 is_tried = len(ours) <= SEARCHED_MAX
                 found = EverySum(one for one in ours if one.places != item.entries).of(amount) if is_tried else None
             if found != ():
-                yield item.lines[0], found and _places(found)
+                yield item.lines[0], None if found is None else _places(found)
             elif is_few:
                 if any(lines.of(one - amount) != () for one in wholes):
                     yield item.lines[0], None

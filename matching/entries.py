@@ -162,6 +162,8 @@ WORD_CHARACTERS_MIN: Final = 5
 _WORD: Final = re.compile(r"[^\s,;|()\[\]\"'+?]+")
 _PART: Final = re.compile(r"[^/:&=#*]+")
 """Of a word: who pays several invoices at once writes them so. References may have these signs, too."""
+_BEFORE_CODE: Final = re.compile(r"(/{2,}|/(?=[a-z]{2,9}/)|[:&=#*])")
+"""Where a reference with slashes may end or begin within a word: any `/CODE/` of a bank, known or not."""
 _DIGIT: Final = re.compile(r"[0-9]")
 _HEXADECIMAL: Final = re.compile(r"[0-9A-Fa-f]{32}|[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}")
 _DECIMAL: Final = re.compile(r"[0-9]{1,38}", re.ASCII)
@@ -298,4 +300,7 @@ def keys_within(text: str, words_max: int = 1) -> Iterator[Key]:
 def _parts_of(word: str) -> Iterator[str]:
     parts = _PART.findall(word)
     if len(parts) > 1:
-        yield from (one for part in parts if len(one := part.strip(".-")) >= WORD_CHARACTERS_MIN and _DIGIT.search(one))
+        cut = _BEFORE_CODE.split(word)
+        runs = ("".join(cut[at : at + more]) for at in range(0, len(cut), 2) for more in range(1, 2 * WORDS_MAX, 2))
+        found = dict.fromkeys(one.strip("./-") for one in (*parts, *runs))
+        yield from (one for one in found if len(one) >= WORD_CHARACTERS_MIN and _DIGIT.search(one) and one != word)

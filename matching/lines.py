@@ -124,6 +124,8 @@ class Statement(NamedTuple):
     """Why it is of another account, and read no further."""
     left_out: str = ""
     """What else is in its file, and of another account, for people."""
+    gap: str = ""
+    """Where its own balances show that it lacks rows, for people."""
 
 
 def of_another(name: str, number: str, why: OtherCurrency) -> Statement:

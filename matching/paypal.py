@@ -194,6 +194,17 @@ def unmoved(rows: Sequence[Row]) -> set[int]:
     return found | _held(rows, found)
 
 
+def behind_gaps(rows: Sequence[Row]) -> list[int]:
+    """Return the places of rows to whose balance no other row leads, but the oldest. Rows of one second may stand in
+    any order."""
+    balances = {one.balance for one in rows if one.balance is not None}
+    unknown = balances - {
+        one.balance for one in rows if one.moved and one.balance is not None and one.balance - one.moved in balances
+    }
+    steps = _steps(rows) if len(unknown) > 1 else {}
+    return sorted(place for place, step in steps.items() if step and rows[place].balance in unknown)
+
+
 def _steps(rows: Sequence[Row]) -> dict[int, int | None]:
     """Return by how much the balance moved with each row but the oldest; the newest may come first."""
     orders = (range(len(rows)), range(len(rows) - 1, -1, -1))

@@ -83,7 +83,7 @@ def each_line(statements: Iterable[Statement]) -> Iterator[Stored]:
     return (stored(line) for one in statements for line in one.lines if line.amount)
 
 
-def counted_lines(account: bytes, statements: Iterable[Statement], gone: Collection[bytes]) -> list[Stored]:
+def counted_lines(account: bytes, statements: Iterable[Statement], gone: Collection[bytes] = ()) -> list[Stored]:
     """Return the lines of statements that the bank counts, with the ids that they get where these come next."""
     told = ((f"{one.last_day} {one.sequence}", line) for one in statements for line in each_line([one]))
     return numbered_in(account, told, gone)

@@ -4,13 +4,13 @@ another version. Taken again they would be missing here, and a repair would book
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import date
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import Final
 
 from matching.lines import DAY_CHARACTERS, Kind, Line, Lines, Refused, Statement, Stored, digest_of, is_of_bank, stored
 from matching.numbers import counted_number
-from matching.ordering import Numbered, numbers_of
-from matching.placing import each_line, held_by
+from matching.ordering import Numbered, numbers_of, told_until
+from matching.placing import counted_lines, each_line, held_by
 
 ZONE_DAYS_MAX: Final = 1
 """By how much time zones move a row."""
@@ -29,6 +29,8 @@ def as_taken(
     left = _told_about(account, (line for one in statements for line in one.lines), chain(known, gone))
     if not left:
         return list(statements)
+    again = len(list(takewhile(lambda one: _is_renumbered(account, one, known, numbers), statements)))
+    statements = [*(one._replace(sequence=None) for one in statements[:again]), *statements[again:]]
     lines = [line for one in statements for line in one.lines]
     new = list[int]()
     for place, line in enumerate(lines):
@@ -44,7 +46,8 @@ def as_taken(
         taken_back = {one.id for one in gone}
         found = _by_keys(lines, new, (one for same in left.values() for one in same if one.id not in taken_back))
     else:
-        found = _by_balances(statements, lines, new, known, numbers) if new else iter(())
+        is_told = new and (again or _is_told(statements, known, numbers))
+        found = _by_balances(statements[0].opening, lines, new, known) if is_told else iter(())
     for place, was in list(found):
         lines[place] = Line(was.day, was.amount, (was.reference,), was.description[DAY_CHARACTERS:], Kind(was.kind))
     told = iter(lines)
@@ -76,24 +79,43 @@ def _by_keys(lines: Sequence[Line], new: Sequence[int], others: Iterable[Stored]
                 break
 
 
-def _by_balances(
-    statements: Sequence[Statement],
-    lines: Sequence[Line],
-    new: Sequence[int],
-    known: Iterable[Stored],
-    numbers: Collection[Numbered],
-) -> Iterator[tuple[int, Stored]]:
-    """Yield the places of a bank's lines with the known ones of their days and amounts, from their opening balance on.
+def _is_renumbered(account: bytes, told: Statement, known: Sequence[Stored], numbers: Collection[Numbered]) -> bool:
+    """Whether a statement that adds up to nothing was taken under another number: its balances fit any number of times.
 
-    Where the file could also be one more statement, its number must say that it is none.
+    With the next number it is another one, unless references say otherwise: a bank may sweep twice a day.
     """
-    banks = [one for one in known if is_of_bank(one)]
-    held, opening = held_by(banks), statements[0].opening or 0
+    own = numbers_of([told])
+    if told.opening is None or told.opening != told.closing or not own or not own.isdisjoint(numbers):
+        return False
+    lines = [line for line in told.lines if line.amount]
+    if not lines or max(line.day for line in lines) > (told_until(numbers) or date.min):
+        return False
+    is_next = any(one.number + 1 == told.sequence and one < min(own) for one in numbers)
+    if is_next and not any(map(str.isdigit, "".join(chain(*(line.references for line in lines))))):
+        return False
+    ids = {one.id for one in counted_lines(account, [told])}
+    if any(one.id in ids for one in known):  # who was cut off asks again
+        return False
+    found = list(_by_balances(told.opening, lines, range(len(lines)), known))
+    is_same = all(digest_of(account, stored(lines[place])) == digest_of(account, one) for place, one in found)
+    return len(found) == len(lines) and (is_same or not is_next)
+
+
+def _is_told(statements: Sequence[Statement], known: Iterable[Stored], numbers: Collection[Numbered]) -> bool:
+    """Whether a file begins among what is known. Where it could also be one more statement, its number must say so."""
+    held = sum(one.amount for one in known if is_of_bank(one))
     own, last = numbers_of(statements[:1]), max(numbers, default=None)
     skips = last and any(one > last and one.number > last.number + 1 for one in own)
-    is_past = opening not in (held[-1], statements[-1].closing) and not skips
-    if not is_past and own.isdisjoint(numbers):
-        return
+    is_past = statements[0].opening not in (held, statements[-1].closing) and not skips
+    return is_past or not own.isdisjoint(numbers)
+
+
+def _by_balances(
+    opening: int, lines: Sequence[Line], new: Sequence[int], known: Iterable[Stored]
+) -> Iterator[tuple[int, Stored]]:
+    """Yield the places of a bank's lines with the known ones of their days and amounts, from an opening balance on."""
+    banks = [one for one in known if is_of_bank(one)]
+    held = held_by(banks)
     moving = [*sorted({place for place, line in enumerate(lines) if line.amount} - {*new}), *new]
     days = {line.day for line in lines}
     for start, first in enumerate(banks):

@@ -178,8 +178,9 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
     is_paypal = mapping.name == paypal.NAME
     rows = [row for row in told if is_paypal or not _is_skipped(row, mapping)]
     known = _known(rows, mapping, wanted, spelling)
+    gap = ""
     if is_paypal:
-        still = _unmoved(told, mapping, known)
+        still, gap = _unmoved(told, mapping, known, wanted)
         rows = [row for row in rows if row.place not in still]
     if not rows:
         raise Refused("none of its rows moved money" if told else "it has no rows below its titles")
@@ -209,7 +210,7 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
         name = f"batch {batch}" if batch else "the file"
         if batch and (rest := sum(one.amount for one in lines)):
             raise Refused(f"{name} does not add up to its payout: {wanted.shown(rest)} is left, so rows are missing")
-        yield Statement(name, "", None, None, lines, left_out=left_out)
+        yield Statement(name, "", None, None, lines, left_out=left_out, gap=gap)
 
 
 def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, list[Row]]:
@@ -252,8 +253,8 @@ def _rows(text: str, found: Titles, titles: list[str], mapping: Mapping) -> list
     return list(rows_below(text, found, titles, only={one.lower() for one in read}))
 
 
-def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known) -> set[int]:
-    """Return the lines of a report of PayPal's that moved nothing."""
+def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known, wanted: Wanted) -> tuple[set[int], str]:
+    """Return the lines of a report of PayPal's that moved nothing, and where rows are missing, for people."""
 
     def units(row: Row, title: str) -> int | None:
         try:
@@ -266,8 +267,8 @@ def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known) -> set[int]:
     for row in rows:
         code = code or next((title for title in row.places if paypal.EVENT_CODE.fullmatch(row.cell(title))), "-")
         by_currency[row.cell(mapping.column["currency"])].append(row)
-    found = set[int]()
-    for some in by_currency.values():
+    found, gap = set[int](), ""
+    for currency, some in by_currency.items():
         told = [
             paypal.Row(
                 row.cell(paypal.ID),
@@ -282,7 +283,11 @@ def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known) -> set[int]:
             for row in some
         ]
         found |= {some[place].place for place in paypal.unmoved(told)}
-    return found
+        if currency.upper() == wanted.currency.upper() and (gaps := paypal.behind_gaps(told)):
+            more = f" and {len(gaps) - 1} more" if len(gaps) > 1 else ""
+            words = f"rows are missing, for none leads to the balance of line {some[gaps[0]].place}{more}"
+            gap = f"{words}: download all transactions of these days, and take that file too"
+    return found, gap
 
 
 def _currency_of(mapping: Mapping) -> str | None:

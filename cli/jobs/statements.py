@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import date
+from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -33,6 +34,7 @@ from cli.statements.reading import (
 from cli.statements.sheet import csv_of
 from cli.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.shown import as_text
 from engine.storage.files import sync_folder
 from matching.books import is_of_statements
 from postingengine import AccountFlag, AsyncClient, Ledger
@@ -144,16 +146,24 @@ def _writer(form: str) -> Iterator[Write]:
         yield lambda path, statement: write_unseen(path, told(statement))
         return
     page, printers = import_extra("cli.statements.page", "pdf"), Printers(processors())
-    fonts = page.font_files()
+    fonts, marked = page.font_files(), dict[Path, set[str]]()
+    letters = cache(lambda: page.letters_of(fonts))
 
     def write(path: Path, statement: Statement) -> None:
         if not page.is_drawn(path, page.identity_of(statement, fonts)):
             printers.write(path, statement)
+        if lacking := page.lacking(statement, letters()):
+            marked[path] = lacking
 
     try:
         yield write
     finally:
         printers.close()
+    if marked:
+        some = " ".join(sorted(set[str]().union(*marked.values()))[:SHOWN_MAX])
+        words = f"{len(marked)} statements, such as {min(marked)}, show a mark for letters that no font has ({some})"
+        how = f"name a font that has them in {page.FONTS_VARIABLE}" if fonts else "install fonts-dejavu-core"
+        click.echo(as_text(f"{words}: {how}, and run the same again"), err=True)
 
 
 async def _write_all(

@@ -253,11 +253,12 @@ class Session:
             later = dict[Path, Refused]()
             for path in left:
                 try:
-                    new = self._take(read[path])
+                    statements = self._as_taken(read[path])
+                    new = self._take(statements)
                 except Refused as why:
                     later[path] = Refused(f"{path}: {why}")
                 else:
-                    told = f"{number_of(rows_of(new), 'new line')}{_doubt(read[path], new)}"
+                    told = f"{number_of(rows_of(new), 'new line')}{_doubt(statements, new)}"
                     left_out = f"; left out: {read[path][0].left_out}" if read[path][0].left_out else ""
                     click.echo(as_text(f"{path}: {told}{left_out}"), err=True)
             if len(later) == len(left):
@@ -293,7 +294,6 @@ class Session:
 
     def _take(self, statements: list[Statement]) -> list[Stored]:
         account, gone = self.books.statements, self.books.gone
-        statements = self._as_taken(statements)
         number = new_number(statements, self.banks_accounts, chosen=self._told.number is not None)
         new = new_lines(account, statements, self.lines, self.wanted, gone, self.numbers)
         require_untold(account, statements, new, self.lines)
@@ -440,8 +440,10 @@ def _side(kept: Side | None, chosen: Side | None) -> Side:
 
 def _doubt(statements: Sequence[Statement], new: Sequence[Stored]) -> str:
     """Say what to do where a statement may be another one than that which says the same: no balance and no number can
-    tell."""
+    tell. Or that a provider's file lacks rows."""
     first, last = statements[0], statements[-1]
+    if first.gap:
+        return f"; {first.gap}"
     if new or first.opening is None or first.opening != last.closing or numbers_of(statements):
         return ""
     again = any(one.lines for one in statements)

@@ -4,7 +4,7 @@ import hashlib
 import io
 import os
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
@@ -321,6 +321,23 @@ def font_files() -> list[Path]:
     folder = _folder()
     others = (Path(one) for one in os.environ.get(FONTS_VARIABLE, "").split(os.pathsep) if one)
     return [] if folder is None else [*(folder / name for name in FONTS.values()), *others]
+
+
+def letters_of(fonts: Sequence[Path]) -> set[int]:
+    """Return the letters that statements can show in these fonts."""
+    found = set[int]() if fonts else set(range(0x100))
+    for path in fonts:
+        with TTFont(path, lazy=True, fontNumber=0) as font:
+            found.update(font.getBestCmap() or ())
+    return found | {ord("\n")}
+
+
+def lacking(statement: Statement, letters: Collection[int]) -> set[str]:
+    """Return the letters of a statement that are drawn as a mark."""
+    account, names = statement.account, statement.names
+    texts = [account.description, account.reference.text, names.get(account.id, "")]
+    texts += [_words(entry, names.get(entry.counter_account, "")) for entry in statement.entries]
+    return {one for one in set("".join(texts)) if ord(one) not in letters}
 
 
 def pdf_of(statement: Statement, fonts: Fonts | None = None) -> bytes:

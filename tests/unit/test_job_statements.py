@@ -14,6 +14,7 @@ from typing import Any, cast
 
 import pytest
 
+from cli.jobs.statements import _writer
 from cli.statements import page
 from cli.statements.printing import write_unseen
 from cli.statements.reading import Period, Statement, ValueDates, closed_month, with_texts_of_holds
@@ -180,6 +181,17 @@ def test_a_file_that_is_there_is_known_by_what_it_is_made_of(tmp_path: Path, mon
         assert [one.name for one in tmp_path.iterdir()] == ["a.pdf"]
         assert page.is_drawn(path, page.identity_of(statement, fonts)) == is_there
         assert not page.is_drawn(path, page.identity_of(filled("rent", 2, 3), fonts))
+
+
+def test_letters_that_no_font_has_are_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(page, "_folder", lambda: None)
+    monkeypatch.setattr(page, "is_drawn", lambda *_: True)
+    with _writer("pdf") as write:
+        write(tmp_path / "a.pdf", filled("Café", 1, 1))
+        write(tmp_path / "b.pdf", filled("rent 中", 1, 1))
+    assert re.match(r"1 statements, such as .*b\.pdf, show a mark .* \(中\): install", capsys.readouterr().err)
 
 
 @pytest.mark.long

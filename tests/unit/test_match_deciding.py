@@ -60,6 +60,9 @@ def test_a_reference_matches_and_equal_amounts_are_told_apart_by_it() -> None:
     [
         ("our invoice 17, thanks", "invoice 17"),
         ("0190a1b2-0000-7000-8000-000000000001", bytes.fromhex("0190a1b2000070008000000000000001")),
+        ("INV/2026/7//ABCD/x", "INV/2026/7"),
+        ("TAXRF/FV/AB/2026/7/ABCD/x/", "FV/AB/2026/7"),
+        ("RE/2026/1/RE/2026/2", "RE/2026/2"),
         ("20270001", (20270001).to_bytes(16, "big")),
     ],
 )

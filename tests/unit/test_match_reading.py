@@ -1,6 +1,7 @@
 """Files of banks and providers are read to the cent, or refused whole with the line and the reason."""
 
 import os
+import pickle
 from datetime import date
 from functools import partial
 from pathlib import Path
@@ -283,6 +284,23 @@ def test_paypal_s_balance_says_what_moved(tmp_path: Path) -> None:
         for lines in ([known, *rows], ["a,b,c,d,e,f,g,h,i,j,k,l,Faktura,Saldo", *rows], turned):
             assert [one.amount / 100 for one in read(tmp_path, "\n".join(lines))[0].lines] == moved, name
     assert read(tmp_path, PAYPAL.replace('l","Completed', 'l","Pending')) == read(tmp_path, PAYPAL), "without balances"
+
+
+def test_paypal_s_balance_says_where_rows_are_missing(tmp_path: Path) -> None:
+    head = "Date,Type,Status,Currency,Gross,Net,Transaction ID,Balance\n"
+    rows = [f"2027-01-02,Payment,Completed,EUR,{net},{net},T{net},{net * (net + 1) // 2}\n" for net in range(1, 6)]
+    for order, line in (("01234", 0), ("43210", 0), ("02134", 0), ("234", 0), ("0134", 4), ("4310", 3)):
+        (found,) = read(tmp_path, head + "".join(rows[int(place)] for place in order))
+        assert f"the balance of line {line}:" in found.gap if line else not found.gap, order
+
+
+def test_a_long_file_is_kept_in_little_memory(tmp_path: Path) -> None:
+    head, _, rest = MT940.partition(":61:")
+    bookings = "".join(f":61:270102C1,NTRFINVOICE-{number}\n:86:rent of flat {number}\n" for number in range(4001))
+    (found,) = read(tmp_path, f"{head}{bookings}:61:{rest.replace('108,00', '4109,00')}")
+    assert [one.references[0] for one in found.lines if one.amount == 100] == [f"INVOICE-{one}" for one in range(4001)]
+    assert (len(found.lines), found.lines[-1].text) == (4003, "monthly fee")
+    assert len(pickle.dumps(found)) < 20 * len(found.lines)
 
 
 def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None:

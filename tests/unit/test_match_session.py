@@ -251,6 +251,20 @@ def test_a_statement_that_adds_up_to_nothing_is_known_again_by_its_number(sessio
         assert len(session.lines) == count
 
 
+@pytest.mark.parametrize(("number", "words"), [(13, "monthly fee"), (345, "monthly fee"), (345, "swept"), (3, "swept")])
+def test_a_statement_that_adds_up_to_nothing_is_known_under_another_number(
+    session: Session, tmp_path: Path, capsys: pytest.CaptureFixture[str], number: int, words: str
+) -> None:
+    swept = MT940.replace("D4,5", "D12,5").replace("108,00", "100,00")
+    again = swept.replace("12/1", f"{number}/1").replace("monthly fee", words)
+    for content in (swept, again):
+        assert session.take_all([saved(tmp_path, "a.sta", content)]) == {}
+        assert len(session.lines) == 3
+    assert "0 new lines; if the bank wrote another statement" in capsys.readouterr().err
+    assert session.take_all([saved(tmp_path, "both.sta", swept + again)]) == {}
+    assert len(session.lines) == 5
+
+
 def test_a_provider_s_row_is_known_again_in_any_language_and_time_zone(session: Session, tmp_path: Path) -> None:
     english = "Date,Type,Status,Currency,Gross,Fee,Net,Transaction ID,Invoice Number\n"
     english += "2027-01-02,General Withdrawal,Completed,EUR,-9.00,-1.00,-10.00,1AB23C,INV-1\n"
