@@ -2,12 +2,14 @@
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from engine.core.records import ID, Words
 from jobs.transfers import Ids, Job, as_amounts, as_ids, transfers
+from matching.decoding import lines_of_text
 from matching.lines import Refused, Wanted
 from matching.numbers import DIGITS, SHORTENED, SYMBOLS, THOUSAND_DIGITS, Amounts
 from matching.tables import Row, Titles, possible_titles, rows_below
@@ -41,6 +43,8 @@ CURRENCIES: Final = frozenset(
     " ".join([*DIGITS.values(), "CHF SEK NOK DKK PLN CZK HUF RON BGN TRY RUB UAH INR IDR THB ZAR AED SAR ILS"]).split()
 ).union(*SYMBOLS.values())
 """A column of nothing but these is that of the currency, in whatever language its title is."""
+HEADING: Final = re.compile(r"(?i:\bin |\ben |\(|(?:currency|währung|devise|valuta)\W+)([A-Z]{3})\b")
+"""How a line above the titles names the currency."""
 DATE: Final = re.compile(r"[0-9]+[./-][0-9]+.*")
 """What German files have below `Valuta`."""
 TOTAL: Final = re.compile(
@@ -147,7 +151,7 @@ def read_payroll(
         words = f"line {total.number} has the total {total.cells['amount']}, and the lines above it add up to"
         raise Refused(f"{words} {whole_units(sum(amounts), wanted.scale):f}: is one missing, or hidden by a filter?")
     if not repeated and refused is None:
-        _require_single(lines, zip(accounts, amounts, (line.cells.get("reference", "") for line in lines), strict=True))
+        _require_single(lines, zip(accounts, amounts, map(_as_read, lines), strict=True))
     unread = [one for one in titles if one and one not in TITLES and one not in WRITTEN]
     summed = total.number if total else None
     return Payroll(lines, as_ids(accounts), amounts, references, texts, refused, reading.decimal, unread, summed)
@@ -166,6 +170,9 @@ def _titles(text: str, wanted: Wanted) -> tuple[Titles, list[str]]:
             title = one.cells[titles.index("amount")]
             if (unit := _meaning(title.lower())[1]) and not _is_currency(unit, wanted):
                 raise Refused(f"its column {title!r} is in {unit.upper()}, and the accounts in {wanted.currency}")
+            heading = "\n".join(islice(lines_of_text(text), one.number if CURRENCY not in titles and not unit else 0))
+            if (named := CURRENCIES.intersection(HEADING.findall(heading))) and wanted.currency.upper() not in named:
+                raise Refused(f"its heading says {min(named)}, and the accounts are in {wanted.currency}")
             return one, titles
         lacking = lacks[0] if len(lacks) < len(NEEDED) else lacking
     words = f"none of its first lines has the title {lacking!r}"
@@ -185,7 +192,7 @@ def _as_named_here(found: Titles) -> list[str]:
             titles[place] = meant
     for place, title in enumerate(titles if CURRENCY not in titles else ()):
         cells = [row[place] for row in found.below if place < len(row) and row[place]]
-        if cells and title not in TITLES and CURRENCIES.issuperset(cells):
+        if cells and title not in TITLES and all(one.upper() in CURRENCIES or one in SYMBOLS for one in cells):
             titles[place] = CURRENCY
             break
     return titles
@@ -275,6 +282,11 @@ class _Commas:
 
     def _both(self, row: Row) -> str:
         return f"{row.cell('amount')},{row.cell(self._behind)}"
+
+
+def _as_read(line: Line) -> str:
+    """Return a reference as people read it: neither capitals nor blanks make it another one."""
+    return "".join(line.cells.get("reference", "").casefold().split())
 
 
 def _require_single(lines: Sequence[Line], told: Iterable[tuple[bytes, int, str]]) -> None:

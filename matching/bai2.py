@@ -34,6 +34,8 @@ _COUNT: Final = re.compile(r"[0-9]{1,60}", re.ASCII)
 _JOINED: Final = re.compile(r"/\s+(?=(?:02|03|16|49|88|98|99),)", re.ASCII)
 """Between records that share a line."""
 _BEGINS: Final = re.compile(r"\s*[0-9]{2},", re.ASCII)
+_OF_FUNDS: Final = re.compile(r"\s*+(?:[A-Z]|[+-]?[0-9]*+)\s*", re.ASCII)
+"""A funds type, or one of its fields; what else stands there is a reference, before which commas are missing."""
 _TYPE: Final = re.compile(r"[0-9]{3}", re.ASCII)
 
 
@@ -158,7 +160,9 @@ def _lines(text: str) -> Iterator[tuple[int, str]]:
 def _group(fields: list[str], where: str) -> _Group:
     if (why := NOT_TO_TAKE.get(_at(fields, 2))) is not None:
         raise Refused(f"{where}: the group {why}")
-    return _Group(_day(_at(fields, 3), where), _at(fields, 5), where if _at(fields, 6) in INTERIM else "")
+    rest = [one.strip() for one in fields[4:]]  # time, currency and modifier, with commas too many or too few
+    currency = next((one for one in rest if one.isalpha()), "")
+    return _Group(_day(_at(fields, 3), where), currency, "" if INTERIM.isdisjoint(rest) else where)
 
 
 def _split(rest: str) -> list[str]:
@@ -202,10 +206,16 @@ def _line(fields: list[str], day: date, account: _Account, wanted: Wanted, where
     is_credit, is_debit = (any(code.isdigit() and int(code) in one for one in codes) for codes in (CREDITS, DEBITS))
     if not code.isdigit() or (units and not is_credit and not is_debit):
         raise Refused(f"{where}: {','.join(fields[:2])!r} is not a booking with its type and amount")
-    theirs, ours, *text = [*fields[_behind_funds(fields, 2, where) :], "", ""]
+    end = _behind_funds(fields, 2, where)
+    start = next((at for at in range(2, min(end, len(fields))) if not _OF_FUNDS.fullmatch(fields[at])), end)
     moved = 0 if account.other else _ours(-units if is_debit else units, wanted, where)
-    references = tuple(dict.fromkeys(one for one in (ours.strip(), theirs.strip()) if one))
-    return Line(day, moved, references, " ".join(text).strip())
+    return Line(day, moved, *_words(fields[start:]), before=_words(fields[end:]) if start < end else None)
+
+
+def _words(fields: list[str]) -> tuple[tuple[str, ...], str]:
+    """Return the references and the text of a booking."""
+    theirs, ours, *text = [*fields, "", ""]
+    return tuple(dict.fromkeys(one for one in (ours.strip(), theirs.strip()) if one)), " ".join(text).strip()
 
 
 def _behind_funds(fields: list[str], at: int, where: str) -> int:

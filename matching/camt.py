@@ -171,7 +171,7 @@ def _statement(parts: Element, lines: Lines, place: int, wanted: Wanted) -> Stat
     where = f"statement {place} ({_text(parts, 'Id')})"
     balances: dict[str, list[Element]] = {}
     for one in parts.findall("Bal"):
-        balances.setdefault(_text(one, "Tp/CdOrPrtry/Cd"), []).append(one)
+        balances.setdefault(_text(one, "Tp/CdOrPrtry/Cd") or _text(one, "Tp/CdOrPrtry/Prtry"), []).append(one)
     pages = balances.get(BETWEEN_PAGES, [])
     opens = next((balances[code][0] for code in OPENS if code in balances), pages[0] if pages else None)
     closes = next((balances[code][-1] for code in CLOSES if code in balances), pages[-1] if pages else None)
@@ -226,6 +226,7 @@ def _line(day: date, amount: int, details: list[Element], common: list[str], tol
     references, text = _references(details, common), " ".join([*map(_words, details), told]).strip()
     remitted = [one for detail in details for one in _all(detail, "RmtInf/Strd")]
     more = [_text(one) for each in remitted for path in MORE_WORDS for one in _all(each, path)]
+    more += [_text(one) for detail in details for one in _all(detail, "Refs/Prtry/Ref")]
     return Line(day, amount, references, " ".join([text, *more]).strip(), before=(references, text) if more else None)
 
 

@@ -12,6 +12,8 @@ DAYS_KEPT: Final = 1000
 _ISO: Final = re.compile(r"([0-9]{4})([-/.]?)([0-9]{1,2})\2([0-9]{1,2})(?:[ T].*|Z|[+-][0-9]{2}:[0-9]{2})?", re.ASCII)
 """In XML a date may have a time zone."""
 _LATE_YEAR: Final = re.compile(r"([0-9]{1,2})([-/.])([0-9]{1,2})\2([0-9]{4}|[0-9]{2})(?:[ ,T].*)?", re.ASCII)
+_DOTTED: Final = re.compile(r"([0-9]{1,4})(?:\. ?|年)([0-9]{1,2})(?:\. ?|月)([0-9]{1,4})[.日]?", re.ASCII)
+"""Such as `13. 1. 2027` and `2027.01.13.`."""
 _NAMED: Final = re.compile(r"([0-9]{1,2})[- .]+([A-Za-z]{3,9})[- .,]+([0-9]{4}|[0-9]{2})(?:[ ,T].*)?", re.ASCII)
 _MONTH_FIRST: Final = re.compile(r"([A-Za-z]{3,9})[- .]+([0-9]{1,2}),? +([0-9]{4})(?:[ ,T].*)?", re.ASCII)
 _NAMES: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
@@ -22,7 +24,7 @@ _CENTURY: Final = 2000
 @lru_cache(DAYS_KEPT)
 def day_of(text: str, order: str = "dmy") -> date:
     """Return the day of a date or time; raises ValueError with one sentence."""
-    bare = text.strip()
+    bare = _bare(text)
     if iso := _ISO.fullmatch(bare):
         year, month, day = int(iso[1]), int(iso[3]), int(iso[4])
     elif late := _LATE_YEAR.fullmatch(bare):
@@ -38,6 +40,11 @@ def day_of(text: str, order: str = "dmy") -> date:
         return date(year, month, day)
     except ValueError as error:
         raise ValueError(f"{text!r} is not a date: {error}") from error
+
+
+def _bare(text: str) -> str:
+    dotted = _DOTTED.match(text := text.strip())
+    return ".".join(dotted.groups()) + text[dotted.end() :] if dotted else text
 
 
 def _year(text: str) -> int:
@@ -58,7 +65,7 @@ def day_order(texts: Iterable[str]) -> str | None:
     found: dict[str, str] = {}
     is_open = False
     for text in texts:
-        late = _LATE_YEAR.fullmatch(text.strip())
+        late = _LATE_YEAR.fullmatch(_bare(text))
         if late is None or late[2] == ".":
             continue
         first, second = int(late[1]), int(late[3])

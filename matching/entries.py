@@ -160,10 +160,12 @@ WORDS_MAX: Final = 4
 WORD_CHARACTERS_MIN: Final = 5
 """Shorter ones, and those without a digit, are found by chance."""
 _WORD: Final = re.compile(r"[^\s,;|()\[\]\"'+?]+")
-_PART: Final = re.compile(r"[^/:&=#*]+")
+_PART: Final = re.compile(r"[^/\\:&=#*]+")
 """Of a word: who pays several invoices at once writes them so. References may have these signs, too."""
 _BEFORE_CODE: Final = re.compile(r"(/{2,}|/(?=[a-z]{2,9}/)|[:&=#*])")
 """Where a reference with slashes may end or begin within a word: any `/CODE/` of a bank, known or not."""
+_SHORTENED: Final = re.compile(r"^(?:[^\W\d]+\.)+")
+"""Words that stand before a reference without a blank: `inv.no.`."""
 _DIGIT: Final = re.compile(r"[0-9]")
 _HEXADECIMAL: Final = re.compile(r"[0-9A-Fa-f]{32}|[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}")
 _DECIMAL: Final = re.compile(r"[0-9]{1,38}", re.ASCII)
@@ -267,6 +269,8 @@ def keys_of(reference: str) -> Iterator[Key]:
         return
     yield reference.casefold()
     yield from _ids_of(reference)
+    if "/" in reference and _DIGIT.search(first := _BEFORE_CODE.split(reference.casefold(), 1)[0]):
+        yield first
     if not reference.startswith(NAME_PREFIX):
         yield id_of_name(reference.strip()).bytes
 
@@ -299,6 +303,8 @@ def keys_within(text: str, words_max: int = 1) -> Iterator[Key]:
 
 def _parts_of(word: str) -> Iterator[str]:
     parts = _PART.findall(word)
+    if "." in word:
+        parts.append(_SHORTENED.sub("", word))
     if len(parts) > 1:
         cut = _BEFORE_CODE.split(word)
         runs = ("".join(cut[at : at + more]) for at in range(0, len(cut), 2) for more in range(1, 2 * WORDS_MAX, 2))

@@ -18,25 +18,28 @@ from matching.lines import Line, Lines, OtherCurrency, Refused, Statement, Wante
 from matching.numbers import units_of
 from matching.remittance import NO_REFERENCE, NO_REFERENCE_BEFORE, read_before, read_remittance, width_of
 
-_TAG: Final = re.compile(r"(?:(?:\{1:.*)?\{4:)?:([0-9]{2}[A-Z]?):(.*)", re.ASCII)
+_TAG: Final = re.compile(r"(?:(?:\{1:.*)?\{4:)?:([0-9]{2}[A-Z]?|6[02][fm]) ?:(.*)", re.ASCII)
 _BALANCE: Final = re.compile(r"([CD]) *+([0-9]{6}) *+([A-Z]{3})? *+([0-9,.]+)", re.ASCII)
 _BOOKING: Final = re.compile(
-    r"(?P<value>[0-9]{6}) *+(?P<booked>[0-9]{4})? *+(?P<side>R? ?[CD]) *+(?P<funds>[A-Z])? *+(?P<amount>[0-9,.]++) *+"
+    r"(?P<value>[0-9]{6}) *+(?P<booked>[0-9]{4})? *+(?P<side>R? ?[CD]) *+(?P<funds>[A-Z]{3}|[A-Z])? *+"
+    r"(?P<amount>[0-9,.]++) *+"
     r"(?:(?P<type>(?!NONREF)[A-Z][A-Z0-9 ]{3}|(?=NONREF|//))(?P<ours>.*?)(?://(?P<theirs>.*))?)?",
     re.ASCII,
 )
 _GOES_ON: Final = re.compile(r"[0-9,]* *+[NFS][A-Z0-9]{3}", re.ASCII)
 """What is left of a booking whose line ended within its amount, or behind it."""
+_UNTIDY: Final = re.compile(r"[0-9\s]*+R?\s?[CD][0-9\s]*+[A-Z]{0,3}[0-9,.\s]*+[A-Z]{0,4}", re.IGNORECASE)
+"""A booking up to its references, or a balance: neither blanks nor small letters say anything there."""
 _POINT: Final = re.compile(r"[0-9]+\.[0-9]{0,2}", re.ASCII)
 """An amount whose point can only be meant as the comma."""
 _HOUR: Final = re.compile(r"[ T][0-2][0-9]")
 _MINUTES: Final = re.compile(r":[0-5][0-9]:[0-5][0-9](?![0-9A-Za-z/])")
 """A time that the end of a line cuts looks like a tag."""
-_FRAMING: Final = " \t\0\x01\x02\x03\ufeff"
+_FRAMING: Final = " \t\0\x01\x02\x03\x1a\ufeff"
 """What may stand before a tag."""
 NO_DAY: Final = "000000"
 """What banks write before the first statement of an account."""
-_OPENS, _CLOSES = frozenset({"60F", "60M"}), frozenset({"62F", "62M"})
+_OPENS, _CLOSES = frozenset({"60", "60F", "60M"}), frozenset({"62", "62F", "62M"})
 _INTERIM: Final = frozenset({"13", "13D", "34F", "90C", "90D"})
 _NUMBER: Final = re.compile(r"([0-9]{1,9})(?:/.*)?", re.ASCII)
 """Of the statement; behind it that of the page."""
@@ -56,12 +59,18 @@ class _Field(NamedTuple):
         """Its first line. What banks write below an account, a number or a balance says nothing of it."""
         return self.text.partition("\n")[0].strip()
 
-    def matched(self, pattern: re.Pattern[str]) -> re.Match[str] | None:
-        """Return its first line as a pattern reads it, or the first two where a line ended too early."""
-        first, second, *_ = [*map(str.strip, self.text.split("\n", 2)), ""]
+    def matched(self, pattern: re.Pattern[str]) -> tuple[re.Match[str] | None, list[str]]:
+        """Return its first line as a pattern reads it, or the first two where one ended too early; and the others."""
+        lines = self.text.split("\n")
+        first, second, *_ = [*map(str.strip, lines[:2]), ""]
         found = pattern.fullmatch(first)
         is_cut = found is None or (found.lastgroup == "amount" and _GOES_ON.match(second))
-        return (is_cut and pattern.fullmatch(first + second)) or found
+        if is_cut and (both := pattern.fullmatch(first + second)):
+            return both, lines[1 + bool(second) :]
+        if found or not (head := _UNTIDY.match(self.text)):
+            return found, lines[1:]
+        rest, *lines = self.text[head.end() :].split("\n")
+        return pattern.fullmatch("".join(head[0].upper().split()) + rest.strip()), lines
 
 
 def read_mt940(text: str, wanted: Wanted) -> Iterator[Statement]:
@@ -81,7 +90,7 @@ def read_mt940(text: str, wanted: Wanted) -> Iterator[Statement]:
 def _told_in(fields: Iterable[_Field], frames: list[list[_Field]]) -> Iterator[str]:
     """Yield each :86:, and add to the frames what is neither that nor a booking."""
     for field in fields:
-        if field.tag == "20" or not frames:
+        if field.tag == "20" or not frames or (field.tag == "25" and any(one.tag == "25" for one in frames[-1])):
             frames.append([field])
         elif field.tag not in ("61", "86", "NS"):
             frames[-1].append(field)
@@ -104,7 +113,7 @@ def _fields(text: str) -> Iterator[_Field]:
             continue
         if tag:
             yield _Field(tag, "\n".join(lines).rstrip(), place)
-        tag, lines, place = (found[1], [found[2]], number) if found else ("", [], number)
+        tag, lines, place = (found[1].upper(), [found[2]], number) if found else ("", [], number)
     if tag:
         yield _Field(tag, "\n".join(lines).rstrip(), place)
 
@@ -121,7 +130,7 @@ def _statement(
             account = field.first
         elif field.tag in ("28", "28C") and (found := _NUMBER.fullmatch(field.first)):
             sequence = int(found[1])
-        elif field.tag in _OPENS | _CLOSES:
+        elif field.tag in _CLOSES or (field.tag in _OPENS and "opening" not in balances):  # pages may lack a :20:
             try:
                 known = wanted.currency if balances else ""
                 balances["opening" if field.tag in _OPENS else "closing"] = _balance(field, wanted, known)
@@ -162,7 +171,7 @@ def _balance(field: _Field, wanted: Wanted, known: str) -> tuple[int, date | Non
     """Return a balance and its day, where it has one. known: its currency, where another one of the statement named
     that."""
     where = f"line {field.place}"
-    found = field.matched(_BALANCE)
+    found, _ = field.matched(_BALANCE)
     if not found or not (found[3] or known):
         raise Refused(f"{where}: {field.first!r} is not a balance")
     require_currency(found[3] or known, wanted, where)
@@ -175,10 +184,11 @@ def _line(
 ) -> Line:
     """Return a booking. told: its :86:; between: the days of the balances; width: of full lines."""
     where = f"line {field.place}"
-    found = field.matched(_BOOKING)
+    found, more = field.matched(_BOOKING)
     if not found:
         raise Refused(f"{where}: {field.first!r} is not a booking")
-    more = field.text.split("\n")[1 if found.string == field.first else 2 :]
+    if len(found["funds"] or "") > 1:
+        require_currency(found["funds"], wanted, where)
     amount = _units(found["amount"], wanted, where)
     value = _value_day(found["value"], where)
     comes_in = found["side"][-1] == "C"

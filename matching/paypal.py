@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from itertools import groupby, pairwise
+from itertools import groupby, islice, pairwise
 from typing import Final, NamedTuple
 
 from matching.days import day_of
@@ -48,7 +48,7 @@ _CURRENCY: Final = re.compile(r"[A-Z]{3}")
 _DIGITS: Final = re.compile(r"[0-9.,:/ -]+")
 _ID: Final = re.compile(r"(?=.*[0-9])[0-9A-Z]{2,}")
 _INVOICE: Final = re.compile(
-    r"invoice|rechnung|fa[ck]t|fatt|fatura|lasku|számla|αρ.*τιμολ|сч[её]т|发票|账单|帳單|חשבונית|發票|請求書",
+    r"invoice|rechnung|fa[ck]t|fatt|fatura|lasku|számla|τιμολ|ใบแจ้งหนี้|인보이스|송장|сч[её]т|发票|账单|帳單|חשבונית|發票|請求書",
     re.IGNORECASE,
 )
 _BALANCE: Final = re.compile(
@@ -113,7 +113,20 @@ def _by_places(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[int
             found[place] = FOLLOWS
         elif _BALANCE.search(titles[place]) and BALANCE not in found.values() and _are_amounts(rows, place):
             found[place] = BALANCE
+    if BALANCE not in found.values():
+        runs = (place for place in reversed(rest) if place not in found and _is_balance(rows, at + 3, place))
+        found |= dict.fromkeys(islice(runs, 1), BALANCE)
     return found
+
+
+def _is_balance(rows: Sequence[Sequence[str]], net: int, place: int) -> bool:
+    """Whether a column moves by the net amounts of most rows, whatever its title."""
+    for sign in SIGNS:
+        told = [one for one in _units(rows, (net, place), sign) if one and one[0]]
+        steps = sum(after[1] - before[1] in (after[0], -before[0]) for before, after in pairwise(told))
+        if steps and 2 * steps >= len(told) - 1:
+            return True
+    return False
 
 
 def _is_money(rows: Sequence[Sequence[str]], at: int) -> bool:

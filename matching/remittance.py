@@ -9,6 +9,8 @@ from matching.lines import clean
 
 _FIELDS_BEGIN: Final = re.compile(r"\s*[0-9]{0,3}([?>~<^])[0-9]{2}", re.ASCII)
 """In Germany `166?00`, elsewhere also with other signs."""
+_CUT_FIELD: Final = re.compile(r"\?[0-9]|.\?", re.ASCII)
+"""At the end of a line that ends within the number of a field."""
 FIELD_CHARACTERS: Final = 27
 """A field or line that is full goes on in the next, in mid-word too; others end a word."""
 LINE_CHARACTERS: Final = (27, 35)
@@ -75,7 +77,8 @@ def _joined(lines: Sequence[str], width: int) -> str:
     found = []
     for place, line in enumerate(lines):
         is_full = width in (len(line), len(line) + TAG_CHARACTERS * (not place))
-        found.append(line if is_full else f"{line} ")
+        is_cut = _CUT_FIELD.fullmatch(line[-2:]) and _FIELDS_BEGIN.match(lines[0])
+        found.append(line if is_full or is_cut else f"{line} ")
     return "".join(found)
 
 

@@ -137,6 +137,7 @@ CURRENCY_NAMED: Final = re.compile(
 SIDES: Final = dict.fromkeys(("c", "cr", "crdt", "credit", "crédit", "h", "haben", "bij", "in", "+"), 1)
 SIDES.update(dict.fromkeys(("d", "dr", "db", "dbit", "debit", "débit", "s", "soll", "af", "out", "-"), -1))
 """Cells of the column `side`, in small letters, and the sign that they give an amount."""
+WITH_SIDE: Final = re.compile(r"(.*[0-9]) ?(CR|DR|S|H)")
 
 
 class Spelling(NamedTuple):
@@ -222,7 +223,8 @@ def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, list[Row]]:
         for mapping in (each.of_file(titles) for each in mappings):
             lacking = mapping.lacking(titles)
             if not lacking:
-                return mapping, _rows(text, one, titles, mapping)
+                whole = _with_currency(mapping, titles, one.below)
+                return whole, _rows(text, one, titles, whole)
             if 3 * len(lacking) <= 2 * len(mapping.titles) or len(mappings) == 1:
                 nearest = min(nearest, _Near(len(lacking), mapping.name, lacking))
     if any(one.name == paypal.NAME for one in mappings) and (found := _paypal(text, possible)) is not None:
@@ -231,6 +233,16 @@ def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, list[Row]]:
     near = f"; of {nearest.name} it lacks {', '.join(map(repr, nearest.titles))}" if nearest.titles else ""
     how = f"say with --mapping FILE what they are, as {FOLDER / 'adyen.toml'} does"
     raise Refused(f"its columns are not those of {known}{near}: {how}")
+
+
+def _with_currency(mapping: Mapping, titles: Sequence[str], rows: Sequence[Sequence[str]]) -> Mapping:
+    """Return a mapping that names no currency with the column of it, where one says the same in all rows."""
+    for at, title in enumerate(titles if "currency" not in mapping.column and not _currency_of(mapping) else ()):
+        cells = {row[at] if at < len(row) else "" for row in rows}
+        is_code = len(cells) == 1 and re.fullmatch("[A-Z]{3}", min(cells))
+        if is_code and re.fullmatch(f"currency|{paypal.TITLES['currency']}", title):
+            return mapping._replace(column=mapping.column | {"currency": title})
+    return mapping
 
 
 def _paypal(text: str, possible: Iterable[Titles]) -> tuple[Mapping, list[Row]] | None:
@@ -372,8 +384,9 @@ def _money(row: Row, mapping: Mapping, known: _Known) -> _Money:
 
 
 def _units(row: Row, title: str, known: _Known) -> int:
+    sided = WITH_SIDE.fullmatch(cell := row.cell(title))
     try:
-        return known.amounts.units(row.cell(title))
+        return abs(known.amounts.units(sided[1])) * SIDES[sided[2].lower()] if sided else known.amounts.units(cell)
     except ValueError as error:
         raise Refused(f"line {row.place}, {title}: {error}") from error
 

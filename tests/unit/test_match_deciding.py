@@ -63,6 +63,8 @@ def test_a_reference_matches_and_equal_amounts_are_told_apart_by_it() -> None:
         ("INV/2026/7//ABCD/x", "INV/2026/7"),
         ("TAXRF/FV/AB/2026/7/ABCD/x/", "FV/AB/2026/7"),
         ("RE/2026/1/RE/2026/2", "RE/2026/2"),
+        ("Rg.Nr.INV-2027-42", "INV-2027-42"),
+        ("RE-1001\\RE-1002", "RE-1002"),
         ("20270001", (20270001).to_bytes(16, "big")),
     ],
 )
@@ -75,6 +77,10 @@ def test_what_stands_in_brackets_in_a_banks_text_is_no_batch() -> None:
     bank = lines((2, 100, ""), text="[INV-2027-17] thanks")
     assert (bank[0].batch, bank[0].text) == ("", "[INV-2027-17] thanks")
     assert states(bank, entry(2, 100, "INV-2027-17")) == ([M], [M])
+
+
+def test_any_code_ends_a_short_reference() -> None:
+    assert states(lines((2, 100, "A-7/XYZ/more")), entry(2, 100, "A-7")) == ([M], [M])
 
 
 def test_the_id_of_a_transfer_counts_as_its_reference() -> None:

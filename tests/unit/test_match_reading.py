@@ -103,6 +103,7 @@ TOLD: dict[str, tuple[str, tuple[str, ...], str]] = {
     ),
     "of any length": ("/EREF/INV/2026/7//TAXRF/x/", ("INV/2026/7",), "TAXRF/x"),
     "parts to come": ("/EREF/INV-7//ABCD/x//REMI/Order/ABCD/9/", ("INV-7",), "ABCD/x Order/ABCD/9"),
+    "a line ends within the number of a field": ("166?00GUTSCHRIFT?2\n0EREF+INV-7?32Max", ("INV-7",), "Max"),
     "short lines": ("RE-2026-0817\nDANKE", (), "RE-2026-0817 DANKE"),
     "fields with other signs": ("020~00VE02~20INV-7~21THANKS~32A. B.", (), "A. B. INV-7 THANKS"),
 }
@@ -233,6 +234,8 @@ LANGUAGES = {
     " Saldo Pagamento Completata In-attesa",
     "Polish": "Data Godzina Strefa Nazwa Typ Stan Waluta Brutto Opłata Netto Numer-transakcji Powiązany Numer-faktury"
     " Saldo Płatność Ukończono Do-realizacji",
+    "Greek": "Ημερομηνία Ώρα Ζώνη Όνομα Τύπος Κατάσταση Νόμισμα Μικτό Χρέωση Καθαρό Κωδικός Αναφορά Αριθμός-τιμολογίου"
+    " Υπόλοιπο Πληρωμή Ολοκληρώθηκε Εκκρεμεί",
     "Japanese": "日付 時間 タイムゾーン 名前 タイプ ステータス 通貨 合計 手数料 正味 取引ID 参照 請求書番号 残高 支払い"
     " 完了 保留中",
 }
@@ -244,7 +247,7 @@ def test_paypal_is_read_in_each_language_and_what_is_held_is_given_back(tmp_path
         whole = REPORT.format(*words.split())
         head, *rows = whole.splitlines(keepends=True)
         newest_first = head + "".join(reversed(rows))
-        for content in (whole, newest_first):
+        for content in (whole, newest_first, whole.replace(".12.2026", ". 12. 2026")):
             (found,) = read(tmp_path, content)
             told = sorted((one.day.day, one.amount, one.references[0]) for one in found.lines)
             assert told == [
@@ -314,6 +317,9 @@ def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None
     for out in ("5,00", "-5,00"):
         assert amounts('debit = "Out"\ncredit = "In"', f"Out;In|{out};|;7,00") == [-500, 700]
         assert amounts('net = "Sum"\nside = "S/H"', f"Sum;S/H|{out};S|7,00;H") == [-500, 700]
+    assert amounts('net = "Sum"', "Sum|5,00 S|7,00CR") == [-500, 700]
+    with pytest.raises(Refused, match="line 2 is in USD"):
+        amounts('net = "Sum"', "Sum;Währung|5,00;USD")
     assert amounts('net = "Sum"\ncurrency = "In"', "Sum;In|5,00;€") == [500]
     with pytest.raises(Refused, match="line 2, S/H: 'X' is no side"):
         amounts('net = "Sum"\nside = "S/H"', "Sum;S/H|5,00;X")
@@ -389,9 +395,10 @@ BAI2_TWO = f"{BAI2_HEAD}{in_dollars(BAI2_ACCOUNT)}{BAI2_ACCOUNT}98,45000,2,14/\n
             "NL00BANK0987654321",
         ),
         (in_dollars(MT940) + MT940, "NL00BANK0123456789", "NL00BANK0987654321"),
+        (f"{in_dollars(MT940)}\x1a{MT940}", "NL00BANK0123456789", "NL00BANK0987654321"),
         (BAI2_TWO, "4711", "4712"),
     ],
-    ids=["camt.053", "MT940", "BAI2"],
+    ids=["camt.053", "MT940", "put together", "BAI2"],
 )
 def test_a_file_of_all_accounts_is_read_for_the_one_in_our_currency(
     tmp_path: Path, content: str, mine: str, other: str
@@ -439,6 +446,7 @@ def test_bai2_is_read_as_banks_write_it(tmp_path: Path) -> None:
         "commas too many": BAI2.replace("10800,/", "10800,,,,/").replace(",6/", ",6,,/"),
         "commas too few": BAI2.replace("10000,,,015,10800,/", "10000,,015,10800/"),
         "no count of records": BAI2.replace(",1,8/", ",1/").replace(",1,10/", ",1,/"),
+        "none for a value time": BAI2.replace("V,270101,,", "V,270101,"),
         "no comma for the currency": BAI2.replace("4711,EUR,", "4711,"),
         "blank control totals": BAI2.replace("49,22500,6/", "49,,/").replace("98,22500,1,8/", "98/"),
         "records that share a line": BAI2.replace("/\n16,698", "/   16,698").replace("/\n49,", "/ 49,"),
@@ -454,6 +462,9 @@ def test_bai2_is_read_as_banks_write_it(tmp_path: Path) -> None:
         assert read(tmp_path, interim + BAI2) == [one._replace(name="the account at line 13") for one in [plain]]
         with pytest.raises(Refused, match="line 2: it is an interim report"):
             read(tmp_path, interim)
+    for told in ("270101,EUR,3/", "270101,,,EUR,1/"):
+        with pytest.raises(Refused, match="line 2: it is an interim report"):
+            read(tmp_path, BAI2.replace("270101,,EUR,2/", told))
     with pytest.raises(Refused, match="line 3 names no currency, so it is in USD, and the account in EUR"):
         read(tmp_path, BAI2.replace("EUR", ""))
 
@@ -488,6 +499,11 @@ def test_mt940_that_can_mean_nothing_else_is_read_the_same(tmp_path: Path) -> No
         "points": MT940.replace(",", "."),
         "a line ends behind the amount": MT940.replace("12,50N", "12,50\nN"),
         "within it": MT940.replace("12,50N", "12,\n50N"),
+        "other blanks, and small letters": MT940.replace("C12,50NTRF", "c12, 50\tntrf").replace("EUR108,", "eur108 ,"),
+        "an empty line before the amount": MT940.replace("C12,50", "C\n\n12,50"),
+        "the currency before it": MT940.replace("C12,50", "CEUR12,50"),
+        "untidy tags": MT940.replace(":60F:", ":60:").replace(":62F:", ":62f:").replace(":61:", ":61 :"),
+        "a page without a head": MT940.replace("TENANT/\n", "TENANT/\n:62M:C270102EUR112,5\n:60M:C270102EUR112,5\n"),
         "no type": MT940.replace("NMSCNONREF", "NONREF"),
         "blanks before tags": MT940.replace("\n:6", "\n :6"),
         "signs of transmission": f"\x01{MT940}-\x03",
@@ -508,6 +524,8 @@ def test_camt_may_have_any_namespace_and_name_invoices_apart(tmp_path: Path) -> 
     enveloped = CAMT.replace("<Document", "<Envelope><Document") + "</Envelope>"
     for content in (CAMT.replace(standard, "ISO:camt.053.001.02:APC:003"), CAMT.replace(standard, ""), enveloped):
         assert read(tmp_path, content) == plain
+    assert read(tmp_path, CAMT.replace("<Cd>OPBD</Cd>", "<Prtry>OPBD</Prtry>")) == plain
+    assert "A-9" in read(tmp_path, CAMT.replace("</Refs>", "<Prtry><Ref>A-9</Ref></Prtry></Refs>"))[0].lines[0].text
     more = "<Strd><RfrdDocInf><Nb>INV-6</Nb></RfrdDocInf></Strd><Strd><AddtlRmtInf>INV-7</AddtlRmtInf></Strd></RmtInf>"
     line, before = read(tmp_path, CAMT.replace("</RmtInf>", more))[0].lines[0], plain[0].lines[0]
     assert (line.text, line.before) == ("rent for January INV-6 INV-7", (before.references, before.text))
