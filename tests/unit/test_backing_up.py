@@ -22,10 +22,10 @@ from engine.core.settings_change import CutSlots
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.pages import Place
 from engine.storage.archive.tail import Logged, read_tail, times_of
 from engine.storage.archive.verifying import verify_archive
 from engine.storage.archive.writing import ArchiveWriter, open_archive
+from engine.storage.journal.pages import Place
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from postingengine.v1.admin_service_pb2 import (

@@ -22,11 +22,11 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import node_name, security_of
 from engine.service import restoring, standby
 from engine.storage.archive.manifest import is_secure, read_manifest
-from engine.storage.archive.pages import Place as PagePlace
-from engine.storage.archive.pages import open_page
 from engine.storage.archive.tail import Logged
 from engine.storage.archive.writing import open_archive
 from engine.storage.folder import open_existing
+from engine.storage.journal.pages import Place as PagePlace
+from engine.storage.journal.pages import open_page
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify

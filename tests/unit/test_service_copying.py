@@ -15,8 +15,8 @@ from engine.service.cutting import copying
 from engine.service.cutting.copying import Copied, Copying
 from engine.service.cutting.reaching import _reader
 from engine.service.cutting.taking import BEHIND_RECORDS_MAX, Taking
-from engine.storage.archive.pages import Place
 from engine.storage.journal.block import GENESIS_HASH, HEADER, HEADER_BYTES, MAGIC
+from engine.storage.journal.pages import Place
 from postingengine.v1.admin_service_pb2 import ReadJournalResponse
 from tests.running_cluster import two_groups
 

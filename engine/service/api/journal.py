@@ -12,8 +12,8 @@ from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, fa
 from engine.rpc.server import Context, deadline_s
 from engine.service.following.feed import Feed
 from engine.service.replica import Replica
-from engine.storage.archive.pages import Place, open_page
 from engine.storage.journal.journal import Journal
+from engine.storage.journal.pages import Place, open_page
 from postingengine.v1.admin_service_pb2 import (
     LoggedRecord,
     MarkTimeRequest,

@@ -19,8 +19,8 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.behind import BehindCopy
 from engine.service.replica import Replica
 from engine.service.snapshots import take_over
-from engine.storage.archive.pages import Place
 from engine.storage.journal.block import HEADER_BYTES, BlockDamaged, peek_length
+from engine.storage.journal.pages import Place
 
 # A process that gives way: a new group copies another one's journal beside those whom callers wait for, often on the
 # same machine. What it does takes as long, but it interrupts nobody (`SCHED_BATCH`, sched(7)).

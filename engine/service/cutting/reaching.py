@@ -20,7 +20,7 @@ from engine.service.cutting.taking import ANSWER_S_MAX, Newest, Taking, own_cut
 from engine.service.recovery.neighbours import Neighbours
 from engine.service.replica import Replica
 from engine.settings.ledgers import CHANGE_LEDGERS
-from engine.storage.archive.pages import Place
+from engine.storage.journal.pages import Place
 from postingengine.v1.admin_service_pb2 import (
     MarkTimeRequest,
     MarkTimeResponse,

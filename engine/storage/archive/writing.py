@@ -31,7 +31,6 @@ from engine.storage.archive.manifest import (
     read_manifest,
     write_manifest,
 )
-from engine.storage.archive.pages import Place
 from engine.storage.archive.reading import follows, read_blocks
 from engine.storage.archive.tail import Logged, cut_by, write_tail
 from engine.storage.files import sync_descriptor, sync_folder, write_durably
@@ -45,6 +44,7 @@ from engine.storage.journal.block import (
     peek_length,
 )
 from engine.storage.journal.journal import Head
+from engine.storage.journal.pages import Place
 from engine.storage.journal.step_rows import steps_of_block, times_brought
 
 # A file that only grows, written past the kernel's cache where the file system allows that.

@@ -26,10 +26,10 @@ from engine.service.place import Place
 from engine.service.recovery.neighbours import Neighbours
 from engine.service.recovery.worker import RecoveryWorker
 from engine.service.replica import Replica
-from engine.storage.archive.pages import Place as Saved
-from engine.storage.archive.pages import open_page
 from engine.storage.folder import Identity, open_folder
 from engine.storage.ids.index import IdLimits
+from engine.storage.journal.pages import Place as Saved
+from engine.storage.journal.pages import open_page
 from engine.storage.recovery import StoreLimits, open_state_machine
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from router.administration import Administration
