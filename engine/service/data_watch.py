@@ -20,8 +20,8 @@ from engine.service.following.feed import Feed
 from engine.service.kept_data import mend_of, note_data
 from engine.service.replica import Replica
 from engine.storage.folder import IDENTITY_FILE
-from engine.storage.journal.rereading import At
-from engine.storage.journal.rereading import read_again as journal_again
+from engine.storage.journal.pages import At
+from engine.storage.journal.pages import read_again as journal_again
 
 LOOK_EVERY_S: Final = 1.0
 

@@ -12,10 +12,9 @@ change here in the same transaction. What is applied and not saved yet is in mem
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import lmdb
 import msgspec
@@ -24,11 +23,9 @@ from engine.core.beside import Beside, SetBeside, newer
 from engine.core.log_record import RecordKind, kind_of
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.environment import Brought
 from engine.storage.journal.block import HEADER_BYTES, Block, peek_header
 from engine.storage.journal.rows import PackedBlock
-
-if TYPE_CHECKING:
-    from lmdb import _Database
 
 DATABASE: Final = b"beside"
 ID_BYTES: Final = 16
@@ -40,25 +37,11 @@ Values = dict[bytes, Beside]
 """By account."""
 
 
-class StoredBeside:
+class StoredBeside(Brought[Beside]):
     """What stands beside the accounts of one group."""
 
     def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
-        """Open it; a store of an engine that knew none of it has none, also where nothing may be written."""
-        self._environment, self._folder = environment, folder
-        self._database: _Database | None = None
-        with suppress(lmdb.NotFoundError, lmdb.ReadonlyError):
-            self._database = environment.open_db(DATABASE, create=not environment.flags()["readonly"])
-        self._unsaved = Values()
-        self._leaving = Values()
-        """Being saved."""
-        self._has_any = self._count() > 0
-        """Else nobody pays for looking."""
-
-    @property
-    def has_any(self) -> bool:
-        """Whether anything stands beside any account."""
-        return self._has_any
+        super().__init__(environment, DATABASE, folder)
 
     def take(self, change: object) -> None:
         """Know a change that is being applied, if it is one of this."""
@@ -67,7 +50,7 @@ class StoredBeside:
             for account, value in change.accounts:
                 if newer(before.get(account), value):
                     before[account] = self._unsaved[account] = value
-            self._has_any = True
+            self.has_any = True
 
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Make the changes of blocks that are being appended, in the caller's transaction."""
@@ -75,32 +58,15 @@ class StoredBeside:
             if kind_of(memoryview(block.data)[HEADER_BYTES:]) == RecordKind.CHANGE:
                 change = decode_change(bytes(memoryview(block.data)[peek_header(block.data).extra_at :]))
                 if isinstance(change, SetBeside):
-                    self._has_any = True
+                    self.has_any = True
                     self._put(transaction, change)
-
-    def begin_save(self) -> None:
-        """Everything taken so far is about to be saved."""
-        if self._unsaved:
-            self._leaving = self._unsaved  # first: whoever finds nothing in the one looks into the other
-            self._unsaved = Values()
-
-    def saved(self) -> None:
-        """Everything taken before `begin_save` is saved."""
-        if self._leaving:
-            self._leaving = Values()
 
     def of(self, accounts: Iterable[bytes]) -> Values:
         """Return what stands beside accounts, by these; those that have nothing are left out."""
-        if not self._has_any:
+        if not self.has_any:
             return Values()
-        asked, found = list(accounts), Values()
-        for kept in (self._unsaved, self._leaving):  # before the database: what leaves them is there by then
-            found |= {account: kept[account] for account in asked if account in kept and account not in found}
-        missing = [_BY_ID + account for account in asked if account not in found]
-        if missing and self._database is not None:
-            with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
-                found |= {key[1:]: self._decoded(value) for key, value in cursor.getmulti(missing)}
-        return found
+        found, saved = self._look_up(list(accounts), _BY_ID)
+        return found | {key[1:]: self._decoded(value) for key, value in saved}
 
     def find(self, name: str, *, begins: bool, behind: bytes, count: int) -> tuple[list[bytes], bytes]:
         """Return the accounts of a name, or of those that begin so, by name, at most `count`; and behind what to go on,
@@ -125,12 +91,6 @@ class StoredBeside:
     def _recent(self) -> list[tuple[bytes, Beside]]:
         unsaved = list(self._unsaved.items())  # first, as in `of`: it may begin to leave right now
         return [*unsaved, *self._leaving.items()]
-
-    def _count(self) -> int:
-        if self._database is None:
-            return 0
-        with self._environment.begin() as transaction:
-            return int(transaction.stat(self._database)["entries"])
 
     def _put(self, transaction: lmdb.Transaction, change: SetBeside) -> None:
         database = self._database

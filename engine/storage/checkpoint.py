@@ -24,11 +24,10 @@ from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.settings import Settings
 from engine.core.settings_change import Awaited, KeptPlace
 from engine.exit_codes import DerivedDamaged
-from engine.storage.environment import writing
+from engine.storage.environment import has_checksum, seal, unseal, with_checksum, writing
 from engine.storage.journal.block import GENESIS_HASH
 from engine.storage.journal.journal import Head
 from engine.storage.reading_ahead import ValuesAhead
-from engine.storage.sealed import has_checksum, seal, unseal, with_checksum
 from engine.storage.store import Store
 from engine.storage.sums.settings_changes import cuts_noted
 

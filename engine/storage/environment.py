@@ -1,4 +1,4 @@
-"""LMDB environments: how they are opened, and what an error of theirs means for the process.
+"""LMDB environments: how they are opened, what an error of theirs means for the process, and how values are kept.
 
 No writemap: a full disk would then be a SIGBUS, not an error. Commits are synced (the default): when a transaction's
 `with` block ends without an exception, it survives a power cut.
@@ -6,16 +6,22 @@ No writemap: a full disk would then be a SIGBUS, not an error. Commits are synce
 
 import errno
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 import lmdb
+import msgspec
+import xxhash
+from blake3 import blake3
 from lmdb.verify import VerifyError, verify
 
-from engine.exit_codes import EngineStopped, ExitCode
+from engine.exit_codes import DerivedDamaged, EngineStopped, ExitCode
 from engine.storage.files import sync_folder
+
+if TYPE_CHECKING:
+    from lmdb import _Database
 
 DATABASES_MAX: Final = 16
 READERS_MAX: Final = 256
@@ -121,3 +127,91 @@ def _stopped(error: lmdb.Error, folder: Path) -> EngineStopped:
 
 def _disk_full(folder: Path) -> EngineStopped:
     return EngineStopped(ExitCode.DISK_FULL, f"no space is left for {folder}: free some and start again")
+
+
+def database_if_any(environment: lmdb.Environment, name: bytes) -> "_Database | None":
+    """Open a database that earlier engines did not make: where nothing may be written, there may be none."""
+    with suppress(lmdb.NotFoundError, lmdb.ReadonlyError):
+        return environment.open_db(name, create=not environment.flags()["readonly"])
+    return None
+
+
+Value = TypeVar("Value")
+
+
+class Brought(Generic[Value]):
+    """What log records brought beside their rows, by key, in a database of its own. Whoever appends their blocks writes
+    it in the same transaction; what is applied and not saved yet is in memory. Any thread may read."""
+
+    def __init__(self, environment: lmdb.Environment, name: bytes, folder: Path) -> None:
+        self._environment, self._folder, self._database = environment, folder, database_if_any(environment, name)
+        self._unsaved: dict[bytes, Value] = {}
+        self._leaving: dict[bytes, Value] = {}
+        """Being saved."""
+        with environment.begin() as transaction:
+            self.has_any = self._database is not None and transaction.stat(self._database)["entries"] > 0
+            """Else nobody pays for looking."""
+
+    def begin_save(self) -> None:
+        """Everything taken so far is about to be saved."""
+        if self._unsaved:
+            self._leaving = self._unsaved  # first: whoever finds nothing in the one looks into the other
+            self._unsaved = {}
+
+    def saved(self) -> None:
+        """Everything taken before `begin_save` is saved."""
+        if self._leaving:
+            self._leaving = {}
+
+    def _look_up(
+        self, keys: Collection[bytes], prefix: bytes = b""
+    ) -> tuple[dict[bytes, Value], list[tuple[bytes, bytes]]]:
+        """Return what memory has of these keys, and the items of the others as they are saved, behind a prefix."""
+        found = dict[bytes, Value]()
+        for kept in (self._unsaved, self._leaving):  # before the database: what leaves them is there by then
+            found |= {key: kept[key] for key in keys if key in kept and key not in found}
+        missing = [prefix + key for key in keys if key not in found]
+        if not missing or self._database is None:
+            return found, []
+        with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
+            return found, cursor.getmulti(missing)
+
+
+# Small values with a digest before them, and large ones with a checksum behind: damage is found when they are read.
+
+Manifest = TypeVar("Manifest", bound=msgspec.Struct)
+
+DIGEST_BYTES: Final = 16
+CHECKSUM_BYTES: Final = 8
+
+
+def seal(manifest: msgspec.Struct) -> bytes:
+    """Return the first 16 bytes of the BLAKE3 digest of the msgpack, then the msgpack."""
+    data = msgspec.msgpack.encode(manifest)
+    return _digest(data) + data
+
+
+def unseal(sealed: bytes, kind: type[Manifest], folder: Path) -> Manifest:
+    """Inverse of `seal`; raises `DerivedDamaged` on anything else."""
+    data = sealed[DIGEST_BYTES:]
+    try:
+        if sealed[:DIGEST_BYTES] != _digest(data):
+            raise ValueError("its digest does not fit")
+        return msgspec.msgpack.decode(data, type=kind)
+    except ValueError as error:  # msgspec's errors are ValueErrors
+        raise DerivedDamaged(f"a manifest of {folder} is damaged ({error})") from error
+
+
+def with_checksum(data: bytes) -> bytes:
+    """Return the data with their xxh3-64 behind them."""
+    return data + xxhash.xxh3_64_digest(data)
+
+
+def has_checksum(value: bytes | memoryview) -> bool:
+    """Whether the value ends in the checksum of what is before."""
+    view = memoryview(value)
+    return xxhash.xxh3_64_digest(view[:-CHECKSUM_BYTES]) == view[-CHECKSUM_BYTES:]
+
+
+def _digest(data: bytes) -> bytes:
+    return blake3(data).digest(DIGEST_BYTES)

@@ -15,7 +15,7 @@ from engine.storage.environment import check_pages, explained, writing
 from engine.storage.folder import DataFolder
 from engine.storage.ids.index import IdempotencyIndex, IdLimits
 from engine.storage.journal.block import Block, BlockDamaged, check_block, decode_block
-from engine.storage.journal.journal import KEY, Begun, Head, Journal, write_head
+from engine.storage.journal.journal import Begun, Head, Journal, write_head
 from engine.storage.journal.rows import RECENT_ROWS, RecentBlocks
 from engine.storage.state_machine import StateMachine, StoredState, replay_block
 from engine.storage.store import MAP_BYTES_MAX, RESIDENT_BYTES_MAX, Store
@@ -167,8 +167,7 @@ def roll_forward(book: Book, journal: Journal, since: Manifest, head: Head) -> t
     """Bring a book that stands at checkpoint `since` to the journal's end, which must be `head`; return the numbers of
     blocks and of their bytes. The chain of hashes is checked on the way."""
     blocks, journal_bytes, previous = 0, 0, since.hash
-    first = KEY.pack(since.next_position, since.log_index + 1)
-    for _, data in journal.raw_blocks(lambda cursor: bool(cursor.set_range(first))):
+    for _, data in journal.raw_after(since.next_position, since.log_index):
         block = _checked(data, previous, blocks)
         replay_block(book, block)
         previous = block.header.hash

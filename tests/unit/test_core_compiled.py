@@ -17,6 +17,7 @@ from engine.core.kernel.reservations import expire_due, fill_deadlines
 from engine.core.kernel.step_replay import replay_step_rows
 from engine.core.kernel.steps import apply_step_batch, scan_steps
 from engine.core.kernel.tables import find_accounts_here, find_rows, index_accounts, index_reservations
+from engine.storage import compiled as of_storage
 
 ENTRIES = (
     *(apply_batch, scan_batch, fill_deadlines, find_faults, replay, expire_due),
@@ -81,3 +82,9 @@ def test_what_can_be_kept_nowhere_is_compiled_all_the_same(tmp_path: Path) -> No
     (tmp_path / "file").touch()
     compiled: Any = entries_kept_in(tmp_path / "file")((U64_TYPE, I64_NUMBER))(add)
     assert compiled.signatures
+
+
+def test_the_cache_folder_of_storage_is_named_after_every_file_that_has_a_compiled_loop() -> None:
+    files = Path(of_storage.__file__).parent.rglob("*.py")
+    assert {one for one in files if "@entry(" in one.read_text()} <= set(of_storage.SOURCES)
+    assert Path(of_storage.__file__) in of_storage.SOURCES

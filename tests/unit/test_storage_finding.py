@@ -14,8 +14,8 @@ import pytest
 
 from engine.core.records import RECORD, Kind
 from engine.core.unpacked import Event, unpack
+from engine.storage.environment import seal, unseal
 from engine.storage.events import Filter, Place, Reader
-from engine.storage.sealed import seal, unseal
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from engine.storage.views import finding

@@ -11,11 +11,11 @@ import pytest
 from engine.core.known import Ended
 from engine.core.records import Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.compiled import COPIED_BYTES_MAX, mapped
 from engine.storage.environment import DATA_FILE, open_environment, writing
 from engine.storage.ids.entries import WIDTH, Family
 from engine.storage.ids.filter import IdFilter
 from engine.storage.ids.index import IdempotencyIndex, IdLimits
-from engine.storage.ids.mapped import COPIED_BYTES_MAX, mapped
 from engine.storage.ids.newest import NewestEntries
 from engine.storage.ids.run_store import RunStore
 from engine.storage.ids.runs import Run, directory_of, find_entries

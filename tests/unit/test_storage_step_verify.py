@@ -11,11 +11,11 @@ import pytest
 
 from engine.core.chains.states import Step
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.environment import with_checksum
 from engine.storage.folder import open_folder
 from engine.storage.journal.block import Block, decode_block
 from engine.storage.journal.step_rows import steps_of_block
 from engine.storage.recovery import open_state_machine
-from engine.storage.sealed import with_checksum
 from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.verify.verify import verify
 from engine.storage.views.views import Views

@@ -14,12 +14,12 @@ from engine.core.records import RECORD, Flag, Kind
 from engine.core.settings import Cut
 from engine.core.settings_change import CutSlots
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.environment import with_checksum
 from engine.storage.folder import open_folder
 from engine.storage.ids.entries import ENDED_MASK, WIDTH, Family
 from engine.storage.journal.block import HEADER_BYTES, decode_header
 from engine.storage.journal.journal import Head, read_head, write_head
 from engine.storage.recovery import open_state_machine
-from engine.storage.sealed import with_checksum
 from engine.storage.store import Store
 from engine.storage.verify.report import Noted
 from engine.storage.verify.verify import verify

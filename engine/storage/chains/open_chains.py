@@ -13,12 +13,9 @@ from engine.core.kernel.arrays import CHAIN_HIGH, FAR_DEADLINE_COUNT, RESERVATIO
 from engine.core.log_record import RULES_3
 from engine.core.records import Words
 from engine.storage.chains.chain_states import StateReader
-from engine.storage.compiled import entry, helper
+from engine.storage.compiled import HALF, SHIFT_32, SIXTEEN_BITS, entry, helper
 from engine.storage.journal.journal import Journal
 
-_32: Final = np.uint64(32)
-_SIXTEEN_BITS: Final = np.uint64(0xFFFF)
-_HALF: Final = np.uint64(0xFFFFFFFF)
 TOLD_MAX: Final = 1 << 14
 """Chains that are kept as they were told, some 25 MB."""
 _SECURED_AT: Final = 6
@@ -86,7 +83,7 @@ def reserved_until(book: Book, moment_ns: int) -> OpenAt:
 def _note_open(rows: Words, row: int, found: OpenAt, at: int) -> None:
     """Let `found` say where an open chain is."""
     found[at, 0], found[at, 1] = row, np.int64(rows[row, 6])
-    found[at, 2] = np.int64((rows[row, 7] >> np.uint64(16)) & _SIXTEEN_BITS)
+    found[at, 2] = np.int64((rows[row, 7] >> np.uint64(16)) & SIXTEEN_BITS)
     found[at, 3] = np.int64(rows[row, 9])
 
 
@@ -135,7 +132,7 @@ class ChainsOnAccounts:
         if not len(rows):
             return
         rows = rows[np.argsort(chains[rows, 6])]
-        positions, legs = chains[rows, 6].astype(np.int64), (chains[rows, 7] & _SIXTEEN_BITS).astype(np.int64)
+        positions, legs = chains[rows, 6].astype(np.int64), (chains[rows, 7] & SIXTEEN_BITS).astype(np.int64)
         stored = self._journal.stored_at(_numbers_from(positions, legs).astype(np.uint64)).rows
         sides = self._book.find_accounts(stored[:, 2:6].reshape(-1, 2))
         if self._end + len(sides) > len(self._sides):
@@ -176,7 +173,7 @@ def _list_unknown(rows: Words, high: int, known: npt.NDArray[np.int64], found: n
     many."""
     count = 0
     for row in range(high):
-        is_open = rows[row, 15] != np.uint64(0) and rows[row, 7] & _SIXTEEN_BITS != np.uint64(1)
+        is_open = rows[row, 15] != np.uint64(0) and rows[row, 7] & SIXTEEN_BITS != np.uint64(1)
         if is_open and known[row, 0] != np.int64(rows[row, 6]) + 1:
             found[count] = row
             count += 1
@@ -198,9 +195,9 @@ def _list_on(
         if rows[row, 15] == np.uint64(0):
             continue
         touches = False
-        if rows[row, 7] & _SIXTEEN_BITS == np.uint64(1):
-            touches = _is_among(accounts, np.int64(rows[row, 10] & _HALF)) or _is_among(
-                accounts, np.int64(rows[row, 10] >> _32)
+        if rows[row, 7] & SIXTEEN_BITS == np.uint64(1):
+            touches = _is_among(accounts, np.int64(rows[row, 10] & HALF)) or _is_among(
+                accounts, np.int64(rows[row, 10] >> SHIFT_32)
             )
         else:
             for at in range(known[row, 1], known[row, 2]):
@@ -221,13 +218,13 @@ def overdue_on(book: Book, accounts: npt.NDArray[np.int64], now_ns: int) -> Open
     if not len(rows):  # as mostly
         return _NOTHING_OPEN
     sides = book.tables.reservations[rows, _ROWS]
-    on = np.isin(np.stack((sides & _HALF, sides >> _32)).astype(np.int64), accounts).any(axis=0)
+    on = np.isin(np.stack((sides & HALF, sides >> SHIFT_32)).astype(np.int64), accounts).any(axis=0)
     return _holds_at(book, rows[on])
 
 
 def _holds_at(book: Book, rows: npt.NDArray[np.int64]) -> OpenAt:
     held = book.tables.reservations[rows]
-    deciders = (held[:, _LEDGER] >> _32 & _SIXTEEN_BITS) - np.uint64(1)
+    deciders = (held[:, _LEDGER] >> SHIFT_32 & SIXTEEN_BITS) - np.uint64(1)
     words = held[:, _POSITION], deciders, held[:, _RESERVED_AT]
     return np.stack((-1 - rows, *(one.astype(np.int64) for one in words)), axis=1)
 

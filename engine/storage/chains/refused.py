@@ -10,11 +10,10 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.chains.states import Step
 from engine.core.events import plain
-from engine.core.outcomes import Outcome
+from engine.core.kernel.constants import OUTCOME_SECURED, STEP_RESERVE
 from engine.core.records import CREDIT, ID, LAST, LINKED_BIT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP, Words
-from engine.storage.compiled import entry
+from engine.storage.compiled import SIXTEEN_BITS, entry
 from engine.storage.journal.journal import Journal
 
 KEPT_MAX: Final = 1 << 16
@@ -27,9 +26,6 @@ POSITION: Final = 4
 DECIDER: Final = 5
 """The group that decides, and 1; 0: that was not looked up."""
 _STEP_SHIFT: Final = int(STEP_SHIFT)
-_RESERVE: Final = np.uint64(Step.RESERVE)
-_SECURED: Final = np.uint64(Outcome.SECURED)
-_SIXTEEN_BITS: Final = np.uint64(0xFFFF)
 _NONE: Final = np.uint64(0)
 Places = npt.NDArray[np.int64]
 
@@ -79,9 +75,9 @@ def _note(rows: Words, position: np.uint64, entries: Words, times: npt.NDArray[n
     are."""
     for row in range(len(rows)):
         meta = rows[row, LAST]
-        if meta >> STEP_SHIFT != _RESERVE or meta & LINKED_BIT != _NONE:
+        if meta >> STEP_SHIFT != STEP_RESERVE or meta & LINKED_BIT != _NONE:
             continue
-        if (meta >> OUTCOME_SHIFT) & _SIXTEEN_BITS != _SECURED:
+        if (meta >> OUTCOME_SHIFT) & SIXTEEN_BITS != OUTCOME_SECURED:
             at = count % len(entries)
             for word in range(2):
                 entries[at, word], entries[at, 2 + word] = rows[row, ID + word], rows[row, CREDIT + word]

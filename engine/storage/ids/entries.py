@@ -30,11 +30,21 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.chains.states import Step
+from engine.core.kernel.constants import (
+    KIND_CREATE_ACCOUNT,
+    KIND_EXPIRE,
+    KIND_RELEASE,
+    KIND_REVERSE,
+    KIND_UPDATE_ACCOUNT,
+    STEP_ABORT,
+    STEP_DECIDE,
+    STEP_RESERVE,
+)
+from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.known import Ended
-from engine.core.outcomes import EFFECT_MAX
 from engine.core.placement import hash_id
 from engine.core.records import FOLLOWERS, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Kind, Words
-from engine.storage.compiled import entry, helper
+from engine.storage.compiled import BYTE, LAST_EFFECTIVE, SIXTEEN_BITS, entry, helper
 
 
 class Family(IntEnum):
@@ -52,16 +62,6 @@ COMMITTED: Final = np.uint64(0x9E3779B97F4A7C15)
 POSITION_SHIFT: Final = np.uint64(8)
 ENDED_MASK: Final = np.uint64(0xFF)
 
-_BYTE: Final = np.uint64(0xFF)
-_OUTCOME_MASK: Final = np.uint64(0xFFFF)
-_EFFECT_MAX: Final = np.uint64(EFFECT_MAX)
-_ZERO: Final = np.uint64(0)
-_ONE: Final = np.uint64(1)
-_REVERSE: Final = np.uint64(Kind.REVERSE)
-_RELEASE: Final = np.uint64(Kind.RELEASE)
-_EXPIRE: Final = np.uint64(Kind.EXPIRE)
-_CREATE: Final = np.uint64(Kind.CREATE_ACCOUNT)
-_UPDATE: Final = np.uint64(Kind.UPDATE_ACCOUNT)
 _FIRST_FOLLOWER: Final = np.uint64(Kind.COMMIT)
 _LAST_FOLLOWER: Final = np.uint64(Kind.REVERSE)
 _COMMITTED: Final = np.uint64(Ended.COMMITTED)
@@ -69,9 +69,6 @@ _RELEASED: Final = np.uint64(Ended.RELEASED)
 _EXPIRED: Final = np.uint64(Ended.EXPIRED)
 _FIRST_CALLER: Final = np.uint64(Kind.POST)
 _STEP_NONE: Final = np.uint64(Step.NONE)
-_STEP_RESERVE: Final = np.uint64(Step.RESERVE)
-_STEP_DECIDE: Final = np.uint64(Step.DECIDE)
-_STEP_ABORT: Final = np.uint64(Step.ABORT)
 
 if frozenset(range(Kind.COMMIT, Kind.REVERSE + 1)) != FOLLOWERS or min(FOLLOWERS) != Kind.RESERVE + 1:
     raise AssertionError("the followers are the kinds COMMIT to REVERSE, behind POST and RESERVE")
@@ -81,26 +78,26 @@ if frozenset(range(Kind.COMMIT, Kind.REVERSE + 1)) != FOLLOWERS or min(FOLLOWERS
 def fingerprint(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
     """Hash an id; 0 is kept for "no entry"."""
     key = hash_id(low, high, seed)
-    return key if key != _ZERO else _ONE
+    return key if key != ZERO else ONE
 
 
 @helper
 def committed_key(key: np.uint64) -> np.uint64:
     """Return the fingerprint under which stands what was committed of a reservation; 0 is kept for "no entry"."""
     other = key + COMMITTED
-    return other if other != _ZERO else _ONE
+    return other if other != ZERO else ONE
 
 
 @helper
 def _has_own_id(kind: np.uint64) -> bool:
-    return bool((kind >= _FIRST_CALLER and kind <= _LAST_FOLLOWER) or kind == _UPDATE)
+    return bool((kind >= _FIRST_CALLER and kind <= _LAST_FOLLOWER) or kind == KIND_UPDATE_ACCOUNT)
 
 
 @helper
 def _is_first(meta: np.uint64) -> bool:
     """Whether a row is local, or of a step that may be the first of its chain here."""
     step = meta >> STEP_SHIFT
-    return bool(step in (_STEP_NONE, _STEP_RESERVE, _STEP_DECIDE, _STEP_ABORT))
+    return bool(step in (_STEP_NONE, STEP_RESERVE, STEP_DECIDE, STEP_ABORT))
 
 
 @entry("UniTuple(i8, 2)(u8[:, ::1], u8, u8[::1], u8[::1])")
@@ -111,13 +108,13 @@ def fingerprints(
     sort; return the numbers of followers and of CREATE_ACCOUNTs."""
     followers, creates = 0, 0
     for row in range(len(batch)):
-        kind = (batch[row, 15] >> KIND_SHIFT) & _BYTE
-        own[row] = fingerprint(batch[row, 0], batch[row, 1], seed) if _has_own_id(kind) else _ZERO
-        followed[row] = _ZERO
+        kind = (batch[row, 15] >> KIND_SHIFT) & BYTE
+        own[row] = fingerprint(batch[row, 0], batch[row, 1], seed) if _has_own_id(kind) else ZERO
+        followed[row] = ZERO
         if kind >= _FIRST_FOLLOWER and kind <= _LAST_FOLLOWER:
             followed[row] = fingerprint(batch[row, 8], batch[row, 9], seed)
             followers += 1
-        creates += int(kind == _CREATE)
+        creates += int(kind == KIND_CREATE_ACCOUNT)
     return followers, creates
 
 
@@ -133,7 +130,7 @@ def id_entries(rows: Words, first_position: np.uint64, seed: np.uint64, entries:
     """Write the `IDS` entries of one block's rows into `entries`, shape (>= k, 2); return their number."""
     count = 0
     for row in range(len(rows)):
-        if _has_own_id((rows[row, 15] >> KIND_SHIFT) & _BYTE) and _is_first(rows[row, 15]):
+        if _has_own_id((rows[row, 15] >> KIND_SHIFT) & BYTE) and _is_first(rows[row, 15]):
             entries[count, 0] = fingerprint(rows[row, 0], rows[row, 1], seed)
             entries[count, 1] = first_position + np.uint64(row)
             count += 1
@@ -146,26 +143,26 @@ def followed_entries(rows: Words, first_position: np.uint64, seed: np.uint64, en
     each COMMIT a second one, into `entries`, shape (>= 2k, 6); return their number."""
     count = 0
     for row in range(len(rows)):
-        kind = (rows[row, 15] >> KIND_SHIFT) & _BYTE
-        outcome = (rows[row, 15] >> OUTCOME_SHIFT) & _OUTCOME_MASK
+        kind = (rows[row, 15] >> KIND_SHIFT) & BYTE
+        outcome = (rows[row, 15] >> OUTCOME_SHIFT) & SIXTEEN_BITS
         step = rows[row, 15] >> STEP_SHIFT
-        expires = kind == _EXPIRE
-        follows = kind >= _FIRST_FOLLOWER and kind <= _LAST_FOLLOWER and outcome >= _ONE and outcome <= _EFFECT_MAX
-        if step == _STEP_RESERVE or (kind == _REVERSE and step not in (_STEP_NONE, _STEP_DECIDE)):
+        expires = kind == KIND_EXPIRE
+        follows = kind >= _FIRST_FOLLOWER and kind <= _LAST_FOLLOWER and outcome >= ONE and outcome <= LAST_EFFECTIVE
+        if step == STEP_RESERVE or (kind == KIND_REVERSE and step not in (_STEP_NONE, STEP_DECIDE)):
             follows = False
         if not expires and not follows:
             continue
         low, high = (rows[row, 0], rows[row, 1]) if expires else (rows[row, 8], rows[row, 9])
         entry = entries[count]
-        entry[0], entry[1], entry[2], entry[3], entry[4] = fingerprint(low, high, seed), low, high, _ZERO, _ZERO
+        entry[0], entry[1], entry[2], entry[3], entry[4] = fingerprint(low, high, seed), low, high, ZERO, ZERO
         ended = _COMMITTED
         if expires:
             ended = _EXPIRED
             entry[3], entry[4] = rows[row, 6], rows[row, 7]
-        elif kind == _RELEASE:
+        elif kind == KIND_RELEASE:
             ended = _RELEASED
-        elif kind == _REVERSE:
-            ended = _ZERO
+        elif kind == KIND_REVERSE:
+            ended = ZERO
             entry[3], entry[4] = rows[row, 6], rows[row, 7]
         entry[5] = ((first_position + np.uint64(row)) << POSITION_SHIFT) | ended
         count += 1

@@ -12,7 +12,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.storage.compiled import entry
+from engine.core.kernel.u128 import ONE
+from engine.storage.compiled import SHIFT_32, entry
 
 KEYS_PER_BLOCK: Final = 16
 FIRST_SEGMENT_KEYS: Final = 1 << 22
@@ -20,11 +21,9 @@ FIRST_SEGMENT_KEYS: Final = 1 << 22
 
 _WORDS: Final = 8
 _MIX: Final = np.uint64(0x9FB21C651E98DF25)
-_SHIFT_32: Final = np.uint64(32)
 _BITS: Final = np.uint64(6)
 _BIT_MASK: Final = np.uint64(63)
 _FIRST_BITS: Final = np.uint64(16)
-_ONE: Final = np.uint64(1)
 _NONE: Final = np.uint64(0)
 _NEVER: Final = np.uint64(0x5DEECE66D1CE4E5B)
 _AHEAD: Final = 32
@@ -42,16 +41,16 @@ def _insert(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64]) -> No
     for start in range(0, len(keys), _AHEAD):
         end = min(start + _AHEAD, len(keys))
         for number in range(start, end):  # as in `_probe`
-            touched |= segment[((keys[number] >> _SHIFT_32) * blocks) >> _SHIFT_32, 0]
+            touched |= segment[((keys[number] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
         for number in range(start, end):
             key = keys[number]
-            block = ((key >> _SHIFT_32) * blocks) >> _SHIFT_32
+            block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
             bits = (key * _MIX) >> _FIRST_BITS
             for word in range(_WORDS):
-                segment[block, word] |= _ONE << (bits & _BIT_MASK)
+                segment[block, word] |= ONE << (bits & _BIT_MASK)
                 bits >>= _BITS
     if touched == _NEVER:  # a stray bit is harmless too
-        segment[0, 0] |= _ONE
+        segment[0, 0] |= ONE
 
 
 @entry(f"void({_SEGMENT}, {_KEYS}, b1[::1])")
@@ -62,14 +61,14 @@ def _probe(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], maybe:
         end = min(start + _AHEAD, len(keys))
         # Touch the cache lines first: loads that nothing waits for overlap, so a probe costs half as much.
         for number in range(start, end):
-            touched |= segment[((keys[number] >> _SHIFT_32) * blocks) >> _SHIFT_32, 0]
+            touched |= segment[((keys[number] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
         for number in range(start, end):
             key = keys[number]
-            block = ((key >> _SHIFT_32) * blocks) >> _SHIFT_32
+            block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
             bits = (key * _MIX) >> _FIRST_BITS
             missing = _NONE
             for word in range(_WORDS):
-                missing |= ~(segment[block, word] >> (bits & _BIT_MASK)) & _ONE
+                missing |= ~(segment[block, word] >> (bits & _BIT_MASK)) & ONE
                 bits >>= _BITS
             maybe[number] |= (missing == _NONE) & (key != _NONE)
     if touched == _NEVER:  # keeps the compiler from dropping the loads; a stray `maybe` is harmless
@@ -84,23 +83,23 @@ def _meet(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], maybe: 
     for start in range(0, len(keys), _AHEAD):
         end = min(start + _AHEAD, len(keys))
         for number in range(start, end):  # as in `_probe`
-            touched |= segment[((keys[number] >> _SHIFT_32) * blocks) >> _SHIFT_32, 0]
+            touched |= segment[((keys[number] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
         for number in range(start, end):
             key = keys[number]
             if key == _NONE:
                 continue
-            block = ((key >> _SHIFT_32) * blocks) >> _SHIFT_32
+            block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
             bits = (key * _MIX) >> _FIRST_BITS
             missing = _NONE
             for word in range(_WORDS):
-                bit = _ONE << (bits & _BIT_MASK)
+                bit = ONE << (bits & _BIT_MASK)
                 missing |= ~segment[block, word] & bit
                 segment[block, word] |= bit
                 bits >>= _BITS
             inserted += int(missing != _NONE and not maybe[number])
             maybe[number] |= missing == _NONE
     if touched == _NEVER:  # as in `_insert`
-        segment[0, 0] |= _ONE
+        segment[0, 0] |= ONE
     return inserted
 
 

@@ -14,9 +14,10 @@ import numpy.typing as npt
 from engine.core.chains.states import Step
 from engine.core.chains.step_record import step_words
 from engine.core.events import plain
+from engine.core.kernel.constants import STEP_COMMIT, STEP_HOLD, STEP_RELEASE
 from engine.core.known import Ended
 from engine.core.records import LAST, LEG_SHIFT, STEP_SHIFT, Kind, Words
-from engine.storage.compiled import entry
+from engine.storage.compiled import BYTE, SHIFT_32, SHIFT_48, SIXTEEN_BITS, MappedWords, entry
 from engine.storage.ids.entries import (
     ENDED_MASK,
     WIDTH,
@@ -28,7 +29,6 @@ from engine.storage.ids.entries import (
     id_entries,
 )
 from engine.storage.ids.filter import FIRST_SEGMENT_KEYS, IdFilter
-from engine.storage.ids.mapped import MappedWords
 from engine.storage.ids.newest import NEWEST_ENTRIES, NewestEntries, combine
 from engine.storage.ids.run_store import RunStore
 from engine.storage.ids.runs import PART_BYTES, find_entries, is_altered, keys_in, part_entries
@@ -42,13 +42,6 @@ _NEWEST_AT_START: Final = 16
 """How much longer the runs are that a start makes: fewer have to be merged, and searched until they are."""
 _NO_KEY: Final = np.uint64(0)
 _NO_KEYS: Final = np.empty(0, np.uint64)
-_SIXTEEN_BITS: Final = np.uint64(0xFFFF)
-_BYTE: Final = np.uint64(0xFF)
-_SHIFT_32: Final = np.uint64(32)
-_SHIFT_48: Final = np.uint64(48)
-_COMMIT: Final = np.uint64(Step.COMMIT)
-_RELEASE: Final = np.uint64(Step.RELEASE)
-_HOLD: Final = np.uint64(Step.HOLD)
 _LEG_MASK: Final = np.uint64((1 << int(STEP_SHIFT - LEG_SHIFT)) - 1)
 _STEP_BEHIND_LEG: Final = STEP_SHIFT - LEG_SHIFT
 _IS_FIRST: Final = np.isin(np.arange(len(Step)), [Step.RESERVE, Step.DECIDE, Step.ABORT])
@@ -369,14 +362,14 @@ def _list_later(steps: Words, end_position: np.uint64, chain_ids: Words, positio
     return how many there are."""
     count, position = 0, end_position
     for number in range(len(steps)):
-        position -= (steps[number, 5] >> _SHIFT_32) & _SIXTEEN_BITS
+        position -= (steps[number, 5] >> SHIFT_32) & SIXTEEN_BITS
     for number in range(len(steps)):
-        step = (steps[number, 6] >> _SHIFT_48) & _BYTE
-        if step in (_COMMIT, _RELEASE, _HOLD):
+        step = (steps[number, 6] >> SHIFT_48) & BYTE
+        if step in (STEP_COMMIT, STEP_RELEASE, STEP_HOLD):
             chain_ids[count, 0], chain_ids[count, 1] = steps[number, 0], steps[number, 1]
             positions[count] = position
             count += 1
-        position += (steps[number, 5] >> _SHIFT_32) & _SIXTEEN_BITS
+        position += (steps[number, 5] >> SHIFT_32) & SIXTEEN_BITS
     return count
 
 

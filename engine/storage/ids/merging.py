@@ -12,15 +12,15 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.kernel.u128 import ONE
 from engine.core.records import Words
 from engine.exit_codes import ExitCode, require
-from engine.storage.compiled import entry, helper, outlined
+from engine.storage.compiled import entry, helper, outlined, state_at
+from engine.storage.environment import CHECKSUM_BYTES, has_checksum
 from engine.storage.ids.entries import WIDTH, Family
-from engine.storage.ids.mapped import state_at
 from engine.storage.ids.newest import combine, same_followed
 from engine.storage.ids.runs import Run, directory_of
 from engine.storage.reading_ahead import read_ahead
-from engine.storage.sealed import CHECKSUM_BYTES, has_checksum
 
 RUNS_PER_MERGE: Final = 8
 """Runs of one level that make one of the next. More would take longer: the next entry is looked for in each."""
@@ -32,7 +32,6 @@ _DAMAGED: Final = "part {} of id run {} is damaged on this replica's disk: resto
 _U64: Final = "u8[::1]"
 _I64: Final = "i8[::1]"
 _NONE: Final = np.uint64(0)
-_ONE: Final = np.uint64(1)
 _ENTRY_BYTES: Final = np.uint64(16)
 
 
@@ -80,7 +79,7 @@ def _look(
         heads[run, 0] = state_at(addresses[part_at[run]], entry_at[run] * width)
         heads[run, 1] = _NONE
     else:
-        heads[run, 1] = _ONE
+        heads[run, 1] = ONE
 
 
 @entry(f"i8({_I64}, {_U64}, {_I64}, {_I64}, {_I64}, u8[:, ::1], {_U64}, u8[:, ::1])")

@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.kernel.tables import prefetch
+from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.records import Words
 from engine.storage.compiled import copy_row, entry, outlined
 from engine.storage.ids.entries import WIDTH, Family
@@ -22,8 +23,6 @@ _SLACK_SLOTS: Final = 4096
 """Slots behind the last home slot, for the entries that are pushed there."""
 
 _WORDS: Final = "u8[:, ::1]"
-_ZERO: Final = np.uint64(0)
-_ONE: Final = np.uint64(1)
 _ENDED: Final = np.uint64(0xFF)
 
 
@@ -34,7 +33,7 @@ def combine(into: npt.NDArray[np.uint64], entry: npt.NDArray[np.uint64]) -> None
     A REVERSE never follows a reservation, nor anything else a POST, so both speak of the same thing.
     """
     low = into[3] + entry[3]
-    carry = _ONE if low < entry[3] else _ZERO
+    carry = ONE if low < entry[3] else ZERO
     into[3], into[4] = low, into[4] + entry[4] + carry
     ended = max(into[5] & _ENDED, entry[5] & _ENDED)
     into[5] = max(into[5] & ~_ENDED, entry[5] & ~_ENDED) | ended
@@ -56,9 +55,9 @@ def _insert(slots: Words, shift: np.uint64, entries: Words, count: int) -> int:
             prefetch(slots, ahead, 0)
             prefetch(slots, ahead, width - 1)
         slot = entries[number, 0] >> shift
-        while slots[slot, 0] != _ZERO and not (width > 2 and same_followed(slots[slot], entries[number])):
-            slot += _ONE
-        if slots[slot, 0] != _ZERO:
+        while slots[slot, 0] != ZERO and not (width > 2 and same_followed(slots[slot], entries[number])):
+            slot += ONE
+        if slots[slot, 0] != ZERO:
             combine(slots[slot], entries[number])
             continue
         copy_row(slots, slot, entries, number)
@@ -74,11 +73,11 @@ def _insert_ids(slots: Words, shift: np.uint64, keys: npt.NDArray[np.uint64], fi
         if number + _AHEAD < len(keys):
             prefetch(slots, np.int64(keys[number + _AHEAD] >> shift), 0)
         key = keys[number]
-        if key == _ZERO:
+        if key == ZERO:
             continue
         slot = key >> shift
-        while slots[slot, 0] != _ZERO:
-            slot += _ONE
+        while slots[slot, 0] != ZERO:
+            slot += ONE
         slots[slot, 0], slots[slot, 1] = key, first_position + np.uint64(number)
         taken += 1
     return taken
@@ -94,13 +93,13 @@ def _find(
     """
     for number in range(len(keys)):
         slot = keys[number] >> shift
-        while slots[slot, 0] != _ZERO:
+        while slots[slot, 0] != ZERO:
             if slots[slot, 0] == keys[number]:
                 if at < len(found):
                     numbers[at] = number
                     copy_row(found, at, slots, slot)
                 at += 1
-            slot += _ONE
+            slot += ONE
     return at
 
 
@@ -114,7 +113,7 @@ def _extract(slots: Words, entries: Words) -> None:
     width, count = slots.shape[1], 0
     for slot in range(len(slots)):
         copy_row(entries, count, slots, slot)
-        count += int(slots[slot, 0] != _ZERO)
+        count += int(slots[slot, 0] != ZERO)
     for number in range(1, count):
         at = number
         while at > 0 and entries[at - 1, 0] > entries[at, 0]:

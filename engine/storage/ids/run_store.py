@@ -20,12 +20,11 @@ import msgspec
 
 from engine.core.records import Words
 from engine.exit_codes import DerivedDamaged
-from engine.storage.environment import writing
+from engine.storage.compiled import MappedWords, mapped
+from engine.storage.environment import CHECKSUM_BYTES, has_checksum, seal, unseal, with_checksum, writing
 from engine.storage.ids.entries import WIDTH, Family
-from engine.storage.ids.mapped import MappedWords, mapped
 from engine.storage.ids.runs import Run, with_outline
 from engine.storage.reading_ahead import ValuesAhead
-from engine.storage.sealed import CHECKSUM_BYTES, has_checksum, seal, unseal, with_checksum
 
 if TYPE_CHECKING:
     from lmdb import _Database

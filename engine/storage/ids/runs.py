@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.records import Words
-from engine.storage.compiled import entry, helper, outlined
+from engine.storage.compiled import SHIFT_16, SHIFT_32, SHIFT_48, MappedWords, entry, helper, outlined, state_at
 from engine.storage.ids.entries import WIDTH, Family
-from engine.storage.ids.mapped import MappedWords, state_at
 
 # What is kept in memory of each part of a run that lies in LMDB: of every 4 KiB the first key, and a sum.
 #
@@ -21,11 +21,6 @@ from engine.storage.ids.mapped import MappedWords, state_at
 # tell whether the disk has altered what was read: such an id would be posted again.
 
 BLOCK_WORDS: Final = 512
-_ZERO: Final = np.uint64(0)
-_ONE: Final = np.uint64(1)
-_BITS_16: Final = np.uint64(16)
-_BITS_32: Final = np.uint64(32)
-_BITS_48: Final = np.uint64(48)
 _ODD: Final = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -36,19 +31,19 @@ def sum_of(address: np.uint64, width: int, first: int, end: int) -> np.uint64:
     for word in range(first * width, end * width, 2):  # two sums, as neither waits for the other
         even = (even ^ state_at(address, word)) * _ODD
         odd = (odd ^ state_at(address, word + 1)) * _ODD
-        even ^= even >> _BITS_32
-        odd ^= odd >> _BITS_32
+        even ^= even >> SHIFT_32
+        odd ^= odd >> SHIFT_32
     return even ^ (odd * _ODD)
 
 
 @helper
 def share_of(span: int, part: np.uint64, whole: np.uint64) -> int:
     """Return about span x part / whole, never above `span`; span is below 2^31."""
-    if whole >> _BITS_48 != _ZERO:
-        part, whole = part >> _BITS_32, whole >> _BITS_32
-    elif whole >> _BITS_32 != _ZERO:
-        part, whole = part >> _BITS_16, whole >> _BITS_16
-    return int((part * np.uint64(span)) // (whole + _ONE))
+    if whole >> SHIFT_48 != ZERO:
+        part, whole = part >> SHIFT_32, whole >> SHIFT_32
+    elif whole >> SHIFT_32 != ZERO:
+        part, whole = part >> SHIFT_16, whole >> SHIFT_16
+    return int((part * np.uint64(span)) // (whole + ONE))
 
 
 @helper
@@ -199,7 +194,7 @@ def _find(
                 address, count = addresses[part], entries[part]
                 if entry < 0:
                     low, high = 0, count
-                    if outlines[part] != _ZERO:
+                    if outlines[part] != ZERO:
                         low = size * block_with(outlines[part], (count + size - 1) // size, keys[number])
                         high = min(low + size, count)
                     entry = _lower_bound(address, width, low, high, keys[number])
@@ -242,7 +237,7 @@ def _altered(
             part = _part_of(first_keys, run_starts[run], run_starts[run + 1], key)
             while part < run_starts[run + 1] and first_keys[part] <= key:
                 outline, count = outlines[part], entries[part]
-                blocks = (count + size - 1) // size if outline != _ZERO else 0
+                blocks = (count + size - 1) // size if outline != ZERO else 0
                 block = block_with(outline, blocks, key) if blocks else 0
                 while block < blocks and state_at(outline, 2 * block) <= key:
                     end = min((block + 1) * size, count)

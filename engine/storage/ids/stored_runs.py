@@ -12,8 +12,8 @@ import lmdb
 
 from engine.core.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.compiled import mapped
 from engine.storage.ids.entries import WIDTH, Family
-from engine.storage.ids.mapped import mapped
 from engine.storage.ids.merging import Merge, due
 from engine.storage.ids.run_store import Manifest, Read, RunEntry, RunStore
 from engine.storage.ids.runs import PART_BYTES, Directory, Run, directory_of, part_entries

@@ -6,7 +6,7 @@ without rows (ticks, batches that were known) have keys of their own, and one or
 
 import struct
 from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
@@ -19,7 +19,8 @@ import xxhash
 from engine.core.log_record import version_of
 from engine.core.records import RECORD_BYTES, Words
 from engine.exit_codes import ExitCode, JournalDamaged, require
-from engine.storage.ids.mapped import COPIED_BYTES_MAX
+from engine.storage.compiled import COPIED_BYTES_MAX
+from engine.storage.environment import database_if_any
 from engine.storage.journal.block import (
     GENESIS_HASH,
     HEADER_BYTES,
@@ -72,9 +73,7 @@ class PageSums:
     def __init__(self, environment: lmdb.Environment) -> None:
         """Open them; where nothing may be written, there may be none."""
         self._environment = environment
-        self._database: _Database | None = None
-        with suppress(lmdb.NotFoundError, lmdb.ReadonlyError):
-            self._database = environment.open_db(SUMS_DATABASE, create=not environment.flags()["readonly"])
+        self._database = database_if_any(environment, SUMS_DATABASE)
         self._known: dict[bytes, tuple[bytes, bytearray]] = {}
         """By the block's key: its checksums, and which pages were found whole."""
 
@@ -202,8 +201,7 @@ class Journal:
         if recent is not None:
             yield from (decode_block(block.data) for block in recent)
             return
-        first = KEY.pack(position, log_index + 1)
-        for _, data in self.raw_blocks(lambda cursor: bool(cursor.set_range(first))):
+        for _, data in self.raw_after(position, log_index):
             yield self._decode(data)
 
     def blocks_within(self, position: int, end: int) -> Generator[Block, None, None]:
@@ -249,6 +247,11 @@ class Journal:
             if log_index == before:
                 return  # nobody appends to this journal
         yield from (decode_block(block.data) for block in unsaved)
+
+    def raw_after(self, position: int, log_index: int) -> RawBlocks:
+        """As `raw_blocks`, from the first saved block behind `log_index`, at which the head was at `position`."""
+        first = KEY.pack(position, log_index + 1)
+        return self.raw_blocks(lambda cursor: bool(cursor.set_range(first)))
 
     def raw_blocks(self, stand: Callable[[lmdb.Cursor], bool]) -> RawBlocks:
         """Yield ((first position, log index), bytes), unchecked, from where `stand` puts the cursor."""
@@ -444,7 +447,7 @@ class Journal:
         """Return the block that the cursor stands on.
 
         LMDB's binding touches every page of what it hands over, which takes longer than to read a row. A large block
-        stays where it is (`engine.storage.ids.mapped`), as none is ever deleted: so it is asked for once.
+        stays where it is (`engine.storage.compiled`), as none is ever deleted: so it is asked for once.
         """
         key = bytes(cursor.key())
         data = self._known.get(key)

@@ -23,19 +23,13 @@ import numpy.typing as npt
 
 from engine.core.chains.outline import decided_times, sides_of_payload
 from engine.core.chains.states import Step
-from engine.core.chains.step_record import (
-    Sides,
-    StepRecord,
-    StepsDamaged,
-    decode_steps,
-    dense_amounts,
-    step_words,
-)
+from engine.core.chains.step_record import Sides, StepRecord, StepsDamaged, decode_steps, dense_amounts, step_words
 from engine.core.events import plain
+from engine.core.kernel.constants import STEP_HOLD
 from engine.core.log_record import RULES_2, RecordKind, kind_of, version_of
 from engine.core.records import KIND_SHIFT, LEG_SHIFT, STEP_SHIFT, Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.compiled import entry
+from engine.storage.compiled import BYTE, SHIFT_32, SHIFT_48, SIXTEEN_BITS, entry
 from engine.storage.journal.block import Block, decode_block
 from engine.storage.journal.rows import Holding, by_block
 
@@ -48,12 +42,7 @@ IS_LATER: Final = np.isin(np.arange(256), list(LATER_STEPS))
 """Shape (256,), by step: whether it is one of those."""
 TELLING: Final = np.array([Step.COMMIT, Step.HOLD], np.uint8)
 """Steps that tell a group what another one decided, and when."""
-_BYTE: Final = np.uint64(0xFF)
 _FIRST_ROW: Final = np.uint64(0xFFFFFFFF)
-_SIXTEEN_BITS: Final = np.uint64(0xFFFF)
-_SHIFT_32: Final = np.uint64(32)
-_SHIFT_48: Final = np.uint64(48)
-_HOLD: Final = np.uint64(Step.HOLD)
 _ROWS_AT: Final = 8
 """Of the number of rows in the payload, bytes."""
 
@@ -126,7 +115,7 @@ def booked_times(block: Block) -> npt.NDArray[np.uint64] | None:
     if decided is None:
         return None
     if version_of(block.preamble) < RULES_2:
-        decided[rows[:, 15] >> STEP_SHIFT == _HOLD] = 0
+        decided[rows[:, 15] >> STEP_SHIFT == STEP_HOLD] = 0
     told = (decided != 0) & (decided <= np.uint64(block.header.timestamp_ns))
     if not told.any():
         return None
@@ -237,19 +226,19 @@ def _place(
         while at + 1 < len(steps) and np.int64(steps[at + 1, 5] & _FIRST_ROW) <= number:
             at += 1
         row_first, meta = np.int64(steps[at, 5] & _FIRST_ROW), steps[at, 6]
-        step[place] = np.uint8((meta >> _SHIFT_48) & _BYTE)
+        step[place] = np.uint8((meta >> SHIFT_48) & BYTE)
         first[place] = first_position + row_first
         for word in range(2):
             chain_id[place, word], digest[place, word] = steps[at, word], steps[at, 2 + word]
             sides[place, word] = row_sides[number, word]
-        decider[place] = np.uint16(steps[at, 5] >> _SHIFT_48)
-        legs[place] = np.uint16((meta >> _SHIFT_32) & _SIXTEEN_BITS)
+        decider[place] = np.uint16(steps[at, 5] >> SHIFT_48)
+        legs[place] = np.uint16((meta >> SHIFT_32) & SIXTEEN_BITS)
         holds[place] = with_holds[at]
 
 
 def steps_with_holds(record: StepRecord) -> npt.NDArray[np.bool_]:
     """Return which steps, shape (s,), carry a RESERVE."""
-    reserves = (record.rows[:, 15] >> KIND_SHIFT) & _BYTE == Kind.RESERVE
+    reserves = (record.rows[:, 15] >> KIND_SHIFT) & BYTE == Kind.RESERVE
     if not reserves.any():
         return np.zeros(len(record.steps), np.bool_)
     found: npt.NDArray[np.bool_] = np.logical_or.reduceat(reserves, record.steps["first_row"].astype(np.int64))

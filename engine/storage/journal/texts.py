@@ -5,10 +5,9 @@ here in the same transaction, so that the two never differ. What is applied and 
 may read.
 """
 
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import lmdb
 import numpy as np
@@ -18,55 +17,33 @@ from engine.core.records import REFERENCE, Words
 from engine.core.texts import Said, Sort, TextsDamaged, beside, decode_texts, may_have_texts, names_in, said_by
 from engine.core.unpacked import NO_ID
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.environment import Brought
 from engine.storage.journal.block import HEADER_BYTES, Block, peek_header
 from engine.storage.journal.rows import PackedBlock
-
-if TYPE_CHECKING:
-    from lmdb import _Database
 
 DATABASE: Final = b"texts"
 
 
-class StoredTexts:
+class StoredTexts(Brought[bytes]):
     """The texts of one group."""
 
     def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
-        """Open them; a store of an engine that knew no texts has none, also where nothing may be written."""
-        self._environment, self._folder = environment, folder
-        self._database: _Database | None = None
-        with suppress(lmdb.NotFoundError, lmdb.ReadonlyError):
-            self._database = environment.open_db(DATABASE, create=not environment.flags()["readonly"])
-        self._unsaved: dict[bytes, bytes] = {}
-        self._leaving: dict[bytes, bytes] = {}
-        """Being saved."""
-        self._has_any = self._count() > 0
-        """Else nobody pays for looking."""
+        super().__init__(environment, DATABASE, folder)
 
     def take(self, payload: bytes) -> None:
         """Know the texts of a log record that is being applied. Raises `EngineStopped(DATA_DAMAGED)`."""
         self._unsaved.update(self._decoded(payload))
-        self._has_any = True
+        self.has_any = True
 
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Put the texts of blocks that are being appended into the caller's transaction."""
         found = [one for block in blocks for one in self._texts_of(block.data)]
         if found:
-            self._has_any = True
+            self.has_any = True
             with transaction.cursor(db=self._database) as cursor:
                 cursor.putmulti(sorted(found))
 
-    def begin_save(self) -> None:
-        """Everything taken so far is about to be saved."""
-        if self._unsaved:
-            self._leaving = self._unsaved  # first: whoever finds nothing in the one looks into the other
-            self._unsaved = {}
-
-    def saved(self) -> None:
-        """Everything taken before `begin_save` is saved."""
-        if self._leaving:
-            self._leaving = {}
-
-    def kept(self, references: Iterable[bytes]) -> dict[bytes, bytes]:
+    def kept(self, references: Collection[bytes]) -> dict[bytes, bytes]:
         """Return what is kept of the texts that references stand for, and of those beside these, by what they are found
         by."""
         values = self._values(references)
@@ -81,13 +58,13 @@ class StoredTexts:
 
     def said_in(self, rows: Words) -> dict[bytes, Said]:
         """Return the same for the references in rows, shape (n, 16)."""
-        names = names_in(rows) if self._has_any else []
+        names = names_in(rows) if self.has_any else []
         return self.said(names) if names else {}
 
     def as_found(self, rows: Words) -> Words:
         """Return rows, shape (n, 16), each with the reference by which it is found: that which was given beside its
         description, if it has one."""
-        values = self._values(names_in(rows)) if self._has_any else {}
+        values = self._values(names_in(rows)) if self.has_any else {}
         given = {name: beside(value) for name, value in values.items() if value[0] != Sort.REFERENCE}
         if not given:
             return rows
@@ -110,20 +87,9 @@ class StoredTexts:
         brought = dict(self._decoded(block.extra))
         return self._values(brought) == brought
 
-    def _count(self) -> int:
-        if self._database is None:
-            return 0
-        with self._environment.begin() as transaction:
-            return int(transaction.stat(self._database)["entries"])
-
-    def _values(self, names: Iterable[bytes]) -> dict[bytes, bytes]:
-        found = dict[bytes, bytes]()
-        for kept in (self._unsaved, self._leaving):  # before the database: what leaves them is there by then
-            found |= {name: kept[name] for name in names if name in kept and name not in found}
-        missing = [name for name in names if name not in found]
-        if missing and self._database is not None:
-            with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
-                found.update(cursor.getmulti(missing))
+    def _values(self, names: Collection[bytes]) -> dict[bytes, bytes]:
+        found, saved = self._look_up(names)
+        found.update(saved)
         return found
 
     def _texts_of(self, block: bytes | memoryview) -> list[tuple[bytes, bytes]]:

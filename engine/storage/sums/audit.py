@@ -13,22 +13,12 @@ import numpy.typing as npt
 from engine.core.book import Book
 from engine.core.chains.needs import own_legs, secured_by_ledger
 from engine.core.chains.states import ChainState
-from engine.core.kernel.arrays import (
-    I64_NUMBER,
-    RESERVATION_HIGH,
-    TABLES_TYPE,
-    U64_TYPE,
-    WORDS_TYPE,
-    Tables,
-    U64Array,
-)
+from engine.core.kernel.arrays import I64_NUMBER, RESERVATION_HIGH, TABLES_TYPE, U64_TYPE, WORDS_TYPE, Tables, U64Array
 from engine.core.kernel.tables import is_ours
 from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO
 from engine.core.records import AccountFlag, Words, evened, signed
-from engine.storage.compiled import entry, helper
+from engine.storage.compiled import HALF, SHIFT_32, entry, helper
 
-_HALF: Final = np.uint64(0xFFFFFFFF)
-_SHIFT: Final = np.uint64(32)
 _FLAGS_SHIFT: Final = np.uint64(16)
 _OTHER_SHIFT: Final = np.uint64(16)
 """Of the other group, in the upper word of a transit account's id."""
@@ -102,8 +92,8 @@ def _place_of(ledgers: U64Array, ledger: U64, before: I64) -> I64:
 
 @helper
 def _add(sums: Words, at: I64, word: I64, value: U64) -> None:
-    sums[at, 2 * word] += value & _HALF
-    sums[at, 2 * word + 1] += value >> _SHIFT
+    sums[at, 2 * word] += value & HALF
+    sums[at, 2 * word + 1] += value >> SHIFT_32
 
 
 @entry((TABLES_TYPE, I64_NUMBER, I64_NUMBER, U64_TYPE, WORDS_TYPE))
@@ -115,7 +105,7 @@ def _add_accounts(tables: Tables, count: int, is_cut: int, ledgers: U64Array, su
         low = rows[row, 0]
         if is_cut and low != FULL and rows[row, _META] & _BUCKET == ZERO and not is_ours(tables, low, rows[row, 1]):
             continue
-        at = _place_of(ledgers, rows[row, _LEDGER] & _HALF, at)
+        at = _place_of(ledgers, rows[row, _LEDGER] & HALF, at)
         if at < 0:
             return False
         for word in range(8):
@@ -133,7 +123,7 @@ def _add_reservations(tables: Tables, count: int, _: int, ledgers: U64Array, sum
     for row in range(count):
         if rows[row, _OPEN] == ZERO or rows[row, _ACCOUNT_ROWS] == FULL:
             continue
-        at = _place_of(ledgers, rows[row, _RESERVED_IN] & _HALF, at)
+        at = _place_of(ledgers, rows[row, _RESERVED_IN] & HALF, at)
         if at < 0:
             return False
         for word in range(2):
@@ -158,7 +148,7 @@ def transit_balances(book: Book) -> list[TransitBalance]:
     rows = book.account_rows()
     found = [
         TransitBalance(
-            *(int(row[1] >> _OTHER_SHIFT & _FLAGS_MASK), int(row[_LEDGER] & _HALF)),
+            *(int(row[1] >> _OTHER_SHIFT & _FLAGS_MASK), int(row[_LEDGER] & HALF)),
             *(_number(row, word) for word in (2, 4, 6, 8)),
         )
         for row in rows[_are_transit(rows)]
@@ -202,7 +192,7 @@ def _summed(
     is_cut, ledgers = int(book.relaid is not None), book.tables.ledgers
     sums = np.zeros((len(ledgers), _SUMS), np.uint64)
     if not add(book.tables, count, is_cut, ledgers, sums):
-        ledgers = np.unique(words & _HALF)
+        ledgers = np.unique(words & HALF)
         sums = np.zeros((len(ledgers), _SUMS), np.uint64)
         add(book.tables, count, is_cut, ledgers, sums)
     return {ledger: own for ledger, own in zip(ledgers.tolist(), sums.tolist(), strict=True) if own[_ROWS]}

@@ -17,6 +17,7 @@ from engine.core.days import DAY_NS, ClosedDay
 from engine.core.log_record import RecordKind, duplicates_of, kind_of
 from engine.core.records import LAST, LEDGER, TIMESTAMP, TURN, AccountFlag, Kind, Words, kinds_of, outcomes_of, signed
 from engine.exit_codes import ExitCode, require
+from engine.storage.compiled import HALF, SHIFT_32
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import booked_times, sides_of_block, steps_of_block, steps_of_rows
@@ -106,8 +107,6 @@ ACCOUNTS_AT_ONCE: Final = 1 << 15
 """Copied while posts wait."""
 ITEMS_MAX: Final = 10_000
 """Late transfers that are named; the sums have all."""
-_HALF: Final = np.uint64(0xFFFFFFFF)
-_32: Final = np.uint64(32)
 _CODE: Final = np.uint64(0xFFFF)
 _FLAGS_SHIFT: Final = np.uint64(16)
 _OWN: Final = np.uint64(AccountFlag.TRANSIT | AccountFlag.SHARE)
@@ -219,7 +218,7 @@ class _Sums:
         self._ledgers = np.array(ledgers, np.uint64)
         flags = accounts.labels[:, 1] >> _FLAGS_SHIFT & _CODE
         code = np.where(flags & _TRANSIT != 0, _IN_TRANSIT, accounts.labels[:, 1] & _CODE)
-        keys, numbers = np.unique((accounts.labels[:, 0] & _HALF) << _LEDGER_SHIFT | code, return_inverse=True)
+        keys, numbers = np.unique((accounts.labels[:, 0] & HALF) << _LEDGER_SHIFT | code, return_inverse=True)
         self._keys, self._numbers, self._is_own = keys, numbers.reshape(-1), flags & _OWN != 0
         self._balances = self._added(numbers, accounts.posted[:, 2:]) - self._added(numbers, accounts.posted[:, :2])
         self._after, self._within, self._later, self._debits, self._credits = (0 * self._balances for _ in range(5))
@@ -271,9 +270,11 @@ class _Sums:
             deciders = np.repeat(record.steps["decider"], record.steps["rows"])
             decided[aborted] = deciders[aborted - (len(rows) - len(record.rows))] == self._group
         chosen = decided & within
-        ledgers = rows[chosen, LEDGER] & _HALF
+        ledgers = rows[chosen, LEDGER] & HALF
         ledgers[~np.isin(ledgers, self._ledgers)] = 0
-        told: npt.NDArray[np.uint64] = ledgers << _32 | outcomes_of(rows[chosen, LAST]) << _KIND_BITS | kinds[chosen]
+        told: npt.NDArray[np.uint64] = (
+            ledgers << SHIFT_32 | outcomes_of(rows[chosen, LAST]) << _KIND_BITS | kinds[chosen]
+        )
         return told
 
     def _add_up(self, found: Movements, first: int) -> None:
@@ -296,7 +297,7 @@ class _Sums:
         self._later_at.append(positions[later])
         told, counts = np.unique(np.concatenate([_NO_POSITIONS, *self._told]), return_counts=True)
         for one, count in zip(told.tolist(), counts.tolist(), strict=True):
-            self._counts[one & _KIND_MASK, one >> int(_KIND_BITS) & _OUTCOME_MASK, one >> int(_32)] += count
+            self._counts[one & _KIND_MASK, one >> int(_KIND_BITS) & _OUTCOME_MASK, one >> int(SHIFT_32)] += count
         self._told = []
 
     def _moved(self, found: Movements, debited: npt.NDArray[np.bool_], credited: npt.NDArray[np.bool_]) -> Totals:
@@ -311,7 +312,7 @@ class _Sums:
         lost."""
         whole: Totals = np.zeros(len(self._keys), np.object_)
         for word in range(2):
-            for half, values in enumerate((amounts[:, word] & _HALF, amounts[:, word] >> _32)):
+            for half, values in enumerate((amounts[:, word] & HALF, amounts[:, word] >> SHIFT_32)):
                 sums = np.zeros(len(self._keys), np.uint64)
                 np.add.at(sums, numbers, values)
                 whole += sums.astype(np.object_) * (1 << (64 * word + 32 * half))

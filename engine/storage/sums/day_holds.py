@@ -29,6 +29,7 @@ from engine.core.records import (
     kinds_of,
     outcomes_of,
 )
+from engine.storage.compiled import LAST_EFFECTIVE
 from engine.storage.events import Events
 from engine.storage.journal.journal import BLOCKS_AT_ONCE, Journal
 from engine.storage.journal.step_rows import steps_of_rows
@@ -107,7 +108,6 @@ def by_age(made_ns: npt.NDArray[np.uint64], cut_ns: int) -> list[int]:
 
 COMMITS_COUNTED: Final = 2
 """From this version of log records on, what is committed of a reservation is counted (`engine.storage.ids.entries`)."""
-_EFFECT_MAX: Final = np.uint64(EFFECT_MAX)
 _ENDED_BY_ENGINE: Final = (Kind.EXPIRE, Kind.RELEASE)
 _NONE: Final = np.empty(0, np.int64)
 
@@ -118,7 +118,7 @@ def ended_in(found: Events) -> npt.NDArray[np.int64]:
         return _NONE
     meta = as_words(found.packed)[:, LAST]
     kinds = kinds_of(meta)
-    return np.flatnonzero((kinds == Kind.EXPIRE) | ((kinds == Kind.RELEASE) & (outcomes_of(meta) <= _EFFECT_MAX)))
+    return np.flatnonzero((kinds == Kind.EXPIRE) | ((kinds == Kind.RELEASE) & (outcomes_of(meta) <= LAST_EFFECTIVE)))
 
 
 def reserved_by(loader: Loader, found: Events, ended: npt.NDArray[np.int64]) -> Words:

@@ -21,7 +21,7 @@ from engine.core.kernel.u128 import FULL, I64, ONE, TOP_BIT, U64, ZERO
 from engine.core.records import CREDIT, DEBIT, AccountFlag, Words
 from engine.exit_codes import ExitCode, require
 from engine.shown import EARLY_DAYS
-from engine.storage.compiled import entry, helper
+from engine.storage.compiled import HALF, SHIFT_32, entry, helper
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import booked_times, sides_of_block
@@ -29,8 +29,6 @@ from engine.storage.views.tail import Movements, collect, room_for
 
 SUM_WORDS: Final = 3
 WEIGHT_MAX: Final = (1 << 63) - 1
-_HALF: Final = np.uint64(0xFFFFFFFF)
-_32: Final = np.uint64(32)
 _DAY: Final = np.uint64(DAY_NS)
 _EARLY: Final = np.uint64(EARLY_DAYS)
 _LABEL: Final = np.uint64(0xFFFF | (AccountFlag.TRANSIT | AccountFlag.SHARE) << 16)
@@ -93,7 +91,7 @@ def accounts_of_code(book: Book, count: int, ledger: int, code: int) -> Cells:
     """Return the rows of a ledger's accounts with this code, among the first `count`. Any thread: what is looked at is
     for ever."""
     rows = book.tables.accounts[:count]
-    return np.flatnonzero((rows[:, 13] & _HALF == np.uint64(ledger)) & (rows[:, 14] & _LABEL == np.uint64(code)))
+    return np.flatnonzero((rows[:, 13] & HALF == np.uint64(ledger)) & (rows[:, 14] & _LABEL == np.uint64(code)))
 
 
 def sum_entries(
@@ -173,10 +171,10 @@ def weigh_more(sums: Sums, more: int) -> None:
 @helper
 def _product(a: U64, b: U64) -> tuple[U64, U64]:
     """Return a x b, low and high."""
-    low, high = (a & _HALF) * (b & _HALF), (a >> _32) * (b >> _32)
-    one, other = (a >> _32) * (b & _HALF), (a & _HALF) * (b >> _32)
-    middle = (low >> _32) + (one & _HALF) + (other & _HALF)
-    return (middle << _32) | (low & _HALF), high + (one >> _32) + (other >> _32) + (middle >> _32)
+    low, high = (a & HALF) * (b & HALF), (a >> SHIFT_32) * (b >> SHIFT_32)
+    one, other = (a >> SHIFT_32) * (b & HALF), (a & HALF) * (b >> SHIFT_32)
+    middle = (low >> SHIFT_32) + (one & HALF) + (other & HALF)
+    return (middle << SHIFT_32) | (low & HALF), high + (one >> SHIFT_32) + (other >> SHIFT_32) + (middle >> SHIFT_32)
 
 
 @helper

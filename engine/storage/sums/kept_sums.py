@@ -19,10 +19,11 @@ from engine.core.days import DAY_NS
 from engine.core.records import CREDIT, DEBIT, TIMESTAMP, AccountFlag
 from engine.exit_codes import EngineStopped
 from engine.shown import EARLY_DAYS
+from engine.storage.compiled import HALF, SHIFT_16, SHIFT_32
+from engine.storage.environment import seal, unseal
 from engine.storage.files import write_durably
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
-from engine.storage.sealed import seal, unseal
 from engine.storage.sums.day_books import Gathering
 from engine.storage.sums.entry_sums import SUM_WORDS, Calendar, Entries, Weighing
 from engine.storage.views.tail import Movements
@@ -75,10 +76,7 @@ _BYTES: Final = 8 * SUM_WORDS
 _DATES: Final = np.uint64(1 << 20)
 """More than there are dates: a greater number is a time, ns, whose business day was not closed yet."""
 _BITS: Final = np.uint64(20)
-_HALF: Final = np.uint64(0xFFFFFFFF)
-_32: Final = np.uint64(32)
 _CODE: Final = np.uint64(0xFFFF)
-_16: Final = np.uint64(16)
 _OWN: Final = np.uint64((AccountFlag.TRANSIT | AccountFlag.SHARE) << 16)
 
 U64s = npt.NDArray[np.uint64]
@@ -144,7 +142,7 @@ class _Adding:
             Key(*key): int.from_bytes(part, "little", signed=True) for key, part in zip(keys, parts, strict=True)
         }
         rows = book.tables.accounts[:accounts]
-        labels = (rows[:, 13] & _HALF) << _16 | rows[:, 14] & _CODE
+        labels = (rows[:, 13] & HALF) << SHIFT_16 | rows[:, 14] & _CODE
         labels[rows[:, 14] & _OWN != 0] = 0  # the engine's own have none of a caller's entries; no ledger is 0
         self._labels, numbers = np.unique(labels, return_inverse=True)
         self._numbers = numbers.reshape(-1).astype(np.uint64)
@@ -213,7 +211,7 @@ class _Adding:
 
 def _totals(amounts: U64s, places: npt.NDArray[np.intp], count: int) -> list[int]:
     """Add up amounts, shape (n, 2), by their places: as halves, whose sums a float has exactly."""
-    halves = (amounts[:, 0] & _HALF, amounts[:, 0] >> _32, amounts[:, 1] & _HALF, amounts[:, 1] >> _32)
+    halves = (amounts[:, 0] & HALF, amounts[:, 0] >> SHIFT_32, amounts[:, 1] & HALF, amounts[:, 1] >> SHIFT_32)
     sums = [np.bincount(places, half, count).astype(np.int64).tolist() for half in halves]
     return [sum(part << 32 * number for number, part in enumerate(parts)) for parts in zip(*sums, strict=True)]
 

@@ -14,9 +14,9 @@ from engine.core.known import Ended
 from engine.core.outcomes import took_effect
 from engine.core.records import FOLLOWERS, Kind, Words, as_records
 from engine.storage.checkpoint import Checkpoints
+from engine.storage.compiled import MappedWords
 from engine.storage.ids.entries import WIDTH, Family
 from engine.storage.ids.index import IdempotencyIndex, later_of_block, legs_behind_first
-from engine.storage.ids.mapped import MappedWords
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import IS_LATER, steps_of_rows

@@ -15,7 +15,7 @@ from engine.core.book import Book
 from engine.core.id_tables import hashes_of
 from engine.core.kernel.arrays import RESERVATION_HIGH
 from engine.core.kernel.reservations import OPEN, POSITION, RESERVED_AT, ROWS
-from engine.core.outcomes import EFFECT_MAX
+from engine.core.kernel.u128 import ONE
 from engine.core.records import (
     AMOUNT,
     CREDIT,
@@ -34,6 +34,7 @@ from engine.core.records import (
 )
 from engine.core.records import FOLLOWED as FOLLOWED_ID
 from engine.core.unpacked import NO_ID
+from engine.storage.compiled import HALF, LAST_EFFECTIVE, SHIFT_32
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import StoredRows, empty_rows
 from engine.storage.journal.texts import StoredTexts
@@ -60,10 +61,6 @@ TRANSFER_KINDS: Final = frozenset((Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RE
 Key: TypeAlias = tuple[int, int]
 """(time of booking, position): the order of all that is found."""
 
-_ONE: Final = np.uint64(1)
-_EFFECT_MAX: Final = np.uint64(EFFECT_MAX)
-_LOWER: Final = np.uint64(0xFFFFFFFF)
-_HALF_BITS: Final = np.uint64(32)
 _MASK_64: Final = (1 << 64) - 1
 _MENTIONS: Final = Section.MENTIONS
 
@@ -224,9 +221,9 @@ class Finding:
             else:
                 first, sections = part.run.first_position, self._reader.sections(part.run)
                 words, times = sections[_MENTIONS], sections[Section.MENTION_TIMES]
-                chosen = ranges(np.searchsorted(words, hashes), np.searchsorted(words, hashes | _LOWER, "right"))
+                chosen = ranges(np.searchsorted(words, hashes), np.searchsorted(words, hashes | HALF, "right"))
             chosen = chosen[times[chosen] < np.uint64(to_ns)]
-            found.append(((words[chosen] & _LOWER) >> _ONE) + np.uint64(first))
+            found.append(((words[chosen] & HALF) >> ONE) + np.uint64(first))
             count += len(chosen)
             if count > most:
                 return None
@@ -271,9 +268,9 @@ class Finding:
                 return _NOTHING
             words, times = words[there], fetched(sections[Section.MENTION_TIMES][there])
         if told_here:
-            chosen = words & _ONE != 0
+            chosen = words & ONE != 0
             words, times = words[chosen], times[chosen]
-        return _List(((words & _LOWER) >> _ONE) + np.uint64(first), times)
+        return _List(((words & HALF) >> ONE) + np.uint64(first), times)
 
     def _cut(self, one: _List, key: Key) -> int:
         """Return how many of a list come before a key."""
@@ -384,7 +381,7 @@ def open_holds(book: Book, account_row: int, end_position: int) -> _List:
     tables = book.tables  # once: the apply thread replaces it as a whole when tables grow
     rows = tables.reservations[: int(tables.counters[RESERVATION_HIGH])]
     accounts = rows[:, ROWS]
-    ours = (accounts & _LOWER == account_row) | (accounts >> _HALF_BITS == account_row)
+    ours = (accounts & HALF == account_row) | (accounts >> SHIFT_32 == account_row)
     found = rows[np.flatnonzero(ours & (rows[:, OPEN] != 0))]
     found = found[found[:, POSITION] < np.uint64(end_position)]
     found = found[np.lexsort((found[:, POSITION], found[:, RESERVED_AT]))]
@@ -408,9 +405,9 @@ def _passes(rows: Words, wanted: Wanted) -> npt.NDArray[np.bool_]:
     kinds = kinds_of(meta)
     passes: npt.NDArray[np.bool_] = _among(wanted.kinds or TRANSFER_KINDS)[kinds]
     if not wanted.with_refusals:
-        passes &= outcomes_of(meta) <= _EFFECT_MAX
+        passes &= outcomes_of(meta) <= LAST_EFFECTIVE
     if wanted.ledger:
-        passes &= rows[:, LEDGER] & _LOWER == wanted.ledger
+        passes &= rows[:, LEDGER] & HALF == wanted.ledger
     if wanted.codes:
         passes &= np.isin(codes_of(meta), list(wanted.codes))
     if wanted.reference is not None:

@@ -19,11 +19,19 @@ from engine.core.book import Book
 from engine.core.chains.states import Step
 from engine.core.chains.step_record import Sides
 from engine.core.id_tables import hashes_of
-from engine.core.kernel.u128 import FULL
-from engine.core.outcomes import EFFECT_MAX, Outcome
+from engine.core.kernel.constants import (
+    KIND_COMMIT,
+    KIND_CREATE_ACCOUNT,
+    KIND_EXPIRE,
+    KIND_POST,
+    KIND_REVERSE,
+    OUTCOME_SECURED,
+    STEP_RESERVE,
+)
+from engine.core.kernel.u128 import FULL, ONE, ZERO
 from engine.core.placement import hash_id
-from engine.core.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Kind, Words
-from engine.storage.compiled import entry, helper
+from engine.core.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
+from engine.storage.compiled import BYTE, HALF, LAST_EFFECTIVE, SHIFT_32, SIXTEEN_BITS, entry, helper
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import steps_of_block, steps_of_rows
 
@@ -38,23 +46,9 @@ PER_ROW_MAX: Final = 4
 NEVER_NS: Final = (1 << 63) - 1
 """The first time of a run without mentions."""
 
-_ZERO: Final = np.uint64(0)
-_ONE: Final = np.uint64(1)
-_BYTE: Final = np.uint64(0xFF)
-_OUTCOME_MASK: Final = np.uint64(0xFFFF)
-_EFFECT_MAX: Final = np.uint64(EFFECT_MAX)
 _CONFLICT_MIN: Final = np.uint64(10)
 _CONFLICT_MAX: Final = np.uint64(39)
-_STEP_RESERVE: Final = np.uint64(Step.RESERVE)
-_SECURED: Final = np.uint64(Outcome.SECURED)
-_POST: Final = np.uint64(Kind.POST)
-_COMMIT: Final = np.uint64(Kind.COMMIT)
-_REVERSE: Final = np.uint64(Kind.REVERSE)
-_EXPIRE: Final = np.uint64(Kind.EXPIRE)
-_CREATE_ACCOUNT: Final = np.uint64(Kind.CREATE_ACCOUNT)
 UPPER: Final = np.uint64(0xFFFFFFFF00000000)
-_LOWER: Final = np.uint64(0xFFFFFFFF)
-_HALF_BITS: Final = np.uint64(32)
 _OF_REFERENCE: Final = np.uint64(REFERENCES)
 _OF_ACCOUNT_REFERENCE: Final = np.uint64(ACCOUNT_REFERENCES)
 _OF_ACCOUNT: Final = np.uint64(ACCOUNTS)
@@ -111,31 +105,31 @@ def _collect(
     local = len(rows) - len(sides)
     for at in range(len(rows)):
         meta = rows[at, 15]
-        kind, outcome = (meta >> KIND_SHIFT) & _BYTE, (meta >> OUTCOME_SHIFT) & _OUTCOME_MASK
-        took_effect = outcome != _ZERO and outcome <= _EFFECT_MAX
-        place = (first_offset + np.uint64(at)) << _ONE
+        kind, outcome = (meta >> KIND_SHIFT) & BYTE, (meta >> OUTCOME_SHIFT) & SIXTEEN_BITS
+        took_effect = outcome != ZERO and outcome <= LAST_EFFECTIVE
+        place = (first_offset + np.uint64(at)) << ONE
         booked_ns = times[at] if len(times) else rows[at, 13]
-        has_reference = rows[at, 10] | rows[at, 11] != _ZERO
-        if kind == _CREATE_ACCOUNT:
+        has_reference = rows[at, 10] | rows[at, 11] != ZERO
+        if kind == KIND_CREATE_ACCOUNT:
             if has_reference and took_effect:
                 seeded = seed ^ _OF_ACCOUNT_REFERENCE
-                count = _add(mentions, mentioned_ns, count, rows[at, 10:12], seeded, place | _ONE, booked_ns)
+                count = _add(mentions, mentioned_ns, count, rows[at, 10:12], seeded, place | ONE, booked_ns)
             continue
-        if kind == _EXPIRE:  # its id is the reservation's
+        if kind == KIND_EXPIRE:  # its id is the reservation's
             count = _add(mentions, mentioned_ns, count, rows[at, 0:2], seed ^ _OF_FOLLOWED, place, booked_ns)
             continue
         is_anothers = _CONFLICT_MIN <= outcome <= _CONFLICT_MAX  # what the id names is another transfer
-        if kind == _ZERO or kind > _REVERSE or is_anothers or FULL in (rows[at, 2], rows[at, 4]):
+        if kind == ZERO or kind > KIND_REVERSE or is_anothers or FULL in (rows[at, 2], rows[at, 4]):
             continue
-        if kind >= _COMMIT:
+        if kind >= KIND_COMMIT:
             count = _add(mentions, mentioned_ns, count, rows[at, 8:10], seed ^ _OF_FOLLOWED, place, booked_ns)
-        if meta >> STEP_SHIFT == _STEP_RESERVE and outcome == _SECURED:
+        if meta >> STEP_SHIFT == STEP_RESERVE and outcome == OUTCOME_SECURED:
             continue  # what ends it comes later
         if has_reference:
-            entry_word = place | (_ONE if at < local or told[at - local] else _ZERO)
+            entry_word = place | (ONE if at < local or told[at - local] else ZERO)
             seeded = seed ^ _OF_REFERENCE
             count = _add(mentions, mentioned_ns, count, rows[at, 10:12], seeded, entry_word, booked_ns)
-        if took_effect and kind in (_POST, _COMMIT, _REVERSE):
+        if took_effect and kind in (KIND_POST, KIND_COMMIT, KIND_REVERSE):
             continue
         for side in range(2):
             if at < local or np.uint64(sides[at - local, side]) == group:
@@ -166,21 +160,21 @@ class Mentions(NamedTuple):
     def picked(self, name: np.uint64) -> "Mentions":
         """Return those of a hashed name, of mentions in the order of the journal."""
         # Half of each word, where it lies: without an array in between this takes a seventh of the time.
-        chosen = np.flatnonzero(self.words.view("<u4")[1::2] == np.uint32(name >> _HALF_BITS))
+        chosen = np.flatnonzero(self.words.view("<u4")[1::2] == np.uint32(name >> SHIFT_32))
         return Mentions(self.words[chosen], self.times[chosen])._by_time()
 
     def _by_time(self) -> "Mentions":
         """Return what lies by hash and offset by hash, time and offset: the same, but for what other groups decided
         earlier."""
         words, times = self
-        if not ((times[1:] < times[:-1]) & (words[1:] >> _HALF_BITS == words[:-1] >> _HALF_BITS)).any():
+        if not ((times[1:] < times[:-1]) & (words[1:] >> SHIFT_32 == words[:-1] >> SHIFT_32)).any():
             return self
-        order = np.lexsort((words & _LOWER, times, words >> _HALF_BITS))
+        order = np.lexsort((words & HALF, times, words >> SHIFT_32))
         return Mentions(words[order], times[order])
 
 
 def _offsets_in(words: U64Array) -> U64Array:
-    return (words & _LOWER) >> _ONE
+    return (words & HALF) >> ONE
 
 
 def stretch_of(words: U64Array, name: np.uint64) -> slice:
@@ -190,7 +184,7 @@ def stretch_of(words: U64Array, name: np.uint64) -> slice:
         return slice(0, 0)
     end, step = first, _PAGE_WORDS
     while end < len(words):  # few have many
-        more = int(words[end : end + step].searchsorted(name | _LOWER, "right"))
+        more = int(words[end : end + step].searchsorted(name | HALF, "right"))
         end += more
         if more < step:
             break

@@ -17,8 +17,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.kernel.tables import prefetch
+from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.records import Words
-from engine.storage.compiled import entry, helper
+from engine.storage.compiled import HALF, SHIFT_32, entry, helper
 from engine.storage.reading_ahead import fetched
 from engine.storage.views.tail import Movements
 
@@ -112,10 +113,6 @@ def _range_of(sections: Sections, accounts_section: int, account: int) -> tuple[
     return start, end
 
 
-_HALF_BITS: Final = np.uint64(32)
-_HALF: Final = np.uint64(0xFFFFFFFF)
-_ZERO: Final = np.uint64(0)
-_ONE: Final = np.uint64(1)
 _AHEAD: Final = 24
 """So many entries before its amount is added up, it is fetched."""
 _DIGIT_BITS: Final = 11
@@ -152,7 +149,7 @@ def _by_time(keys: U64Array, times: U64Array) -> tuple[U64Array, U64Array]:
     left = np.empty((_SORTED_APART_MAX, 2), np.int64)
     found = _insert_by_time(moved, their_times, left)
     if found < 0:
-        in_order = np.lexsort((times, keys >> _HALF_BITS))  # it is stable
+        in_order = np.lexsort((times, keys >> SHIFT_32))  # it is stable
         return keys[in_order], times[in_order]
     for start, end in left[:found].tolist():
         order = np.argsort(their_times[start:end], kind="stable")
@@ -166,8 +163,8 @@ def _insert_by_time(keys: U64Array, times: U64Array, left: npt.NDArray[np.int64]
     sorted: (first, end) of each. Return how many these are, -1 if too many."""
     count, start = 0, 0
     while start < len(keys):
-        account, end, moves_left = keys[start] >> _HALF_BITS, start + 1, _MOVES_MIN
-        while end < len(keys) and keys[end] >> _HALF_BITS == account:
+        account, end, moves_left = keys[start] >> SHIFT_32, start + 1, _MOVES_MIN
+        while end < len(keys) and keys[end] >> SHIFT_32 == account:
             if moves_left > 0:
                 key, time, at = keys[end], times[end], end
                 while at > start and times[at - 1] > time:
@@ -188,9 +185,9 @@ def _insert_by_time(keys: U64Array, times: U64Array, left: npt.NDArray[np.int64]
 @entry("void(u4[::1], u4[::1], u8[::1])")
 def _make_keys(debited: U32Array, credited: U32Array, keys: U64Array) -> None:
     for number in range(len(debited)):
-        low = np.uint64(number) << _ONE
-        keys[2 * number] = (np.uint64(credited[number]) << _HALF_BITS) | low
-        keys[2 * number + 1] = (np.uint64(debited[number]) << _HALF_BITS) | low | _ONE
+        low = np.uint64(number) << ONE
+        keys[2 * number] = (np.uint64(credited[number]) << SHIFT_32) | low
+        keys[2 * number + 1] = (np.uint64(debited[number]) << SHIFT_32) | low | ONE
 
 
 @entry("void(u8[::1], u8, i8[::1], u8[::1])")
@@ -211,15 +208,15 @@ def _sort_by_digit(keys: U64Array, shift: np.uint64, starts: npt.NDArray[np.int6
 
 def _of_accounts_with(differ: npt.NDArray[np.bool_], keys: U64Array, movements: Movements) -> npt.NDArray[np.bool_]:
     """Return which entries, by their keys, are of accounts with one of the movements that `differ`."""
-    accounts = np.zeros(int(keys[-1] >> _HALF_BITS) + 1, np.bool_)
+    accounts = np.zeros(int(keys[-1] >> SHIFT_32) + 1, np.bool_)
     accounts[movements.debited[differ]] = True
     accounts[movements.credited[differ]] = True
-    found: npt.NDArray[np.bool_] = accounts[(keys >> _HALF_BITS).astype(np.int64)]
+    found: npt.NDArray[np.bool_] = accounts[(keys >> SHIFT_32).astype(np.int64)]
     return found
 
 
 def _movement_of(keys: U64Array) -> npt.NDArray[np.int64]:
-    return ((keys & _HALF) >> _ONE).astype(np.int64)
+    return ((keys & HALF) >> ONE).astype(np.int64)
 
 
 def _sections(keys: U64Array, movements: Movements, order: int) -> Sections:
@@ -249,12 +246,12 @@ def _list_entries(keys: U64Array, offsets: U32Array, accounts: U32Array, starts:
     """Write the entries, and for each account its number and its first entry; return how many accounts there are."""
     count = 0
     for at in range(len(keys)):
-        account = np.uint32(keys[at] >> _HALF_BITS)
+        account = np.uint32(keys[at] >> SHIFT_32)
         if count == 0 or accounts[count - 1] != account:
             accounts[count], starts[count] = account, np.uint32(at)
             count += 1
-        low = keys[at] & _HALF
-        entries[at] = np.uint32((np.uint64(offsets[np.int64(low >> _ONE)]) << _ONE) | (low & _ONE))
+        low = keys[at] & HALF
+        entries[at] = np.uint32((np.uint64(offsets[np.int64(low >> ONE)]) << ONE) | (low & ONE))
     starts[count] = np.uint32(len(keys))
     return count
 
@@ -279,12 +276,12 @@ def _add_up(
 ) -> None:
     for number in range(len(summed)):
         start, end = np.int64(starts[summed[number]]), np.int64(starts[summed[number] + 1])
-        debits_low = debits_high = credits_low = credits_high = _ZERO
+        debits_low = debits_high = credits_low = credits_high = ZERO
         for at in range(start, end):
             if at + _AHEAD < len(keys):
-                prefetch(amounts, np.int64((keys[at + _AHEAD] & _HALF) >> _ONE), 0)
-            movement = np.int64((keys[at] & _HALF) >> _ONE)
-            debited = _ZERO - (keys[at] & _ONE)  # a mask: which side it is cannot be guessed, so nothing branches
+                prefetch(amounts, np.int64((keys[at + _AHEAD] & HALF) >> ONE), 0)
+            movement = np.int64((keys[at] & HALF) >> ONE)
+            debited = ZERO - (keys[at] & ONE)  # a mask: which side it is cannot be guessed, so nothing branches
             low, high = amounts[movement, 0], amounts[movement, 1]
             debits_low += low & debited
             debits_high += (high & debited) + np.uint64(debits_low < low & debited)

@@ -10,19 +10,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.records import RECORD_WORDS, Words
-from engine.storage.compiled import entry
+from engine.storage.compiled import HALF, SHIFT_32, entry
 from engine.storage.journal.journal import Journal
-from engine.storage.views.answers import (
-    TIME_MAX,
-    Asked,
-    Basis,
-    Covered,
-    Page,
-    Posted,
-    Resume,
-    Seen,
-    posted_of,
-)
+from engine.storage.views.answers import TIME_MAX, Asked, Basis, Covered, Page, Posted, Resume, Seen, posted_of
 from engine.storage.views.run import (
     BOOKED,
     ENTRIES_PER_SUM,
@@ -101,9 +91,6 @@ def fetch(journal: Journal, first_position: int, entries: U32Array, basis: Basis
 
 # Adding up one account's entries: stored sums, amounts, and rows of the journal.
 
-_HALF: Final = np.uint64(0xFFFFFFFF)
-_HALF_BITS: Final = np.uint64(32)
-
 
 class Sums:
     """Adds up stored sums, amounts, and journal rows, which are fetched together at the end."""
@@ -130,7 +117,7 @@ class Sums:
     def add_amounts(self, amounts: Words, side: int) -> None:
         """Add amounts, shape (n, 2), to debits (0) or credits (1)."""
         for word in range(2):
-            halves = int((amounts[:, word] & _HALF).sum()), int((amounts[:, word] >> _HALF_BITS).sum())
+            halves = int((amounts[:, word] & HALF).sum()), int((amounts[:, word] >> SHIFT_32).sum())
             self._posted[side] += (halves[0] + (halves[1] << 32)) << (64 * word)
 
     def total(self, journal: Journal) -> Posted:

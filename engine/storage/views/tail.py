@@ -14,15 +14,14 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.book import Book
-from engine.core.chains.states import Step
 from engine.core.chains.step_record import Sides
+from engine.core.kernel.constants import KIND_COMMIT, KIND_POST, KIND_REVERSE, STEP_RESERVE
 from engine.core.kernel.securing import transit_high
 from engine.core.kernel.tables import find_hashed, prefetch
-from engine.core.kernel.u128 import FULL
-from engine.core.outcomes import EFFECT_MAX
+from engine.core.kernel.u128 import FULL, ONE, ZERO
 from engine.core.placement import hash_id
-from engine.core.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Kind, Words
-from engine.storage.compiled import entry, helper
+from engine.core.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
+from engine.storage.compiled import BYTE, LAST_EFFECTIVE, SIXTEEN_BITS, entry, helper
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import booked_times, sides_of_block
 from engine.storage.views.mentions import NEVER_NS, Mentions, MentionTail
@@ -30,15 +29,6 @@ from engine.storage.views.mentions import NEVER_NS, Mentions, MentionTail
 RUN_ROWS: Final = 1 << 19
 """Journal rows of one run; the tail takes 12 MiB when full."""
 
-_BYTE: Final = np.uint64(0xFF)
-_OUTCOME_MASK: Final = np.uint64(0xFFFF)
-_EFFECT_MAX: Final = np.uint64(EFFECT_MAX)
-_ZERO: Final = np.uint64(0)
-_POST: Final = np.uint64(Kind.POST)
-_COMMIT: Final = np.uint64(Kind.COMMIT)
-_REVERSE: Final = np.uint64(Kind.REVERSE)
-_STEP_RESERVE: Final = np.uint64(Step.RESERVE)
-_ONE: Final = np.uint64(1)
 _LEDGER_MASK: Final = np.uint64(0xFFFFFFFF)
 _ROW_MASK: Final = np.uint64(0xFFFFFFFF)
 _AHEAD: Final = 32
@@ -112,8 +102,8 @@ def _fetch_accounts(
     for at in range(first, end):
         for word in (2, 4):
             slot = slots[hash_id(rows[at, word], rows[at, word + 1], seed) & mask]
-            if slot != _ZERO:
-                prefetch(accounts, np.int64((slot & _ROW_MASK) - _ONE), 0)
+            if slot != ZERO:
+                prefetch(accounts, np.int64((slot & _ROW_MASK) - ONE), 0)
 
 
 @entry(
@@ -153,10 +143,10 @@ def _collect(
     for at in range(len(rows)):
         if at % _AHEAD == 0:
             _fetch_accounts(slots, accounts, seed, rows, at, min(at + _AHEAD, len(rows)))
-        kind = (rows[at, 15] >> KIND_SHIFT) & _BYTE
-        outcome = (rows[at, 15] >> OUTCOME_SHIFT) & _OUTCOME_MASK
-        moves = kind in (_POST, _COMMIT, _REVERSE) and rows[at, 15] >> STEP_SHIFT != _STEP_RESERVE
-        if not moves or outcome == _ZERO or outcome > _EFFECT_MAX:
+        kind = (rows[at, 15] >> KIND_SHIFT) & BYTE
+        outcome = (rows[at, 15] >> OUTCOME_SHIFT) & SIXTEEN_BITS
+        moves = kind in (KIND_POST, KIND_COMMIT, KIND_REVERSE) and rows[at, 15] >> STEP_SHIFT != STEP_RESERVE
+        if not moves or outcome == ZERO or outcome > LAST_EFFECTIVE:
             continue
         debit_side = np.uint64(sides[at - local, 0]) if at >= local else group
         credit_side = np.uint64(sides[at - local, 1]) if at >= local else group
@@ -166,12 +156,12 @@ def _collect(
         credit = _account(slots, accounts, seed, rows[at], 4, credit_side, group)
         if debit < 0 or credit < 0:
             return -1
-        if kind == _REVERSE:
+        if kind == KIND_REVERSE:
             debit, credit = credit, debit
         offsets[count] = first_offset + np.uint64(at)
         debited[count], credited[count] = debit, credit
         amounts[count, 0], amounts[count, 1] = rows[at, 6], rows[at, 7]
-        dated[count] = rows[at, 12] != _ZERO
+        dated[count] = rows[at, 12] != ZERO
         booked_ns[count] = times[at] if len(times) else rows[at, 13]
         late[count] = booked_ns[count] != rows[at, 13]
         value_ns[count] = rows[at, 12] if dated[count] else booked_ns[count]
