@@ -157,7 +157,8 @@ def _in_the_way(group: GroupDescription) -> Iterator[str]:
     silent = [one for one in deciding if not any(each.version for each in group.replicas if each.replica == one)]
     if silent and 2 * (len(deciding) - len(silent) - 1) <= len(deciding):
         who = f"{' and '.join(silent)} {'is' if len(silent) == 1 else 'are'} silent"
-        yield f"{name} would stop with one more replica down, as {who}: start that first"
+        stops = "would stop with one more replica down" if 2 * len(silent) < len(deciding) else "has no majority"
+        yield f"{name} {stops}, as {who}: start that first"
     elif not group.leader and not any(one.HasField("standby") for one in group.replicas):
         yield f"nobody leads {name}: see `posting-engine describe`"
     for one in group.replicas:

@@ -33,6 +33,7 @@ SILENT: dict[str, Any] = {"version": ""}
         (group({}, {}), ""),
         (group({}, {}, {}, {}, SILENT), ""),
         (group({}, {}, SILENT), "would stop with one more replica down, as c is silent: start that first"),
+        (group({}, SILENT, SILENT, leader=""), "has no majority, as b and c are silent"),
         (group({}, {}, {}, leader=""), "nobody leads group 0"),
         (group({}, {"damage": "a block is damaged"}, {}), "`posting-engine replace --group 0 --replica b`"),
         (group(*[{"standby": {}}] * 3, leader=""), ""),

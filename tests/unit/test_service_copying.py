@@ -109,6 +109,22 @@ async def test_a_copy_survives_what_is_no_block_and_is_not_near_while_nobody_ans
     assert (failed, seen) == ([], [(False, 0), (True, 0), (False, 0), (False, 0), (False, 0)])
 
 
+async def test_the_estimate_leaves_out_how_long_nobody_answered(tmp_path: Path) -> None:
+    async def read(_: Place) -> Copied:
+        return Copied(b"", 1005)
+
+    head = SimpleNamespace(log_index=5, next_position=50)
+    machine = SimpleNamespace(book=SimpleNamespace(is_copied=True), head=head)
+    replica: Any = SimpleNamespace(place=SimpleNamespace(config=splitting(tmp_path), group=1), machine=machine)
+    log: Any = SimpleNamespace()
+    copy = Copying(replica, log, read)
+    copy._begun_s -= 3600
+    await copy._step()
+    head.log_index = 505
+    copy._note(5, 1005)
+    assert int(log.copying.split()[-2]) < 3600
+
+
 def test_what_is_sound_before_a_damaged_block_is_taken() -> None:
     replica: Any = None
     copy = Copying(replica, replica, replica)

@@ -155,6 +155,8 @@ class Copying:
         if found.path and not head.log_index:
             path = (*found.path, self._replica.place.group)
             await asyncio.shield(self._replica.applier.run(lambda: machine.begin_as(path)))
+        if not self._records:  # how long it took to be answered at all says nothing of the rest
+            self._begun_s = time.monotonic()
         new = self._cut_off(found.data)
         is_far = len(found.data) > NEAR_BYTES or len(new) > PART_BLOCKS
         share = self._share_at(head.log_index, found.saved_log_index, is_far=is_far and not self.hurries)
