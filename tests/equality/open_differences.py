@@ -29,5 +29,7 @@ OPEN = (
         is_astray=True,
     ),
     Open("a-refusal-is-listed-where-it-follows"),
+    Open("a-bucket-balances-what-another-owes"),
+    Open("an-overdraft-is-balanced-from-another-group"),
     Open("a-batch-is-booked-in-its-order"),
 )
