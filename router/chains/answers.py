@@ -1,6 +1,6 @@
 """What a batch's rows got: outcomes, faults, or a placement that was too old."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -65,16 +65,9 @@ class BatchAnswers:
 
     def take_over(self, rows: Rows, again: "BatchAnswers") -> None:
         """Take over what a later run did for some of these rows."""
-        self.results[rows] = again.results
-        for row in rows.tolist() if self.faults else ():
-            self.faults.pop(row, None)
-        self.results["flags"][[row for row in rows.tolist() if row in self.begun]] &= ~np.uint16(ResultFlag.REPLAYED)
-        self.begun |= {int(rows[at]) for at in again.begun}
-        self.recorded |= {int(rows[at]) for at in again.recorded}
-        self._note(rows, again.faults.items())
-        self.stale = rows[again.stale].tolist()
-        for group, log_index in again.log_indexes.items():
-            self.note_log_index(group, log_index)
+        begun, self.stale = [row for row in rows.tolist() if row in self.begun], []
+        self.take_apart(rows, again)
+        self.results["flags"][begun] &= ~np.uint16(ResultFlag.REPLAYED)
 
     def take_apart(self, rows: Rows, other: "BatchAnswers") -> Rows:
         """Take over what a run of its own did for some rows; return those with which it is not done, by their places
@@ -86,8 +79,7 @@ class BatchAnswers:
         self.recorded |= {int(rows[at]) for at in other.recorded}
         self._note(rows, other.faults.items())
         self.stale += rows[other.stale].tolist()
-        for group, log_index in other.log_indexes.items():
-            self.note_log_index(group, log_index)
+        self.note_log_indexes(other.log_indexes)
         done = other.results["outcome"] != 0
         done[[*other.faults, *other.stale]] = True
         undone: Rows = np.flatnonzero(~done)
@@ -129,14 +121,12 @@ class BatchAnswers:
         self.stale += rows[run.stale].tolist()
         self.begun |= {int(rows[at]) for at in run.stale if run.is_begun(at)}
         self.recorded |= {int(rows[at]) for at in (*run.stale, *run.individual) if run.is_on_record(at)}
-        for group, log_index in run.log_indexes.items():
-            self.note_log_index(group, log_index)
+        self.note_log_indexes(run.log_indexes)
 
     def take_lone(self, row: int, run: LoneRun, decider: int) -> None:
         """Take over that a transfer by itself took effect."""
         self.results[row] = (run.position, run.timestamp, Outcome.POSTED, 0, decider)
-        for group, log_index in run.log_indexes.items():
-            self.note_log_index(group, log_index)
+        self.note_log_indexes(run.log_indexes)
 
     def take_individual(self, rows: Rows, driven: IndividualChain, logged: ChainState, *, replayed: bool) -> None:
         """Take the answer of one chain over; `replayed`: whatever its own steps say."""
@@ -149,8 +139,7 @@ class BatchAnswers:
             known = replayed or driven.replayed or logged.chain.digest != own.digest  # posted under another plan
             results["flags"] = ResultFlag.REPLAYED if known else 0
         self.results[rows] = _conflicts_unstored(results)
-        for group, log_index in driven.log_indexes.items():
-            self.note_log_index(group, log_index)
+        self.note_log_indexes(driven.log_indexes)
 
     def take_burned(self, rows: Rows, burned: Chain, reply: Reply) -> None:
         """Say where and when the new legs of a chain that met a known id were refused."""
@@ -166,11 +155,11 @@ class BatchAnswers:
 
     def fail(self, rows: Rows, fault: Fault) -> None:
         """Let rows have a fault, or be stale if that is what it says."""
+        self.results[rows] = no_results(len(rows))
         if fault.reason == Reason.PLACEMENT_STALE:
             self.stale += rows.tolist()
-            return
-        self.results[rows] = no_results(len(rows))
-        self._note(rows, ((at, fault) for at in range(len(rows))))
+        else:
+            self._note(rows, ((at, fault) for at in range(len(rows))))
 
     def fail_all(self, rows: Rows, failed: CallFailed) -> None:
         """Let rows have the fault of a call."""
@@ -186,6 +175,11 @@ class BatchAnswers:
         """Note that a group's outcomes are applied at this log index, or earlier; 0: none was told."""
         if log_index:
             self.log_indexes[group] = max(log_index, self.log_indexes.get(group, 0))
+
+    def note_log_indexes(self, by_group: Mapping[int, int]) -> None:
+        """The same of several groups."""
+        for group, log_index in by_group.items():
+            self.note_log_index(group, log_index)
 
 
 def _conflicts_unstored(results: Results) -> Results:

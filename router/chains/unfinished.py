@@ -242,5 +242,4 @@ def _take_over(result: BatchAnswers, row: int, left: Left) -> None:
     else:
         result.results[row] = answers.results[left.row]
         result.results["flags"][row] |= ResultFlag.REPLAYED if left.is_told else 0
-        for group, log_index in answers.log_indexes.items():
-            result.note_log_index(group, log_index)
+        result.note_log_indexes(answers.log_indexes)

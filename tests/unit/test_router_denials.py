@@ -212,5 +212,18 @@ def test_what_is_on_record_is_denied_by_no_later_placement() -> None:
     assert [_told(answers.faults[row]) for row in (1, 2)] == [(1, Logged.NO), (2, Logged.UNKNOWN)]
 
 
+def test_what_is_to_be_placed_anew_has_not_the_outcome_of_another_transfer_with_its_id() -> None:
+    async def work() -> None:
+        cluster = Cluster()
+        for rows in (row("t1", debit=B2, credit=B1), SINGLE):
+            await cluster.post(rows)
+        said = [None, CallFailed(stale_placement("some accounts are about to move"))]
+        cluster.ways[0].says = lambda step, _: said.pop(0) if step is Step.RESERVE else None
+        answers = await cluster.post(SINGLE)
+        assert (answers.stale, answers.results["outcome"].tolist()) == ([0], [0])
+
+    run(work())
+
+
 def _told(fault: Fault) -> tuple[int | None, Logged]:
     return fault.item, fault.logged
