@@ -12,9 +12,9 @@ since: sent again, that is posted.
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 import numpy as np
 
@@ -26,9 +26,8 @@ from engine.rpc.faults import MILLISECOND_NS, CallFailed
 from engine.service.background import begun, ended
 from engine.service.recovery.worker import OpenChain
 from engine.service.replica import Replica
-from engine.service.reused_ids.worker import IDS_MAX
+from engine.service.reused_ids.worker import IDS_MAX, Groups
 from engine.storage.chains.refused import DECIDER, POSITION, Places, RefusedSteps
-from postingengine.v1.transfer_pb2 import StoredTransfer
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -38,16 +37,6 @@ DRIVEN_MAX: Final = 512
 JOB_CHAINS_MAX: Final = 64
 """Read by one job of the apply thread."""
 _FOLLOWED: Final = slice(64, 80)
-
-
-class Groups(Protocol):
-    """The other groups. Both may raise `CallFailed`."""
-
-    async def find_ids(self, other: int, ids: Words) -> Sequence[int]:
-        """Ask a group which of the ids, at most `IDS_MAX`, it may have."""
-
-    async def transfers(self, group: int, ids: Sequence[bytes]) -> dict[bytes, StoredTransfer]:
-        """Read transfers of a group; those that it has."""
 
 
 class Refusals:

@@ -5,15 +5,17 @@ keep nobody waiting. All who wait are looked after together: one job of the appl
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.rpc.faults import CallFailed, deadline_passed, time_to_answer_s
+from engine.service.writing.applier import Applier
 from engine.storage.chains.open_chains import OpenAt, OpenChain
+from engine.storage.state_machine import StateMachine
 
 # When chains between groups that somebody waits for are driven on, rather than left to the router that began them.
 #
@@ -51,8 +53,6 @@ class Patience:
         return waited_for[due]
 
 
-T = TypeVar("T")
-
 LOOK_EVERY_S: Final = 0.002
 """Between two looks at what is open still."""
 DRIVE_EVERY_S: Final = 0.05
@@ -65,23 +65,6 @@ _UNDER_WAY: Final = (
     "this depends on a transfer between groups that is under way, and {} not said how it ended: ask again later, or "
     "read stale"
 )
-
-
-class Machine(Protocol):
-    """Whose chains they are."""
-
-    def still_open(self, chains: OpenAt) -> npt.NDArray[np.bool_]:
-        """Tell which chains are open still. On the apply thread."""
-
-    def opened_at(self, found: OpenAt, count: int) -> list[OpenChain]:
-        """Return the chains of what is open still, at most `count`. On the apply thread."""
-
-
-class Runner(Protocol):
-    """The apply thread."""
-
-    def run(self, job: Callable[[], T]) -> Awaitable[T]:
-        """Run a job there."""
 
 
 class _Waiting:
@@ -97,7 +80,7 @@ class _Waiting:
 class ChainsEnded:
     """Waits until chains have ended. On the event loop's thread."""
 
-    def __init__(self, machine: Machine, applier: Runner, now_ns: Callable[[], int]) -> None:
+    def __init__(self, machine: StateMachine, applier: Applier, now_ns: Callable[[], int]) -> None:
         """`now_ns` is the group's clock."""
         self._machine, self._applier, self._now_ns = machine, applier, now_ns
         self._patience = Patience()
