@@ -2,10 +2,13 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextvars import copy_context
 from typing import Any
 
 import pytest
 
+from engine.core.settings_change import CutSlots, decode_change
+from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from router.split.rebalancing import Rebalancing
 from router.split.splitting import Splitting
 from tests.equality.acts import read_lines
@@ -58,6 +61,37 @@ def test_a_freeze_is_not_answered_before_the_new_group_has_it() -> None:
     after = f"{freeze}wait 6\n{freeze}post h hot 1 id=in"
     told = answers("split hot", lambda one: grows_before(one, "MakeBuckets", 0), after)
     assert told == ["no answer: FATE_UNKNOWN", "", "ACCOUNT_UPDATED", "CREDIT_ACCOUNT_FROZEN"]
+
+
+@pytest.mark.parametrize(("forgets", "outcome"), [(False, "POSTED"), (True, "ACCOUNT_IN_ANOTHER_GROUP")])
+def test_who_awaits_a_cut_reserves_nothing_that_the_source_would_refuse(forgets: bool, outcome: str) -> None:
+    """A payment comes just before the cut, and its decision behind it. That its group forgets is a planted fault."""
+    paying = list[asyncio.Future[list[str]]]()
+
+    async def pays_before_the_cut(one: Cluster) -> None:
+        call, payer, is_cut = one.wire.call, one.nodes[1].replica, asyncio.Event()
+
+        async def ordered(caller: str, address: str, method: str, request: bytes, *more: Any) -> bytes:
+            change = method.endswith("ChangeLedgers") and ChangeLedgersRequest.FromString(request).change
+            if change and isinstance(decode_change(change), CutSlots) and not paying:
+                if forgets:
+                    payer.machine.book.awaited = None
+                    payer.chain_pause.resume()
+                paying.append(outside.run(asyncio.ensure_future, Player(one).play_on(read_lines("post b h 5 id=t"))))
+                await asyncio.sleep(0.05)
+                answer = await call(caller, address, method, request, *more)
+                is_cut.set()
+                return answer
+            if method.endswith("Step") and address == one.nodes[0].address:
+                await is_cut.wait()
+            return await call(caller, address, method, request, *more)
+
+        one.wire.call, outside = ordered, copy_context()
+        await one.grow()
+        await paying[0]
+
+    answers("", pays_before_the_cut, "")
+    assert paying[0].result()[0].removesuffix(LATE) == outcome
 
 
 @pytest.mark.long

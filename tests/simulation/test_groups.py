@@ -17,10 +17,9 @@ FOCUS = {
     "plan-not-checked": "bodies",
     "tombstone-skipped": "refusals",
     "accounts-move-at-once": "growth",
-    "cut-not-awaited": "growth",
     "old-places-kept": "growth",
 }
-FIRST_SEED = {"worker-does-not-ask": 3, "cut-not-awaited": 49, "old-places-kept": 2}
+FIRST_SEED = {"worker-does-not-ask": 3, "old-places-kept": 2}
 """Of those that find it, where it is not the first."""
 
 

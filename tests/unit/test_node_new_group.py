@@ -176,22 +176,24 @@ async def test_what_goes_to_a_group_that_may_have_given_accounts_away_waits_unti
         await begins(0, 2)
     await begins(3, 2)
     await begins(0, 3)  # by a router that knows more
-    asked, says = list[tuple[int, Change]](), [unavailable(Reason.NOT_READY, "accounts are just moving"), None]
+    asked, unasked = list[tuple[int, Change]](), unavailable(Reason.GROUP_UNKNOWN, "the own cluster.yml lacks it")
+    says = [unavailable(Reason.NOT_READY, "accounts are just moving"), unasked, None]
 
     async def ask(group: int, change: Change) -> Fault | None:
         asked.append((group, change))
         return says.pop(0)
 
     replica: Any = SimpleNamespace(chain_pause=pause, place=SimpleNamespace(group=1), machine=idle, batcher=idle)
-    for is_over in (False, True):
+    for is_over in (False, False, True):
         await Asking(replica, ask).settle(Awaited(2, 0, 5))
         assert (idle.awaited is None) is is_over
-    assert asked == [(0, AwaitCut(2, is_over=True, source=0))] * 2
+    assert asked == [(0, AwaitCut(2, is_over=True, source=0))] * 3
     await begins(0, 2)
     idle.awaited = Awaited(2, 0, 6)  # announced anew since it was asked
     await give_up(replica, Awaited(2, 0, 5), "")
     assert idle.awaited == Awaited(2, 0, 6)
-    pause.await_anew()
+    pause.await_anew(60.0)
+    pause.await_anew()  # it leads again, and the patience of an earlier attempt counts no more
     assert pause.due() is None
     let_pass(PAUSE_S_MAX)
     assert pause.due() == Awaited(2, 0, 6)

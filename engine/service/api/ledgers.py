@@ -102,8 +102,7 @@ async def _await_cut(replica: Replica, change: AwaitCut, epoch: int | None, iden
         await end_attempt(replica, new, identity)
         return 0
     pause.require_free(new)
-    pause.allow(patience_ms / 1000)
-    return await await_cut(replica, new, source, identity)
+    return await await_cut(replica, new, source, identity, patience_ms / 1000)
 
 
 def _begun_ns(replica: Replica) -> int:

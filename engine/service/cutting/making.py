@@ -12,17 +12,17 @@ from typing import Final
 
 from engine.core.settings_change import AwaitCut, Awaited, Change, CutSlots, changed, encode_change
 from engine.replication.interface import NotProposed
-from engine.rpc.faults import CallFailed, Fault, Reason, overloaded
+from engine.rpc.faults import CallFailed, Fault, overloaded
 from engine.service.background import begun, ended
 from engine.service.replica import Replica
 
 
-async def await_cut(replica: Replica, new: int, source: int, identity: str) -> int:
+async def await_cut(replica: Replica, new: int, source: int, identity: str, patience_s: float) -> int:
     """Log that accounts are about to go to a new group, and return the time of that once nothing is open between this
     group and others; raises `CallFailed`. The source waits for that when it gives them away."""
     pause, is_source = replica.chain_pause, source == replica.place.group
     async with pause.logging:
-        pause.await_anew()
+        pause.await_anew(patience_s)
         if not is_source:
             await pause.begin(new)
         await replica.batcher.change(encode_change(AwaitCut(new, source=source)), identity)
@@ -142,7 +142,7 @@ class Asking:
         fault = None
         if awaited.source != self._replica.place.group:
             fault = await self._ask(awaited.source, AwaitCut(awaited.group, is_over=True, source=awaited.source))
-        if fault is None or fault.reason == Reason.GROUP_UNKNOWN:  # it has not heard of the new one
+        if fault is None:
             try:
                 await give_up(self._replica, awaited, f"group {self._replica.place.group}")
             except CallFailed as failed:

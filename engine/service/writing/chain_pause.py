@@ -124,13 +124,10 @@ class ChainPause:
         """Return the group that is to give accounts to a new one; None if the file does not say."""
         return self._sources.get(new)
 
-    def allow(self, patience_s: float) -> None:
-        """Give the attempt that begins as much time as the new group does, which has found out how slow groups are."""
-        self._times = min(max(1.0, patience_s / ASKED_S), TIMES_MAX)
-
-    def await_anew(self) -> None:
+    def await_anew(self, patience_s: float = 0.0) -> None:
         """Wait before it is asked whether what is awaited is over: it has just been announced, or this leader has taken
-        over from one that awaited it."""
+        over from one that awaited it. patience_s: of the new group, which has found out how slow groups are."""
+        self._times = min(max(1.0, patience_s / ASKED_S), TIMES_MAX)
         self._ask_from_s = asyncio.get_running_loop().time() + self._times * PAUSE_S_MAX
 
     def due(self) -> Awaited | None:

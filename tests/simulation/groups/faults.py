@@ -15,8 +15,6 @@ from engine.core.chains.step_record import StepRecord, decode_steps, join_steps,
 from engine.core.cuts import Relaid
 from engine.core.records import Kind
 from engine.service.api import stepping
-from engine.service.cutting.making import await_cut
-from engine.service.replica import Replica
 from engine.service.writing.chain_pause import ChainPause
 from engine.service.writing.step_queue import slice_steps
 from engine.storage.state_machine import StateMachine
@@ -122,19 +120,6 @@ def accounts_move_at_once() -> Iterator[None]:
         yield
 
 
-def cut_not_awaited() -> AbstractContextManager[Any]:
-    """Groups agree to wait until accounts have moved, and have forgotten it a moment later."""
-
-    async def forget(replica: Replica, new: int, source: int, identity: str) -> int:
-        since_ns = await await_cut(replica, new, source, identity)
-        if source != replica.place.group:
-            replica.machine.book.awaited = None
-            replica.chain_pause.resume()
-        return since_ns
-
-    return mock.patch("engine.service.api.ledgers.await_cut", forget)
-
-
 def old_places_kept() -> AbstractContextManager[Any]:
     """Transfers from before accounts moved are read as if these were where they had been."""
     return mock.patch.object(Relaid, "sides", lambda self, rows, positions, sides: sides)
@@ -146,6 +131,5 @@ GROUP_FAULTS: dict[str, Callable[[], AbstractContextManager[Any]]] = {
     "plan-not-checked": plan_not_checked,
     "worker-does-not-ask": worker_does_not_ask,
     "accounts-move-at-once": accounts_move_at_once,
-    "cut-not-awaited": cut_not_awaited,
     "old-places-kept": old_places_kept,
 }
