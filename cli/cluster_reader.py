@@ -73,7 +73,7 @@ class Hold(NamedTuple):
         return sorted({self.own.decider, *(one.group for one in self.parts)})
 
 
-class Crossing(NamedTuple):
+class Transaction(NamedTuple):
     """A transfer between groups, or several linked ones, on its way."""
 
     parts: list[OpenChain]
@@ -104,9 +104,9 @@ def holds_of(found: Iterable[OpenReservation]) -> list[Hold]:
     return [Hold(parts) for parts in _by_id(found)]
 
 
-def crossings_of(found: Iterable[OpenChain]) -> list[Crossing]:
+def transactions_of(found: Iterable[OpenChain]) -> list[Transaction]:
     """Return what is on its way, oldest first."""
-    return [Crossing(parts) for parts in _by_id(found)]
+    return [Transaction(parts) for parts in _by_id(found)]
 
 
 def oldest(limit: int, found: Iterable[Entry]) -> tuple[list[Entry], bool]:
@@ -321,7 +321,7 @@ def reader_of(server: Server, routers: Mapping[str, bool] | None = None) -> Clus
 # The connection of commands that need every group, such as jobs: a node that knows one of several is refused.
 
 
-class WholeServer(Server):
+class AllGroupsServer(Server):
     """As `Server`, but that its first question finds out whom it asks: a part of the accounts would look like all."""
 
     _is_known = False

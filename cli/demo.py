@@ -36,12 +36,7 @@ from cli.server import Server, require_complete
 from engine.config import ClusterConfig
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode, require
-from postingengine.v1.admin_service_pb2 import (
-    DescribeClusterRequest,
-    GroupDescription,
-    ReplicaDescription,
-    ReplicaRole,
-)
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription, ReplicaDescription, ReplicaRole
 
 # A cluster for the demonstration: `posting-engine up` in a folder of its own, its leader killed, stopped clean.
 

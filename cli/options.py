@@ -12,7 +12,7 @@ import click
 import grpc
 
 from cli.cluster.cluster_file import FILE_NAME, LEDGER_PATTERN, REPLICA_NAMES, config_of
-from cli.cluster_reader import ReadingServer, WholeServer, cluster_reader
+from cli.cluster_reader import AllGroupsServer, ReadingServer, cluster_reader
 from cli.names import TYPED
 from cli.output import member_sentences
 from cli.security.credentials import shown_to
@@ -227,7 +227,7 @@ def with_server(command: Command) -> Command:
 
 def with_router(command: Command) -> Command:
     """As `with_server`, for a command that needs every group: a node that knows one of several is refused."""
-    return _connected(command, lambda target: target.connect(WholeServer))
+    return _connected(command, lambda target: target.connect(AllGroupsServer))
 
 
 def with_server_to_read(command: Command) -> Command:

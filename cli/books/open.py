@@ -7,7 +7,16 @@ import click
 
 from cli.books.reconcile import is_move
 from cli.books.transfers import found_transfers, transfer_json
-from cli.cluster_reader import DECISIONS, ClusterReader, Crossing, Hold, committed_of, crossings_of, holds_of, is_over
+from cli.cluster_reader import (
+    DECISIONS,
+    ClusterReader,
+    Hold,
+    Transaction,
+    committed_of,
+    holds_of,
+    is_over,
+    transactions_of,
+)
 from cli.options import ID, stale_option, with_cluster, with_server_to_read
 from cli.output import json_option, print_json, print_table, say
 from cli.server import (
@@ -77,12 +86,12 @@ def open_reservations(cluster: ClusterReader, limit: int, as_json: bool) -> None
         say_more(limit)
     if as_json:
         missing = [{"missing": missing_json(one)} for one in cluster.missing]
-        told = [*map(_chain_json, crossings_of(found.chains)), *map(_json, holds_of(found.reservations))]
+        told = [*map(_chain_json, transactions_of(found.chains)), *map(_json, holds_of(found.reservations))]
         print_json([*marked(told, more_follow=found.more_follow), *missing])
     else:
         if found.chains:
-            rows = [row for one in crossings_of(found.chains) for row in _chain_rows(cluster, one)]
-            legs = [leg for one in crossings_of(found.chains) for leg in one.own.legs]
+            rows = [row for one in transactions_of(found.chains) for row in _chain_rows(cluster, one)]
+            legs = [leg for one in transactions_of(found.chains) for leg in one.own.legs]
             print_table(*with_descriptions(CHAIN_COLUMNS, rows, legs), numbers=["amount", "age s"])
         if found.reservations:
             held = list(holds_of(found.reservations))
@@ -120,15 +129,15 @@ def _expiry(one: OpenReservation) -> str:
     return time_text(one.deadline) or "never"
 
 
-def _chain_rows(cluster: ClusterReader, crossing: Crossing) -> list[list[str]]:
+def _chain_rows(cluster: ClusterReader, transaction: Transaction) -> list[list[str]]:
     """Write one row for each leg; what is true of all stands in the first."""
-    chain = crossing.own
+    chain = transaction.own
     ours = is_move(chain)
     whole = [
         str(chain.decider),
-        DECISIONS[crossing.state],
-        _numbers(crossing.open_in),
-        _numbers(crossing.waits_for),
+        DECISIONS[transaction.state],
+        _numbers(transaction.open_in),
+        _numbers(transaction.waits_for),
         str(chain.age_ns // NS_PER_S),
     ]
     rows = [
@@ -181,16 +190,16 @@ def _json(held: Hold) -> dict[str, object]:
     }
 
 
-def _chain_json(crossing: Crossing) -> dict[str, object]:
-    one, state = crossing.own, crossing.state
+def _chain_json(transaction: Transaction) -> dict[str, object]:
+    one, state = transaction.own, transaction.state
     return {
         "chain": id_text(one.id),
         "group": one.group,
         "decider": one.decider,
         "decision": name_of(ChainState, state) or None,
         "groups": list(one.groups),
-        "open_in": crossing.open_in,
-        "waits_for": crossing.waits_for,
+        "open_in": transaction.open_in,
+        "waits_for": transaction.waits_for,
         "timestamp": time_text(one.timestamp),
         "deadline": time_text(one.deadline),
         "age_ns": one.age_ns,

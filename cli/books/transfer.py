@@ -212,7 +212,7 @@ class Funds(NamedTuple):
     """Of that, by reservations."""
 
 
-def funds_then(
+def funds_at_refusal(
     server: Server, one: StoredTransfer, life: GetTransferHistoryResponse, consistency: Consistency | None
 ) -> Funds | None:
     """Return what the payer had when a transfer was refused for want of money. None of all else, and where that does
@@ -262,7 +262,8 @@ def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | 
     stored = [one for answer in answers if answer.HasField("stored") for one in (answer.stored, *answer.duplicates)]
     lives = [life_of(server, one, consistency) for one in stored]
     funds = [
-        funds_then(server, one, life, consistency) if life else None for one, life in zip(stored, lives, strict=True)
+        funds_at_refusal(server, one, life, consistency) if life else None
+        for one, life in zip(stored, lives, strict=True)
     ]
     if as_json:
         told = zip(stored, lives, funds, strict=True)

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import click
 
 from cli.books.accounts import ledger_of
-from cli.cluster_reader import Crossing, crossings_of, reader_of
+from cli.cluster_reader import Transaction, reader_of, transactions_of
 from cli.options import ID, TIME, stale_option, with_server_to_read
 from cli.output import json_option, print_json, print_table, say
 from cli.server import (
@@ -192,26 +192,26 @@ def search(server: Server, request: ListTransfersRequest, limit: int) -> Search:
         return Search(transfers, more_follow, [], "", read_at)
     groups, cluster = sorted({point.group for point in read_at}), reader_of(server)
     try:
-        crossings = crossings_of(cluster.open(limit, groups, with_holds=False).chains) if groups else []
+        transactions = transactions_of(cluster.open(limit, groups, with_holds=False).chains) if groups else []
     except EngineStopped as stopped:  # a role for it may lack
         return Search(transfers, more_follow, sorted(missing), str(stopped), read_at)
     not_told = "; ".join(map(missing_sentence, cluster.missing))
     known = {one.transfer.id for one in transfers}
-    for crossing in crossings:
-        under_way = [one for one in _transfers_of(crossing, request) if one.transfer.id not in known]
+    for transaction in transactions:
+        under_way = [one for one in _transfers_of(transaction, request) if one.transfer.id not in known]
         transfers += under_way
         if any(not one.outcome for one in under_way):
-            missing |= set(crossing.waits_for) - set(groups)
+            missing |= set(transaction.waits_for) - set(groups)
     transfers.sort(key=lambda one: one.timestamp, reverse=request.newest_first)
     return Search(transfers[:limit], more_follow or len(transfers) > limit, sorted(missing), not_told, read_at)
 
 
-def _transfers_of(crossing: Crossing, request: ListTransfersRequest) -> Iterator[StoredTransfer]:
+def _transfers_of(transaction: Transaction, request: ListTransfersRequest) -> Iterator[StoredTransfer]:
     """Yield those of the transfers on their way that are looked for."""
-    chain = crossing.own
-    if crossing.state == ChainState.CHAIN_STATE_REFUSED or not _is_in_time(chain.timestamp, request):
+    chain = transaction.own
+    if transaction.state == ChainState.CHAIN_STATE_REFUSED or not _is_in_time(chain.timestamp, request):
         return
-    is_posted = crossing.state == ChainState.CHAIN_STATE_POSTED
+    is_posted = transaction.state == ChainState.CHAIN_STATE_POSTED
     for number, leg in enumerate(chain.legs):
         if _is_wanted(leg, request):
             yield StoredTransfer(
@@ -233,7 +233,7 @@ def _transfers_of(crossing: Crossing, request: ListTransfersRequest) -> Iterator
                 group=chain.group,
                 position=chain.position,
                 leg=number,
-                chain_state=crossing.state or ChainState.CHAIN_STATE_OPEN,
+                chain_state=transaction.state or ChainState.CHAIN_STATE_OPEN,
                 coordinator=chain.decider,
             )
 

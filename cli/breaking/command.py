@@ -20,7 +20,7 @@ from chaos.workload.running import Plan, Progress, run, settle
 from cli.breaking.cluster import breaker_of
 from cli.breaking.own import move_to_own_network, own_cluster
 from cli.cluster.cluster_file import config_of
-from cli.cluster_reader import WholeServer
+from cli.cluster_reader import AllGroupsServer
 from cli.operating.ledgers import add_request, require_in_use
 from cli.options import Target, server_options
 from cli.output import print_json, say
@@ -158,9 +158,9 @@ def chaos(
     with _stopped_early(path), ExitStack() as stack:
         parts = stack.enter_context(own_cluster(own)) if own else None
         breaker = breaker_of(target.folder if breaks or own else None, parts, commands, fault_every, seed)
-        server = stack.enter_context(target.connect(WholeServer))
+        server = stack.enter_context(target.connect(AllGroupsServer))
         for address in also:  # one that nobody is at would be passed over for the whole run
-            with target._replace(server=address).connect(WholeServer) as other:
+            with target._replace(server=address).connect(AllGroupsServer) as other:
                 _require_same(server, other)
         plan = Plan(_ledger(server, ledger), rate, seconds, settle_s, seed, day_max)
         begins = f"The cluster is being broken, by seed {seed}" if breaker else "Break the cluster now"
@@ -176,7 +176,7 @@ def chaos(
 def settle_later(target: Target, history: Path, settle_s: float) -> None:
     """Ask for what a run never had an answer to, now that the cluster is whole, and judge its HISTORY then."""
     accounts = _read(history).accounts
-    with _stopped_early(history), target.connect(WholeServer) as server:
+    with _stopped_early(history), target.connect(AllGroupsServer) as server:
         _require_accounts(server, accounts)
         _ask(server, _routers(target), history, lambda asked, _: settle(asked, history, settle_s, _tell))
     _judge(history, as_json=False)

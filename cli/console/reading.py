@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeVar
 from google.protobuf.message import Message
 
 from cli.books.reconcile import PairState, ReusedPair, findings, fitting_cut
-from cli.books.transfer import Funds, funds_then
+from cli.books.transfer import Funds, funds_at_refusal
 from cli.cluster_reader import ClusterReader
 from cli.console.visitors import Visitor
 from cli.server import STALE, Server, names_missing_group
@@ -263,7 +263,7 @@ class Reading:
         sides = {side for one in stored for side in (one.transfer.debit_account, one.transfer.credit_account)}
         told = life()
         ask.is_partial |= bool(told.missing)
-        funds = [funds_then(server, one, told, consistency) for one in stored]
+        funds = [funds_at_refusal(server, one, told, consistency) for one in stored]
         return Transfer(stored, told, funds, ask.named([side] for side in sides), ask.is_partial)
 
     def account(

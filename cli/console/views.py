@@ -10,7 +10,7 @@ from cli.console.visitors import Visitor
 from cli.server import from_int128
 from cli.values import NS_PER_S
 from cli.watching.history import LINES_MAX, History
-from cli.watching.snapshot import Opened, Snapshot
+from cli.watching.snapshot import OpenList, Snapshot
 from engine.core.roles import Role
 from postingengine.v1.admin_service_pb2 import SubscriptionPlace
 from postingengine.v1.types_pb2 import Ledger
@@ -65,14 +65,14 @@ def _of_accounts(
     }
 
 
-def _opened(opened: Opened, ledgers: Collection[int] | None) -> Opened | None:
+def _opened(opened: OpenList, ledgers: Collection[int] | None) -> OpenList | None:
     """Leave out what is of other ledgers."""
     if ledgers is None:
         return opened
     if not ledgers:
         return None
-    crossings = [one for one in opened.crossings if all(leg.ledger in ledgers for leg in one.own.legs)]
-    return opened._replace(crossings=crossings, holds=[one for one in opened.holds if one.own.ledger in ledgers])
+    transactions = [one for one in opened.transactions if all(leg.ledger in ledgers for leg in one.own.legs)]
+    return opened._replace(transactions=transactions, holds=[one for one in opened.holds if one.own.ledger in ledgers])
 
 
 def _subscriptions(seen: Snapshot) -> Iterator[tuple[str, list[SubscriptionPlace | None]]]:

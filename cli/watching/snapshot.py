@@ -3,15 +3,10 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from cli.cluster_reader import Crossing, Hold
+from cli.cluster_reader import Hold, Transaction
 from cli.server import age_text, name_of
 from cli.watching.figures import Figures
-from postingengine.v1.admin_service_pb2 import (
-    DescribeClusterResponse,
-    GroupHeat,
-    ReplicaDescription,
-    ReplicaRole,
-)
+from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupHeat, ReplicaDescription, ReplicaRole
 
 
 class Process(NamedTuple):
@@ -66,10 +61,10 @@ class Group(NamedTuple):
         return f"replica {self.number}/{self.leader}"
 
 
-class Opened(NamedTuple):
+class OpenList(NamedTuple):
     """What holds funds, each once, oldest first."""
 
-    crossings: list[Crossing]
+    transactions: list[Transaction]
     holds: list[Hold]
     missing: tuple[int, ...]
     """Groups whose part lacks."""
@@ -88,7 +83,7 @@ class Snapshot(NamedTuple):
     """Those of cluster.yml, or the one that was asked."""
     heat: list[GroupHeat] | None = None
     """The hot accounts of the groups that answered; None: nobody asked, or may not know."""
-    opened: Opened | None = None
+    opened: OpenList | None = None
     """Likewise."""
 
     @property

@@ -13,7 +13,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from cli.cluster_reader import Crossing, Hold
+from cli.cluster_reader import Hold, Transaction
 from cli.options import Target, server_options
 from cli.output import print_json
 from cli.server import age_text, from_uint128
@@ -140,7 +140,7 @@ def glance_at(seen: Snapshot, history: History) -> Glance:
         replicas=[_replica(group, one, history.syncs) for group in seen.groups for one in group.replicas],
         routers=[Router(one.address, one.fault, _rounded(one.heard_s)) for one in seen.routers],
         hot=sorted(_hot(seen), key=lambda one: -one.transfers_per_s),
-        on_its_way=[_crossing(one) for one in opened.crossings] if opened else [],
+        on_its_way=[_on_its_way(one) for one in opened.transactions] if opened else [],
         holds=[_hold(one, seen) for one in opened.holds] if opened else [],
         more_open=bool(opened and opened.more_follow),
         not_told=list(_not_told(seen)),
@@ -174,7 +174,7 @@ def _hot(seen: Snapshot) -> Iterator[Hot]:
             yield Hot(group.group, id_text(one.account), one.share_percent, one.transfers_per_s)
 
 
-def _crossing(one: Crossing) -> OnItsWay:
+def _on_its_way(one: Transaction) -> OnItsWay:
     return OnItsWay(id_text(one.own.id), one.open_in, one.waits_for, one.own.age_ns // NS_PER_S)
 
 

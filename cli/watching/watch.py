@@ -19,12 +19,12 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from cli.cluster.cluster_file import FILE_NAME, config_of
-from cli.cluster_reader import Ask, ClusterReader, crossings_of, holds_of, reader_of
+from cli.cluster_reader import Ask, ClusterReader, holds_of, reader_of, transactions_of
 from cli.nodes import Nodes
 from cli.options import Target
 from cli.server import Server, answering
 from cli.watching.figures import Figures
-from cli.watching.snapshot import Group, Opened, Process, Snapshot
+from cli.watching.snapshot import Group, OpenList, Process, Snapshot
 from engine.config import ClusterConfig, metrics_address, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc import sockets
@@ -360,11 +360,11 @@ class Watch:
     def _heat(self, accounts: int) -> list[GroupHeat]:
         return ClusterReader(self._ask, ANSWER_S).heat(accounts)
 
-    def _opened(self, limit: int) -> Opened:
+    def _opened(self, limit: int) -> OpenList:
         reader = ClusterReader(self._ask, ANSWER_S)
         found = reader.open(limit, [one.group for one in self._known.groups if one.replicas])
         missing = tuple(one.group for one in reader.missing)
-        return Opened(crossings_of(found.chains), holds_of(found.reservations), missing, found.more_follow)
+        return OpenList(transactions_of(found.chains), holds_of(found.reservations), missing, found.more_follow)
 
     def _metrics_addresses(self) -> list[str]:
         replicas = (one.metrics_address for group in self._known.groups for one in group.replicas)

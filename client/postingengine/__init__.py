@@ -39,15 +39,7 @@ from postingengine.history import Step, TransferEvent, TransferHistory
 from postingengine.ids import Id, IdBytes, as_id, id_of_name, new_id
 from postingengine.reading import Consistency
 from postingengine.results import BatchResults, Result
-from postingengine.statements import (
-    Basis,
-    ChainState,
-    Entry,
-    PostedBalance,
-    ReservationState,
-    Side,
-    StoredTransfer,
-)
+from postingengine.statements import Basis, ChainState, Entry, PostedBalance, ReservationState, Side, StoredTransfer
 from postingengine.sync import Client
 from postingengine.transfers import Flag, Kind, Time, Transfer
 from postingengine.v1.outcomes import Outcome

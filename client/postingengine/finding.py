@@ -6,21 +6,12 @@ from typing import Final, Literal, TypedDict
 from postingengine.amounts import AMOUNT_MAX, LedgerName
 from postingengine.faults import invalid
 from postingengine.ids import NO_ID, Id, as_id
-from postingengine.messages import (
-    CODE_MAX,
-    LEDGER_MAX,
-    require_known,
-    uint128,
-    whole,
-)
+from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, uint128, whole
 from postingengine.reading import Freshness
 from postingengine.statements import Listed, Side, StoredTransfer
 from postingengine.texts import REFERENCE_BYTES_MAX, Reference, checked, reference_of
 from postingengine.transfers import Kind, Time, time_ns
-from postingengine.v1.finding_pb2 import (
-    ListAccountsRequest,
-    ListTransfersRequest,
-)
+from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 
 PAGE_ITEMS: Final = 1000
 

@@ -19,14 +19,7 @@ from postingengine.faults import Told, told_by, wrong_type
 from postingengine.ids import NO_ID, IdBytes, NameId, as_id
 from postingengine.results import NO_POSITION, OUTCOMES, PACKED_RESULT, REPLAYED, TOOK_EFFECT_MAX
 from postingengine.sending.bulk import Answers
-from postingengine.statements import (
-    ChainState,
-    Entry,
-    PostedBalance,
-    ReservationState,
-    Side,
-    StoredTransfer,
-)
+from postingengine.statements import ChainState, Entry, PostedBalance, ReservationState, Side, StoredTransfer
 from postingengine.texts import (
     DESCRIPTION_BYTES_MAX,
     KEPT_BY_BYTES_MAX,
