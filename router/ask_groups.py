@@ -32,6 +32,8 @@ ELECTION_S_MAX: Final = 3.0
 """How long a group may be without a leader, if enough of its replicas answer to elect one."""
 ANSWER_S: Final = 0.5
 """Kept back of the caller's time, for joining and sending the answer; of a short time, a quarter."""
+AWAY: Final = frozenset({faults.UNAVAILABLE, faults.DEADLINE_EXCEEDED})
+"""Codes of a group that gave no answer."""
 MOVED: Final = frozenset({Reason.PLACEMENT_STALE, Reason.PLACED_ELSEWHERE})
 """What a group says of accounts that have gone to another one: the placement is asked for again,"""
 MOVING_PAUSE_S: Final = 0.05

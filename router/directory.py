@@ -3,8 +3,8 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeVar
 
 import grpc
 import numpy as np
@@ -19,6 +19,7 @@ from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.group_client import GroupClient, client_of
 from engine.rpc.security.certificates import Security
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse as Description
+from router.ask_groups import by_one_placement
 from router.replicas import SILENCE_S_MAX, Replicas, now_s, roles_in
 
 # Which group an account belongs to, for whole batches at once (account -> slot -> group).
@@ -48,11 +49,16 @@ class Placement:
         groups[[len(one) != 16 for one in ids]] = self.groups[0]
         return groups
 
+    def home_of(self, account: bytes) -> int:
+        """Return the group of one account."""
+        return int(self.groups_of_ids([account])[0])
+
 
 REFRESH_S: Final = 5.0
 LATE_S_MAX: Final = 60.0
 """What a replica says of the cluster within this counts, though nobody waits for it so long."""
 
+T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
@@ -139,6 +145,11 @@ class Directory:
         if not self.answered.is_set():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.answered.wait(), deadline_s - now_s())
+
+    async def placed(self, work: Callable[[], Awaitable[T]], deadline_s: float) -> T:
+        """Do what asks groups, and again by a newer placement where accounts have moved; raises `CallFailed`."""
+        await self.heard(deadline_s)
+        return await by_one_placement(work, lambda: self.placement.epoch, lambda _: self.refresh(), deadline_s)
 
     async def keep_fresh(self) -> None:
         """Ask for the logged settings, now and again, until cancelled."""

@@ -13,17 +13,17 @@ from engine.config import LimitsConfig
 from engine.core.outcomes import took_effect
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
-from engine.rpc.page_tokens import arguments_of, make_token, page_size_of, read_token
+from engine.rpc.page_tokens import arguments_of, make_token, not_ours, page_size_of, read_token
 from engine.rpc.texts import settle_reference
 from postingengine.v1 import finding_pb2, history_pb2, posting_service_pb2, transfer_pb2
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.types_pb2 import Consistency
-from router.ask_groups import A_PART_WILL_DO, MOVED, TO_THE_END, WHILE_LED, Ask, all_of, answers_of
+from router.ask_groups import A_PART_WILL_DO, AWAY, MOVED, TO_THE_END, WHILE_LED, Ask, all_of, answers_of
 from router.calls import Handler, ServerContext, parsed
 from router.directory import Directory
 from router.joining import body_of, still_awaited, told_transfer, word_of
 from router.reading import Reading
-from router.split.reading import is_bucket
+from router.split.reading import is_bucket, of_other_moments
 
 A = TypeVar("A")
 Q = TypeVar(
@@ -38,11 +38,9 @@ IsLed = Callable[[int], Awaitable[bool]]
 FRESH_S: Final = 1.2
 """Who takes a partial answer waits so long for a group that waits for another one, and longer than it takes to find a
 group silent; then it is also asked for what it knows."""
-AWAY: Final = frozenset({faults.UNAVAILABLE, faults.DEADLINE_EXCEEDED})
 AS_IT_IS: Final = Consistency(at_least=Consistency.AtLeast())
 _NOBODYS: Final = bytes(15) + b"\1"
 """An id: whoever is asked for it also says how late it is."""
-_NO_BUCKET: Final = frozenset({Reason.PLACED_ELSEWHERE, Reason.ACCOUNT_NOT_FOUND})
 
 
 class _Cursor(NamedTuple):
@@ -92,8 +90,8 @@ class Finding:
 
     # ---- transfers ----
 
-    async def list_transfers(self, request: bytes, context: ServerContext) -> bytes:
-        """Merge the lists of the groups concerned into a page of one."""
+    async def list_transfers(self, request: bytes, context: ServerContext, *, is_split: bool = False) -> bytes:
+        """Merge the lists of the groups concerned into a page of one. is_split: though this router's map lacks it."""
         whole = parsed(finding_pb2.ListTransfersRequest, request)
         text = whole.reference_text
         settle_reference(whole)
@@ -102,18 +100,21 @@ class Finding:
         whole.reference_text = text  # groups look for its other Unicode forms, too
         ask = self._asker(whole, context)
         cursors = _cursors_of(whole.page_token, arguments)
-        if cursors is None:
-            cursors = dict.fromkeys(await self._groups_of(whole, ask), _Cursor())
-            until = _END
-        else:
-            until = cursors.pop(_UNTIL, _END)
-            cursors = await self._placed_now(cursors, whole, ask)
+        until = cursors.pop(_UNTIL, _END)
+        is_at_home = _is_of_account(whole) and not (is_split or self._reading.is_in_map(whole.account))
+        may_grow = not (cursors and whole.newest_first)  # else what other groups have to tell is newer than this list
+        if len(cursors) <= 1 and _is_of_account(whole):  # with a moved account went its list
+            cursors = {self._directory.placement.home_of(whole.account): next(iter(cursors.values()), _Cursor())}
+        if may_grow and not (is_at_home and len(cursors) == 1):
+            cursors = dict.fromkeys(self._directory.groups, _Cursor()) | cursors
         if not until.from_ns and len(cursors) > 1 and not any(cursor.token for cursor in cursors.values()):
             until = _END._replace(from_ns=await _moment(cursors, whole, ask))
         if until.from_ns:
             whole.to_time = min(whole.to_time or until.from_ns + 1, until.from_ns + 1)
         wanted = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
         pages = await _pages(wanted, whole, size, ask, self._reading.groups.is_led)
+        if may_grow and is_at_home and len(cursors) == 1 and await self._is_split_by_now(whole, ask):
+            return await self.list_transfers(request, context, is_split=True)
         if len(cursors) == len(wanted) == 1 and _is_whole(wanted[0][1], pages[0]):
             return _passed_on(pages[0], *wanted[0], arguments)
         answer = finding_pb2.ListTransfersResponse(
@@ -144,32 +145,10 @@ class Finding:
         """Return what asks one group on behalf of this caller."""
         return self._reading.asker(context, A_PART_WILL_DO if whole.return_partial_success else TO_THE_END)
 
-    async def _placed_now(
-        self, cursors: dict[int, _Cursor], whole: finding_pb2.ListTransfersRequest, ask: Ask
-    ) -> dict[int, _Cursor]:
-        """Return where to go on since a group may have been added, or the account split: with a moved account went its
-        list, and a split one has others from then on."""
-        if len(cursors) == 1 and _is_of_account(whole):
-            (cursor,) = cursors.values()
-            later = [] if whole.newest_first else await self._groups_of(whole, ask)
-            home = int(self._directory.placement.groups_of_ids([whole.account])[0])
-            return dict.fromkeys(later, _Cursor()) | {home: cursor}
-        if whole.newest_first:  # what a new group has to tell is newer than this list
-            return cursors
-        return dict.fromkeys(self._directory.groups, _Cursor()) | cursors
-
-    async def _groups_of(self, whole: finding_pb2.ListTransfersRequest, ask: Ask) -> list[int]:
-        """Return the groups that list what is asked for."""
-        everywhere = self._directory.groups
-        if not _is_of_account(whole):
-            return everywhere
-        home = int(self._directory.placement.groups_of_ids([whole.account])[0])
-        try:
-            return everywhere if await self._reading.is_split(whole.account, ask) else [home]
-        except CallFailed as failed:
-            if whole.return_partial_success and failed.fault.code in AWAY:
-                return [home]
-            raise
+    async def _is_split_by_now(self, whole: finding_pb2.ListTransfersRequest, ask: Ask) -> bool:
+        """Whether the page that an account's home has just given may lack what other groups have."""
+        asked = self._reading.is_split(whole.account, ask)
+        return bool(await (_unless_away(asked) if whole.return_partial_success else asked))
 
     async def _as_decided(
         self,
@@ -276,9 +255,8 @@ class Finding:
             return (await _at_least_stale(request, joined))[0] or answered
         if whole.consistency.WhichOneof("level") == "stale":
             await self._reading.join(request, told, split, context)
-        elif split or len({one.read_at.group for one in told}) > 1:
-            items = [item for item, one in enumerate(told) if one.HasField("state")]
-            fault = await self._reading.join(request, told, items, context)
+        else:
+            fault = await self._reading.join(request, told, of_other_moments(told), context)
             if fault is not None and fault.reason != Reason.BUCKETS_CONTENDED:  # of groups that know of no moments
                 raise CallFailed(fault)
         return told
@@ -292,7 +270,7 @@ class Finding:
         try:
             (first, page), behind = msgspec.convert((state[:2], state[2:]), tuple[tuple[int, str], _Behind])
         except msgspec.ValidationError as error:
-            raise CallFailed(_not_ours()) from error
+            raise not_ours() from error
         if not behind:  # of an earlier router
             behind = [[(group, "") for group in groups if group > first]]
         found = {first: page, **dict(behind[0])}
@@ -456,7 +434,7 @@ class _Rest:
     def __init__(self, cursor: _Cursor, page: finding_pb2.ListTransfersResponse) -> None:
         self._cursor, self._found, self._next_token = cursor, page.transfers, page.next_page_token
         again = [one.transfer.id for one in page.transfers if one.timestamp == cursor.from_ns]
-        self._at = again.index(cursor.last) + 1 if cursor.last in again else 0
+        self._at = self._sent = again.index(cursor.last) + 1 if cursor.last in again else 0
 
     @property
     def next(self) -> transfer_pb2.StoredTransfer | None:
@@ -481,10 +459,11 @@ class _Rest:
     @property
     def goes_on_at(self) -> _Cursor:
         """Where there is more, if anything comes behind the end."""
-        if self._at:
+        if self._at > self._sent:
             last = self._found[self._at - 1]
             return _Cursor(from_ns=last.timestamp, last=last.transfer.id)
-        return self._cursor if self._found else self._cursor._replace(token=self._next_token or self._cursor.token)
+        is_through = self.next is None and self.goes_on  # else it would be the same page for ever
+        return self._cursor._replace(token=self._next_token) if is_through else self._cursor
 
 
 def _merged(lists: Iterable[_Rest], size: int, *, newest_first: bool) -> Iterable[transfer_pb2.StoredTransfer]:
@@ -501,16 +480,14 @@ def _time(rest: _Rest) -> tuple[int, int]:
     return (rest.next.timestamp, rest.next.group) if rest.next is not None else (0, 0)
 
 
-def _cursors_of(token: str, arguments: tuple[object, ...]) -> dict[int, _Cursor] | None:
-    if not token:
-        return None
-    state = read_token(token, arguments)
+def _cursors_of(token: str, arguments: tuple[object, ...]) -> dict[int, _Cursor]:
+    state = read_token(token, arguments) if token else []
     width = 5 if any(isinstance(one, bytes) for one in state) else 4
     found = dict[int, _Cursor]()
     for at in range(0, len(state), width):
         part = state[at : at + width]
         if [type(one) for one in part] != [int, str, int, bool, bytes][:width] or (width == 4 and part[2]):
-            raise CallFailed(_not_ours())
+            raise not_ours()
         group, page, from_ns, is_at_end, *last = part
         found[int(str(group))] = _Cursor(str(page), int(str(from_ns)), bool(is_at_end), *last)  # type: ignore[arg-type]
     return found
@@ -525,7 +502,3 @@ def _packed(cursors: Mapping[int, _Cursor]) -> tuple[object, ...]:
 def _is_of_account(whole: finding_pb2.ListTransfersRequest) -> bool:
     """Whether transfers are found by an account, not by their reference."""
     return bool(whole.account) and (not whole.reference or whole.open_holds)
-
-
-def _not_ours() -> faults.Fault:
-    return faults.invalid(Reason.PAGE_TOKEN_INVALID, "page_token is not of this list", field="page_token")

@@ -26,7 +26,7 @@ from postingengine.v1.event_pb2 import (
     SubscribeResponse,
     SubscriptionAction,
 )
-from router.ask_groups import answers_of
+from router.ask_groups import AWAY, answers_of
 from router.calls import ServerContext, caller_of, deadline_of, parsed
 from router.directory import Directory
 from router.reading import Reading
@@ -40,7 +40,6 @@ from router.replicas import now_s
 
 READING = (SubscriptionAction.SUBSCRIPTION_ACTION_TAKE, SubscriptionAction.SUBSCRIPTION_ACTION_FORGET)
 """These concern every group, with or without a place."""
-AWAY: Final = frozenset({faults.UNAVAILABLE, faults.DEADLINE_EXCEEDED})
 NAMED_NS: Final = 1 << 40
 """Nothing was booked so early, 18 minutes after 1970."""
 

@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from engine.core.chains.states import State
 from engine.core.chains.told import Ending, Word, told
-from engine.core.outcomes import took_effect
 from engine.core.roles import Roles
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
@@ -259,7 +258,7 @@ def ids_to_ask(chain: OpenChain) -> list[bytes]:
 
 def add_decision(chain: OpenChain, answers: Mapping[bytes, TransferAnswer]) -> None:
     """Add what the coordinator says of a chain, by its answers for `ids_to_ask`."""
-    chain.state = _state_by_decider(answers[chain.id])
+    chain.state = _state_by_decider(chain, answers[chain.id])
     if chain.state == ChainState.CHAIN_STATE_POSTED:
         for leg in chain.legs:
             if _is_counted_later(leg) and answers[leg.id].WhichOneof("answer") == "stored":
@@ -270,13 +269,15 @@ def _is_counted_later(leg: OpenLeg) -> bool:
     return leg.kind == TransferKind.TRANSFER_KIND_RELEASE or leg.amount == _ALL
 
 
-def _state_by_decider(answer: TransferAnswer) -> ChainState:
+def _state_by_decider(chain: OpenChain, answer: TransferAnswer) -> ChainState:
     if answer.WhichOneof("answer") != "stored":
         return ChainState.CHAIN_STATE_OPEN
-    word = word_of(answer.stored)
+    word, known, first = word_of(answer.stored), answer.stored.transfer, chain.legs[0]
     if told([word]).ending is Ending.OPEN:
         return ChainState.CHAIN_STATE_OPEN
-    return ChainState.CHAIN_STATE_POSTED if took_effect(word.outcome) else ChainState.CHAIN_STATE_REFUSED
+    own = first.debit_account, first.credit_account, len(chain.legs) > 1
+    is_same = own == (known.debit_account, known.credit_account, TransferFlag.TRANSFER_FLAG_LINKED in known.flags)
+    return ChainState.CHAIN_STATE_POSTED if is_same and word.is_posted else ChainState.CHAIN_STATE_REFUSED
 
 
 def told_transfer(

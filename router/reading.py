@@ -1,9 +1,9 @@
 """Reads and account commands through the router: placed by account, or asked of all groups where ids do not place."""
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -12,32 +12,22 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from postingengine.v1 import account_pb2, posting_service_pb2
 from postingengine.v1.types_pb2 import Consistency
-from router.ask_groups import (
-    MOVED,
-    POSTING,
-    TO_THE_END,
-    Ask,
-    AskGroups,
-    Caller,
-    Patience,
-    answers_of,
-    by_one_placement,
-)
+from router.ask_groups import MOVED, POSTING, TO_THE_END, Ask, AskGroups, Caller, Patience, answers_of
 from router.calls import Handler, ServerContext, caller_of, deadline_of, parsed
 from router.directory import Directory, Placement
 from router.joining import told_transfer, word_of
 from router.split.buckets import Buckets
-from router.split.reading import SplitReading, is_bucket
+from router.split.reading import SplitReading, is_bucket, of_other_moments
 from router.split.splitting import SplitUpdates
 
 REQUEST_ITEMS_MAX: Final = 8190
-CHANGES: Final = frozenset({"CreateAccounts", "UpdateAccounts"})
-"""What may be logged, though no answer came; all others only read."""
 UNDECIDED_S_MAX: Final = 1.0
 """How long the outcome of a transfer that is looked up may be waited for;"""
 UNDECIDED_PAUSE_S: Final = 0.004
 """asked for at first after so long, then ever less often."""
-M = TypeVar("M", bound=Message)
+Changed = posting_service_pb2.CreateAccountsResponse | posting_service_pb2.UpdateAccountsResponse
+Change = Callable[[int, Sequence[int]], Awaitable[Sequence[account_pb2.AccountResult | Fault]]]
+"""Has a group change some items of a call, and returns their results; raises `CallFailed`."""
 
 
 class Reading:
@@ -68,75 +58,63 @@ class Reading:
         """Let a handler begin once the cluster's placement is known."""
 
         async def serve(request: bytes, context: ServerContext) -> bytes:
-            until_s = deadline_of(context, self._limits.read_deadline_ms_default)
-            await self._directory.heard(until_s)
-            return await by_one_placement(
-                lambda: handler(request, context),
-                lambda: self._directory.placement.epoch,
-                lambda _: self._directory.refresh(),
-                until_s,
-            )
+            return await self._directory.placed(lambda: handler(request, context), self._caller(context).deadline_s)
 
         return serve
 
     async def create_accounts(self, request: bytes, context: ServerContext) -> bytes:
         """Create each account in its group."""
         whole = parsed(posting_service_pb2.CreateAccountsRequest, request)
-        answer = posting_service_pb2.CreateAccountsResponse()
+        answer, caller = posting_service_pb2.CreateAccountsResponse(), self._placed_caller(context)
 
-        def part(items: Sequence[int]) -> posting_service_pb2.CreateAccountsRequest:
-            accounts = [whole.accounts[item] for item in items]
-            return posting_service_pb2.CreateAccountsRequest(accounts=accounts, attempt=whole.attempt)
+        async def create(group: int, items: Sequence[int]) -> Sequence[account_pb2.AccountResult]:
+            part = type(whole)(accounts=[whole.accounts[item] for item in items], attempt=whole.attempt)
+            return await self._changed("CreateAccounts", group, part, answer, caller)
 
-        ids = [one.id for one in whole.accounts]
-        found = await self._ask("CreateAccounts", ids, part, posting_service_pb2.CreateAccountsResponse, context)
-        answer.results.extend(_account_results(answer, len(ids), found))
+        answer.results.extend(await self._change([one.id for one in whole.accounts], create))
         return answer.SerializeToString()
 
     async def update_accounts(self, request: bytes, context: ServerContext) -> bytes:
         """Update each account in its group; of split ones the other buckets, too."""
         whole = parsed(posting_service_pb2.UpdateAccountsRequest, request)
-        deadline_s = deadline_of(context, self._limits.read_deadline_ms_default)
-        kept_back = await self._updates.before(whole.updates, deadline_s)
-        sent = [item for item in range(len(whole.updates)) if item not in kept_back]
+        answer, caller = posting_service_pb2.UpdateAccountsResponse(), self._placed_caller(context)
 
-        def part(items: Sequence[int]) -> posting_service_pb2.UpdateAccountsRequest:
-            updates = [whole.updates[sent[item]] for item in items]
-            return posting_service_pb2.UpdateAccountsRequest(updates=updates, attempt=whole.attempt)
+        async def update(group: int, items: Sequence[int]) -> Sequence[account_pb2.AccountResult | Fault]:
+            async def send(updates: Sequence[account_pb2.AccountUpdate]) -> Sequence[account_pb2.AccountResult]:
+                part = type(whole)(updates=updates, attempt=whole.attempt)
+                return await self._changed("UpdateAccounts", group, part, answer, caller)
 
-        answer = posting_service_pb2.UpdateAccountsResponse()
-        results = [account_pb2.AccountResult()] * len(whole.updates)
-        if sent or not kept_back:
-            ids = [whole.updates[item].account for item in sent]
-            found = await self._ask("UpdateAccounts", ids, part, posting_service_pb2.UpdateAccountsResponse, context)
-            for at, one in enumerate(_account_results(answer, len(ids), found)):
-                results[sent[at]] = _at_item(one, sent[at])
-        failed = await self._updates.after(whole.updates, results, deadline_s) | kept_back
-        for item, fault in failed.items():
-            results[item] = account_pb2.AccountResult(fault=faults.status_of(faults.at_item(fault, item)))
-        answer.results.extend(results)
+            return await self._updates.update([whole.updates[item] for item in items], send, caller.deadline_s)
+
+        answer.results.extend(await self._change([one.account for one in whole.updates], update))
         return answer.SerializeToString()
 
     async def get_accounts(self, request: bytes, context: ServerContext) -> bytes:
-        """Read each account in its group."""
-        whole = parsed(posting_service_pb2.GetAccountsRequest, request)
+        """Read each account in its group; then, where all groups answer, as of one moment."""
+        whole, caller = parsed(posting_service_pb2.GetAccountsRequest, request), self._caller(context)
+        chosen, ask = self._by_group(whole.ids), self.groups.asker(caller)
 
-        def part(items: Sequence[int]) -> posting_service_pb2.GetAccountsRequest:
-            chosen = [whole.ids[item] for item in items]
-            return posting_service_pb2.GetAccountsRequest(ids=chosen, consistency=whole.consistency)
+        def read(group: int) -> Awaitable[posting_service_pb2.GetAccountsResponse]:
+            part = type(whole)(ids=[whole.ids[item] for item in chosen[group]], consistency=whole.consistency)
+            return ask("GetAccounts", group, part, posting_service_pb2.GetAccountsResponse)
 
-        found = await self._ask("GetAccounts", whole.ids, part, posting_service_pb2.GetAccountsResponse, context)
+        found = await answers_of({group: read(group) for group in chosen})
         answers: list[account_pb2.AccountAnswer] = [account_pb2.AccountAnswer()] * len(whole.ids)
-        for items, one in found:
-            for number, item in enumerate(items):
+        is_of_one_moment = whole.consistency.WhichOneof("level") in (None, "linearizable")
+        for group, one in found.items():
+            if isinstance(one, Fault) and (len(found) == 1 or one.reason in MOVED):
+                raise CallFailed(one)
+            for number, item in enumerate(chosen[group]):
                 if isinstance(one, Fault):
                     answers[item] = account_pb2.AccountAnswer(fault=faults.status_of(faults.at_item(one, item)))
+                    is_of_one_moment = False
                 else:
                     answers[item] = one.accounts[number]
                     _require_here(answers[item])
-        split = [item for item, one in enumerate(answers) if is_bucket(one)]
-        together = [[item] for item in split] if whole.with_buckets else [split]  # one may be too busy for that
-        await asyncio.gather(*(self.join(whole, answers, items, context) for items in together))
+        items = (
+            of_other_moments(answers) if is_of_one_moment else [at for at, one in enumerate(answers) if is_bucket(one)]
+        )
+        await self.join(whole, answers, items, context)
         return posting_service_pb2.GetAccountsResponse(accounts=answers).SerializeToString()
 
     async def join(
@@ -222,13 +200,17 @@ class Reading:
         groups = self._directory.placement.groups
         return await self.groups.ask_any(groups, POSTING + rpc, request, self._caller(context))
 
+    def is_in_map(self, account: bytes) -> bool:
+        """Whether an account was ever split, as far as this router knows."""
+        return account in self._buckets.map
+
     async def is_split(self, account: bytes, ask: Ask) -> bool:
         """Whether an account was ever split: its home says so, for this router's map may be a moment old."""
-        if self._directory.placement.single is not None or self._split.is_split(account):
-            return self._split.is_split(account)
+        if self._directory.placement.single is not None or self.is_in_map(account):
+            return self.is_in_map(account)
         stale = Consistency(stale=Consistency.Stale())
         request = posting_service_pb2.GetAccountsRequest(ids=[account], consistency=stale)
-        group = int(self._directory.placement.groups_of_ids([account])[0])
+        group = self._directory.placement.home_of(account)
         try:
             found = await ask("GetAccounts", group, request, posting_service_pb2.GetAccountsResponse)
         except CallFailed as failed:
@@ -240,17 +222,21 @@ class Reading:
     def asker(self, context: ServerContext, patience: Patience = TO_THE_END) -> Ask:
         """Return what asks one group on behalf of this caller, and all groups by the placement of now: what several say
         of their accounts is one answer."""
-        return self.groups.asker(self._caller(context).by_placement(self._directory.placement.epoch), patience)
+        return self.groups.asker(self._placed_caller(context), patience)
+
+    def _placed_caller(self, context: ServerContext) -> Caller:
+        """Return the caller, who keeps to the placement of now: that which its accounts are sorted by."""
+        return self._caller(context).by_placement(self._directory.placement.epoch)
 
     def _caller(self, context: ServerContext) -> Caller:
         return Caller(deadline_of(context, self._limits.read_deadline_ms_default), caller_of(context))
 
     async def _unless_split(self, rpc: str, account: bytes, request: bytes, context: ServerContext) -> bytes | None:
         """Return what an account's home answers; None if it was split by then, which is why that is asked last."""
-        if self._split.is_split(account):
+        if self.is_in_map(account):
             return None
         placement, ask = self._directory.placement, self.asker(context)
-        group, caller = int(placement.groups_of_ids([account])[0]), self._caller(context).by_placement(placement.epoch)
+        group, caller = placement.home_of(account), self._placed_caller(context)
         try:
             found = await self.groups.ask(group, POSTING + rpc, request, caller)
         except CallFailed as failed:  # the token may be of all buckets
@@ -259,53 +245,52 @@ class Reading:
             return None
         return None if await self.is_split(account, ask) else found
 
-    async def _ask(
-        self,
-        rpc: str,
-        ids: Sequence[bytes],
-        part: Callable[[Sequence[int]], Message],
-        answer: type[M],
-        context: ServerContext,
-    ) -> list[tuple[list[int], M | Fault]]:
-        """Send each group its items; per group: the items' indices, and its answer or the fault it failed with.
-
-        Where accounts have moved it fails as a whole, to be repeated, unless a group may have changed something: it
-        might deny that the next time."""
+    def _by_group(self, ids: Sequence[bytes]) -> dict[int, list[int]]:
+        """Return a call's items by group; raises `CallFailed`. Without any it is for the first one to refuse."""
         if len(ids) > REQUEST_ITEMS_MAX:
             message = f"{len(ids)} items in one call are more than {REQUEST_ITEMS_MAX}; send several calls"
             raise CallFailed(faults.invalid(Reason.BATCH_TOO_LARGE, message))
-        caller, groups = self._caller(context), self._directory.placement.groups_of_ids(ids)
+        groups = self._directory.placement.groups_of_ids(ids)
         chosen = {group: (groups == group).nonzero()[0].tolist() for group in sorted(set(groups.tolist()))}
-        chosen = chosen or {self._directory.placement.groups[0]: []}
-        requests = {group: part(items).SerializeToString() for group, items in chosen.items()}
-        if rpc in CHANGES:
-            changes = (self._changed(rpc, group, one, answer, caller) for group, one in requests.items())
-            answers = dict(zip(chosen, await asyncio.gather(*changes), strict=True))
-        else:
-            asked = {group: self.groups.ask(group, POSTING + rpc, one, caller) for group, one in requests.items()}
-            told = await answers_of(asked)
-            answers = {group: answer.FromString(one) if isinstance(one, bytes) else one for group, one in told.items()}
-        failed = [one for one in answers.values() if isinstance(one, Fault)]
-        moved = [one for one in failed if one.reason in MOVED]
-        if len(moved) == len(answers) or (moved and rpc not in CHANGES) or (len(answers) == 1 and failed):
-            raise CallFailed((moved or failed)[0])
-        return [(items, answers[group]) for group, items in chosen.items()]
+        return chosen or {self._directory.placement.groups[0]: []}
 
-    async def _changed(self, rpc: str, group: int, request: bytes, answer: type[M], caller: Caller) -> M | Fault:
-        """Have a group change accounts. No item is denied that an attempt without an answer may have logged."""
-        caller = caller.by_placement(self._directory.placement.epoch)
-        try:
-            data, follows_lost = await self._directory.client(group).ask(
-                POSTING + rpc, request, caller.deadline_s, caller.metadata
-            )
-        except CallFailed as failed:
-            return failed.fault
-        found: Any = answer.FromString(data)
+    async def _change(self, ids: Sequence[bytes], change: Change) -> list[account_pb2.AccountResult]:
+        """Have each group change its accounts, and none wait for another; return the results by item.
+
+        Where accounts have moved it fails as a whole, to be repeated, unless a group may have changed something: it
+        might deny that the next time."""
+
+        async def of(group: int, items: Sequence[int]) -> Sequence[account_pb2.AccountResult | Fault] | Fault:
+            try:
+                return await change(group, items)
+            except CallFailed as failed:
+                return failed.fault
+
+        chosen = self._by_group(ids)
+        found = await asyncio.gather(*(of(group, items) for group, items in chosen.items()))
+        failed = [one for one in found if isinstance(one, Fault)]
+        if len(failed) == len(found) and (len(found) == 1 or all(one.reason in MOVED for one in failed)):
+            raise CallFailed(failed[0])
+        results = [account_pb2.AccountResult()] * len(ids)
+        for items, one in zip(chosen.values(), found, strict=True):
+            for number, item in enumerate(items):
+                results[item] = _at_item(one if isinstance(one, Fault) else one[number], item)
+        return results
+
+    async def _changed(
+        self, rpc: str, group: int, request: Message, answer: Changed, caller: Caller
+    ) -> Sequence[account_pb2.AccountResult]:
+        """Have a group change accounts, and note its log index in the caller's answer; raises `CallFailed`. No item is
+        denied that an attempt without an answer may have logged."""
+        data, follows_lost = await self._directory.client(group).ask(
+            POSTING + rpc, request.SerializeToString(), caller.deadline_s, caller.metadata
+        )
+        found = type(answer).FromString(data)
+        answer.log_indexes.extend(found.log_indexes)
         for result in found.results if follows_lost else ():
             if result.HasField("fault"):
                 faults.doubt(result.fault)
-        changed: M = found
-        return changed
+        return found.results
 
 
 def _require_here(answer: account_pb2.AccountAnswer) -> None:
@@ -315,34 +300,13 @@ def _require_here(answer: account_pb2.AccountAnswer) -> None:
         raise CallFailed(fault)
 
 
-def _account_results(
-    answer: posting_service_pb2.CreateAccountsResponse | posting_service_pb2.UpdateAccountsResponse,
-    count: int,
-    found: Sequence[tuple[list[int], Any]],
-) -> list[account_pb2.AccountResult]:
-    """Put the groups' results into the order of the items; notes the log indexes in `answer`."""
-    results: list[account_pb2.AccountResult] = [account_pb2.AccountResult()] * count
-    for items, one in found:
-        if not isinstance(one, Fault):
-            answer.log_indexes.extend(one.log_indexes)
-        for number, item in enumerate(items):
-            results[item] = _account_result(one, number, item)
-    return results
-
-
-def _account_result(one: Any, number: int, item: int) -> account_pb2.AccountResult:
-    if isinstance(one, Fault):
-        return account_pb2.AccountResult(fault=faults.status_of(faults.at_item(one, item)))
-    result: account_pb2.AccountResult = one.results[number]
-    return _at_item(result, item)
-
-
-def _at_item(result: account_pb2.AccountResult, item: int) -> account_pb2.AccountResult:
-    """Return the same result for the item of that index."""
-    fault = faults.fault_of(result.fault) if result.WhichOneof("answer") == "fault" else None
-    if fault is None:
-        return result
-    return account_pb2.AccountResult(fault=faults.status_of(faults.at_item(fault, item)))
+def _at_item(told: account_pb2.AccountResult | Fault, item: int) -> account_pb2.AccountResult:
+    """Return a result for the item of that index."""
+    if not isinstance(told, Fault):
+        if not told.HasField("fault") or (fault := faults.fault_of(told.fault)) is None:
+            return told
+        told = fault
+    return account_pb2.AccountResult(fault=faults.status_of(faults.at_item(told, item)))
 
 
 def _joined_transfers(

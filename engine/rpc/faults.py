@@ -255,6 +255,10 @@ def deadline_passed(message: str, *, logged: Logged = Logged.NO) -> Fault:
     return Fault(DEADLINE_EXCEEDED, Reason.DEADLINE_PASSED, message, logged)
 
 
+NOT_FROZEN: Final = refused(
+    Reason.ACCOUNT_NOT_FROZEN,
+    "a split account is closed in two updates: freeze it first, so that its sum can be proven to be zero",
+)
 GIVEN_UP: Final = Fault(number_of(grpc.StatusCode.CANCELLED), "GIVEN_UP", "the caller waits for it no more")
 """Of a request that nobody waits for: told to nobody, but to whoever watches requests."""
 BUG: Final = fate_unknown("the server has a bug; ask again with the same ids")

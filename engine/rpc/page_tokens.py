@@ -8,7 +8,7 @@ import msgspec
 import xxhash
 from google.protobuf.message import Message
 
-from engine.rpc.faults import CallFailed, Fault, Reason, invalid
+from engine.rpc.faults import CallFailed, Reason, invalid
 
 TOKEN_CHARACTERS_MAX: Final = 1 << 16
 """One of a split account holds a token of every group."""
@@ -25,14 +25,14 @@ def make_token(arguments: tuple[object, ...], state: tuple[object, ...]) -> str:
 def read_token(token: str, arguments: tuple[object, ...]) -> list[object]:
     """Return the state of a token; raises `CallFailed` (PAGE_TOKEN_INVALID) if it is not of these arguments."""
     if len(token) > TOKEN_CHARACTERS_MAX:
-        raise CallFailed(_not_ours())
+        raise not_ours()
     try:
         data = base64.b64decode(token.encode(), altchars=b"-_", validate=True)
         state = msgspec.msgpack.decode(data[8:], type=list[object])
     except (binascii.Error, msgspec.DecodeError, UnicodeError) as error:
-        raise CallFailed(_not_ours()) from error
+        raise not_ours() from error
     if data[:8] != _checksum(arguments, data[8:]):
-        raise CallFailed(_not_ours())
+        raise not_ours()
     return state
 
 
@@ -59,6 +59,7 @@ def _checksum(arguments: tuple[object, ...], body: bytes) -> bytes:
     return xxhash.xxh3_64_digest(msgspec.msgpack.encode(arguments) + body)
 
 
-def _not_ours() -> Fault:
+def not_ours() -> CallFailed:
+    """Return the failure of a call whose token is none of its list."""
     message = "page_token belongs to other arguments, or to no page; begin again without one"
-    return invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token")
+    return CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token"))

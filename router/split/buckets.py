@@ -5,7 +5,7 @@ import hashlib
 import logging
 import secrets
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -101,12 +101,16 @@ class Buckets:
 
     async def keep_fresh(self) -> None:
         """Read the directory, now and again, until cancelled."""
-        while True:
-            try:
-                await self.refresh()
-            except Exception:
-                logger.exception("the directory of split accounts could not be read")
-            await asyncio.sleep(REFRESH_S if self._is_read else FIRST_S)
+        try:
+            while True:
+                try:
+                    await self.refresh()
+                except Exception:
+                    logger.exception("the directory of split accounts could not be read")
+                await asyncio.sleep(REFRESH_S if self._is_read else FIRST_S)
+        finally:
+            if self._reading is not None:  # it would find the channels closed
+                self._reading.cancel()
 
     async def refresh(self, deadline_s: float | None = None) -> None:
         """Read what group 0 has logged since; callers at the same time share one reading, and later ones wait for it,
@@ -119,19 +123,14 @@ class Buckets:
         left_s = REFRESH_S_MAX if deadline_s is None else max(0.0, deadline_s - now_s)
         done, _ = await asyncio.wait({self._reading}, timeout=left_s)
         for reading in done:
-            reading.result()
+            if not reading.cancelled():
+                reading.result()
 
     async def find(self, accounts: Sequence[bytes], deadline_s: float) -> SplitMap:
         """Ask the homes of accounts which are split, and return a map that has these: one whose split nobody finished
         is in the directory from now on. Raises `CallFailed`."""
-        by_home = self._by_home([account for account in accounts if account not in self.map])
-        found = await asyncio.gather(*(self.held(home, own, deadline_s) for home, own in by_home.items()))
-        split = [
-            account
-            for own, (held, _) in zip(by_home.values(), found, strict=True)
-            for account, one in zip(own, held, strict=True)
-            if one.presence is Presence.BUCKET
-        ]
+        held = await self.at_home([account for account in accounts if account not in self.map], deadline_s)
+        split = [account for account, one in held.items() if one.presence is Presence.BUCKET]
         if split:
             await self.refresh(deadline_s)
         unfinished = [account for account in split if account not in self.map]
@@ -178,6 +177,15 @@ class Buckets:
         answer = await self._read(group, accounts, deadline_s, whole=whole)
         return [_held(one) for one in bucket_states(answer.buckets)], answer.log_index
 
+    async def at_home(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, Held]:
+        """Return what their homes have of accounts; raises `CallFailed`."""
+        by_home = dict[int, list[bytes]]()
+        for account in dict.fromkeys(accounts):
+            by_home.setdefault(self.home_of(account), []).append(account)
+        found = await asyncio.gather(*(self.held(home, own, deadline_s) for home, own in by_home.items()))
+        told = zip(by_home.values(), found, strict=True)
+        return {account: one for own, (held, _) in told for account, one in zip(own, held, strict=True)}
+
     async def collect(
         self, account: bytes, deadline_s: float, *, whole: Whole = None, late: Late | None = None
     ) -> SplitState:
@@ -214,7 +222,7 @@ class Buckets:
 
     def home_of(self, account: bytes) -> int:
         """Return the group of an account's slot."""
-        return int(self._directory.placement.groups_of_ids([account])[0])
+        return self._directory.placement.home_of(account)
 
     async def read_rests(self, group: int, sources: Sequence[Source], deadline_s: float) -> Rests:
         """Ask a group what is left of reservations, of what can be reversed, and of accounts; raises `CallFailed`."""
@@ -239,12 +247,6 @@ class Buckets:
         answer = GetTransfersResponse.FromString(await client.call(GET_TRANSFERS, request, deadline_s, CALLER))
         stored = (one.stored for one in answer.transfers if one.WhichOneof("answer") == "stored")
         return {one.transfer.id: _rest_of(one) for one in stored}
-
-    def _by_home(self, accounts: Iterable[bytes]) -> dict[int, list[bytes]]:
-        by_home: dict[int, list[bytes]] = {}
-        for account in accounts:
-            by_home.setdefault(self.home_of(account), []).append(account)
-        return by_home
 
     async def _read(
         self, group: int, accounts: Sequence[bytes], deadline_s: float, from_epoch: int = 0, *, whole: Whole = None
@@ -271,10 +273,8 @@ class Buckets:
     async def make(self, group: int, accounts: Sequence[bytes], deadline_s: float) -> None:
         """Give a group its buckets of accounts, as their homes have them now; raises `CallFailed`, also where a new
         group has copied its buckets meanwhile: that one would stay as it was."""
-        rows, epoch = [], self._directory.placement.epoch
-        for home, own in self._by_home(accounts).items():
-            held, _ = await self.held(home, own, deadline_s)
-            rows += [row_of(account, one) for account, one in zip(own, held, strict=True) if one.ledger]
+        epoch, held = self._directory.placement.epoch, await self.at_home(accounts, deadline_s)
+        rows = [row_of(account, one) for account, one in held.items() if one.ledger]
         if rows:
             await self.send_rows(group, rows, deadline_s, epoch)
 

@@ -13,10 +13,9 @@ from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
-from engine.core.records import AccountFlag
-from engine.core.split.pools import Bucket, Counters, Side, agree, balance_of, held_of, limited_side, pool_of
-from engine.rpc.faults import CallFailed, Fault, Reason, invalid, stale_placement
-from engine.rpc.page_tokens import make_token, page_size_of, read_token
+from engine.core.split.pools import Counters
+from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
+from engine.rpc.page_tokens import make_token, not_ours, page_size_of, read_token
 from engine.rpc.typed import int128, number_of, uint128
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, Balances, BucketState
 from postingengine.v1.posting_service_pb2 import (
@@ -28,7 +27,7 @@ from postingengine.v1.posting_service_pb2 import (
     ListEntriesResponse,
 )
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
-from postingengine.v1.types_pb2 import Basis, Consistency, Int128, ReadPoint
+from postingengine.v1.types_pb2 import Basis, Int128, ReadPoint
 from router.ask_groups import Ask, all_of, answers_of
 from router.split.buckets import Buckets
 from router.split.funds import contended
@@ -51,10 +50,6 @@ class SplitReading:
         """groups: the cluster's, ascending."""
         self._buckets, self._groups = buckets, groups
 
-    def is_split(self, account: bytes) -> bool:
-        """Whether an account was ever split, as far as this router knows."""
-        return account in self._buckets.map
-
     # ---- now ----
 
     async def accounts(
@@ -64,55 +59,46 @@ class SplitReading:
         `CallFailed`."""
         is_stale = request.consistency.WhichOneof("level") == "stale"
         split = [account for account, one in zip(request.ids, told, strict=True) if is_bucket(one)]
-        if request.with_buckets and not is_stale:
-            return [await self._with_buckets(account, request.consistency, ask, deadline_s) for account in request.ids]
-        wanted = {group: [*split] for group in self._groups()}
+        shares = await self._shares(split, deadline_s) if request.with_buckets and not is_stale else {}
+        slices = {at: [*split, *(own[at] for own in shares.values() if at in own)] for at in self._groups()}
+        wanted = {group: [*own] for group, own in slices.items()}
         for account, one in zip(request.ids, told, strict=True):
             if not is_bucket(one):
                 wanted[one.read_at.group].append(account)
-
         found = {account: {one.read_at.group: one} for account, one in zip(request.ids, told, strict=True)}
-        found |= await _in_groups(dict.fromkeys(wanted, split), request.consistency, ask)
+        found |= await _in_groups(slices, request, ask)
         if not is_stale:
             found = await _of_one_moment(
                 max(_times(one for own in found.values() for one in own.values())),
                 found,
-                partial(_in_groups, wanted, request.consistency, ask),
+                partial(_in_groups, wanted, request, ask),
                 lambda found: _times(one for account in split for one in found[account].values()),
-                lambda found: {account: _heads(own) for account, own in found.items()},
+                lambda found: {
+                    (name, at): one.state.balances for name, own in found.items() for at, one in own.items()
+                },
             )
         joined = [
-            self._joined(account, found[account]) if is_bucket(one) else found[account][one.read_at.group]
+            self._joined(account, found, shares.get(account, {}))
+            if is_bucket(one)
+            else found[account][one.read_at.group]
             for account, one in zip(request.ids, told, strict=True)
         ]
         is_split_since = sum(map(is_bucket, joined)) > len(split)
         return await self.accounts(request, joined, ask, deadline_s) if is_split_since else joined
 
-    async def _with_buckets(
-        self, account: bytes, consistency: Consistency, ask: Ask, deadline_s: float
-    ) -> AccountAnswer:
-        """Read what the groups have between two collections that agree: then buckets and sum are of one moment."""
-        before = await self._buckets.collect(account, deadline_s)
-        for _ in range(COLLECTIONS_MAX):
-            found = await self._in_each(account, consistency, ask)
-            after = await self._buckets.collect(account, deadline_s)
-            if agree(before.buckets, after.buckets):
-                answer = self._joined(account, found)
-                if answer.WhichOneof("answer") == "state":
-                    answer.buckets.extend(_bucket_state(one, after.log_indexes[one.group]) for one in after.buckets)
-                return answer
-            before = after
-        raise CallFailed(contended())
+    async def _shares(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, Mapping[int, bytes]]:
+        """Return the ids of the share accounts of each, by group: they are read as any other account."""
+        found = await asyncio.gather(*(self._buckets.collect(one, deadline_s) for one in dict.fromkeys(accounts)))
+        return {one.account: one.shares for one in found}
 
-    async def _in_each(self, account: bytes, consistency: Consistency, ask: Ask) -> dict[int, AccountAnswer]:
-        return (await _in_groups({group: [account] for group in self._groups()}, consistency, ask))[account]
-
-    def _joined(self, account: bytes, found: dict[int, AccountAnswer]) -> AccountAnswer:
-        """Return what the home says of an account, with the balances of all groups."""
-        answer = self._at_home(account, found)
+    def _joined(self, account: bytes, found: _Told, shares: Mapping[int, bytes]) -> AccountAnswer:
+        """Return what the home says of an account, with the balances of all heads: moves cancel."""
+        answer, heads = AccountAnswer(), found[account]
+        answer.CopyFrom(self._at_home(account, heads))
         if answer.WhichOneof("answer") == "state":
-            answer.state.balances.CopyFrom(_balances(_heads(found)))
-            _be_as_old_as(answer.read_at, (one.read_at for one in found.values()))
+            answer.state.balances.CopyFrom(_sum_of([one.state.balances for one in heads.values()]))
+            answer.buckets.extend(_bucket(heads[at], found[share][at]) for at, share in shares.items())
+            _be_as_old_as(answer.read_at, (one.read_at for one in heads.values()))
         return answer
 
     def _at_home(self, account: bytes, found: Mapping[int, M]) -> M:
@@ -221,7 +207,9 @@ class SplitReading:
 
     async def _moment(self, request: ListEntriesRequest | GetBalanceAtRequest, ask: Ask) -> int:
         """Return until when all is booked that was answered by now."""
-        return max(_times((await self._in_each(request.account, request.consistency, ask)).values()))
+        asked = GetAccountsRequest(consistency=request.consistency)
+        found = await _in_groups({group: [request.account] for group in self._groups()}, asked, ask)
+        return max(_times(found[request.account].values()))
 
     async def _openings(
         self, groups: Iterable[int], request: ListEntriesRequest, until_ns: int, ask: Ask
@@ -357,50 +345,42 @@ def _cursors_of(request: ListEntriesRequest, arguments: tuple[object, ...]) -> d
     state = read_token(request.page_token, arguments)
     width = 1 + len(_Cursor._fields)
     if len(state) % width:
-        raise CallFailed(_not_ours())
+        raise not_ours()
     found = dict[int, _Cursor]()
     for at in range(0, len(state), width):
         group, page, skipped, balance, is_at_end = state[at : at + width]
         if not (isinstance(group, int) and isinstance(page, str) and isinstance(skipped, int)):
-            raise CallFailed(_not_ours())
+            raise not_ours()
         found[group] = _Cursor(page, skipped, int(str(balance)), bool(is_at_end))
     return found
 
 
-def _not_ours() -> Fault:
-    message = "page_token is not of this list: begin again without one"
-    return invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token")
-
-
-def _balances(heads: Iterable[Bucket]) -> Balances:
-    """Return what the heads hold together: moves cancel, so that they are left out."""
-    buckets = [one._replace(share=Counters()) for one in heads]
-    counters = Counters(*(sum(column) for column in zip(*(one.head for one in buckets), strict=True)))
-    flags = next((one.flags for one in buckets), 0)
-    available = sum(pool_of(one, limited_side(flags) or Side.DEBIT) for one in buckets)
-    return _message(counters, sum(balance_of(one) for one in buckets), available)
-
-
-def _bucket_state(one: Bucket, log_index: int) -> BucketState:
-    side = limited_side(one.flags) or Side.DEBIT
-    moving = one._replace(head=Counters(), overdraft=0)
-    return BucketState(
-        group=one.group,
-        balances=_message(one.head, balance_of(one), pool_of(one, side)),
-        moved_in=int128(balance_of(moving)),
-        moving_out=uint128(held_of(moving, side)),
-        log_index=log_index,
+def _sum_of(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> Balances:
+    """Return what callers have posted to heads together; balance and what is available also with moves."""
+    sums = Counters(*(sum(number_of(getattr(one, name)) for one in heads) for name in Counters._fields))
+    moved = sum(_signed(one.balance) for one in moves)
+    return Balances(
+        debits_posted=uint128(sums.debits_posted),
+        credits_posted=uint128(sums.credits_posted),
+        debits_reserved=uint128(sums.debits_reserved),
+        credits_reserved=uint128(sums.credits_reserved),
+        balance=int128(sums.credits_posted - sums.debits_posted + moved),
+        available=int128(sum(_signed(one.available) for one in (*heads, *moves))),
     )
 
 
-def _message(counters: Counters, balance: int, available: int) -> Balances:
-    return Balances(
-        debits_posted=uint128(counters.debits_posted),
-        credits_posted=uint128(counters.credits_posted),
-        debits_reserved=uint128(counters.debits_reserved),
-        credits_reserved=uint128(counters.credits_reserved),
-        balance=int128(balance),
-        available=int128(available),
+def _bucket(head: AccountAnswer, share: AccountAnswer) -> BucketState:
+    """At one moment no move is on its way: both of its sides are booked at one time. Raises `CallFailed`."""
+    if not share.HasField("state"):
+        message = f"group {head.read_at.group} is of an earlier release, and cannot tell its bucket: upgrade it"
+        raise CallFailed(unavailable(Reason.NOT_READY, message))
+    moves = share.state.balances
+    return BucketState(
+        group=head.read_at.group,
+        balances=_sum_of([head.state.balances], [moves]),
+        moved_in=moves.balance,
+        moving_out=uint128(0),
+        log_index=head.read_at.log_index,
     )
 
 
@@ -416,11 +396,18 @@ def is_bucket(answer: AccountAnswer) -> bool:
     return ACCOUNT_FLAG_BUCKET in answer.state.account.flags
 
 
+def of_other_moments(told: Sequence[AccountAnswer]) -> list[int]:
+    """Return which answers have to be read again to be of one moment: none where one group has told all there is."""
+    items = [item for item, one in enumerate(told) if one.HasField("state")]
+    return items if len({told[item].read_at.group for item in items}) > 1 or any(map(is_bucket, told)) else []
+
+
 async def _in_groups(
-    wanted: Mapping[int, Sequence[bytes]], consistency: Consistency, ask: Ask, moment_ns: int = 0
+    wanted: Mapping[int, Sequence[bytes]], how: GetAccountsRequest, ask: Ask, moment_ns: int = 0
 ) -> _Told:
     """Ask each group for some accounts; raises `CallFailed`."""
-    parts = {group: GetAccountsRequest(ids=ids, consistency=consistency) for group, ids in wanted.items() if ids}
+    part = partial(GetAccountsRequest, consistency=how.consistency, with_buckets=how.with_buckets)
+    parts = {group: part(ids=ids) for group, ids in wanted.items() if ids}
     asked = {group: ask("GetAccounts", group, part, GetAccountsResponse, moment_ns) for group, part in parts.items()}
     found = _Told()
     for group, told in all_of(await answers_of(asked)).items():
@@ -457,19 +444,6 @@ async def _of_one_moment(
 
 def _times(answers: Iterable[AccountAnswer | GetBalanceAtResponse]) -> set[int]:
     return {one.read_at.as_of for one in answers}
-
-
-def _heads(found: dict[int, AccountAnswer]) -> list[Bucket]:
-    return [_head(group, one) for group, one in found.items() if one.WhichOneof("answer") == "state"]
-
-
-def _head(group: int, answer: AccountAnswer) -> Bucket:
-    state = answer.state
-    numbers = (state.balances.debits_posted, state.balances.credits_posted)
-    held = (state.balances.debits_reserved, state.balances.credits_reserved)
-    flags = AccountFlag(sum(int(flag) for flag in state.account.flags))
-    overdraft = number_of(state.account.overdraft_limit)
-    return Bucket(group, int(flags), Counters(*map(number_of, (*numbers, *held))), overdraft=overdraft)
 
 
 def _signed(value: Int128) -> int:

@@ -1,8 +1,8 @@
 """Keeping the buckets of split accounts near the demand of their groups, and splitting hot accounts by policy.
 
-Splits that were left half done are finished here, too. All of it runs in every router, now and again, and remembers
-nothing that matters. Ids of moves are derived from account, minute, giver and taker, and a bucket whose share account
-changed since the last look rests for a minute: so several routers do not move twice. What to move is
+Splits and updates that were left half done are finished here, too. All of it runs in every router, now and again, and
+remembers nothing that matters. Ids of moves are derived from account, minute, giver and taker, and a bucket whose share
+account changed since the last look rests for a minute: so several routers do not move twice. What to move is
 `engine.core.split.rebalancer`'s; what to split is what the leaders advise (`hot`).
 """
 
@@ -70,12 +70,18 @@ class Rebalancing:
 
     async def keep_on(self) -> None:
         """Do a round now and again, until cancelled."""
-        while True:
-            await asyncio.sleep(ROUND_S)
-            if self._directory.placement.single is None:
-                await self._guarded(self.finish_splits)
-                await self._guarded(self._split_hot_ones)
-                await self._guarded(self._round)
+        try:
+            while True:
+                await asyncio.sleep(ROUND_S)
+                if self._directory.placement.single is None:
+                    await self._guarded(self.finish_splits)
+                    await self._guarded(self._split_hot_ones)
+                    await self._guarded(self._round)
+        finally:  # what goes on behind the rounds would find the channels closed
+            for filling in self._filling.values():
+                filling.cancel()
+            for late in self._late.values():
+                late.drop()
 
     async def _guarded(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -95,6 +101,9 @@ class Rebalancing:
         deadline_s = asyncio.get_running_loop().time() + ROUND_S_MAX
         state = await self._buckets.collect(account, deadline_s, late=self._late.setdefault(account, Late()))
         await self.balance(state, time.time_ns(), deadline_s)
+        for group, version in state.versions.items():
+            if version < state.versions.get(state.home, 0):  # an update did not reach it, and nobody asked again
+                await self._buckets.make(group, [account], deadline_s)
 
     async def balance(self, state: SplitState, now_ns: int, deadline_s: float) -> None:
         """Look at one account, and begin the moves that its groups' demand asks for. Raises nothing."""

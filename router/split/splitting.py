@@ -6,17 +6,19 @@ bucket is routed as before, and any later split goes on from there.
 
 import asyncio
 import secrets
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from itertools import compress
 from typing import Final
 
 from engine.config import LimitsConfig
 from engine.core.outcomes import Outcome
 from engine.core.records import AccountFlag
 from engine.core.split.buckets import Presence, is_internal_id
-from engine.core.split.pools import Side, balance_of, drains_to, held_of, limited_side
+from engine.core.split.pools import Side, balance_of, drains_to, held_of, limited_side, pool_of
 from engine.rpc import faults
-from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, refused, unavailable
-from engine.rpc.typed import uint128
+from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, unavailable
+from engine.rpc.typed import ID_BYTES, number_of, uint128
 from postingengine.v1.account_pb2 import AccountResult, AccountUpdate
 from postingengine.v1.admin_service_pb2 import (
     MergeAccountRequest,
@@ -27,13 +29,12 @@ from postingengine.v1.admin_service_pb2 import (
 from router.calls import Handler, ServerContext, deadline_of, parsed
 from router.directory import Directory
 from router.split.buckets import DIRECTORY_GROUP, NONCE_BYTES, Buckets, Held, row_of
-from router.split.funds import SplitState
+from router.split.funds import Need, SplitState, Verdict, Want
 
 SPLITS_MAX: Final = 4096
 """Accounts ever split in one cluster: every router keeps them in memory."""
 MERGE_S_MAX: Final = 60.0
 MERGE_PAUSE_S: Final = 0.1
-ID_BYTES: Final = 16
 
 
 class Splitting:
@@ -55,7 +56,8 @@ class Splitting:
         if asked.buckets != len(self._directory.groups):
             await self._directory.refresh()  # one may just have been added
         self._check_number(asked.buckets)
-        return (await self.split(bytes(asked.account), deadline_s)).SerializeToString()
+        split = partial(self.split, bytes(asked.account), deadline_s)
+        return (await self._directory.placed(split, deadline_s)).SerializeToString()
 
     async def merge_account(self, request: bytes, context: ServerContext) -> bytes:
         """Serve MergeAccount."""
@@ -76,14 +78,16 @@ class Splitting:
         )
         at_home, known = held[0][0], in_directory[0][0]
         self._check_home(at_home, known)
-        row = row_of(account, at_home)
-        for group in dict.fromkeys((home, DIRECTORY_GROUP)):  # once its home has a bucket, the account moves no more
-            _, epoch = await self._made(group, row, deadline_s, placed_by if group == home else None)
+        epoch = await self._made(home, row_of(account, at_home), deadline_s, placed_by)  # now it moves no more
+        again = partial(self._buckets.at_home, [account], deadline_s)  # an update until now was told to no other group
+        row = row_of(account, (await self._directory.placed(again, deadline_s))[account])
+        if home != DIRECTORY_GROUP:
+            epoch = await self._made(DIRECTORY_GROUP, row, deadline_s)
         others = sorted(set(self._directory.groups) - {home, DIRECTORY_GROUP})
         reached = await asyncio.gather(
             *(self._made(group, row, deadline_s) for group in others), return_exceptions=True
         )
-        await self._buckets.refresh()
+        await self._buckets.refresh(deadline_s)
         made = [group for group, one in zip(others, reached, strict=True) if not isinstance(one, BaseException)]
         return SplitAccountResponse(epoch=epoch, home=home, groups=sorted({home, DIRECTORY_GROUP, *made}))
 
@@ -105,11 +109,11 @@ class Splitting:
             message = f"{SPLITS_MAX} accounts are split already, which is the most"
             raise CallFailed(faults.refused(Reason.BUCKETS_INVALID, message))
 
-    async def _made(self, group: int, row: bytes, deadline_s: float, epoch: int | None = None) -> tuple[Outcome, int]:
+    async def _made(self, group: int, row: bytes, deadline_s: float, epoch: int | None = None) -> int:
         ((outcome, position),) = await self._buckets.send_rows(group, [row], deadline_s, epoch)
         if outcome is not Outcome.BUCKET_MADE:
             raise CallFailed(_refused_by(outcome, group))
-        return outcome, position
+        return position
 
     def _check_id(self, account: bytes) -> None:
         if len(account) != ID_BYTES or account == bytes(ID_BYTES):
@@ -136,7 +140,7 @@ class Splitting:
             message = "the account was never split: there is nothing to merge"
             raise CallFailed(faults.refused(Reason.ACCOUNT_NOT_SPLIT, message))
         merging = _Merging(self._buckets)
-        while not await merging.round(account, deadline_s):
+        while not await self._directory.placed(partial(merging.round, account, deadline_s), deadline_s):
             if asyncio.get_running_loop().time() + MERGE_PAUSE_S >= deadline_s:
                 raise CallFailed(faults.unavailable(Reason.MERGE_UNFINISHED, merging.unfinished()))
             await asyncio.sleep(MERGE_PAUSE_S)
@@ -209,6 +213,10 @@ def _internal() -> faults.Fault:
 # have is moved home, whose book alone decides.
 
 
+Send = Callable[[Sequence[AccountUpdate]], Awaitable[Sequence[AccountResult]]]
+"""Has a home judge updates; raises `CallFailed`."""
+
+
 class SplitUpdates:
     """What a router does before and after updates of accounts that may be split."""
 
@@ -216,69 +224,99 @@ class SplitUpdates:
         """Reach the groups of `directory`."""
         self._directory, self._buckets = directory, buckets
 
-    async def before(self, updates: Sequence[AccountUpdate], deadline_s: float) -> dict[int, Fault]:
-        """Prepare what closes split accounts; return, by item, why it cannot be closed now."""
-        closing = [item for item, one in enumerate(updates) if one.closed and len(one.account) == 16]
-        split = await self._split([bytes(updates[item].account) for item in closing], deadline_s)
-        chosen = [item for item in closing if bytes(updates[item].account) in split]
-        found = await asyncio.gather(*(self._drained(bytes(updates[item].account), deadline_s) for item in chosen))
-        return {item: fault for item, fault in zip(chosen, found, strict=True) if fault is not None}
-
-    async def after(
-        self, updates: Sequence[AccountUpdate], results: Sequence[AccountResult], deadline_s: float
-    ) -> dict[int, Fault]:
-        """Bring the other buckets of what was updated up to date; return, by item, why that is not known yet."""
-        updated = [item for item, one in enumerate(results) if int(one.outcome) == Outcome.ACCOUNT_UPDATED]
+    async def update(
+        self, updates: Sequence[AccountUpdate], send: Send, deadline_s: float
+    ) -> list[AccountResult | Fault]:
+        """Update accounts of one home; raises `CallFailed`."""
+        if self._directory.placement.single is not None or not updates:
+            return list(await send(updates))
+        split, ticket = await self._split(updates, deadline_s), self._buckets.funds.ticket()
         try:
-            split = await self._split([bytes(updates[item].account) for item in updated], deadline_s)
-        except CallFailed as failed:
-            return dict.fromkeys(updated, fate_unknown(f"{failed.fault.message} {_AGAIN}"))
-        chosen = [item for item in updated if bytes(updates[item].account) in split]
-        found = await asyncio.gather(*(self._spread(bytes(updates[item].account), deadline_s) for item in chosen))
-        return {item: fault for item, fault in zip(chosen, found, strict=True) if fault is not None}
+            prepared = (self._prepared(one, split.get(one.account), ticket, deadline_s) for one in updates)
+            kept_back = await asyncio.gather(*prepared)
+            sent = [one for one, fault in zip(updates, kept_back, strict=True) if fault is None]
+            results = await send(sent) if sent else []
+        finally:
+            for account in split:
+                self._buckets.funds.done(account, ticket)
+        told = iter(await self._spread(sent, results, deadline_s))
+        return [fault or next(told) for fault in kept_back]
 
-    async def _split(self, accounts: Sequence[bytes], deadline_s: float) -> set[bytes]:
-        """Return those that are split, by the word of their homes; raises `CallFailed`."""
-        if self._directory.placement.single is not None or not accounts:
-            return set()
-        by_home: dict[int, list[bytes]] = {}
-        for account in dict.fromkeys(accounts):
-            by_home.setdefault(self._buckets.home_of(account), []).append(account)
-        answers = await asyncio.gather(*(self._buckets.held(at, own, deadline_s) for at, own in by_home.items()))
-        return {
-            account
-            for own, (held, _) in zip(by_home.values(), answers, strict=True)
-            for account, one in zip(own, held, strict=True)
-            if one.presence is Presence.BUCKET
-        }
+    async def _split(self, updates: Sequence[AccountUpdate], deadline_s: float) -> dict[bytes, Held]:
+        """Return what their home has of those accounts that are split; raises `CallFailed`."""
+        held = await self._buckets.at_home([one.account for one in updates if len(one.account) == ID_BYTES], deadline_s)
+        return {account: one for account, one in held.items() if one.presence is Presence.BUCKET}
 
-    async def _spread(self, account: bytes, deadline_s: float) -> Fault | None:
-        others = sorted(set(self._directory.groups) - {self._buckets.home_of(account)})
+    async def _prepared(self, update: AccountUpdate, held: Held | None, ticket: int, deadline_s: float) -> Fault | None:
+        """Bring home what a split account's home needs to judge an update for all; return why that cannot be."""
+        if held is None:
+            return None
+        work = partial(self._drained, update.account) if update.closed else partial(self._covered, update, held, ticket)
         try:
-            await asyncio.gather(*(self._buckets.make(group, [account], deadline_s) for group in others))
-        except CallFailed as failed:
-            return fate_unknown(f"{failed.fault.message} {_AGAIN}")
-        return None
-
-    # ---- closing ----
-
-    async def _drained(self, account: bytes, deadline_s: float) -> Fault | None:
-        try:
-            state = await self._buckets.collect(account, deadline_s)
-            if any(one.flags & AccountFlag.CLOSED for one in state.buckets if one.group == state.home):
-                return None  # asked again: home has the answer
-            if not all(one.flags & AccountFlag.FROZEN for one in state.buckets) or not _is_level(state):
-                return refused(Reason.ACCOUNT_NOT_FROZEN, _FREEZE)
-            side, nonce = limited_side(next(one.flags for one in state.buckets)), secrets.token_bytes(NONCE_BYTES)
-            pulls = drains_to(state.home, state.buckets)
-            await asyncio.gather(
-                *(self._buckets.moved(state, side or Side.DEBIT, pull, nonce, deadline_s) for pull in pulls)
-            )
-            await self._buckets.background.sent(deadline_s)
-            state = await self._buckets.collect(account, deadline_s)
+            return await self._directory.placed(lambda: work(deadline_s), deadline_s)
         except CallFailed as failed:
             return failed.fault
+
+    async def _covered(self, update: AccountUpdate, held: Held, ticket: int, deadline_s: float) -> Fault | None:
+        """Bring home as much as an overdraft is lowered by, unless the whole account has less."""
+        side, home = limited_side(held.bucket.flags), held.bucket.group
+        while side is not None and held.version <= update.expected_version:
+            lowered = held.bucket.overdraft - number_of(update.overdraft_limit)
+            if lowered <= max(0, pool_of(held.bucket, side)):
+                break
+            need = Need(update.account, side, home, (Want(lowered),), ticket)
+            self._buckets.funds.done(update.account, ticket)
+            if (await self._buckets.funds.relieve(need, deadline_s))[0].verdict is Verdict.REFUSE:
+                break
+            (held,), _ = await self._buckets.held(home, [update.account], deadline_s)
+        return None
+
+    async def _spread(
+        self, updates: Sequence[AccountUpdate], results: Sequence[AccountResult], deadline_s: float
+    ) -> list[AccountResult | Fault]:
+        """Bring the other buckets of what was updated up to date; return the results, or why that is not known yet."""
+        is_done = [int(one.outcome) == Outcome.ACCOUNT_UPDATED for one in results]
+        updated = list(compress(updates, is_done))
+        try:
+            split = await self._directory.placed(partial(self._split, updated, deadline_s), deadline_s)
+        except CallFailed as failed:
+            unknown = dict.fromkeys((one.account for one in updated), _not_everywhere(failed))
+        else:
+            found = await asyncio.gather(*(self._levelled(account, deadline_s) for account in split))
+            unknown = {account: fault for account, fault in zip(split, found, strict=True) if fault is not None}
+        told = zip(updates, results, is_done, strict=True)
+        return [unknown.get(update.account, result) if done else result for update, result, done in told]
+
+    async def _levelled(self, account: bytes, deadline_s: float) -> Fault | None:
+        async def make() -> None:
+            others = sorted(set(self._directory.groups) - {self._buckets.home_of(account)})
+            await asyncio.gather(*(self._buckets.make(group, [account], deadline_s) for group in others))
+
+        try:
+            await self._directory.placed(make, deadline_s)
+        except CallFailed as failed:
+            return _not_everywhere(failed)
+        return None
+
+    async def _drained(self, account: bytes, deadline_s: float) -> Fault | None:
+        state = await self._buckets.collect(account, deadline_s)
+        if any(one.flags & AccountFlag.CLOSED for one in state.buckets if one.group == state.home):
+            return None  # asked again: home has the answer
+        if not all(one.flags & AccountFlag.FROZEN for one in state.buckets) or not _is_level(state):
+            return faults.NOT_FROZEN
+        side, nonce = limited_side(next(one.flags for one in state.buckets)), secrets.token_bytes(NONCE_BYTES)
+        pulls = drains_to(state.home, state.buckets)
+        await asyncio.gather(
+            *(self._buckets.moved(state, side or Side.DEBIT, pull, nonce, deadline_s) for pull in pulls)
+        )
+        await self._buckets.background.sent(deadline_s)
+        state = await self._buckets.collect(account, deadline_s)
         return None if _is_at_home(state) else unavailable(Reason.MERGE_UNFINISHED, _NOT_HOME)
+
+
+def _not_everywhere(failed: CallFailed) -> Fault:
+    again = "the home of the account has the update; ask again with the same id until all its buckets have it"
+    return fate_unknown(f"{failed.fault.message} ({again})")
 
 
 def _is_level(state: SplitState) -> bool:
@@ -291,6 +329,4 @@ def _is_at_home(state: SplitState) -> bool:
     return not any(balance_of(one) or held_of(one, Side.DEBIT) or held_of(one, Side.CREDIT) for one in others)
 
 
-_AGAIN = "(the home of the account has the update; ask again with the same id until all its buckets have it)"
-_FREEZE = "a split account is closed in two updates: freeze it first, so that its sum can be proven to be zero"
 _NOT_HOME = "reservations are open on the account, or moves between its buckets are on their way; try again shortly"

@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 
 from engine.rpc.faults import fault_of
+from engine.rpc.typed import uint128
+from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,
@@ -15,17 +17,21 @@ from postingengine.v1.finding_pb2 import (
     ListTransfersResponse,
 )
 from postingengine.v1.posting_service_pb2 import (
+    CreateAccountsRequest,
+    CreateAccountsResponse,
     GetAccountsRequest,
     GetAccountsResponse,
     GetTransfersRequest,
     ListEntriesRequest,
     ListEntriesResponse,
+    UpdateAccountsRequest,
+    UpdateAccountsResponse,
 )
-from postingengine.v1.transfer_pb2 import RESERVATION_STATE_RELEASED, TRANSFER_KIND_RESERVE
+from postingengine.v1.transfer_pb2 import CHAIN_STATE_REFUSED, RESERVATION_STATE_RELEASED, TRANSFER_KIND_RESERVE
 from postingengine.v1.types_pb2 import Basis
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout, cluster
-from tests.equality.play import CALL_S, Player, day_ns, id_of, name_of, signed
+from tests.equality.play import CALL_S, Player, day_ns, id_of, name_of, outcome_of, signed
 
 ALONE = Layout(1, (("h", 0), ("stays", 0), ("a", 0)), grows=(0,))
 TWO = Layout(2, (("h", 0), ("stays", 0), ("a", 0), ("b", 1)), grows=(0,))
@@ -51,6 +57,27 @@ class Caller(Player):
             request.page_token = found[-1].next_page_token
             found.append(await self.ask(request, kind, ROUTER))
         return found
+
+    def overtake(self, rpc: str, lines: str, router: str = OTHER_ROUTER) -> None:
+        """Say something while a router's next such call is on its way."""
+        call = self.cluster.wire.call
+
+        async def overtaken(sender: str, address: str, method: str, *rest: Any) -> bytes:
+            if sender == router and method.endswith(f"/{rpc}"):
+                self.cluster.wire.call = call  # type: ignore[method-assign]
+                await asyncio.create_task(self.say(lines))
+            return await call(sender, address, method, *rest)
+
+        self.cluster.wire.call = overtaken  # type: ignore[assignment]
+
+    async def update(self, *names: str, **fields: Any) -> list[str]:
+        """Update accounts in one call."""
+        updates = [
+            AccountUpdate(id=id_of(f"u{name}"), account=id_of(name), ledger=1, expected_version=1, **fields)
+            for name in names
+        ]
+        told = await self.ask(UpdateAccountsRequest(updates=updates), UpdateAccountsResponse)
+        return [outcome_of(one) for one in told.results]
 
 
 def lived(layout: Layout, beginning: str, live: Callable[[Caller], Awaitable[Any]]) -> Any:
@@ -90,14 +117,7 @@ def test_a_statement_has_what_was_paid_in_a_group_that_the_router_has_not_heard_
 
 def test_a_statement_is_whole_though_its_account_is_split_while_it_is_asked_for() -> None:
     async def live(caller: Caller) -> list[int]:
-        call, then = caller.cluster.wire.call, ["split h\npost b h 100 id=in\npost h a 100 id=out"]
-
-        async def overtaken(sender: str, address: str, method: str, *rest: Any) -> bytes:
-            if sender == OTHER_ROUTER and method.endswith("/ListEntries") and then:
-                await asyncio.create_task(caller.say(then.pop()))
-            return await call(sender, address, method, *rest)
-
-        caller.cluster.wire.call = overtaken  # type: ignore[assignment]
+        caller.overtake("ListEntries", "split h\npost b h 100 id=in\npost h a 100 id=out")
         told = await caller.ask(ListEntriesRequest(account=id_of("h")), ListEntriesResponse)
         return [signed(one.running_balance) for one in told.entries]
 
@@ -174,3 +194,89 @@ def test_a_split_accounts_statement_has_no_balance_of_what_came_with_a_new_group
     then = "grow 0\npost h stays 100 id=late day=-2"
     pages = lived(TWO, beginning, lambda caller: caller.pages(request, ListEntriesResponse, then))
     assert [signed(one.running_balance) for page in pages for one in page.entries] == [1, 3, 7]
+
+
+def test_a_list_is_whole_though_its_account_is_split_while_it_is_asked_for() -> None:
+    async def live(caller: Caller) -> list[str]:
+        caller.overtake("ListTransfers", "split h\npost b h 100 id=in\npost h a 100 id=out")
+        told = await caller.ask(ListTransfersRequest(account=id_of("h")), ListTransfersResponse)
+        return [name_of(one.transfer.id) for one in told.transfers]
+
+    assert lived(TWO, "", live) == ["in", "out"]
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["oldest first", "newest first"])
+def test_a_list_goes_on_behind_a_page_that_has_nothing_but_what_was_sent(step: int) -> None:
+    request = ListTransfersRequest(account=id_of("a"), amount_min=uint128(5), newest_first=step < 0)
+    beginning = "reserve a b 1 id=hold\npost a b 5 id=t1\nrelease a b id=small of=hold\npost a b 6 id=t2"
+    pages = lived(TWO, beginning, lambda caller: caller.pages(request, ListTransfersResponse, ""))
+    assert [name_of(one.transfer.id) for page in pages for one in page.transfers] == ["t1", "t2"][::step]
+    assert not pages[-1].next_page_token
+
+
+def test_a_split_account_is_found_by_its_name_once_though_a_group_was_added() -> None:
+    async def live(caller: Caller) -> list[str]:
+        await caller.play([])
+        accounts = [Account(id=id_of(name), ledger=1, name=f"of {name}") for name in ("h", "stays")]
+        await caller.ask(CreateAccountsRequest(accounts=accounts), CreateAccountsResponse)
+        await caller.say("split stays\ngrow 0\nsplit h")
+        told = await caller.ask(ListAccountsRequest(name="of *"), ListAccountsResponse)
+        return [name_of(one.state.account.id) for one in told.accounts]
+
+    with cluster(1, TWO) as one:
+        assert one.loop.run_until_complete(live(Caller(one))) == ["stays", "h"]
+
+
+@pytest.mark.parametrize("closed", [False, True])
+def test_an_update_whose_group_is_away_fails_alone(closed: bool) -> None:
+    told = lived(TWO, "away 1", lambda caller: caller.update("a", "b", closed=closed))
+    assert told[0] == "ACCOUNT_UPDATED" and told[1].startswith("no answer")
+
+
+def test_an_account_is_not_closed_with_money_that_came_behind_a_split() -> None:
+    async def live(caller: Caller) -> list[str]:
+        caller.overtake("UpdateAccounts", "split h\npost b h 100 id=in")
+        return await caller.update("h", closed=True) + await caller.say("read h")
+
+    assert lived(TWO, "", live) == ["no answer: ACCOUNT_NOT_FROZEN", "posted 0/100"]
+
+
+def test_a_freeze_holds_in_all_buckets_though_a_split_had_begun() -> None:
+    async def live(caller: Caller) -> list[str]:
+        caller.overtake("MakeBuckets", "update h id=u version=1 frozen")
+        await caller.say("split h by=other")
+        return await caller.say("split a\npost b h 1 id=in")
+
+    assert lived(TWO, "", live)[-1] == "CREDIT_ACCOUNT_FROZEN"
+
+
+def test_a_split_is_answered_though_a_group_uses_up_the_time() -> None:
+    layout = Layout(3, (("h", 0), ("b", 1)))
+    assert lived(layout, "slow 0 by=0.6\naway 2", lambda caller: caller.say("split b")) == [""]
+
+
+def test_an_account_has_as_much_available_once_it_is_split() -> None:
+    request = GetAccountsRequest(ids=[id_of("h")])
+    beginning = "update h id=u version=1 overdraft=5\nsplit h"
+    told = lived(TWO, beginning, lambda caller: caller.ask(request, GetAccountsResponse))
+    assert signed(told.accounts[0].state.balances.available) == 5
+
+
+def test_what_is_open_is_not_called_posted_because_another_transfer_has_its_id() -> None:
+    async def live(caller: Caller) -> list[int]:
+        coordinator = caller.cluster.nodes[1].address
+        caller.cluster.wire.cut |= {(OTHER_ROUTER, coordinator), (caller.cluster.nodes[2].process.name, coordinator)}
+        await caller._timed(read_lines("post stays b 7 id=t")[0].act, OTHER_ROUTER)
+        told = await caller.ask(ListOpenRequest(groups=[2], return_partial_success=True), ListOpenResponse, ROUTER)
+        return [one.state for one in told.chains]
+
+    layout = Layout(3, (("a", 0), ("b", 1), ("stays", 2)))
+    assert lived(layout, "post a b 5 id=t", live) == [CHAIN_STATE_REFUSED]
+
+
+def test_a_new_group_tells_its_bucket() -> None:
+    request = GetAccountsRequest(ids=[id_of("stays")], with_buckets=True)
+    told = lived(
+        TWO, "split stays\npost b stays 5 id=t\ngrow 0", lambda caller: caller.ask(request, GetAccountsResponse)
+    )
+    assert [(one.group, signed(one.balances.balance)) for one in told.accounts[0].buckets] == [(0, 0), (1, 5), (2, 0)]

@@ -46,6 +46,7 @@ release c hot id=q# of=y#
 commit hot a 1 id=o# of=old flags=KEEP_REST
 """
 EXPIRING = "reserve hot b 4 id=e timeout=1 + reserve c a 11 id=e2 timeout=1\nreserve hot c 13 id=e3 timeout=1"
+POOR = "account poor limit=debits\nsplit poor\npost b poor 1000 id=fill\n"
 NAMES = ("a", "b", "c", "hot")
 LATE_S = 0.05
 
@@ -54,7 +55,9 @@ async def say(player: Player, text: str) -> list[str]:
     return await player.play_on(read_lines(text))
 
 
-def while_busy(read: Callable[[Player], Awaitable[None]], lines: str = ROUND, skew_s: float = 0.0) -> None:
+def while_busy(
+    read: Callable[[Player], Awaitable[None]], lines: str = ROUND, skew_s: float = 0.0, beginning: str = ""
+) -> None:
     """Read while somebody pays without pause; what the reader asks of group 1 gets there late."""
     with cluster(1, LAYOUT) as one:
         player, call = Player(one), one.wire.call
@@ -70,7 +73,7 @@ def while_busy(read: Callable[[Player], Awaitable[None]], lines: str = ROUND, sk
                 assert all(told.startswith("POSTED") for told in await say(player, lines.replace("#", str(turn))))
 
         async def live() -> None:
-            await player.play(read_lines(f"{BEGINNING}{EXPIRING}\nwait 0.7"))
+            await player.play(read_lines(f"{BEGINNING}{beginning}{EXPIRING}\nwait 0.7"))
             one.wire.call = late  # type: ignore[assignment]
             paying = asyncio.create_task(pay())
             await asyncio.sleep(LATE_S)
@@ -178,3 +181,36 @@ def test_where_groups_are_too_old_to_know_of_moments_a_quiet_split_account_is_to
     with cluster(1, LAYOUT) as one:
         told = one.loop.run_until_complete(Player(one).play(read_lines(f"{BEGINNING}post b hot 7 id=t\nread hot")))
     assert told[-1] == "posted 0/7, reserved 1000/0"
+
+
+def test_accounts_of_several_groups_are_of_one_moment() -> None:
+    async def read(player: Player) -> None:
+        for _ in range(3):
+            told = await ask(player, "GetAccounts", GetAccountsRequest(ids=map(id_of, "abc")), GetAccountsResponse)
+            assert sum(signed(one.state.balances.balance) for one in told.accounts) == 0
+
+    while_busy(read, "post a b 1 id=t#\npost b c 2 id=u#")
+
+
+def test_accounts_of_one_group_are_of_one_moment_however_many(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def read(player: Player) -> None:
+        request, node = GetAccountsRequest(ids=[id_of("a")] * 40), player.cluster.nodes[0].address
+        said = "/postingengine.v1.PostingService/GetAccounts", request.SerializeToString(), CALL_S, ()
+        told = GetAccountsResponse.FromString(await player.cluster.wire.call("", node, *said))
+        assert len(told.accounts) == 40 and all(one == told.accounts[0] for one in told.accounts)
+
+    monkeypatch.setattr("engine.service.reading.accounts.IDS_PER_JOB_MAX", 3)
+    while_busy(read, "post a hot 1 id=t#")
+
+
+def test_a_busy_split_account_tells_buckets_that_add_up() -> None:
+    async def read(player: Player) -> None:
+        for _ in range(2):
+            request = GetAccountsRequest(ids=[id_of("poor")], with_buckets=True)
+            (told,) = (await ask(player, "GetAccounts", request, GetAccountsResponse)).accounts
+            assert player._fault(told) == ""
+            has = [signed(one.balances.available) for one in told.buckets]
+            assert len(has) == 3 and min(has) >= 0 and sum(has) == signed(told.state.balances.available)
+            assert any(signed(one.moved_in) for one in told.buckets)
+
+    while_busy(read, "post poor a 900 id=d#\npost b poor 900 id=back#", beginning=POOR)

@@ -148,15 +148,14 @@ def test_a_group_that_fails_at_once_is_not_asked_without_a_pause() -> None:
     assert one.routers[0].funds.rounds < 100
 
 
+def rebalances(one: Cluster) -> None:
+    router = one.routers[0]
+    directory, buckets = router.posting._directory, router.posting._buckets
+    router.process.spawn(Rebalancing(directory, buckets, Splitting(directory, router.config.limits, buckets)).keep_on())
+
+
 @pytest.mark.long
 def test_the_debt_of_a_bucket_in_a_slow_group_is_paid() -> None:
-    def rebalances(one: Cluster) -> None:
-        router = one.routers[0]
-        directory, buckets = router.posting._directory, router.posting._buckets
-        router.process.spawn(
-            Rebalancing(directory, buckets, Splitting(directory, router.config.limits, buckets)).keep_on()
-        )
-
     before = f"{SPREAD}post hot a 1000 id=forced flags=FORCE\nslow 0 by=0.8"
     played(before, "wait 32\npost hot b 400 id=out => INSUFFICIENT_FUNDS", rebalances)
 
@@ -207,3 +206,13 @@ def test_slow_groups_are_waited_for_where_the_quick_one_has_no_bucket_yet() -> N
         one.loop.run_until_complete(one.nodes[2].start())
 
     played("account hot limit=debits\naccount a", "post hot a 1 id=out => INSUFFICIENT_FUNDS", lacks_it)
+
+
+def test_a_freeze_that_nobody_asks_for_again_reaches_the_group_that_was_away() -> None:
+    def misses_it(one: Cluster) -> None:
+        one.nodes[2].crash()
+        one.loop.run_until_complete(Player(one).play_on(read_lines("update hot id=u version=1 frozen")))
+        one.loop.run_until_complete(one.nodes[2].start())
+        rebalances(one)
+
+    played(SPREAD, "wait 16\npost c hot 1 id=in => CREDIT_ACCOUNT_FROZEN", misses_it)

@@ -53,14 +53,13 @@ def answers(before: str, prepare: Callable[[Cluster], Awaitable[None] | None], a
 def test_an_account_that_moves_away_is_not_split_where_it_was() -> None:
     after = "split h\npost b h 100 id=in\npost h c 60 id=out + post c b 1 id=on\nread h"
     told = answers("", lambda one: grows_before(one, "MakeBuckets", 0), after)
-    assert told == ["no answer: PLACEMENT_STALE", "POSTED", "POSTED, POSTED", "posted 60/100, available 40"]
+    assert told == ["", "POSTED", "POSTED, POSTED", "posted 60/100, available 40"]
 
 
 def test_a_freeze_is_not_answered_before_the_new_group_has_it() -> None:
-    freeze = "update hot id=u version=1 frozen\n"
-    after = f"{freeze}wait 6\n{freeze}post h hot 1 id=in"
+    after = "update hot id=u version=1 frozen\npost h hot 1 id=in"
     told = answers("split hot", lambda one: grows_before(one, "MakeBuckets", 0), after)
-    assert told == ["no answer: FATE_UNKNOWN", "", "ACCOUNT_UPDATED", "CREDIT_ACCOUNT_FROZEN"]
+    assert told == ["ACCOUNT_UPDATED", "CREDIT_ACCOUNT_FROZEN"]
 
 
 @pytest.mark.parametrize(("forgets", "outcome"), [(False, "POSTED"), (True, "ACCOUNT_IN_ANOTHER_GROUP")])
@@ -134,3 +133,9 @@ def test_a_home_that_an_earlier_release_left_without_its_bucket_gets_it() -> Non
 
     told = answers("", is_split_in_vain, "post h c 60 id=out + post c b 1 id=on\nread h")
     assert told == ["POSTED, POSTED", "posted 60/100, available 40"]
+
+
+def test_a_split_account_is_closed_though_a_group_comes_while_its_buckets_are_read() -> None:
+    before = "split hot\nupdate hot id=u version=1 frozen"
+    told = answers(before, lambda one: grows_before(one, "ReadBuckets", 2), "update hot id=v version=2 frozen closed")
+    assert told == ["ACCOUNT_UPDATED"]

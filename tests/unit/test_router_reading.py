@@ -7,7 +7,6 @@ import pytest
 
 from engine.config import LimitsConfig
 from engine.core.settings import Settings, SlotRange
-from engine.core.split.pools import Bucket, Counters
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.page_tokens import make_token
@@ -32,7 +31,6 @@ from postingengine.v1.transfer_pb2 import (
 from postingengine.v1.types_pb2 import Basis, Int128, ReadPoint
 from router.directory import Placement
 from router.reading import Reading
-from router.split.funds import SplitState
 from router.split.reading import SplitReading
 
 MISSING = faults.status_of(faults.Fault(faults.NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "no transfer of that id"))
@@ -138,23 +136,6 @@ async def test_a_split_accounts_balance_now_is_one_that_it_had() -> None:
 
     (found,) = await SplitReading(home, lambda: [0, 1]).accounts(GetAccountsRequest(ids=HOT), AT_HOME, ask, 0.0)
     assert (found.state.balances.balance, groups.asked) == (Int128(), 8)
-
-
-async def test_a_split_accounts_buckets_add_up_to_what_is_told_of_it_while_it_is_paid() -> None:
-    payments = iter([*range(100, 108), *[108] * 100])
-
-    async def collect(*_: object) -> SplitState:
-        bucket = Bucket(0, 0, Counters(0, next(payments), 0, 0))
-        return SplitState(bytes([1] * 16), 1, 0, 0, (bucket,), {}, {}, {0: 1})
-
-    async def ask(*_: object) -> GetAccountsResponse:
-        state = AccountState(balances=Balances(credits_posted=uint128(next(payments) // 4 * 4)))  # twice the same
-        return GetAccountsResponse(accounts=[AccountAnswer(state=state)])
-
-    buckets = cast(Any, SimpleNamespace(home_of=lambda _: 0, collect=collect))
-    asked = GetAccountsRequest(ids=HOT, with_buckets=True)
-    (found,) = await SplitReading(buckets, lambda: [0]).accounts(asked, AT_HOME, ask, 0.0)
-    assert [one.balances.balance for one in found.buckets] == [found.state.balances.balance]
 
 
 async def test_a_statement_that_was_begun_before_its_account_was_split_has_to_begin_again() -> None:

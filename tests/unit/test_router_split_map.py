@@ -1,5 +1,6 @@
 """Where a batch runs that names accounts which were split."""
 
+import asyncio
 import random
 import struct
 from types import SimpleNamespace
@@ -80,12 +81,24 @@ def test_a_row_that_names_an_account_of_the_engine_lies_on_one_group_with_its_ch
     assert sides.tolist() == [[2, 2], [2, 2], [0, 1]]
 
 
+async def test_a_router_that_ends_reads_the_directory_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would find its channels closed, and nobody would hear of that."""
+    directory, asked = SimpleNamespace(placement=SimpleNamespace(single=None)), asyncio.Future[None]()
+    buckets, is_asked = Buckets(cast(Any, directory), cast(Any, None), BackgroundCommits()), asyncio.Event()
+    monkeypatch.setattr(buckets, "_read", lambda *_: is_asked.set() or asked)
+    fresh = asyncio.create_task(buckets.keep_fresh())
+    await is_asked.wait()
+    fresh.cancel()
+    await asyncio.wait({fresh})
+    assert asked.cancelled()
+
+
 async def test_who_looks_for_a_split_account_gets_a_map_that_has_it_or_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     """By a map without it a COMMIT would be refused for good, as following nothing."""
     account, directory = id_of("account"), SimpleNamespace(placement=SimpleNamespace(single=None))
     buckets, told = Buckets(cast(Any, directory), cast(Any, None), BackgroundCommits()), list[bool]()
     held = SimpleNamespace(presence=Presence.BUCKET)
-    monkeypatch.setattr(buckets, "_by_home", lambda accounts: {1: accounts} if accounts else {})
+    monkeypatch.setattr(buckets, "home_of", lambda _: 1)
     monkeypatch.setattr(buckets, "held", lambda *_: _soon(([held], 1)))
     monkeypatch.setattr(buckets, "make", lambda *_: _soon(None))
 

@@ -11,11 +11,11 @@ import numpy.typing as npt
 from engine.core.allowances import naming_limits
 from engine.core.known import NO_POSITION
 from engine.core.outcomes import Outcome
-from engine.core.records import RECORD, AccountFlag, Words
+from engine.core.records import ACCOUNT, RECORD, AccountFlag, Words
 from engine.rpc.answers import Answered, Results, account_results, log_indexes, no_results, post_response
 from engine.rpc.batch import attempt_of, read_batch, require_count
 from engine.rpc.checks import faults_in, refuse_commands
-from engine.rpc.faults import CallFailed, Fault, Logged, at_item, fate_unknown, time_to_answer_s
+from engine.rpc.faults import NOT_FROZEN, CallFailed, Fault, Logged, at_item, fate_unknown, time_to_answer_s
 from engine.rpc.near_ids import make_ids
 from engine.rpc.security.callers import denied_transfers, limited
 from engine.rpc.server import Context, deadline_s
@@ -156,15 +156,23 @@ class Freezes:
         self._whole_ns = OrderedDict[bytes, int]()
         """By id of those that had to wait: when nothing was under way any more; 0 while something is."""
 
-    async def may_close(self, words: Words, deadline_s: float) -> None:
+    async def may_close(self, words: Words, deadline_s: float) -> list[Fault]:
         """Return once it is certain whether the accounts that updates, rows of shape (n, 16), close are empty: what was
-        committed of a hold, and answered, may still be on its way here. Raises `CallFailed` with nothing logged."""
-        closes = (words.view(RECORD).reshape(-1)["flags"] & AccountFlag.CLOSED) != 0
-        if closes.any():
-            replica, machine = self._replica, self._replica.machine
-            accounts = words[closes, 2:4]
-            under_way = await replica.applier.run(lambda: machine.chains_on(machine.book.find_accounts(accounts)))
-            await replica.chains_ended.ended(under_way, deadline_s)
+        committed of a hold, and answered, may still be on its way here. Return the faults of those whose other buckets
+        may still be paid. Raises `CallFailed` with nothing logged."""
+        items = np.flatnonzero(words.view(RECORD).reshape(-1)["flags"] & AccountFlag.CLOSED)
+        if not len(items):
+            return []
+        replica, machine, accounts = self._replica, self._replica.machine, words[items, 2:4]
+        under_way = await replica.applier.run(lambda: machine.chains_on(machine.book.find_accounts(accounts)))
+        await replica.chains_ended.ended(under_way, deadline_s)
+
+        def split_and_open() -> list[int]:
+            rows = machine.book.place_accounts(np.ascontiguousarray(accounts))
+            flags = machine.book.account_rows()[rows[rows >= 0]].reshape(-1).view(ACCOUNT)["flags"]
+            return list(map(int, items[rows >= 0][flags & (_ENDS | AccountFlag.BUCKET) == AccountFlag.BUCKET]))
+
+        return [at_item(NOT_FROZEN, item) for item in await replica.applier.run(split_and_open)]
 
     async def settled(self, words: Words, answered: Answered, deadline_s: float) -> Answered:
         """Return the answer to account updates, rows of shape (n, 16), once it is true; past the deadline, on the
@@ -342,7 +350,8 @@ class PostingServicer:
         names_limits = bool(len(naming_limits(words)))
         caller = Caller(identity_of(context), attempt_of(attempt), epoch=sender.epoch, names_limits=names_limits)
         until_s = deadline_s(context, self._post_s)
-        await self._freezes.may_close(words, until_s)
+        if not_frozen := await self._freezes.may_close(words, until_s):
+            faults = sorted({**by_item(not_frozen), **by_item(faults)}.values(), key=item_of)
         if names_limits:
             require_upgraded(self._replica)
             await keep_day_ends(self._replica, caller.identity, until_s)

@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
 from itertools import cycle
 from typing import Final
 
@@ -16,7 +15,7 @@ from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
 from engine.rpc.group_client import by_epoch
 from engine.service.cutting.copying import Copied, Copying, ReadJournal
 from engine.service.cutting.making import Asking
-from engine.service.cutting.taking import ANSWER_S_MAX, Newest, Taking, own_cut
+from engine.service.cutting.taking import ANSWER_S_MAX, Newest, Taking, Tell, own_cut
 from engine.service.recovery.neighbours import Neighbours
 from engine.service.replica import Replica
 from engine.settings.ledgers import CHANGE_LEDGERS
@@ -39,7 +38,8 @@ def takers_of(
     replica: Replica, neighbours: Neighbours, read: ReadJournal | None = None
 ) -> tuple[Copying | Taking | Asking, ...]:
     """Return what makes a new group of this replica's, or hears of others. read: another way to the journal."""
-    asking = Asking(replica, _teller(replica, neighbours))
+    ask = _teller(replica, neighbours)
+    asking = Asking(replica, lambda group, change: ask(group, change, ANSWER_S_MAX))
     place, settings, log = replica.place, replica.machine.book.settings, replica.log
     source = group_config(place.config, place.group).splits
     if source is None or not isinstance(log, BehindCopy):
@@ -95,7 +95,7 @@ def _newest(replica: Replica, neighbours: Neighbours, source: int) -> Newest:
     return newest
 
 
-def _teller(replica: Replica, neighbours: Neighbours) -> Callable[..., Awaitable[Fault | None]]:
+def _teller(replica: Replica, neighbours: Neighbours) -> Tell:
     place, cut_ns, attempts = replica.place, 0, dict[int, int]()
 
     def message(group: int, change: Change, within_s: float = 0.0) -> bytes:
@@ -120,7 +120,7 @@ def _teller(replica: Replica, neighbours: Neighbours) -> Callable[..., Awaitable
         found = (one for one, answer in zip(others, answers, strict=True) if _is_unread(answer))
         return next(found, "")
 
-    async def tell(group: int, change: Change, within_s: float = ANSWER_S_MAX) -> Fault | None:
+    async def tell(group: int, change: Change, within_s: float) -> Fault | None:
         nonlocal cut_ns
         is_cut, is_begun = isinstance(change, CutSlots), isinstance(change, AwaitCut) and not change.is_over
         if isinstance(change, AwaitCut) and is_begun and (older := await older_in(group, change)):

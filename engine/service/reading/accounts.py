@@ -6,7 +6,7 @@ tells it apart from holds: no limit check may spend it.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple, cast
 
@@ -16,12 +16,13 @@ import numpy.typing as npt
 from engine.core import allowances
 from engine.core.book import Book, allowances_of
 from engine.core.records import ACCOUNT, AccountFlag, Words
+from engine.core.split.buckets import is_share_id
 from engine.core.unpacked import unpack
 from engine.rpc.batch import require_count
 from engine.rpc.faults import FAILED_PRECONDITION, NOT_FOUND, CallFailed, Fault, Reason, at_item, invalid, status_of
 from engine.rpc.typed import ID_BYTES, LIMIT_FIELDS, id_if_any, int128, uint128, words_of_ids
 from engine.service.beside import tell_beside
-from engine.service.reading.whole_reads import read_whole, tell_texts
+from engine.service.reading.whole_reads import AS_IT_IS, read_whole, tell_texts
 from engine.service.replica import Replica
 from engine.storage.state_machine import StateMachine
 from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState, Allowance, Balances, Limits
@@ -30,7 +31,7 @@ from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccounts
 from postingengine.v1.types_pb2 import ReadPoint
 
 IDS_PER_JOB_MAX: Final = 1024
-"""Accounts read in one go on the apply thread; between two goes it applies."""
+"""Looked up in the journal in one go on the apply thread; between two goes it applies."""
 SHORT_IDS_MAX: Final = 64
 """What reads no more is short."""
 _RESERVED: Final = 6
@@ -48,7 +49,7 @@ class _Read(NamedTuple):
     under_way: Words | None
     """Of stale reads: what is secured on them, debits low and high, then credits; shape (m, 4)."""
     creations: Words
-    """The CREATE_ACCOUNT rows of `rows`, shape (m, 16)."""
+    """The CREATE_ACCOUNT rows of those that are told next, shape (k, 16)."""
     read_at: ReadPoint
     allowances: dict[int, list[list[int]]]
     """Of those of `rows` that have any: the words of both."""
@@ -59,14 +60,14 @@ class _Read(NamedTuple):
 async def get_accounts(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> GetAccountsResponse:
     """Read accounts; raises `CallFailed` if the request is not valid, or no read that fresh is possible here."""
     require_ids(request.ids)
-    response = GetAccountsResponse()
-    is_stale = request.consistency.WhichOneof("level") == "stale"
-    for first in range(0, len(request.ids), IDS_PER_JOB_MAX):
-        ids = words_of_ids(request.ids[first : first + IDS_PER_JOB_MAX])
-        placed, job = partial(_places, replica, ids), partial(_read, replica, ids, is_stale=is_stale)
-        read = await read_whole(
-            replica, request.consistency, deadline_s, placed, job, is_short=len(ids) <= SHORT_IDS_MAX
-        )
+    ids, is_stale = words_of_ids(request.ids), request.consistency.WhichOneof("level") == "stale"
+    placed = partial(_places, replica, request, ids)
+    job = partial(_read, replica, placed, is_stale=is_stale)
+    read = await read_whole(replica, request.consistency, deadline_s, placed, job, is_short=len(ids) <= SHORT_IDS_MAX)
+    response = GetAccountsResponse(accounts=_answers(read, 0, replica.place.group))
+    for first in range(IDS_PER_JOB_MAX, len(ids), IDS_PER_JOB_MAX):  # all balances are copied; the rest never changes
+        more = partial(_creations, replica.machine, read.rows, read.found[first : first + IDS_PER_JOB_MAX])
+        read = read._replace(creations=await replica.read(AS_IT_IS, deadline_s, more))
         response.accounts.extend(_answers(read, first, replica.place.group))
     await tell_texts(replica, (one.state.account for one in response.accounts), deadline_s)
     await tell_beside(replica, (one.state.account for one in response.accounts), deadline_s)
@@ -121,14 +122,18 @@ def without_open_chains(book: Book, accounts: npt.NDArray[np.int64]) -> Words:
     return rows
 
 
-def _places(replica: Replica, ids: Words) -> npt.NDArray[np.int64]:
-    return replica.machine.book.place_accounts(ids)
+def _places(replica: Replica, request: GetAccountsRequest, ids: Words) -> npt.NDArray[np.int64]:
+    """Find accounts; for who asks for buckets also share accounts, which are unknown to others. On the apply thread."""
+    book = replica.machine.book
+    placed = book.place_accounts(ids)
+    if request.with_buckets and (shares := [item for item, one in enumerate(request.ids) if is_share_id(one)]):
+        placed[shares] = book.find_accounts(ids[shares])
+    return placed
 
 
-def _read(replica: Replica, ids: Words, *, is_stale: bool) -> _Read:
+def _read(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], *, is_stale: bool) -> _Read:
     """Copy what is asked for. On the apply thread."""
-    machine = replica.machine
-    placed = machine.book.place_accounts(ids)
+    machine, placed = replica.machine, find()
     here = np.flatnonzero(placed >= 0)
     rows = without_open_chains(machine.book, placed[here]).reshape(-1).view(ACCOUNT)
     under_way = machine.book.tables.in_doubt[placed[here]] if is_stale else None
@@ -139,16 +144,20 @@ def _read(replica: Replica, ids: Words, *, is_stale: bool) -> _Read:
         pairs = dict(zip(counted.tolist(), words.reshape(len(counted), 2, -1).tolist(), strict=True))
         now_ns = max(replica.now_ns(), book.last_timestamp_ns)
         times = (now_ns, *book.periods_at(now_ns))
-    creations = account_rows_at(machine, rows["position"])
+    creations = _creations(machine, rows, placed[:IDS_PER_JOB_MAX])
     return _Read(placed, rows, under_way, creations, replica.read_point(), pairs, times)
 
 
+def _creations(machine: StateMachine, rows: npt.NDArray[np.void], found: npt.NDArray[np.int64]) -> Words:
+    return account_rows_at(machine, rows["position"][found[found >= 0]])
+
+
 def _answers(read: _Read, first_item: int, group: int) -> "list[AccountAnswer]":
-    answers = []
-    for number, at in enumerate(read.found.tolist()):
+    answers, creations = [], iter(read.creations)
+    for number, at in enumerate(read.found[first_item : first_item + IDS_PER_JOB_MAX].tolist()):
         if at >= 0:
             under_way = None if read.under_way is None else read.under_way[at]
-            state = _state(read.rows[at], under_way, read.creations[at])
+            state = _state(read.rows[at], under_way, next(creations))
             for side, words in enumerate(read.allowances.get(at, ())):
                 if int(read.rows[at]["flags"]) & allowances.COUNTED[side]:
                     _tell_allowance(state, side, allowances.allowance_in(words), *read.times)

@@ -14,7 +14,7 @@ from engine.core.kernel.u128 import FULL
 from engine.core.outcomes import EFFECT_MAX
 from engine.core.records import ID, LAST, LEDGER, REFERENCE, TIMESTAMP, Kind, Words, codes_of, kinds_of, outcomes_of
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
-from engine.rpc.page_tokens import arguments_of, make_token, page_size_of, read_token
+from engine.rpc.page_tokens import arguments_of, make_token, not_ours, page_size_of, read_token
 from engine.rpc.texts import settle_reference
 from engine.rpc.typed import ID_BYTES, number_of, words_of_ids
 from engine.service.reading.accounts import get_accounts
@@ -112,7 +112,7 @@ def place_in(state: list[object], words: int) -> list[int]:
     numbers = [one for one in state if isinstance(one, int) and one < 1 << 64]
     if len(numbers) == len(state) == words:
         return numbers
-    raise CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, "page_token is not of this list", field="page_token"))
+    raise not_ours()
 
 
 def still_listing(error: StillListing) -> CallFailed:
@@ -236,10 +236,7 @@ def _find_accounts(
         found = _scan(replica.machine.book, request, behind, limit, end)
     rows = replica.machine.store.rows_at(found.positions)
     rows = np.ascontiguousarray(rows[_passes(rows, request, forms)][:, ID : ID + 2])
-    book = replica.machine.book
-    if book.relaid is not None:  # others went to a new group, or never came to this one
-        rows = rows[book.tables.slot_is_ours[book.slots_of(rows)]]
-    packed = rows.tobytes()
+    packed = rows[_are_at_home(replica.machine.book, rows)].tobytes()
     ids = [packed[at : at + ID_BYTES] for at in range(0, len(packed), ID_BYTES)]
     beside = replica.machine.store.beside.of(ids)
     return [one for one in ids if _fits(beside.get(one), request)], found.behind
@@ -254,7 +251,7 @@ def _find_by_name(
     ids, following = beside.find(name, begins=begins, behind=behind, count=limit)
     words, known = words_of_ids(ids), beside.of(ids)
     placed = book.place_accounts(words)
-    here = placed >= 0  # none whose creation was refused, or that another group has
+    here = (placed >= 0) & _are_at_home(book, words)  # none whose creation was refused
     rows = book.account_rows()[placed]
     if request.ledger:
         here &= rows[:, 13] & _LOWER == request.ledger
@@ -262,6 +259,12 @@ def _find_by_name(
         here &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
     found = [ids[number] for number in np.flatnonzero(here).tolist()]
     return [one for one in found if _fits(known.get(one), request)], following or None
+
+
+def _are_at_home(book: Book, ids: Words) -> npt.NDArray[np.bool_]:
+    """Tell which of the accounts that a journal has created are this group's: others went to a new group, or never came
+    to this one, though it may have buckets of them."""
+    return np.ones(len(ids), np.bool_) if book.relaid is None else book.tables.slot_is_ours[book.slots_of(ids)]
 
 
 def _fits(beside: Beside | None, request: ListAccountsRequest) -> bool:
@@ -278,7 +281,7 @@ def _name_behind(state: list[object]) -> bytes:
     if not state:
         return b""
     if len(state) != 1 or not isinstance(state[0], bytes):
-        raise CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, "page_token is not of this list", field="page_token"))
+        raise not_ours()
     return state[0]
 
 

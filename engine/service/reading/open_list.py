@@ -13,8 +13,7 @@ from engine.core.chains.plan import Side
 from engine.core.kernel.arrays import RESERVATION_HIGH
 from engine.core.records import RECORD_WORDS, Words
 from engine.core.unpacked import Event, unpack
-from engine.rpc.faults import CallFailed, Reason, invalid
-from engine.rpc.page_tokens import PAGE_SIZE_MAX, make_token, page_size_of, read_token
+from engine.rpc.page_tokens import PAGE_SIZE_MAX, make_token, not_ours, page_size_of, read_token
 from engine.rpc.typed import id_if_any, uint128
 from engine.service.reading.accounts import IDS_PER_JOB_MAX
 from engine.service.reading.whole_reads import tell_texts
@@ -213,4 +212,4 @@ def _place(state: list[object]) -> tuple[int, int]:
         which, position = state
         if isinstance(which, int) and isinstance(position, int):
             return which, position
-    raise CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, "page_token is not of this list", field="page_token"))
+    raise not_ours()

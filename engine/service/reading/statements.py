@@ -30,7 +30,7 @@ from engine.rpc.faults import (
     overloaded,
     unavailable,
 )
-from engine.rpc.page_tokens import make_token, page_size_of, read_token
+from engine.rpc.page_tokens import make_token, not_ours, page_size_of, read_token
 from engine.rpc.typed import ID_BYTES, id_if_any, int128, uint128, words_of_ids
 from engine.service.reading.accounts import not_here
 from engine.service.reading.moments import advance, booked_after, leave_out
@@ -374,4 +374,4 @@ def resume_of(token: str, arguments: tuple[object, ...]) -> Resume | None:
             return Resume.unpack(state[0])
     except (ValueError, IndexError):
         pass
-    raise CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, "page_token is not of this list", field="page_token"))
+    raise not_ours()
