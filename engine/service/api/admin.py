@@ -196,7 +196,7 @@ class AdminServicer:
         """Hand over to the replica that is named, or to any, once it can serve; name who leads then, or what that still
         waits for after a moment."""
         replica = self._replica
-        self._require_own(request.group)
+        self._require_changeable(request.group)
         names = replica.members.peers.keys()
         if request.replica and request.replica not in names:
             message = f"group {request.group} has no replica {request.replica[:80]!r}; its replicas are {sorted(names)}"
@@ -215,7 +215,7 @@ class AdminServicer:
         self, request: ChangeReplicasRequest, _: Context
     ) -> ChangeReplicasResponse:
         """Take the next step towards the replicas that are to vote."""
-        self._require_own(request.group)
+        self._require_changeable(request.group)
         try:
             change = self._replica.log.change_voters(request.replicas)
         except NotProposed as refused:
@@ -225,11 +225,14 @@ class AdminServicer:
             raise CallFailed(Fault(FAILED_PRECONDITION, Reason.REPLICAS_UNCHANGED, message)) from refused
         return ChangeReplicasResponse(replicas=change.voters, waits_for=change.waits_for)
 
-    def _require_own(self, group: int) -> None:
+    def _require_changeable(self, group: int) -> None:
+        """Raise `CallFailed` unless who leads and votes in a group may be chosen here."""
         own = self._replica.place.group
         if group != own:
             message = f"this node serves group {own}, not group {group}"
             raise CallFailed(Fault(INVALID_ARGUMENT, Reason.GROUP_UNKNOWN, message, field="group"))
+        if self._replica.place.config.standby is not None:
+            raise CallFailed(STANDBY._replace(message="nobody leads or votes in a standby: promote it first"))
 
     async def AddLedger(self, request: AddLedgerRequest, context: Context) -> AddLedgerResponse:  # noqa: N802
         """Add a ledger in every group, as a router would."""
