@@ -86,6 +86,8 @@ def is_alike(act: Act, one: str, other: str, linked: set[str], astray: Collectio
         return True
     if isinstance(act, Transfer) and act.id in linked and "POSTED" not in one + other:
         return True
+    if isinstance(act, History) and act.id in linked and "POSTED" not in one + other:
+        one, other = (re.sub(r"^[A-Z_]+,", "refused,", told) for told in (one, other))
     if isinstance(act, List | History):
         left_out = astray if isinstance(act, List) and act.name != "-" else ()
         return without_reasons(one, linked, left_out) == without_reasons(other, linked, left_out)

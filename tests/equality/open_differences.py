@@ -31,5 +31,7 @@ OPEN = (
     Open("a-refusal-is-listed-where-it-follows"),
     Open("a-bucket-balances-what-another-owes"),
     Open("an-overdraft-is-balanced-from-another-group"),
+    Open("each-bucket-overflows-by-itself"),
+    Open("a-split-account-is-frozen-before-it-is-closed", (r"update: \w+ \| no answer: ACCOUNT_NOT_FROZEN",)),
     Open("a-batch-is-booked-in-its-order"),
 )
