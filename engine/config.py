@@ -311,7 +311,15 @@ def load_config(path: Path) -> ClusterConfig:
         raise _invalid(f"{path} cannot be read ({error.strerror}); name the cluster's file") from error
     if len(data) > CONFIG_BYTES_MAX:
         raise _invalid(f"{path} has {len(data)} bytes, more than {CONFIG_BYTES_MAX}; is it the right file?")
-    return parse_config(data, folder=path.resolve().parent, name=str(path))
+    return parse_config(data, folder=folder_of(path), name=str(path))
+
+
+def folder_of(path: Path) -> Path:
+    """Return the folder to which those in a cluster's file are relative: that of the file itself, behind any link.
+
+    Kubernetes links it from a hidden folder below, whose name changes with each edit: nothing is mounted in there."""
+    named, real = path.parent.resolve(), path.resolve().parent
+    return named if real.parent == named and real.name.startswith("..") else real
 
 
 def parse_config(data: bytes, *, folder: Path, name: str = "cluster.yml") -> ClusterConfig:

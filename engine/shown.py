@@ -2,6 +2,7 @@
 
 import json
 import re
+import unicodedata
 from datetime import UTC, date, datetime, timedelta
 from typing import Final
 
@@ -48,4 +49,9 @@ def _escaped(found: re.Match[str]) -> str:
 
 def as_text(text: str) -> str:
     """Write what a terminal would obey as Python writes it: names are their owners' words, not commands."""
-    return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)
+    return "".join(one if _is_spelling(one) else one.encode("unicode_escape").decode() for one in text)
+
+
+def _is_spelling(character: str) -> bool:
+    """Also blanks of other widths, and the two joiners, without which Persian and Sinhala are spelt wrongly."""
+    return character.isprintable() or character in "\u200c\u200d" or unicodedata.category(character) == "Zs"

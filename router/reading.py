@@ -150,6 +150,7 @@ class Reading:
         """Ask every group: a transfer's id does not place it. What is under way is decided within milliseconds, so that
         its outcome is waited for, but where it is long in coming."""
         whole, ask = parsed(posting_service_pb2.GetTransfersRequest, request), self.asker(context)
+        _require_few(whole.ids)
         deadline_s = deadline_of(context, self._limits.read_deadline_ms_default)
         loop, pause_s = asyncio.get_running_loop(), UNDECIDED_PAUSE_S
         until_s = min(deadline_s, loop.time() + UNDECIDED_S_MAX)
@@ -247,9 +248,7 @@ class Reading:
 
     def _by_group(self, ids: Sequence[bytes]) -> dict[int, list[int]]:
         """Return a call's items by group; raises `CallFailed`. Without any it is for the first one to refuse."""
-        if len(ids) > REQUEST_ITEMS_MAX:
-            message = f"{len(ids)} items in one call are more than {REQUEST_ITEMS_MAX}; send several calls"
-            raise CallFailed(faults.invalid(Reason.BATCH_TOO_LARGE, message))
+        _require_few(ids)
         groups = self._directory.placement.groups_of_ids(ids)
         chosen = {group: (groups == group).nonzero()[0].tolist() for group in sorted(set(groups.tolist()))}
         return chosen or {self._directory.placement.groups[0]: []}
@@ -343,3 +342,10 @@ def _joined_transfers(
             best = posting_service_pb2.TransferAnswer(fault=faults.status_of(unheard))
         joined.transfers.append(best)
     return joined
+
+
+def _require_few(ids: Sequence[bytes]) -> None:
+    """Raise `CallFailed` for more than a group takes: it would close the link that others share."""
+    if len(ids) > REQUEST_ITEMS_MAX:
+        message = f"{len(ids)} items in one call are more than {REQUEST_ITEMS_MAX}; send several calls"
+        raise CallFailed(faults.invalid(Reason.BATCH_TOO_LARGE, message))

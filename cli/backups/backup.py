@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from engine.storage.archive.writing import ArchiveWriter
 
 
+JUST_STARTED_S: Final = 0.2
 DAY_NS: Final = 86_400 * 10**9
 KEEP_DAYS_MAX: Final = 36_500
 FOLLOW_EVERY_S: Final = 2.0
@@ -85,7 +86,7 @@ def backup(target: Target, archive: Path, follow: bool, check: bool, keep_days: 
                 raise EngineStopped(ExitCode.INCOMPLETE, reader.elsewhere[0].fault.message)
             return described
 
-    described = describe()
+    described = _with_groups(describe, target.deadline)
     compile_in_sight()
     # Imported here: `--help` must not wait for the compiled kernels.
     from cli.backups.copying import Copier
@@ -254,3 +255,12 @@ def _last_ns(archive: Path) -> int:
         return read_manifest(archive).last_ns
     except EngineStopped:
         return 1 << 62
+
+
+def _with_groups(describe: Callable[[], DescribeClusterResponse], within_s: float) -> DescribeClusterResponse:
+    """Describe a cluster once it knows its groups: it may be started at the same time as its backup."""
+    described, until_s = describe(), time.monotonic() + within_s
+    while not any(one.slots for one in described.groups) and time.monotonic() < until_s:
+        time.sleep(JUST_STARTED_S)
+        described = describe()
+    return described

@@ -41,7 +41,7 @@ from cli.options import (
 from cli.output import say
 from cli.security.certs import certify_new_groups, say_how_to_start, was_secure, with_section
 from cli.values import NS_PER_S, restored_text, time_text
-from engine.config import ClusterConfig, SecurityConfig, load_config, parse_config
+from engine.config import ClusterConfig, SecurityConfig, folder_of, load_config, parse_config
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.files import write_durably
 
@@ -316,7 +316,7 @@ def _text_of_its_own(path: Path, config: ClusterConfig, cluster_id: str, *, secu
     text = re.sub(r"^cluster_id:.*$", f"cluster_id: {json.dumps(cluster_id)}", path.read_text(), flags=re.MULTILINE)
     text = re.sub(r"^(#.*`posting-engine promote`.*\n)?standby:.*\n?", "", text, flags=re.MULTILINE)
     wanted = msgspec.structs.replace(config, cluster_id=cluster_id, standby=None)
-    if parse_config(text.encode(), folder=path.resolve().parent, name=str(path)) != wanted:
+    if parse_config(text.encode(), folder=folder_of(path), name=str(path)) != wanted:
         words = f"{path} cannot be changed by itself: write `cluster_id` and `standby` on lines of their own"
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{words}, then start this again")
     return with_section(text) if secure and not isinstance(config.security, SecurityConfig) else text

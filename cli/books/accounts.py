@@ -3,6 +3,7 @@
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import click
@@ -43,6 +44,7 @@ from cli.texts import (
     NAME,
     Reference,
     description_option,
+    is_same_text,
     reference_of,
     reference_option,
     sought_option,
@@ -53,6 +55,7 @@ from cli.values import amount_text, id_text, parse_amount, time_text
 from engine.core.allowances import NO_LIMIT
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason, fault_of
+from engine.shown import as_text
 from postingengine.accounts import LIMITED_SIDES, left_after
 from postingengine.ids import NAME_PREFIX
 from postingengine.messages import LIMITS_IGNORED, account_state, ignored_limits
@@ -335,6 +338,8 @@ LIMITS: Final = {
     "credits": AccountFlag.ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS,
 }
 CODE_MAX: Final = (1 << 16) - 1
+VERSIONS_BACK_MAX: Final = 100
+"""An update that is sent again behind more changes than these is not recognised."""
 
 
 def _limit_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -410,6 +415,12 @@ def create(
     )
     answer = server.ask(server.posting.CreateAccounts, CreateAccountsRequest(accounts=[asked]))
     _tell(answer.results[0], asked, Outcome.OUTCOME_ACCOUNT_CREATED, as_json=as_json)
+    if name and answer.results[0].replayed:
+        with suppress(EngineStopped):  # who may create need not be allowed to read
+            (found,) = read_accounts(server, [account])
+            if (own := found.state.account.name) and not is_same_text(own, name):
+                words = f"The account was there already, and its name is {own}, not {name}"
+                click.echo(as_text(f"{words}: `posting-engine accounts update --name` renames it."), err=True)
 
 
 @accounts.command()
@@ -461,7 +472,9 @@ def list_accounts(
             for page in pages(server, server.posting.ListAccounts, request, limit):
                 missing.update(page.missing)
                 absent.extend(AccountAnswer(fault=one.fault) for one in page.accounts if one.HasField("fault"))
-                yield from (one for one in page.accounts if not one.HasField("fault"))
+                # A group of a version without names passes over the one that is sought.
+                sought = (one for one in page.accounts if one.state.account.name or not request.name)
+                yield from (one for one in sought if not one.HasField("fault"))
 
     def told(one: AccountAnswer) -> dict[str, object]:
         keep_read_at(read_at, one.read_at)
@@ -479,6 +492,8 @@ def list_accounts(
                 _print_table(server, part, widths)
             elif not absent:
                 say("No account was found in the groups that answered." if missing else "No account was found.")
+                if name:
+                    say("A name is found whole, or by its beginning and a *, with its capitals as they are.")
         say_age(read_at.values())
     if found.more_follow:
         say_more(limit)
@@ -529,8 +544,13 @@ def update(
         debit_limits=_limits_typed(limits, "debit", scale),
         credit_limits=_limits_typed(limits, "credit", scale),
     )
-    answer = server.ask(server.posting.UpdateAccounts, UpdateAccountsRequest(updates=[asked]))
-    _tell(answer.results[0], asked, Outcome.OUTCOME_ACCOUNT_UPDATED, as_json=as_json)
+    # A retry has read a later version than the first try did. Its id is on record then, and nothing can take effect.
+    for version in range(state.version, 0, -1)[:VERSIONS_BACK_MAX]:
+        asked.expected_version = version
+        (result,) = server.ask(server.posting.UpdateAccounts, UpdateAccountsRequest(updates=[asked])).results
+        if result.outcome != Outcome.OUTCOME_ID_REUSED_WITH_DIFFERENT_EXPECTED_VERSION:
+            break
+    _tell(result, asked, Outcome.OUTCOME_ACCOUNT_UPDATED, as_json=as_json)
 
 
 def _amount(text: str | None, scale: int, option: str = "overdraft") -> int:

@@ -163,7 +163,8 @@ def calendar(
 ) -> None:
     """Show when business days end, or change it from the day on that is closed next.
 
-    Days without business belong to the next business day.
+    Days without business belong to the next business day. Where accounts have limits over time, what counts today
+    stays; a calendar is refused by which it would be another month now, or a day that is over.
     """
     found = cluster.ask("ReadDays", ReadDaysRequest()).days
     wanted = BusinessCalendar(
@@ -172,14 +173,15 @@ def calendar(
         weekend=found.calendar.weekend if weekend is None else _weekdays(weekend),
         holidays=found.calendar.holidays if holidays is None else _listed(holidays),
     )
-    if wanted != found.calendar:
+    if wanted != found.calendar or (zone, ends, weekend, holidays) != (None,) * 4:  # a repeat finishes a change
         found = cluster.ask("ChangeCalendar", ChangeCalendarRequest(calendar=wanted, changed_by=by)).days
     if as_json:
         print_json(_json(found))
     else:
         say(_calendar_text(found.calendar))
     if found.unreachable:
-        raise unfinished("some groups may still have another calendar", found.unreachable)
+        again = f"`posting-engine day calendar --zone {wanted.time_zone}`"
+        raise unfinished("some groups may still have another calendar", found.unreachable, f"run {again}")
 
 
 def close_next(cluster: ClusterReader, by: str, *, as_json: bool) -> None:

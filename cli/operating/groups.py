@@ -24,7 +24,7 @@ from cli.output import json_option, print_json, print_table, say
 from cli.security.certs import certify_new_groups
 from cli.server import Server, require_complete
 from cli.values import NS_PER_S, id_text, time_text
-from engine.config import ClusterConfig, group_config, load_config, parse_config, split_address
+from engine.config import ClusterConfig, folder_of, group_config, load_config, parse_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, Client, EventKind, Unavailable
 from postingengine.following import Wanted
@@ -142,7 +142,7 @@ def _inserted(text: str, section: str) -> str | None:
 def _is_added(before: ClusterConfig, text: str, path: Path) -> bool:
     """Whether a text says what the file did, and one group more."""
     try:
-        after = parse_config(text.encode(), folder=path.resolve().parent, name=str(path))
+        after = parse_config(text.encode(), folder=folder_of(path), name=str(path))
     except EngineStopped:
         return False
     return msgspec.structs.replace(after, groups=after.groups[:-1]) == before

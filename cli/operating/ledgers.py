@@ -52,13 +52,13 @@ def require_in_use(answer: AddLedgerResponse) -> None:
         raise unfinished(f"{answer.ledger.code} is not in use yet", answer.unreachable)
 
 
-def unfinished(words: str, missing: Sequence[UnreachableGroup]) -> EngineStopped:
+def unfinished(words: str, missing: Sequence[UnreachableGroup], then: str = "repeat this command") -> EngineStopped:
     """Return what names the groups that are away, and why; of a standby, all of which refuses, what to do."""
     faults = [fault_of(one.fault) for one in missing]
     if standing_by := [one for one in faults if one is not None and one.reason == Reason.STANDBY]:
         return EngineStopped(ExitCode.REFUSED, standing_by[0].message)
     whose = "; ".join(map(missing_sentence, missing))
-    return EngineStopped(ExitCode.INCOMPLETE, f"{words}: {whose}; then repeat this command, which finishes the work")
+    return EngineStopped(ExitCode.INCOMPLETE, f"{words}: {whose}; then {then}, which finishes the work")
 
 
 NUMBER_MAX: Final = (1 << 32) - 1

@@ -146,7 +146,7 @@ def _differing(one: Any) -> list[tuple[str, str, str, str]]:
     return [
         (id_text(one.account), name.replace("_", " "), str(copied), str(engine))
         for name, copied, engine in zip(one.copy._fields, one.copy, one.engine, strict=True)
-        if copied != engine
+        if copied not in (engine, None)
     ]
 
 
@@ -354,6 +354,7 @@ def nats(
 
     They arrive in order, each once. A stream drops what comes again within its duplicate window, by default two
     minutes; for longer outages the relay reads its last messages before it goes on, and leaves out what is there.
+    A work-queue or interest stream keeps none to read: there one may come twice after such an outage, with one id.
     """
     sink = _module("nats", "nats").NatsSink(servers, subject, credentials)
     _follow(server, sink, subscription, chosen, once=once)

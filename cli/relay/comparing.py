@@ -20,8 +20,19 @@ from psycopg.adapt import Loader
 from psycopg.pq import Format
 
 from cli.books.following import until
-from cli.relay.postgres import Held, Rows, accounts_in, as_ids, connect, first_line, is_lost, rows_named, target_of
-from cli.relay.postgres_tables import TRANSFERS
+from cli.relay.postgres import (
+    Held,
+    Rows,
+    accounts_in,
+    as_ids,
+    asked_of,
+    connect,
+    first_line,
+    is_lost,
+    rows_named,
+    target_of,
+)
+from cli.relay.postgres_tables import ASKED, TRANSFERS
 from cli.relay.rows import TRANSFER_KINDS, moment, transfer_row
 from cli.relay.running import SinkAway, end_of, require_same_history
 from engine.exit_codes import EngineStopped, ExitCode
@@ -222,6 +233,15 @@ class Shown(NamedTuple):
     credits_posted: int
     debits_reserved: int
     credits_reserved: int
+    name_and_limits: str | None
+    """None where the copy has yet to ask for them."""
+
+
+def is_same(copy: Shown | None, engine: Shown | None) -> bool:
+    """Whether all that the copy has of an account is as the engine says."""
+    if copy is not None and engine is not None and copy.name_and_limits is None:
+        return copy[:-1] == engine[:-1]
+    return copy == engine
 
 
 class Difference(NamedTuple):
@@ -293,7 +313,7 @@ class _Comparison:
                     if one not in touched
                 ]
                 asked = self._asked(suspects.keys() & touched)
-                suspects = {one: engine for one, engine in asked.items() if engine != self._copied(one)}
+                suspects = {one: engine for one, engine in asked.items() if not is_same(self._copied(one), engine)}
                 if monotonic() > until_s:
                     break
         rows = compare_rows(self._client, self._connection, places_of(self._cursor), since_ns, patience_s)
@@ -307,7 +327,7 @@ class _Comparison:
             rows = accounts_in(self._connection, (one.id for one in page))
             self._accounts, copied = self._accounts + len(page), copied + len(rows)
             told = {bytes(one.id): _of_engine(one) for one in page}
-            suspects |= {one: engine for one, engine in told.items() if _of_row(rows.get(one)) != engine}
+            suspects |= {one: engine for one, engine in told.items() if not is_same(_of_row(rows.get(one)), engine)}
             if len(suspects) > SUSPECTS_MAX:
                 words = f"more than {SUSPECTS_MAX} accounts have moved since the copy's place"
                 raise EngineStopped(ExitCode.REFUSED, f"{words}: compare them once the relay has caught up")
@@ -365,11 +385,16 @@ def _named_in(event: Event) -> set[bytes]:
 
 def _of_engine(state: AccountState) -> Shown:
     own = state.ledger, state.code, state.flags & ~OWN_FLAGS, state.overdraft_limit
-    return Shown(*own, *state.balance[:4])
+    return Shown(*own, *state.balance[:4], _said(asked_of(state)))
 
 
 def _of_row(held: Held | None) -> Shown | None:
     if held is None:
         return None
     own = held.ledger, held.code, held.flags & ~OWN_FLAGS, held.overdraft_limit
-    return Shown(*own, held.debits_posted, held.credits_posted, held.debits_reserved, held.credits_reserved)
+    sums = held.debits_posted, held.credits_posted, held.debits_reserved, held.credits_reserved
+    return Shown(*own, *sums, None if held.asked[0] is None else _said(held.asked))
+
+
+def _said(asked: Iterable[object]) -> str:
+    return ", ".join(f"{column} {value}" for column, value in zip(ASKED, asked, strict=True) if value not in (None, ""))

@@ -121,6 +121,8 @@ class Held:
     reference_text: str | None = None
     description: str | None = None
     last_entry_ns: int = 0
+    asked: tuple[object, ...] = (None,)
+    """The values of `ASKED`, as they were read; the name is None until the engine is asked for them."""
 
     def row(self, id: bytes) -> tuple[Any, ...]:
         """Return the values of `ACCOUNTS`, flags as one text."""
@@ -167,6 +169,7 @@ class Rows:
             account = self._account(event.debit, event.ledger)
             account.flags = account.flags & ~MARKS | AccountFlag(event.flags) & MARKS
             account.overdraft_limit, account.version = event.amount, account.version + 1
+            account.asked = (None,)
         elif kind is EventKind.EXPIRE:
             ended = self._followed(event, event.id)
             self._hold(event, ended, -self.remaining[ended])
@@ -342,7 +345,7 @@ class Postgres(Sink):
                     if not ids:
                         return
                     found = self._client.accounts(ids, timeout_s=ASKED_S_MAX)
-                    connection.execute(SET_ASKED, [ids, *map(list, zip(*map(_asked, found), strict=True))])
+                    connection.execute(SET_ASKED, [ids, *map(list, zip(*map(asked_of, found), strict=True))])
 
     def close(self) -> None:
         """See `Sink`."""
@@ -406,7 +409,7 @@ class Postgres(Sink):
         return SinkAway(f"PostgreSQL refuses the relay's work in schema {self._schema}: {first_line(error)}")
 
 
-def _asked(account: AccountState | None) -> tuple[object, ...]:
+def asked_of(account: AccountState | None) -> tuple[object, ...]:
     """Return the values of `ASKED`."""
     if account is None:
         return "", *Limits(), *Limits()
@@ -464,7 +467,7 @@ def rows_named(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -
 def accounts_in(connection: "psycopg.Connection[Any]", ids: Iterable[bytes]) -> dict[bytes, Held]:
     """Return the accounts of these ids that have rows."""
     with connection.cursor(binary=True) as cursor:
-        columns = sql.SQL(", ").join(map(sql.Identifier, ACCOUNTS))
+        columns = sql.SQL(", ").join(map(sql.Identifier, (*ACCOUNTS, *ASKED)))
         cursor.execute(sql.SQL("SELECT {} FROM accounts WHERE id = ANY(%b)").format(columns), [as_ids(ids)])
         return {id.bytes: _held(*values) for id, *values in cursor}
 
@@ -483,9 +486,9 @@ def _held(
     for name in flags:
         bits |= AccountFlag[name]
     reference = None if reference is None else IdBytes(reference.bytes)
-    debits, credits_, debits_held, credits_held, entries = map(int, rest[:-3])
+    more: tuple[Any, ...] = (*map(int, rest[:5]), *rest[5:8], rest[8:])
     own = ledger, code, bits, int(overdraft_limit), reference, version, created_at
-    return Held(*own, debits, credits_, debits_held, credits_held, entries, *rest[-3:])
+    return Held(*own, *more)
 
 
 def _copy(connection: "psycopg.Connection[Any]", table: str, columns: Mapping[str, str], rows: Iterable[Any]) -> None:

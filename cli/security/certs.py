@@ -11,7 +11,7 @@ from cli.cluster.supervisor import write_atomically
 from cli.options import folder_option
 from cli.output import say
 from cli.security.credentials import OPERATOR
-from engine.config import NAME_PATTERN, ClusterConfig, PlainText, SecurityConfig, load_config, parse_config
+from engine.config import NAME_PATTERN, ClusterConfig, PlainText, SecurityConfig, folder_of, load_config, parse_config
 from engine.core.roles import Policy
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode
@@ -35,7 +35,7 @@ def secure_cluster(path: Path) -> ClusterConfig:
     config = load_config(path)
     if not isinstance(config.security, SecurityConfig):
         text = with_section(path.read_text())
-        config = parse_config(text.encode(), folder=path.resolve().parent, name=str(path))
+        config = parse_config(text.encode(), folder=folder_of(path), name=str(path))
         write_atomically(path, text)
     if isinstance(config.security, SecurityConfig):
         wanted = [*processes_of(config), *callers([OPERATOR])]

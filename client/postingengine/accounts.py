@@ -203,7 +203,7 @@ class Left(NamedTuple):
     side: str
     """"debit" or "credit"."""
     limit: str
-    """Which of `Limits`: "payment_max", or the one of "day_max" and "month_max" that leaves less."""
+    """Which of `Limits`: the one that refused; "month_max" also where that leaves no more than "day_max" does."""
     most: int
     left: int
     free_at: int | None
@@ -235,10 +235,10 @@ def left_after(outcome: int, account: AccountState) -> Left | None:
     left = told.left_today
     if left == limits.day_max:
         return Left(account, side, "day_max", left, left, None)
-    # Where the month leaves no more than the day does, the next day frees nothing.
-    limit, free_at = (
-        ("month_max", told.next_month_at) if told.left_this_month == left else ("day_max", told.next_day_at)
-    )
+    limit, free_at = "day_max", told.next_day_at
+    # The next day frees nothing where the month refused, or leaves no more than the day does.
+    if told.left_this_month == left or ("MONTH" in Outcome(outcome).name and told.left_this_month is not None):
+        limit, left, free_at = "month_max", told.left_this_month, told.next_month_at
     most = getattr(limits, limit)
     return Left(account, side, limit, most, left, None if left == most else free_at)
 

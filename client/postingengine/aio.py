@@ -373,7 +373,9 @@ class AsyncClient(Posting):
         request = accounts_request(search, await self._number(search.get("ledger", 0), timeout_s))
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
         async for page in reads.pages(wire.LIST_ACCOUNTS, request, ListAccountsResponse, deadline_of):
-            yield [one for one in await reads.states(page.accounts, deadline_of()) if one is not None]
+            found = await reads.states(page.accounts, deadline_of())
+            # A group of a version without names passes over the one that is sought.
+            yield [one for one in found if one is not None and (one.name or not request.name)]
 
     find_accounts = items_of(
         account_pages,

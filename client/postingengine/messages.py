@@ -119,14 +119,16 @@ def _allowance_of(told: account_pb2.Allowance) -> Allowance:
 
 
 LIMITS_IGNORED: Final = (
-    "the engine is of a version without limits over time, and did this without them: upgrade it, then set them by an"
-    " update of the account"
+    "the engine is of a version without names and limits over time, and did this without them: upgrade it, then set"
+    " them by an update of the account"
 )
 
 
 def ignored_limits(asked: account_pb2.Account | account_pb2.AccountUpdate, result: account_pb2.AccountResult) -> bool:
-    """Say whether a command took effect without its limits over time: protobuf lets older engines pass over them."""
-    names_any = bool(asked.debit_limits.ListFields() or asked.credit_limits.ListFields())
+    """Say whether a command took effect without its limits over time, or its new name: protobuf lets older engines pass
+    over them."""
+    renames = isinstance(asked, account_pb2.AccountUpdate) and asked.HasField("name")
+    names_any = renames or bool(asked.debit_limits.ListFields() or asked.credit_limits.ListFields())
     return not result.knows_limits and names_any and 1 <= result.outcome <= TOOK_EFFECT_MAX
 
 

@@ -16,7 +16,12 @@ spec:
     spec:
       terminationGracePeriodSeconds: 30
       shareProcessNamespace: true # else SIGTERM does not reach it, as the first process
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: backup
           image: posting-engine:0.1.0

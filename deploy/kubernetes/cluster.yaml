@@ -1,3 +1,4 @@
+# With `security: {}`, mount a Secret of each pod's certificates at /etc/posting-engine/certificates.
 # What all processes share. Choose a cluster_id and a hash_seed of your own: they are for ever, as are the ledgers'
 # decimal places. A replica is called as its pod.
 apiVersion: v1

@@ -2,11 +2,11 @@
 
 import asyncio
 import queue
-import threading
 import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from engine import threads
 from engine.exit_codes import EngineStopped, ExitCode
 
 Job = Callable[[], None]
@@ -86,8 +86,7 @@ class ThreadWorker:
         self._over: queue.SimpleQueue[tuple[Done, EngineStopped | None]] = queue.SimpleQueue()
         self._outstanding = 0
         self._pace = Pace()
-        # A daemon: a disk that never answers must not keep a process from ending.
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread = threads.thread(name, self._run)
         self._thread.start()
 
     def submit(self, job: Job, done: Done, *, brief: bool = False) -> None:

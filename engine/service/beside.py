@@ -40,7 +40,7 @@ async def note_created(
     without it, whoever leads: commands of every day name accounts, and must neither fail nor stop a replica."""
     values = {
         one.id: Beside(FIRST_VERSION, composed(one.name), one.kept_by)
-        for one, result in zip(accounts, results, strict=True)
+        for one, result in zip(accounts[::-1], results[::-1], strict=True)  # of one id the first holds
         if (one.name or one.kept_by) and result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED
     }
     if values and not _earlier(replica):
@@ -57,7 +57,7 @@ async def note_updated(
     """Log the new names of accounts; raises `CallFailed`."""
     named = {
         one.account: (one.expected_version + 1, composed(one.name))
-        for one, result in zip(updates, results, strict=True)
+        for one, result in zip(updates[::-1], results[::-1], strict=True)
         if one.HasField("name") and result.outcome == Outcome.OUTCOME_ACCOUNT_UPDATED
     }
     if named:
@@ -72,11 +72,12 @@ async def note_updated(
 async def tell_beside(replica: Replica, accounts: Iterable[Account], deadline_s: float) -> None:
     """Say in answers what stands beside accounts; raises `CallFailed`."""
     beside = replica.machine.store.beside
-    told = {one.id: one for one in accounts if one.id} if beside.has_any else {}
-    if told:
-        found = await replica.read(AS_IT_IS, deadline_s, lambda: beside.of(told))
-        for account, one in found.items():
-            told[account].name, told[account].kept_by = one.name, one.kept_by
+    told = [one for one in accounts if one.id] if beside.has_any else []
+    if ids := {one.id for one in told}:
+        found = await replica.read(AS_IT_IS, deadline_s, lambda: beside.of(ids))
+        for account in told:
+            if one := found.get(account.id):
+                account.name, account.kept_by = one.name, one.kept_by
 
 
 async def _known(replica: Replica, accounts: Iterable[bytes], deadline_s: float) -> dict[bytes, Beside]:

@@ -179,6 +179,8 @@ class DayChanges(Changes):
         self._now_ns = now_ns
         self._begun_ns = 0
         """When the first group's log began, once that is known and matters."""
+        self._has_limits = False
+        """Whether any group that answered has limits over time."""
 
     async def read(self) -> BusinessDays:
         """Return the days, and the groups that do not answer, or lack some of them."""
@@ -209,6 +211,7 @@ class DayChanges(Changes):
             if calendar != days.calendar:
                 calendar = msgspec.structs.replace(calendar, version=calendar.version + 1)
                 self._require_closable_still(days, msgspec.structs.replace(days, calendar=calendar))
+                self._require_counted_still(days.calendar, calendar)
             found = await self._spread(msgspec.structs.replace(days, calendar=calendar), known)
             if found.calendar == calendar_message(calendar):
                 return found
@@ -220,6 +223,19 @@ class DayChanges(Changes):
         if days.closed and following.cut_ns <= last_ns < self._next(before).cut_ns:
             words = f"{day_text(following.day)} would end by it at {time_text(following.cut_ns + 1)}"
             message = f"{words}, before the day that was closed last did: choose a later end"
+            raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="calendar"))
+
+    def _require_counted_still(self, before: Calendar, calendar: Calendar) -> None:
+        """Raise `CallFailed` for a calendar by which limits over time would be free twice: an account keeps the sums of
+        one day and one month, so that neither may be left before its end, nor come back behind it."""
+        if not self._has_limits:
+            return
+        now_ns = self._now_ns()
+        was, would = (business_day_at(one, now_ns) for one in (before, calendar))
+        comes_back = would < was and before.has_business(would)
+        if comes_back or date.fromordinal(was).replace(day=1) != date.fromordinal(would).replace(day=1):
+            words = f"by that calendar it would be {day_text(would)} now, while limits over time count {day_text(was)}"
+            message = f"{words}: change it at a time at which both calendars have the same business day"
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="calendar"))
 
     def _closable(self, days: Days, day: int) -> ClosedDay:
@@ -283,6 +299,7 @@ class DayChanges(Changes):
         found = await self._logged(group, change)
         if isinstance(found, Fault):
             return found
+        self._has_limits |= found.has_limits
         if group == self._first:
             self._begun_ns = found.begun
         return decode_days(found.days)

@@ -7,7 +7,6 @@ stands, and the BLAKE3 digest of all before it. All functions do slow work: call
 import contextlib
 import os
 import struct
-import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Final, NamedTuple
@@ -15,6 +14,7 @@ from typing import IO, Final, NamedTuple
 import lmdb
 from blake3 import blake3
 
+from engine import threads
 from engine.exit_codes import ExitCode, require
 from engine.storage.environment import DATA_FILE, DATABASES_MAX, explained
 from engine.storage.files import sync_descriptor, sync_folder
@@ -155,7 +155,7 @@ def _copy(store: Store, file: IO[bytes], is_wanted: Callable[[], bool]) -> "tupl
         except Exception as error:  # told to the caller's thread
             failures.append(error)
 
-    thread = threading.Thread(target=feed, name="snapshot", daemon=True)
+    thread = threads.thread("snapshot", feed)
     thread.start()
     digest, size = blake3(), 0
     with os.fdopen(reader, "rb", buffering=0) as pipe:

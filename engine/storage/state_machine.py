@@ -10,13 +10,14 @@ two halves: `judge`, which has the answers, and `pack`, before anything else.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
+from engine import threads
 from engine.core.book import Book
 from engine.core.chains.outline import Outline, outline_of
 from engine.core.chains.states import State, Step
@@ -96,7 +97,7 @@ class Saver:
 
     def __init__(self) -> None:
         """Nothing is written yet."""
-        self._thread = ThreadPoolExecutor(1, "save")
+        self._thread = threads.pool("save")
         self._save: Save | None = None
         self._written: Future[None] = Future()
 

@@ -107,6 +107,7 @@ class Groups:
     def __init__(self, rng: Random, silence: float = 0.0, days: Days = FIRST.days) -> None:
         self.settings = [msgspec.structs.replace(FIRST, days=days)] * GROUPS
         self._rng, self.silence, self.now_ns, self.begun_ns = rng, silence, NOON, 0
+        self.with_limits: int | None = None
 
     async def ask(self, group: int, request: ChangeLedgersRequest) -> ChangeLedgersResponse | Fault:
         """Answer, or not, before or after the change was logged."""
@@ -122,6 +123,7 @@ class Groups:
         days = self.settings[group].days
         await self._a_while()
         answer = ChangeLedgersResponse(days=encode_days(days), begun=0 if days.closed else self.begun_ns)
+        answer.has_limits = group == self.with_limits
         return AWAY if self._rng.random() < self.silence else answer
 
     async def _a_while(self) -> None:
@@ -221,6 +223,34 @@ async def test_a_calendar_by_which_the_next_day_could_not_be_closed_is_refused()
         await groups.changes().change_calendar(ChangeCalendarRequest(calendar=early))
     found = await groups.changes().read()
     assert (found.calendar.time_zone, found.next.date) == ("UTC", "2026-12-22")
+
+
+@pytest.mark.parametrize("with_limits", [None, 0, GROUPS - 1])
+@pytest.mark.parametrize(
+    ("before", "after", "refused_as"),
+    [
+        ({}, {"holidays": [f"2026-12-{day}" for day in range(21, 32)]}, "2027-01-01"),
+        ({"holidays": [f"2026-12-{day}" for day in range(21, 32)]}, {}, "2026-12-21"),
+        ({"ends": 660}, {"ends": 780}, "2026-12-21"),
+        ({}, {"ends": 660}, None),
+        ({}, {"holidays": ["2026-12-21"]}, None),
+        ({"holidays": ["2026-12-21"]}, {}, None),
+    ],
+)
+async def test_no_calendar_frees_limits_over_time_twice(before, after, refused_as, with_limits) -> None:
+    groups = Groups(Random(1))
+    first, second = (
+        ChangeCalendarRequest(calendar=BusinessCalendar(**{"time_zone": "UTC", "ends": 1440, **one}))
+        for one in (before, after)
+    )
+    await groups.changes().change_calendar(first)
+    groups.with_limits = with_limits
+    if refused_as and with_limits is not None:
+        with pytest.raises(CallFailed, match=f"it would be {refused_as} now"):
+            await groups.changes().change_calendar(second)
+        assert (await groups.changes().read()).calendar == first.calendar
+    else:
+        assert (await groups.changes().change_calendar(second)).calendar == second.calendar
 
 
 async def test_the_first_day_of_a_cluster_is_the_first_to_close_also_once_it_is_over() -> None:

@@ -29,6 +29,7 @@ from postingengine import (
 )
 from postingengine.ids import NO_ID
 from postingengine.testing import Engine
+from postingengine.v1.finding_pb2 import ListAccountsRequest
 from postingengine.v1.posting_service_pb2 import CreateAccountsResponse
 from tests.ports import free_address
 
@@ -106,6 +107,7 @@ def test_the_client_sets_limits_and_reads_what_is_left(posting_engine: Engine) -
         (Limits(600), "payment_max", 600, None),
         (Limits(None, 1000, 5000), "day_max", 500, "next_day_at"),
         (Limits(None, 1000, 1000), "month_max", 500, "next_month_at"),  # the day refuses, and the next frees nothing
+        (Limits(None, 700, 1000), "month_max", 500, "next_month_at"),  # the day leaves less, and the month refuses
         (Limits(None, None, 900), "month_max", 400, "next_month_at"),
     ],
 )
@@ -161,6 +163,10 @@ def older(posting_engine: Engine) -> Iterator[SimpleNamespace]:
     class Before(grpc.GenericRpcHandler):
         def service(self, details: Any) -> Any:
             def answer(request: bytes, _: object) -> bytes:
+                if details.method.endswith("ListAccounts"):
+                    asked = ListAccountsRequest.FromString(request)
+                    asked.ClearField("name")
+                    request = asked.SerializeToString()
                 answered = channel.unary_unary(details.method)(request, timeout=30)
                 if not details.method.endswith(("CreateAccounts", "UpdateAccounts")):
                     return answered
@@ -188,6 +194,29 @@ def test_an_engine_that_passes_over_limits_is_noticed(older: Any) -> None:
         assert client.update_account(AccountUpdate(card, 1, 7, credit_limits=Limits(1))).refused
         with pytest.raises(Fault, match="did this without them"):
             client.update_account(AccountUpdate(card, 1, 1, credit_limits=Limits(1)))
+        assert plain not in [one.id for one in client.find_accounts(name="Nobody")]
+    assert str(plain) not in run(older, "accounts list --name Nobody")
+    assert "did this without them" in refusal(older, f"accounts update {card} --name Zoe")
     run(older, f"accounts update {card} --freeze")
     assert "did this without them" in refusal(older, f"accounts update {card} --day-max 5")
     assert "did this without them" in refusal(older, f"accounts create {new_id()} --ledger EUR --day-max 5")
+
+
+def test_an_update_that_is_sent_again_is_replayed_and_another_name_is_told(posting_engine: Engine) -> None:
+    card, update = new_id(), new_id()
+    run(posting_engine, f"accounts create {card} --ledger EUR --name Ana")
+    assert "Ana" not in run(posting_engine, f"accounts create {card} --ledger EUR --name Ana")
+    assert "its name is Ana, not Bo" in run(posting_engine, f"accounts create {card} --ledger EUR --name Bo")
+    line = f"accounts update {card} --day-max 10 --id {update}"
+    run(posting_engine, line)
+    run(posting_engine, f"accounts update {card} --day-max 20")
+    assert "ACCOUNT_UPDATED (replayed)" in run(posting_engine, line)
+    assert "DIFFERENT" in refusal(posting_engine, line.replace("max 10", "max 11"))
+    assert "day-max 20.00" in run(posting_engine, f"balance {card}")
+
+
+def test_an_account_that_is_made_or_read_twice_in_a_call_has_its_first_name(posting_engine: Engine) -> None:
+    card = new_id()
+    with Client(posting_engine.address) as client:
+        client.create_accounts([Account(card, 1, name="Zoe"), Account(card, 1, name="Bo")])
+        assert [one.name for one in client.accounts([card, card])] == ["Zoe", "Zoe"]

@@ -230,9 +230,9 @@ async def test_a_read_that_fails_leaves_no_outcome_unknown() -> None:
     assert not caught.value.outcome_unknown and "same id" not in str(caught.value)
 
 
-@pytest.mark.parametrize(("changes", "longest"), [(False, 0.08), (True, 0.01)])
-async def test_a_read_that_takes_longer_than_an_attempt_gets_longer_ones(
-    monkeypatch: pytest.MonkeyPatch, changes: bool, longest: float
+@pytest.mark.parametrize("changes", [False, True])
+async def test_a_call_that_takes_longer_than_an_attempt_gets_longer_ones(
+    monkeypatch: pytest.MonkeyPatch, changes: bool
 ) -> None:
     monkeypatch.setattr("postingengine.sending.retry.ATTEMPT_S_MAX", 0.01)
     allowed = list[float]()
@@ -245,7 +245,7 @@ async def test_a_read_that_takes_longer_than_an_attempt_gets_longer_ones(
 
     endpoints = cast(Any, MagicMock(__len__=lambda _: 1))
     await Attempts(endpoints, asyncio.get_running_loop().time() + 60, changes=changes).ask(slow)
-    assert allowed[-1] == longest
+    assert allowed[-1] == 0.08
 
 
 @pytest.mark.parametrize("address", ["localhost", "tcp://localhost:7000", "localhost:port", "a b:1", "[::1]"])

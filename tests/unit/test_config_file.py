@@ -190,3 +190,14 @@ def test_a_file_that_lacks_a_group_with_accounts_is_reported(tmp_path: Path) -> 
     (told,) = settings_differences(msgspec.structs.replace(config, groups=config.groups[:1]), cut)
     assert "lacks group 1, which has accounts" in told
     assert settings_differences(config, cut) == []
+
+
+@pytest.mark.parametrize(("real", "relative_to"), [("..2026_12_25", ""), ("elsewhere", "elsewhere")])
+def test_folders_are_beside_the_file_and_beside_the_link_that_kubernetes_makes(
+    tmp_path: Path, real: str, relative_to: str
+) -> None:
+    (tmp_path / real).mkdir()
+    (tmp_path / real / "cluster.yml").write_text(TEXT + "security: {}\n")
+    (tmp_path / "..data").symlink_to(real)
+    (tmp_path / "cluster.yml").symlink_to("..data/cluster.yml")
+    assert load_config(tmp_path / "cluster.yml").security.folder == str(tmp_path / relative_to / "certificates")

@@ -54,3 +54,8 @@ def test_a_statement_as_csv_has_units_and_keeps_a_line_a_line() -> None:
     assert line.split(",")[1:5] == ["12.50", "", "-0.05", "EUR"]
     assert '"\'=HYPERLINK(""elsewhere"",""y"")"' in line
     assert '"Rent, ""December""\\u202eexe' in line and line.isprintable()
+
+
+@pytest.mark.parametrize("name", ["山田\u3000花子", "علی\u200cرضا", "ශ්\u200dරී", "Jean\xa0Luc"])
+def test_a_name_keeps_its_spelling(name: str) -> None:
+    assert as_cell(name) == name

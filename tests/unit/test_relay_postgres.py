@@ -411,6 +411,23 @@ def test_the_copy_is_compared_with_the_engine_as_of_its_place(posting_engine: En
     }
 
 
+def test_names_and_limits_of_the_copy_are_compared(posting_engine: Engine, database: PostgresServer) -> None:
+    client, (renamed, limited, changed) = posting_engine.client(), (new_id(), new_id(), new_id())
+    client.create_accounts(
+        [Account(one, 1, name="Zoe", debit_limits=Limits(50)) for one in (renamed, limited, changed)]
+    )
+    relay_once(posting_engine, database.url, "--schema", "cards")
+    client.update_account(client.account(changed).changed(name="Ana"))  # the copy is behind: no difference
+    with database.connect() as connection:
+        connection.execute(f"UPDATE cards.accounts SET name = 'Bo' WHERE id = '{renamed}'")
+        connection.execute(f"UPDATE cards.accounts SET debit_payment_max = 7 WHERE id = '{limited}'")
+    found, _ = compared(posting_engine, database.url, "cards")
+    assert {one["account"]: (one["copy"], one["engine"]) for one in found["differences"]} == {
+        str(renamed): ("name Bo, debit_payment_max 50", "name Zoe, debit_payment_max 50"),
+        str(limited): ("name Zoe, debit_payment_max 7", "name Zoe, debit_payment_max 50"),
+    }
+
+
 def test_a_copy_of_another_history_is_not_compared(posting_engine: Engine, database: PostgresServer) -> None:
     relay_once(posting_engine, database.url, "--schema", "restored")
     for cursor, words in (("0:1:12345", "another history"), ("0:999999999:12345", "restored from a backup")):

@@ -18,7 +18,7 @@ BACKOFF_S_MAX: Final = 0.5
 BACKOFF_DOUBLINGS_MAX: Final = 5
 PUSHBACK_S_MAX: Final = 5.0
 ATTEMPT_S_MAX: Final = 3.0
-"""A server that does not answer for this long is left for the next one, with the same ids."""
+"""A server that does not answer for this long is left for the next one, with the same ids and more time."""
 ATTEMPT_S_MIN: Final = 0.01
 """With less time than this left, one more attempt would only make the outcome unknown."""
 ATTEMPT_MAX: Final = 65535
@@ -79,8 +79,8 @@ class Attempts:
             except NotAnswered as failed:
                 told = failed.told
             failures += 1
-            if not self._changes and self._loop.time() - begun_s > limit_s / 2:
-                attempt_s_max *= 2  # thousands of transfers may take longer to read, and would never be
+            if self._loop.time() - begun_s > limit_s / 2:
+                attempt_s_max *= 2  # thousands of transfers may take longer, and would never be answered
             await self._failed(told, endpoint, failures)  # not while that is handled: callers see the fault alone
 
     def left_s(self) -> float:

@@ -203,14 +203,17 @@ export function namesLimits({ debitLimits, creditLimits }: Account | AccountChan
 }
 
 /** Returns what is left to one side of an account; undefined if it has no such limit. */
-export function leftOf(account: AccountState, side: Left["side"], isPayment: boolean): Left | undefined {
+export function leftOf(account: AccountState, side: Left["side"], span: string): Left | undefined {
   const [limits, told] = [account[`${side}Limits`] ?? {}, account.balance[`${side}Allowance`]];
-  const left = isPayment ? limits.paymentMax : told?.leftToday;
-  if (told === undefined || left === undefined) {
+  const isPayment = span === "PAYMENT";
+  const least = isPayment ? limits.paymentMax : told?.leftToday;
+  if (told === undefined || least === undefined) {
     return undefined;
   }
-  // Where the month leaves no more than the day does, the next day frees nothing.
-  const isMonth = left !== limits.dayMax && told.leftThisMonth === left;
+  // The next day frees nothing where the month refused, or leaves no more than the day does.
+  const ofMonth = isPayment || least === limits.dayMax ? undefined : told.leftThisMonth;
+  const isMonth = ofMonth === least || (span === "MONTH" && ofMonth !== undefined);
+  const left = isMonth ? ofMonth! : least;
   const limit = isPayment ? "paymentMax" : isMonth ? "monthMax" : "dayMax";
   const most = limits[limit]!;
   return { account, side, limit, most, left, ...(left < most && { freeAt: isMonth ? told.nextMonthAt : told.nextDayAt }) };

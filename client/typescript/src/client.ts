@@ -39,8 +39,8 @@ const LEFT_OUT: Answer = { outcome: 0, fault: null, replayed: false };
 const LIMITS_IGNORED: Told = {
   code: status.UNIMPLEMENTED,
   message:
-    "the engine is of a version without limits over time, and did this without them: upgrade it, then set them by an" +
-    " update of the account",
+    "the engine is of a version without names and limits over time, and did this without them: upgrade it, then set" +
+    " them by an update of the account",
   reason: "LIMITS_IGNORED",
   mayBeLogged: false,
   isTransient: false,
@@ -142,7 +142,7 @@ export class PostingClient {
   async updateAccount(account: AccountState, change: AccountChange): Promise<Result> {
     const id = change.id ?? newId();
     const request = { updates: [updateMessage(account, { ...change, id })] };
-    return only(await this.#settle("UpdateAccounts", request, [id], { limited: [namesLimits(change)] }));
+    return only(await this.#settle("UpdateAccounts", request, [id], { limited: [namesLimits(change) || change.name !== undefined] }));
   }
 
   /** Reads one account; throws a `Fault` if there is none. */
@@ -159,7 +159,7 @@ export class PostingClient {
   async whatIsLeft(refused: Result, transfer: Pick<Transfer, "debit" | "credit">): Promise<Left | undefined> {
     const [, whose, span] = /^(DEBIT|CREDIT)_(PAYMENT|DAY|MONTH)_MAX_EXCEEDED$/.exec(refused.outcome) ?? [];
     const side = whose === "DEBIT" ? "debit" : "credit";
-    return whose === undefined ? undefined : leftOf(await this.account(transfer[side]), side, span === "PAYMENT");
+    return whose === undefined ? undefined : leftOf(await this.account(transfer[side]), side, span!);
   }
 
   /** Reads the ledgers, by number. */
@@ -204,7 +204,8 @@ export class PostingClient {
       return fault && toldBy(fault);
     };
     for await (const page of this.#connection.pages("ListAccounts", accountSearchMessage(search), failed)) {
-      yield* page.accounts.map(foundEntryOf);
+      // A group of a version without names passes over the one that is sought.
+      yield* page.accounts.map(foundEntryOf).filter((one) => one[2].name || !search.name);
     }
   }
 

@@ -132,6 +132,7 @@ export class Connection {
     const untilMs = performance.now() + timeoutMs; // whatever becomes of the clock
     let mayBeLogged = false;
     let engineTold: Told | undefined;
+    let attemptMs = ATTEMPT_MS_MAX;
     for (let attempt = 1; ; attempt++) {
       if (isLast ? this.#isOver : this.#isClosed) {
         throw new Fault(CLOSED, mayBeLogged && ids.length > 0, ids);
@@ -141,7 +142,11 @@ export class Connection {
       const data = encode(`${PACKAGE}${method}Request`, { ...request, attempt: Math.min(attempt, ATTEMPT_MAX) });
       let value: Value | undefined;
       let told: Told | undefined;
-      const answer = await this.#call(method, data, Math.min(untilMs - performance.now(), ATTEMPT_MS_MAX));
+      const begunMs = performance.now();
+      const answer = await this.#call(method, data, Math.min(untilMs - begunMs, attemptMs));
+      if (performance.now() - begunMs > attemptMs / 2) {
+        attemptMs *= 2; // thousands of transfers may take longer, and would never be answered
+      }
       if (answer instanceof Error) {
         told = toldByError(answer, this.#isOver || client.getChannel().getConnectivityState(false) === READY);
       } else {

@@ -192,6 +192,15 @@ test("limits over time refuse, and tell what is left", async () => {
   await assert.rejects(client.createAccounts([{ ...card, debitLimits: { daily: 1n } as object }]), /no field daily/);
 });
 
+test("a refusal by the month tells what the month leaves", async () => {
+  const [card, shop] = [newId(), newId()];
+  await client.createAccounts([{ id: card, ledger: 1, debitLimits: { dayMax: 60n, monthMax: 90n } }, { id: shop, ledger: 1 }]);
+  const pay = { debit: card, credit: shop, amount: 50n, ledger: 1 };
+  await client.post(pay);
+  const { account, limit, left, freeAt } = (await client.whatIsLeft(await client.post(pay), pay))!;
+  assert.deepEqual([limit, left, freeAt], ["monthMax", 40n, account.balance.debitAllowance!.nextMonthAt]);
+});
+
 test("a refusal tells what is left, and an update changes only what it names", async () => {
   const [card, shop] = [newId(), newId()];
   await client.createAccounts([{ id: card, ledger: 1, name: "Zoe", debitLimits: { dayMax: 70n } }, { id: shop, ledger: 1 }]);

@@ -161,17 +161,19 @@ class ChangeLedgersRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., change: _Optional[bytes] = ..., changed_by: _Optional[str] = ..., not_before: _Optional[int] = ..., attempt: _Optional[int] = ..., patience_ms: _Optional[int] = ...) -> None: ...
 
 class ChangeLedgersResponse(_message.Message):
-    __slots__ = ("ledgers", "announced", "roles", "days", "begun", "as_of")
+    __slots__ = ("ledgers", "announced", "roles", "days", "begun", "as_of", "has_limits")
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
     ANNOUNCED_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
     DAYS_FIELD_NUMBER: _ClassVar[int]
     BEGUN_FIELD_NUMBER: _ClassVar[int]
     AS_OF_FIELD_NUMBER: _ClassVar[int]
+    HAS_LIMITS_FIELD_NUMBER: _ClassVar[int]
     ledgers: _containers.RepeatedCompositeFieldContainer[_types_pb2.Ledger]
     announced: _containers.RepeatedScalarFieldContainer[int]
     roles: bytes
     days: bytes
     begun: int
     as_of: int
-    def __init__(self, ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., announced: _Optional[_Iterable[int]] = ..., roles: _Optional[bytes] = ..., days: _Optional[bytes] = ..., begun: _Optional[int] = ..., as_of: _Optional[int] = ...) -> None: ...
+    has_limits: bool
+    def __init__(self, ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., announced: _Optional[_Iterable[int]] = ..., roles: _Optional[bytes] = ..., days: _Optional[bytes] = ..., begun: _Optional[int] = ..., as_of: _Optional[int] = ..., has_limits: _Optional[bool] = ...) -> None: ...

@@ -51,7 +51,7 @@ async def change_ledgers(
         except TimeoutError:
             raise CallFailed(fate_unknown("no answer before the deadline; ask again")) from None
         settings = await replica.read(Consistency(stale=Consistency.Stale()), deadline_s, replica.settings)
-    if replica.machine.book.allowance_count:
+    if has_limits := bool(replica.machine.book.allowance_count):
         await keep_day_ends(replica, _identity(request.changed_by, address), deadline_s)
     begun_ns = 0 if settings.days.closed else await replica.read(AS_IT_IS, deadline_s, lambda: _begun_ns(replica))
     return ChangeLedgersResponse(
@@ -60,6 +60,7 @@ async def change_ledgers(
         roles=encode_roles(settings.roles),
         days=encode_days(settings.days),
         begun=begun_ns,
+        has_limits=has_limits,
     )
 
 

@@ -4,13 +4,13 @@ store's place.
 
 import asyncio
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Final, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
+from engine import threads
 from engine.exit_codes import JournalDamaged
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.reading.settings import SettingsTold, with_limits_told
@@ -74,7 +74,7 @@ class Feed:
         self._loop = asyncio.get_running_loop()
         self._access = StoreAccess()
         self._access.open()
-        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="events")
+        self._threads = threads.pool("events", THREADS)
         self._followers, self._settings = 0, SettingsTold()
         self.applied, self.saved = News(), News()
         replica.applier.on_apply.append(lambda *_: self.applied.tell())

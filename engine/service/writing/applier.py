@@ -23,6 +23,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
+from engine import threads
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import ReplicatedLog
 from engine.service.writing.submission import Answer, Results
@@ -388,7 +389,7 @@ class Applier:
         self._delivery = Delivery(machine.applied_index, loop)
         self._applied_before = 0
         """A log index up to which nothing was left to apply when a record came."""
-        self._thread = threading.Thread(target=self._run, name="apply", daemon=True)
+        self._thread = threads.thread("apply", self._run)
         self._saves_soon_until_s = 0.0
         self.is_followed = False
         """Whether somebody waits for what is applied: then a follower lets small records wait less for each other."""

@@ -4,12 +4,12 @@ Used on the apply thread only; the threads that merge and save see nothing but i
 """
 
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final, NamedTuple
 
 import lmdb
 
+from engine import threads
 from engine.core.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.compiled import mapped
@@ -81,7 +81,7 @@ class StoredRuns:
         self._written_parts = 0
         self._merges: list[Merge] = []
         """Those of lower levels first: they are short, and what they leave would else wait for those of millions."""
-        self._executor = ThreadPoolExecutor(1, "merge-ids")
+        self._executor = threads.pool("merge-ids")
         self.written(read)
 
     @property

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from engine import threads
 from engine.core.book import Book
 from engine.core.chains.states import Step
 from engine.core.cuts import EVER
@@ -121,7 +122,7 @@ class Views:
         self._apart_s = RETRY_S_MIN
         self.failure: EngineStopped | None = None
         """Why nothing is read at present."""
-        self._thread = threading.Thread(target=self._run, name="views", daemon=True)
+        self._thread = threads.thread("views", self._run)
 
     def _begin_with(self, manifest: Manifest) -> None:
         """Stand behind the runs that are stored."""

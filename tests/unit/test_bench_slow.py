@@ -1,0 +1,16 @@
+"""A slow post is put down to what took its time."""
+
+import numpy as np
+
+from bench.slow import DISK, OTHERS, causes
+
+
+def test_each_slow_post_has_the_cause_that_explains_it() -> None:
+    took_ms, ran_ms, waited_ms = np.ones(20), np.tile([0.6, 0.0], (20, 1)), np.zeros((20, 2))
+    took_ms[:5] = 4, 4, 4, 4, 1.9
+    ran_ms[0, 1] = ran_ms[4, 1] = 2.5
+    ran_ms[1, 0] = 3.0
+    waited_ms[2, 0] = 2.5
+    waited_ms[3, 1] = 2.5  # nobody waits for that thread
+    found = causes(took_ms, ran_ms, waited_ms, ["replica 1 loop", "replica 2 save"], 2.0)
+    assert found == {"replica 2 save": 1, "replica 1 loop": 1, OTHERS: 1, DISK: 1}
