@@ -177,6 +177,8 @@ def _print_table(server: Server, shown: Sequence[AccountAnswer], above: dict[str
     if buckets:
         print_table(BUCKET_COLUMNS, buckets, numbers=BUCKET_COLUMNS[1:])
     for answer in shown:
+        for sentence in _used_up(answer.state):
+            say(sentence)
         if reserved := _under_way(answer.state.balances):
             amount = amount_text(reserved, server.scale(answer.state.account.ledger))
             say(f"{id_text(answer.state.account.id)}: of what is reserved, {amount} {UNDER_WAY}")
@@ -203,6 +205,20 @@ def _left_today(server: Server, state: AccountState, side: str) -> str:
     if not told.HasField("left_today"):
         return ""
     return amount_text(from_uint128(told.left_today), server.scale(state.account.ledger))
+
+
+def _used_up(state: AccountState) -> Iterator[str]:
+    """Say until when, where limits over time leave nothing today."""
+    for side, way in WAYS.items():
+        told: Allowance = getattr(state.balances, f"{side}_allowance")
+        if (
+            told.HasField("left_today")
+            and not from_uint128(told.left_today)
+            and all(_limits(state.account, side).values())
+        ):
+            is_month = told.HasField("left_this_month") and not from_uint128(told.left_this_month)
+            until = time_text(told.next_month_at if is_month else told.next_day_at)
+            yield f"Nothing more may {way} {shown(state.account.id, state.account.name)} until {until}."
 
 
 def _limits_json(state: AccountState, side: str) -> dict[str, object] | None:

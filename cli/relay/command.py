@@ -52,7 +52,10 @@ DIFFERENCES_SHOWN: Final = 20
 
 @click.group()
 def relay() -> None:
-    """Carry what happens into other systems: each event, in order, whatever fails meanwhile.
+    """Carry what happens into other systems: each event, whatever fails meanwhile.
+
+    Each group's events keep their order, a transfer before what follows it. Those of different groups, also of one
+    account, may overtake each other by a whole backlog: their `timestamp` orders them.
 
     `make relay` installs what they need in a checkout. Elsewhere `pip install 'posting-engine[relay]'` does for
     PostgreSQL and webhooks, and [kafka], [nats] and [parquet] for the rest.
@@ -95,8 +98,10 @@ def postgres(server: Server, url: str, schema: str, refusals: bool, once: bool) 
 def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool) -> None:
     """Compare all that `relay postgres` keeps in the database at URL with the engine, as of the copy's place.
 
-    Accounts with their balances and what is reserved on them, each transfer, and each entry with its number and running
-    balance; no refusals. The relay, and those who post, may go on meanwhile. Reads all events again, some ten thousand
+    Ledgers, accounts with their names, limits, balances and what is reserved on them, each transfer, and each entry
+    with its number and running balance; no refusals.
+
+    The relay, and those who post, may go on meanwhile. Reads all events again, some ten thousand
     a second, or with --since the newer ones. Ends with CHECK_FAILED if anything differs, and with REFUSED if some
     accounts are posted to whenever they are looked at.
     """
@@ -120,7 +125,7 @@ def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool)
         moving = [
             (id_text(one), "account", "not compared", "posted to whenever it was looked at") for one in found.moving
         ]
-        print_table(["account or transfer", "what", "PostgreSQL", "engine"], rows + amiss + moving)
+        print_table(["account or transfer", "what", "PostgreSQL", "should be"], rows + amiss + moving)
     if found.differences or found.rows.amiss:
         counts = [(len(found.differences), "accounts"), (found.rows.amiss, "rows of transfers and entries")]
         words = " and ".join(f"{count} {what}" for count, what in counts if count) + " differ"
@@ -204,7 +209,7 @@ def webhook(
 ) -> None:
     """Send each event to URL, as a CloudEvent in JSON, signed as Standard Webhooks says.
 
-    They arrive in order, each at least once: `webhook-id` tells repeats. While URL is away, or answers 408, 429, 502,
+    A group's arrive in order, at least once: `webhook-id` tells repeats. While URL is away, or answers 408, 429, 502,
     503 or 504, the relay waits. What gets another answer than 2xx is tried again, then put aside: see `relay dead` and
     `relay retry`. Redirects are not followed.
     """
@@ -295,7 +300,7 @@ def parquet(server: Server, files: Path, every: float, ids: str | None, refusals
     type=click.Choice(["account", "reference"]),
     default="account",
     show_default=True,
-    help="The key: events of the same account debited, or reference, stay in order.",
+    help="The key: events of the same account debited, or reference, share a partition, in each group's order.",
 )
 @click.option(
     "--properties",
@@ -352,7 +357,7 @@ def nats(
 ) -> None:
     """Send each event to JetStream of the NATS servers at SERVERS (nats://HOST:PORT,...), as a CloudEvent in JSON.
 
-    They arrive in order, each once. A stream drops what comes again within its duplicate window, by default two
+    A group's arrive in order, each once. A stream drops what comes again within its duplicate window, by default two
     minutes; for longer outages the relay reads its last messages before it goes on, and leaves out what is there.
     A work-queue or interest stream keeps none to read: there one may come twice after such an outage, with one id.
     """

@@ -178,6 +178,11 @@ def compare_rows(
         if count > due:
             amiss += count - due
             shown.append(RowAmiss(IdBytes(bytes(16)), what, str(count), str(due)))
+    ledgers = client.ledgers()
+    for copied in connection.execute("SELECT ledger, code, scale FROM ledgers"):
+        if copied != (known := tuple(ledgers.get(copied[0], ()))):
+            amiss += 1
+            shown.append(RowAmiss(IdBytes(bytes(16)), "ledger", str(copied), str(known) if known else MISSING))
     for query in (ENTRIES_AMISS, LINES_AMISS, SUMS_AMISS):
         found = connection.execute(f"SELECT count(*) OVER (), * FROM ({query}) AS amiss LIMIT {SHOWN_MAX}").fetchall()
         amiss += found[0][0] if found else 0

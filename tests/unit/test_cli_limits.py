@@ -220,3 +220,14 @@ def test_an_account_that_is_made_or_read_twice_in_a_call_has_its_first_name(post
     with Client(posting_engine.address) as client:
         client.create_accounts([Account(card, 1, name="Zoe"), Account(card, 1, name="Bo")])
         assert [one.name for one in client.accounts([card, card])] == ["Zoe", "Zoe"]
+
+
+@pytest.mark.parametrize(("month", "until"), [(1, "next_month_at"), (2, "next_day_at")])
+def test_a_balance_says_until_when_nothing_is_left(posting_engine: Engine, month: int, until: str) -> None:
+    card, shop = new_id(), new_id()
+    run(posting_engine, f"accounts create {card} --ledger EUR --day-max 1 --month-max {month}")
+    run(posting_engine, f"accounts create {shop} --ledger EUR")
+    assert "Nothing more" not in run(posting_engine, f"balance {card}")
+    run(posting_engine, f"post {card} {shop} 1")
+    (told,) = json.loads(run(posting_engine, f"balance {card} --json"))
+    assert f"may leave {card} until {told['debit_limits'][until]}." in run(posting_engine, f"balance {card}")

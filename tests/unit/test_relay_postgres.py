@@ -421,7 +421,9 @@ def test_names_and_limits_of_the_copy_are_compared(posting_engine: Engine, datab
     with database.connect() as connection:
         connection.execute(f"UPDATE cards.accounts SET name = 'Bo' WHERE id = '{renamed}'")
         connection.execute(f"UPDATE cards.accounts SET debit_payment_max = 7 WHERE id = '{limited}'")
+        connection.execute("UPDATE cards.ledgers SET scale = 3 WHERE ledger = 1")
     found, _ = compared(posting_engine, database.url, "cards")
+    assert [(one["copy"], one["engine"]) for one in found["row_differences"]] == [("(1, 'EUR', 3)", "(1, 'EUR', 2)")]
     assert {one["account"]: (one["copy"], one["engine"]) for one in found["differences"]} == {
         str(renamed): ("name Bo, debit_payment_max 50", "name Zoe, debit_payment_max 50"),
         str(limited): ("name Zoe, debit_payment_max 7", "name Zoe, debit_payment_max 50"),
