@@ -17,8 +17,7 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.group_client import LAST_S_MIN, MOMENT_KEY, GroupClient, by_epoch
 from engine.rpc.links.frames import Metadata
-from router.joining import without_leader
-from router.replicas import SILENCE_S_MAX, Replicas, leads, now_s
+from router.replicas import SILENCE_S_MAX, Replicas, leads, now_s, without_leader
 
 ADMIN: Final = "/postingengine.v1.AdminService/"
 POSTING: Final = "/postingengine.v1.PostingService/"

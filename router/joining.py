@@ -29,7 +29,7 @@ from postingengine.v1.transfer_pb2 import (
     TransferKind,
 )
 from postingengine.v1.types_pb2 import Uint128
-from router.replicas import SILENCE_S_MAX, Heard, group_in, leads, replica_in, roles_in
+from router.replicas import SILENCE_S_MAX, Heard, group_in, leads, replica_in, roles_in, without_leader
 
 if TYPE_CHECKING:  # the console joins answers, too, and needs no compiled code
     from router.directory import Placement
@@ -175,24 +175,6 @@ def not_in_file(group: int) -> Fault:
 def silence(address: str) -> str:
     """Say that a replica does not answer."""
     return f"the replica at {address} gave no answer within {SILENCE_S_MAX:g} s; is it running?"
-
-
-def without_leader(group: int, answers: Mapping[str, bool]) -> Fault:
-    """Say why a group cannot answer. answers: by address, whether the replica does."""
-    count, alive = len(answers), sum(answers.values())
-    silent = ", ".join(address for address, answered in answers.items() if not answered)
-    if not alive:
-        where = ", ".join(answers)
-        whom = f"its replica at {where} is" if count == 1 else f"its replicas at {where} are"
-        message = f"group {group} does not answer: {whom} silent; start what is down, and end what hangs"
-    elif 2 * alive <= count:
-        needed = f"of its {count} replicas {alive} can be reached, and {count // 2 + 1} are needed"
-        message = f"group {group} has no leader: {needed}; start what is down at {silent}"
-    else:
-        message = f"group {group} has no leader yet, though enough of its replicas answer; ask again shortly"
-        if silent:
-            message += f"; if this lasts, look at the one at {silent}, which does not"
-    return faults.unavailable(Reason.GROUP_UNREACHABLE, message)
 
 
 def unreachable_group(group: int, fault: Fault, heard: Mapping[str, Heard | None]) -> UnreachableGroup:

@@ -1,12 +1,15 @@
 """Every replica of every group, asked about itself; the last word of each is kept, for when it falls silent."""
 
 import asyncio
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 import grpc
 import msgspec
 
 from engine.core.roles import Roles, decode_roles
+from engine.rpc import faults
+from engine.rpc.faults import Fault, Reason
 from engine.rpc.group_client import GroupClient
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
@@ -125,3 +128,21 @@ def leads(said: DescribeClusterResponse | None, group: int, address: str) -> boo
     """Whether the replica at an address says of itself that it leads."""
     own = None if said is None else replica_in(said, group, address)
     return own is not None and own.role == ReplicaRole.REPLICA_ROLE_LEADER
+
+
+def without_leader(group: int, answers: Mapping[str, bool]) -> Fault:
+    """Say why a group cannot answer. answers: by address, whether the replica does."""
+    count, alive = len(answers), sum(answers.values())
+    silent = ", ".join(address for address, answered in answers.items() if not answered)
+    if not alive:
+        where = ", ".join(answers)
+        whom = f"its replica at {where} is" if count == 1 else f"its replicas at {where} are"
+        message = f"group {group} does not answer: {whom} silent; start what is down, and end what hangs"
+    elif 2 * alive <= count:
+        needed = f"of its {count} replicas {alive} can be reached, and {count // 2 + 1} are needed"
+        message = f"group {group} has no leader: {needed}; start what is down at {silent}"
+    else:
+        message = f"group {group} has no leader yet, though enough of its replicas answer; ask again shortly"
+        if silent:
+            message += f"; if this lasts, look at the one at {silent}, which does not"
+    return faults.unavailable(Reason.GROUP_UNREACHABLE, message)

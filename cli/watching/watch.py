@@ -39,7 +39,8 @@ from postingengine.v1.admin_service_pb2 import (
     UnreachableGroup,
 )
 from postingengine.v1.types_pb2 import Ledger
-from router.joining import silence, without_leader
+from router.joining import silence
+from router.replicas import without_leader
 
 # What each part of a cluster said last, so that who is silent has an age and last figures, never a zero.
 

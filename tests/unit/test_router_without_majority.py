@@ -15,7 +15,7 @@ from postingengine.v1.finding_pb2 import (
 )
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from router.finding import _accounts_of, _Cursor, _pages
-from router.joining import without_leader
+from router.replicas import without_leader
 
 
 async def ask(rpc: str, _group: int, request: Any, _answer: type[Any]) -> Any:
