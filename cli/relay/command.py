@@ -285,7 +285,7 @@ def parquet(server: Server, files: Path, every: float, ids: str | None, refusals
     Files are whole, never change, and have each event once; move or delete them as you like. DuckDB reads
     'FOLDER/transfers/**/*.parquet', pandas FOLDER/transfers, and Spark where the folder began with --ids
     text. Amounts are minor units, of `ledger_code` with its `scale`; one of 39 digits, which no reader knows, is in
-    `amount_text` alone. Accounts have the `name` that they had when their file was written.
+    `amount_text` alone. Accounts have the `name` and limits that they had when their file was written.
     """
     module = _module("parquet", "parquet")
     with stopped_by_sigterm(), client_of(server) as client:

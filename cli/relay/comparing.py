@@ -25,7 +25,6 @@ from cli.relay.postgres import (
     Rows,
     accounts_in,
     as_ids,
-    asked_of,
     connect,
     first_line,
     is_lost,
@@ -33,7 +32,7 @@ from cli.relay.postgres import (
     target_of,
 )
 from cli.relay.postgres_tables import ASKED, TRANSFERS
-from cli.relay.rows import TRANSFER_KINDS, moment, transfer_row
+from cli.relay.rows import TRANSFER_KINDS, asked_of, moment, transfer_row
 from cli.relay.running import SinkAway, end_of, require_same_history
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, AccountState, Client, Event, EventBatch, EventKind, IdBytes

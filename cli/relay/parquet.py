@@ -17,9 +17,11 @@ import pyarrow as pa
 from pyarrow import parquet
 
 from cli.relay.rows import (
+    LIMIT_COLUMNS,
     REFUSAL_COLUMNS,
     TRANSFER_COLUMNS,
     TRANSFER_KINDS,
+    asked_of,
     is_refusal,
     moment,
     names_of,
@@ -123,6 +125,8 @@ class Kept(msgspec.Struct):
     """Whether its files have `group_number`, the name of `group` in PostgreSQL, beside that: all of them, or none."""
     has_names: bool = False
     """Likewise `ledger_code` and `scale`, and those of accounts `name`."""
+    has_limits: bool = False
+    """Likewise the limits over time of accounts."""
 
 
 class ParquetSink(Sink):
@@ -142,7 +146,7 @@ class ParquetSink(Sink):
 
     def open(self) -> str | None:
         """See `Sink`."""
-        place = self._folder / PLACE
+        place, is_asked = self._folder / PLACE, self._client is not None
         try:
             (self._folder / NEW).mkdir(parents=True, exist_ok=True)
             self._lock = locked(self._folder / ".lock", self._folder)
@@ -152,7 +156,7 @@ class ParquetSink(Sink):
             self._kept = (
                 msgspec.json.decode(place.read_bytes(), type=Kept)
                 if place.exists()
-                else Kept(ids=self._ids or IDS[0], names_group_number=True, has_names=self._client is not None)
+                else Kept(ids=self._ids or IDS[0], names_group_number=True, has_names=is_asked, has_limits=is_asked)
             )
             if self._ids not in (None, self._kept.ids):
                 words = f"{self._folder} has its ids as {self._kept.ids}, and readers take its files together"
@@ -190,7 +194,7 @@ class ParquetSink(Sink):
                 files[aside] = f"{table}/ledger={ledger}/day={day}/{number:08d}.parquet"
                 rows = pa.concat_tables(parts)
                 if client is not None:
-                    rows = _with_names(rows, ledgers.get(ledger), client)
+                    rows = _with_names(rows, ledgers.get(ledger), client, has_limits=self._kept.has_limits)
                 with (self._folder / NEW / aside).open("wb") as file:
                     parquet.write_table(rows, file)
                     _sync(file)
@@ -264,16 +268,20 @@ def _table(table: Table, rows: list[tuple[Any, ...]], kept: Kept) -> pa.Table:
     return pa.table(made)
 
 
-def _with_names(rows: pa.Table, ledger: Ledger | None, client: Client) -> pa.Table:
+def _with_names(rows: pa.Table, ledger: Ledger | None, client: Client, *, has_limits: bool) -> pa.Table:
     """Add what no event says, as it is now. ledger: None where a refusal names an unknown one. Raises `Fault`."""
     rows = rows.append_column("ledger_code", pa.repeat(pa.scalar(ledger and ledger.code, pa.string()), len(rows)))
     rows = rows.append_column("scale", pa.repeat(pa.scalar(ledger and ledger.scale, pa.int32()), len(rows)))
     if "account" not in rows.column_names:
         return rows
-    ids, names = [UUID(str(one)) for one in rows["account"].to_pylist()], list[str | None]()
+    ids, asked = [UUID(str(one)) for one in rows["account"].to_pylist()], list[tuple[Any, ...]]()
     for first in range(0, len(ids), NAMES_MAX):
-        names += [(one and one.name) or None for one in client.accounts(ids[first : first + NAMES_MAX])]
-    return rows.append_column("name", pa.array(names, pa.string()))
+        asked += map(asked_of, client.accounts(ids[first : first + NAMES_MAX]))
+    names, *limits = zip(*asked, strict=True)
+    rows = rows.append_column("name", pa.array([one or None for one in names], pa.string()))
+    for column, values in zip(LIMIT_COLUMNS, limits, strict=True) if has_limits else ():
+        rows = rows.append_column(column, pa.array([one and min(one, AMOUNT_MAX) for one in values], AMOUNT))
+    return rows
 
 
 def _sync(file: BinaryIO) -> None:

@@ -19,6 +19,7 @@ from cli.relay.rows import (
     MOVES,
     TRANSFER_COLUMNS,
     TRANSFER_KINDS,
+    asked_of,
     is_refusal,
     moment,
     names_of,
@@ -29,7 +30,7 @@ from cli.relay.rows import (
 )
 from cli.relay.running import Merger, Sink, SinkAway
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import AccountFlag, AccountState, Client, Event, EventBatch, EventKind, Fault, Flag, IdBytes, Limits
+from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Fault, Flag, IdBytes
 from postingengine.ids import NO_ID
 from postingengine.v1.admin_service_pb2 import BusinessDay
 
@@ -407,13 +408,6 @@ class Postgres(Sink):
             words = f"the database cannot keep each text, and the relay waits at one: {first_line(error)}"
             return SinkAway(f"{words}: name a database made WITH ENCODING 'UTF8'")
         return SinkAway(f"PostgreSQL refuses the relay's work in schema {self._schema}: {first_line(error)}")
-
-
-def asked_of(account: AccountState | None) -> tuple[object, ...]:
-    """Return the values of `ASKED`."""
-    if account is None:
-        return "", *Limits(), *Limits()
-    return account.name, *(account.debit_limits or Limits()), *(account.credit_limits or Limits())
 
 
 def target_of(url: str) -> dict[str, Any]:

@@ -5,8 +5,9 @@ from typing import Any, Final
 import psycopg
 from psycopg import sql
 
+from cli.relay.rows import LIMIT_COLUMNS
 from cli.relay.running import SinkAway
-from postingengine import AMOUNT_ALL, Limits
+from postingengine import AMOUNT_ALL
 
 _MOVEMENTS: Final = """
     SELECT entries.account, coalesce(nullif(own.name, ''), own.description) AS name,
@@ -246,10 +247,7 @@ ACCOUNTS: Final = {
     "description": "text",
     "last_entry_ns": "bigint",
 }
-ASKED: Final = {
-    "name": "text",
-    **{f"{side}_{span}": "numeric" for side in ("debit", "credit") for span in Limits._fields},
-}
+ASKED: Final = {"name": "text", **dict.fromkeys(LIMIT_COLUMNS, "numeric")}
 """More columns of accounts, for which the engine is asked after each one's creation and updates."""
 TRANSFERS: Final = {
     "id": "uuid",

@@ -4,7 +4,7 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 
 from cli.values import EARLY_DAYS, EPOCH, NS_PER_US
-from postingengine import AMOUNT_ALL, AccountFlag, Event, EventKind, Flag, IdBytes
+from postingengine import AMOUNT_ALL, AccountFlag, AccountState, Event, EventKind, Flag, IdBytes, Limits
 from postingengine.ids import NO_ID
 from postingengine.results import TOOK_EFFECT_MAX
 
@@ -62,3 +62,13 @@ def moment(time_ns: int) -> datetime:
     if time_ns <= EARLY_DAYS:
         return datetime.fromordinal(time_ns).replace(tzinfo=EPOCH.tzinfo)
     return EPOCH + timedelta(microseconds=time_ns // NS_PER_US)
+
+
+LIMIT_COLUMNS: Final = tuple(f"{side}_{span}" for side in ("debit", "credit") for span in Limits._fields)
+
+
+def asked_of(account: AccountState | None) -> tuple[object, ...]:
+    """Return what no event says of an account: its name, and the values of `LIMIT_COLUMNS`."""
+    if account is None:
+        return "", *Limits(), *Limits()
+    return account.name, *(account.debit_limits or Limits()), *(account.credit_limits or Limits())

@@ -81,6 +81,8 @@ def original_of(stored: StoredTransfer, debit: Id | None, credit: Id | None, led
 
 
 TIMEOUT_S: Final = 10.0
+TIMEOUT_S_MAX: Final = 1e6
+"""For who gives infinity, which locks and timers do not take."""
 """How long a call may take where its caller does not say."""
 
 
@@ -190,7 +192,8 @@ class AsyncClient(Posting):
     ) -> BatchResults:
         """Post a batch of your own in one call: up to 8190 transfers, or their records of 128 bytes.
 
-        One `Result` or `Fault` per transfer, in order. Raises only if the batch as a whole was never answered.
+        One `Result` or `Fault` per transfer, in order. Raises if the batch as a whole was never answered, and
+        `InvalidItem`, before any is sent, for a transfer that no record can hold, such as a tenth of a cent.
         """
         deadline_s = self._deadline_s(timeout_s)
         if not isinstance(batch, bytes | bytearray):
@@ -520,7 +523,7 @@ class AsyncClient(Posting):
             running.coalescer.saw(settling.log_indexes.items())
 
     def _deadline_s(self, timeout_s: float | None) -> float:
-        return self._run().loop.time() + (self._timeout_s if timeout_s is None else timeout_s)
+        return self._run().loop.time() + min(self._timeout_s if timeout_s is None else timeout_s, TIMEOUT_S_MAX)
 
     def _run(self) -> "_Running":
         running = self._running

@@ -20,7 +20,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Unpack, cast
 import grpc
 
 from postingengine.accounts import Ledgers, by_name, measured, no_ledger
-from postingengine.aio import TIMEOUT_S, AsyncClient
+from postingengine.aio import TIMEOUT_S, TIMEOUT_S_MAX, AsyncClient
 from postingengine.amounts import Amount, LedgerName
 from postingengine.certificates import Pem, Shown, chosen
 from postingengine.events import Event, EventBatch
@@ -352,7 +352,7 @@ class Client:
         return found
 
     def _until_s(self, timeout_s: float | None) -> float:
-        return time.monotonic() + (self._timeout_s if timeout_s is None else timeout_s)
+        return time.monotonic() + min(self._timeout_s if timeout_s is None else timeout_s, TIMEOUT_S_MAX)
 
     def _answers(self, records: Sequence[bytes], until_s: float) -> list[Result]:
         """Submit records, one chain, and wait: the loop's sweep answers at the latest at the deadline."""
@@ -428,7 +428,7 @@ class Client:
 
     def _run(self, coroutine: Coroutine[Any, Any, Value], limit_s: float) -> Value:
         try:
-            return self._begun(coroutine).result(limit_s + STOP_S_MAX)
+            return self._begun(coroutine).result(min(limit_s, TIMEOUT_S_MAX) + STOP_S_MAX)
         except TimeoutError:
             raise DeadlineExceeded(_STUCK, outcome_unknown=True) from None
         except CancelledError:

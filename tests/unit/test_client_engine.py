@@ -293,3 +293,11 @@ async def test_a_full_packed_batch_and_a_chain_as_long(posting_engine: Engine, c
         assert [set(answer.outcomes()) for answer in answers] == [{Outcome.POSTED}] * 2
         assert all(isinstance(answer[-1], Result) for answer in answers)
         assert (await one.balance(b)).posted == 2 * 8190
+
+
+def test_a_caller_may_wait_for_ever(posting_engine: Engine) -> None:
+    alice, shop = new_id(), new_id()
+    with Client(posting_engine.address, timeout_s=float("inf")) as client:
+        client.create_accounts([Account(alice, 1), Account(shop, 1)])
+        assert client.post(alice, shop, 5, ledger=1).posted
+        assert client.balance(shop).posted == 5

@@ -18,7 +18,7 @@ from cli.main import posting_engine as command
 from cli.relay import parquet
 from cli.relay.running import SinkAway
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import Account, AccountFlag, Client, EventKind, new_id
+from postingengine import Account, AccountFlag, Client, EventKind, Limits, new_id
 from postingengine.events import cursor_of, places_of
 from postingengine.testing import Engine
 
@@ -84,7 +84,8 @@ def test_a_new_folder_has_ledgers_and_accounts_by_name_and_an_older_one_keeps_it
     posting_engine: Engine, client: Client, tmp_path: Path
 ) -> None:
     alice, shop = new_id(), new_id()
-    client.create_accounts([Account(alice, "EUR", name=f"alice {alice}"), Account(shop, "EUR")])
+    limited = Account(shop, "EUR", credit_limits=Limits(day_max=5000))
+    client.create_accounts([Account(alice, "EUR", name=f"alice {alice}"), limited])
     client.post(alice, shop, 1250, ledger="EUR")
     client.post(alice, shop, 1, ledger=77)
     (tmp_path / "older").mkdir()
@@ -96,7 +97,9 @@ def test_a_new_folder_has_ledgers_and_accounts_by_name_and_an_older_one_keeps_it
         assert (told["ledger_code"], told["scale"]) == named
     names = {one["account"]: one["name"] for one in rows(tmp_path / "new", "accounts")}
     assert (names[alice], names[shop]) == (f"alice {alice}", None)
-    assert not {"name", "scale"} & rows(tmp_path / "older", "accounts")[0].keys()
+    limits = {one["account"]: one["credit_day_max"] for one in rows(tmp_path / "new", "accounts")}
+    assert (limits[alice], limits[shop]) == (None, 5000)
+    assert not {"name", "scale", "credit_day_max"} & rows(tmp_path / "older", "accounts")[0].keys()
 
 
 class Killed(BaseException):
