@@ -100,5 +100,10 @@ export function toldByError(error: ServiceError, isConnected = true): Told {
     return toldBy(decode<StatusMessage>("google.rpc.Status", packed));
   }
   const told = toldBy({ code: error.code, message: error.details, details: [] });
-  return UNCONNECTED.test(error.details) && !isConnected ? { ...told, mayBeLogged: false } : told;
+  if (!UNCONNECTED.test(error.details) || isConnected) {
+    return told;
+  }
+  // grpc-js says the same of a closed port as of a handshake that failed.
+  const message = `${error.details.replace(/\.? Resolution note: $/, "")}; is a router there, and does it take your certificate?`;
+  return { ...told, message, mayBeLogged: false };
 }
