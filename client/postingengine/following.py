@@ -131,13 +131,15 @@ class Following:
 
     async def _behind(self, kept: Mapping[int, Place], begin: Begin, wanted: Wanted) -> str:
         """Return the cursor of a subscription behind what the engine has kept. That may lack a group, where the first
-        instance ended before all had heard of it: there it begins as if it were new."""
+        instance ended before all had heard of it: there it begins as if it were new, and not now, but at the time that
+        the others have reached. What came since would be missed."""
         request = request_of(None, wanted)
         _add_places(request, {group: place for group, place in kept.items() if group in (request.groups or kept)})
         places = await self._first_places(request)
         lacking = {group for group, place in places.items() if group not in kept and any(place)}  # else it was added
-        if lacking and begin is not None:
-            begun = await self._first_places(request_of(begin, wanted))
+        if lacking:
+            since = max(place.time for place in kept.values()) if begin is None else begin
+            begun = await self._first_places(request_of(since, wanted))
             places = {**places, **{group: begun[group] for group in lacking & begun.keys()}}
         return cursor_of({**places, **kept})
 

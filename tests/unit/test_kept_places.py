@@ -169,6 +169,27 @@ async def test_a_subscription_of_which_one_group_has_not_heard_begins_there(clus
         await followed.aclose()
 
 
+async def test_a_group_that_has_not_heard_of_a_subscription_tells_what_came_since_the_others_did(
+    cluster: Running,
+) -> None:
+    await paid(cluster, 2)
+    await at_rest(cluster)
+    async with AsyncClient(cluster.node.address) as client, asyncio.timeout(WAIT_S):
+        async with aclosing(client.event_batches()) as followed:
+            position, time = (await anext(followed)).places[0]
+        for action in (places.KEEP, places.LEAVE):  # its first instance ended while group 1 was away
+            kept = KeepPlaceRequest(subscription="books", instance=identity(1), action=action)
+            kept.places.add(group=0, position=position, time=time)
+            await cluster.node.posting.KeepPlace(kept, timeout=WAIT_S)
+        there, other = cluster.accounts(1, 2)
+        await cluster.node.make_accounts(other)
+        meanwhile = cluster.pay(there, other)
+        assert await cluster.post(meanwhile) == [1]
+        async with aclosing(client.events(subscription="books", kinds=[EventKind.POST])) as events:
+            while (await anext(events)).id != meanwhile.id:
+                pass
+
+
 async def at_rest(cluster: Running) -> list[int]:
     """Return how many journal rows groups have, once they have booked what others decided behind the answers."""
     while (await cluster.node.admin.ListOpen(ListOpenRequest(), timeout=WAIT_S)).chains:

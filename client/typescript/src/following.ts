@@ -68,7 +68,8 @@ function eventsIn({ answer, before }: Batch, connection: Connection, following: 
 
 /**
  * Returns a request that goes on behind what the engine has kept of a subscription. That may lack a group, where the
- * first instance ended before all had heard of it: there it begins as if it were new.
+ * first instance ended before all had heard of it: there it begins as if it were new, and not now, but at the time that the
+ * others have reached. What came since would be missed.
  */
 async function behind(connection: Connection, kept: Places, following: Following, request: object): Promise<object> {
   const { from, ...others } = following;
@@ -76,8 +77,9 @@ async function behind(connection: Connection, kept: Places, following: Following
   const places = new Map(await firstPlaces(connection, { ...goingOn(now, kept), groups: [] }));
   const wasAdded = ([position, time]: readonly string[]): boolean => position === "0" && time === "0";
   const lacking = [...places].filter(([group, place]) => !kept.has(group) && !wasAdded(place));
-  if (lacking.length > 0 && from !== undefined) {
-    const begun = await firstPlaces(connection, request);
+  if (lacking.length > 0) {
+    const reached = new Date(Math.max(...[...kept.values()].map(([, time]) => Number(BigInt(time) / 1_000_000n))));
+    const begun = await firstPlaces(connection, from === undefined ? followingMessage({ ...others, from: reached }) : request);
     lacking.forEach(([group, place]) => places.set(group, begun.get(group) ?? place));
   }
   return goingOn(now, new Map([...places, ...kept]));
