@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -51,6 +51,8 @@ TOTAL: Final = re.compile(
     r"(?:grand )?(?:totale?|totaal|totalt|sum|summe|summa|suma|somme|soma|gesamt|gesamtsumme|razem|итого|合计|合計):?",
     re.IGNORECASE,
 )
+SUMMING: Final = re.compile(rf"(?:sub-? ?|zwischen|sous-)?{TOTAL.pattern}s?(?!\w)", re.IGNORECASE)
+"""How a cell begins in a line that may be a sum."""
 CUT: Final = re.compile(r"[0-9]+(?:\.[0-9]{3})*,[0-9]{1,2}|[0-9]{1,3},[0-9]{3}(?:\.[0-9]+)?")
 """An amount and the next cell that may be one amount, whose comma had no quotes around it."""
 WITH_CENTS: Final = re.compile(r".*(?:,[0-9]{2}|,[0-9]{3}\.[0-9]+)")
@@ -75,6 +77,8 @@ class Line(NamedTuple):
     number: int
     cells: dict[str, str]
     """By title, without those that are empty."""
+    says_sum: bool = False
+    """Whether some cell does, and its account is a number: a spreadsheet may have counted the lines there."""
 
 
 class Payroll(NamedTuple):
@@ -150,6 +154,8 @@ def read_payroll(
     if total and _amount(total, reading) != sum(amounts):
         words = f"line {total.number} has the total {total.cells['amount']}, and the lines above it add up to"
         raise Refused(f"{words} {whole_units(sum(amounts), wanted.scale):f}: is one missing, or hidden by a filter?")
+    if refused is None:
+        _require_no_sum(lines, amounts)
     if not repeated and refused is None:
         _require_single(lines, zip(accounts, amounts, map(_as_read, lines), strict=True))
     unread = [one for one in titles if one and one not in TITLES and one not in WRITTEN]
@@ -224,7 +230,8 @@ def _lines(text: str, found: Titles, titles: Sequence[str]) -> Iterator[Line]:
         if any(cells.get(need) != found.cells[titles.index(need)] for need in NEEDED):
             if commas:
                 commas.see(row)
-            yield Line(row.place, cells if "account" in cells else _with_label(cells, row.cells))
+            says_sum = cells.get("account", "").isdecimal() and any(map(SUMMING.match, row.cells))
+            yield Line(row.place, cells if "account" in cells else _with_label(cells, row.cells), says_sum)
     if commas:
         commas.require_whole()
 
@@ -246,6 +253,23 @@ def _with_label(cells: dict[str, str], every: Iterable[str]) -> dict[str, str]:
 def _is_total(lines: Sequence[Line]) -> bool:
     """Whether the last line says that it is the sum of the others."""
     return "amount" in lines[-1].cells and TOTAL.fullmatch(lines[-1].cells.get("account", "")) is not None
+
+
+def _require_no_sum(lines: Sequence[Line], amounts: Sequence[int]) -> None:
+    """Refuse a line that may be a sum with a number where accounts are: it says so, or is the last and counts the
+    others."""
+    sums, others = [0, *accumulate(amounts)], len(lines) - 1
+    for place, line in enumerate(lines):
+        account = line.cells["account"]
+        is_counted = account == str(others)
+        if line.says_sum or (is_counted and place == others > 1):
+            count = int(account) if len(account) <= len(str(LINES_MAX)) else 0
+            is_of_all = 2 * amounts[place] == sums[-1] and (is_counted or others > 1)
+            is_of_some = 0 < count <= place and amounts[place] == sums[place] - sums[place - count]
+            if is_of_all or is_of_some or (line.says_sum and is_counted and place == others > 1):
+                words = f"line {line.number} may be the sum of others, and no payment to account {account}"
+                how = "take it out, or if it is a payment, put it first and without a word such as Total"
+                raise Refused(f"{words}: {how}")
 
 
 class _Commas:

@@ -9,7 +9,7 @@ from datetime import date
 from typing import Final, NamedTuple
 
 from matching.deciding import Decision, Item
-from matching.entries import PAGE_ENTRIES, WORDS_MAX, Columns, Entries, ReadPage, keys_of, keys_within, pages_of
+from matching.entries import PAGE_ENTRIES, REPAIR, WORDS_MAX, Columns, Entries, ReadPage, keys_of, keys_within, pages_of
 from matching.lines import Refused, Stored, unspent, with_earlier
 from matching.ordering import Numbered
 from matching.placing import Files, lines_in_spans, spans_of
@@ -421,7 +421,7 @@ def repair_of(
     item: Item, lines: list[Stored], entries: Entries, accounts: tuple[bytes, bytes], ledger: int, comes_in: Side
 ) -> Transfer:
     """Return the transfer that makes an item add up. Its reference is the line's id, or the entry's where no line is.
-    After an earlier repair was reversed it is another one.
+    After an earlier repair was reversed, or repaired, it is another one.
 
     accounts: ours, and the one that takes the difference.
     """
@@ -431,12 +431,13 @@ def repair_of(
     debit, credit = (ours, other) if is_debit else (other, ours)
     id = custom(hashlib.sha256(_REPAIR + str(item.difference).encode() + b"".join(ids)).digest())
     told = " ".join(filter(None, (lines[place].description for place in item.lines)))
+    undone = {*entries.followed.values(), *(entries.id(named) for _, named in entries.followers())}
     return Transfer(
         debit,
         credit,
         abs(item.difference),
         ledger,
-        id=unspent(id, set(entries.followed.values())),
+        id=unspent(id, undone),
         reference=ids[0],
-        description=fitted(f"repair, {item.state.value}: {told}" if told else f"repair, {item.state.value}"),
+        description=fitted(f"{REPAIR}{item.state.value}: {told}" if told else f"{REPAIR}{item.state.value}"),
     )

@@ -35,6 +35,34 @@ def places_of_accepted(lines: Sequence[Stored], entries: Entries, accepted: Acce
     return [(line, entry) for line, found in known for entry in found]
 
 
+def inherited(lines: Sequence[Stored], entries: Entries, gone: Iterable[Stored]) -> Iterator[tuple[int, int]]:
+    """Yield lines with the repairs of those that they correct, by places: lines that were taken back, and had the same
+    reference within days, or the same day and text."""
+    repaired = [one for one in gone if one.id in entries]
+    if not repaired:
+        return
+    again = {id for one in lines for id in one.earlier}
+    heirs: dict[str, list[int]] = {_likeness(one): [] for one in repaired}
+    for place, line in enumerate(lines):
+        if line.kind != Kind.OPENING and _likeness(line) in heirs:
+            heirs[_likeness(line)].append(place)
+    had = {place for found in heirs.values() for place in found if any(id in entries for id in lines[place].earlier)}
+    for old in (one for one in repaired if one.id not in again):
+        ranked = [
+            (apart, place in had, abs(lines[place].amount - old.amount), place)
+            for place in heirs[_likeness(old)]
+            if lines[place].kind == old.kind and (apart := abs((lines[place].day - old.day).days)) <= NEAR_DAYS
+        ]
+        if ranked:
+            heir = min(ranked)[-1]
+            had.add(heir)
+            yield from ((heir, entry) for entry in entries.places(old.id))
+
+
+def _likeness(line: Stored) -> str:
+    return (line.reference or line.description).casefold()
+
+
 def linked(
     lines: Sequence[Stored], entries: Entries, accepted: Sequence[tuple[int, int]]
 ) -> tuple[list[Component], list[int]]:
@@ -324,13 +352,14 @@ def decide(
     grace_days: int = GRACE_DAYS,
     accepted: Accepted = (),
     told_until: date | None = None,
+    gone: Iterable[Stored] = (),
 ) -> Decision:
     """Give each line and each entry its state.
 
     grace_days: how long after an entry's date the bank may still tell it. told_until: the last day of all statements,
-    where that is known: they may have no lines.
+    where that is known: they may have no lines. gone: lines that were taken back.
     """
-    return _Deciding(lines, entries, accepted).decided(grace_days, told_until)
+    return _Deciding(lines, entries, accepted, gone).decided(grace_days, told_until)
 
 
 class _Dated:
@@ -357,16 +386,18 @@ def _places(parts: Iterable[Part]) -> tuple[int, ...]:
 
 
 class _Deciding:
-    def __init__(self, lines: Sequence[Stored], entries: Entries, accepted: Accepted) -> None:
+    def __init__(self, lines: Sequence[Stored], entries: Entries, accepted: Accepted, gone: Iterable[Stored]) -> None:
         self._lines, self._entries = lines, entries
         self._accepted = places_of_accepted(lines, entries, accepted)
+        said = {entry for _, entry in self._accepted}
+        heirs = {entry: line for line, entry in inherited(lines, entries, gone) if entry not in said}
         self._days = array("i", (one.day.toordinal() for one in lines))
         self._line_states = [State.EARLIER if one.kind == Kind.OPENING else State.MISSING_HERE for one in lines]
         self._entry_states = [State.TIMING] * len(entries)
         self._open: list[Item] = []
         self._named = dict(entries.followers())
         """An entry -> the one that it reverses or repairs."""
-        self._repairs = {
+        self._repairs = heirs | {
             entry: place
             for place, one in enumerate(lines)
             for id in (one.id, *one.earlier)
@@ -375,6 +406,7 @@ class _Deciding:
         """An entry -> the line that it repairs."""
         self._said = {entry: line for line, entry in reversed(self._accepted)}
         """An entry -> the line that somebody said it is, the first of several."""
+        self._accepted += [(line, entry) for entry, line in heirs.items()]
         self._held: dict[int, Sequence[int]] = {}
         self._told_twice: dict[int, str] = {}
         """The bank's lines of payouts without an entry -> their batches."""
@@ -540,7 +572,7 @@ class _Deciding:
             amount, repaired = self._entries.amounts[place], self._repairs.get(place)
             if repaired is None:
                 by_amount[amount].entries.append(place)
-            elif self._lines[repaired].amount == amount:
+            elif self._lines[repaired].amount == amount and not self._is_matched(repaired):
                 self._match(repaired, place)
             else:
                 rest.entries.append(place)  # makes several add up, and is no other line's
@@ -652,7 +684,10 @@ class _Deciding:
         """Say of linked lines and entries that do not add up what is wrong."""
         amounts, days = self._entries.amounts, self._entries.days
         lines = _Dated((self._lines[one].amount, self._days[one]) for one in whole.lines if self._is_matched(one))
-        entries = _Dated((amounts[one], days[one]) for one in whole.entries if self._is_matched(~one))
+        matched = [one for one in whole.entries if self._is_matched(~one)]
+        # A repair has the day on which somebody got to it, and stands for an entry of its line's day.
+        repairs = [(amounts[one], self._days[self._repairs[one]]) for one in matched if one in self._repairs]
+        entries = _Dated([*((amounts[one], days[one]) for one in matched), *repairs])
         left = Component([], [])
         for place in rest.lines:
             amount = self._lines[place].amount
@@ -702,7 +737,7 @@ class _Deciding:
                 self._entry_states[place] = State.AMBIGUOUS
             elif days[place] < first:
                 self._entry_states[place] = State.EARLIER
-            elif days[place] <= last:
+            elif days[place] <= last or place in self._entries.repairs:
                 self._entry_states[place] = State.AMBIGUOUS if place in self._parts else State.MISSING_THERE
 
 

@@ -159,6 +159,8 @@ WORDS_MAX: Final = 4
 """In a reference within a bank's text."""
 WORD_CHARACTERS_MIN: Final = 5
 """Shorter ones, and those without a digit, are found by chance."""
+REPAIR: Final = "repair, "
+"""How the description of a repair begins."""
 _WORD: Final = re.compile(r"[^\s,;|()\[\]\"'+?]+")
 _PART: Final = re.compile(r"[^/\\:&=#*]+")
 """Of a word: who pays several invoices at once writes them so. References may have these signs, too."""
@@ -183,6 +185,8 @@ class Entries:
         self.keys: list[Key] = []
         """Its reference; empty: none."""
         self.followed: dict[int, bytes] = {}
+        self.repairs: set[int] = set()
+        """What was posted to make both sides the same: no bank will tell it."""
         self.words_max = 1
         """In a reference, as far as it is looked for within texts."""
         self._by_id: dict[Key, int] = {}
@@ -207,6 +211,8 @@ class Entries:
         self.days.extend([EPOCH_DAY + day for day in columns.days])
         self.keys += columns.keys
         self.followed |= {start + place: followed for place, followed in columns.followed.items()}
+        told = (place for place, text in columns.descriptions.items() if text.startswith(REPAIR))
+        self.repairs.update(start + one for one in told if (key := columns.keys[one]) and isinstance(key, bytes))
         self._know(columns.keys, start)
 
     def _know(self, keys: Sequence[Key], start: int) -> None:

@@ -65,7 +65,7 @@ def _unmatched_at(server: Server, client: Client, ledgers: Iterable[Ledger], day
                 for page in books.entries():
                     entries.extend(page)
                 accepted, until = books.accepted(), told_until(books.numbers())
-                decision = decide(lines, entries, accepted=accepted, told_until=until)
+                decision = decide(lines, entries, accepted=accepted, told_until=until, gone=books.gone.values())
                 matched = Matched(lines, entries, decision, ledger.scale)
                 if lines:
                     found.append(_unmatched(books.account, ledger, matched, day))

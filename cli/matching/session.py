@@ -425,7 +425,7 @@ class Session:
         """Read what is new of our entries, and decide."""
         self._read_entries()
         accepted, until = self.books.accepted(), told_until(self.numbers)
-        decision = decide(self.lines, self.entries, self._chosen.grace_days, accepted, until)
+        decision = decide(self.lines, self.entries, self._chosen.grace_days, accepted, until, self.books.gone.values())
         return Matched(self.lines, self.entries, decision, self.wanted.scale)
 
 

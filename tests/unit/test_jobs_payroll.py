@@ -57,6 +57,10 @@ def test_amounts_are_read_as_spreadsheets_save_them(text: str, amounts: list[int
     assert [one.tobytes() for one in found.accounts] == [named("a").bytes, named("b").bytes]
 
 
+def test_somebody_who_is_called_total_is_paid() -> None:
+    assert read("who,account,amount\nShell,7,5\nEsso,8,6\nTotal,9,7\n").amounts == [500, 600, 700]
+
+
 @pytest.mark.parametrize(
     ("text", "why"),
     [
@@ -68,6 +72,11 @@ def test_amounts_are_read_as_spreadsheets_save_them(text: str, amounts: list[int
         ("account,amount\nname:a,5\nname:b\n", "line 3 has no amount"),
         ("account,amount\nname:a,5\nTotal,5\nname:b,5\n", "line 3, account: 'Total' is not an id"),
         ("account,amount\nname:a,5\nTotal,5.10\n", "line 3 has the total 5.10, and the lines above it add up to 5.00"),
+        ("description,account,amount\nx,name:a,100\ny,name:b,50\nTotal,2,150\n", "line 4 may be the sum of others"),
+        ("description,account,amount\nx,name:a,100\ny,name:b,50\nTotal,2,170\n", "line 4 may be the sum of others"),
+        ("who,account,amount\nTotal pay,15,150\nx,7,100\ny,8,50\n", "line 2 may be the sum of others"),
+        ("who,account,amount\nx,7,100\ny,8,50\nSubtotal,2,150\nz,9,1\n", "line 4 may be the sum of others"),
+        ("account,amount\nname:a,100\nname:b,50\n2,150\n", "line 4 may be the sum of others"),
         ("account,amount\nname:a,5\n,5\n", "line 3 has no account: if it is the sum of the others, write Total"),
         ("account,amount,reference\nname:a,1234,50\nname:b,2000,00\n", "line 2: 1234,50 could be one amount"),
         ("account,amount,reference\nname:a,1.234,50\n", "line 2: 1.234,50 could be one amount"),

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import date
 from pathlib import Path
 from types import SimpleNamespace
@@ -618,6 +619,81 @@ def test_what_was_decided_about_a_line_holds_after_its_file_was_taken_back(
     assert line.earlier
     session.books.accept(line.id, [ours], 2, line.earlier)
     assert session.books.accepted() == [(line.id, ours)]
+
+
+def repair_all(session: Session) -> list[tuple[State, int]]:
+    """Repair what is open, and return what that was."""
+    done = list[tuple[State, int]]()
+    while item := next((found := session.matched()).decision.items(), None):
+        session.repair(found, item, OTHER)
+        done.append((item.state, item.difference))
+        assert len(done) < 5
+    return done
+
+
+def one_line(folder: Path, amount: int, reference: str) -> Path:
+    told = camt(entry(f"{amount}.00", payment(reference) if reference else ""), closing=f"{100 + amount}.00")
+    return saved(folder, f"{amount}{reference}.xml", told)
+
+
+@pytest.fixture
+def later(client: ListedClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What has no date, as repairs, is posted some weeks after the statements."""
+    post = client.post_transfer
+
+    def dated(transfer: Transfer) -> Any:
+        return post(replace(transfer, effective_at=transfer.effective_at or DAY + 20 * DAY_NS))
+
+    monkeypatch.setattr(client, "post_transfer", dated)
+
+
+@pytest.mark.usefixtures("later")
+@pytest.mark.parametrize(
+    ("before", "after", "repairs"),
+    [
+        ("F-1", "F-1", [(State.AMOUNT_DIFFERS, 1000)]),
+        ("", "", [(State.AMOUNT_DIFFERS, 1000)]),
+        ("F-1", "F-2", [(State.MISSING_HERE, 11000), (State.MISSING_THERE, -10000)]),
+    ],
+)
+def test_the_repair_of_a_line_counts_for_the_line_that_corrects_it(
+    session: Session, tmp_path: Path, before: str, after: str, repairs: list[tuple[State, int]]
+) -> None:
+    wrong, right = one_line(tmp_path, 100, before), one_line(tmp_path, 110, after)
+    assert session.take_all([wrong]) == {}
+    repair_all(session)
+    session.forget([wrong])
+    assert session.take_all([right]) == {}
+    assert repair_all(again_of(session)) == repairs
+    assert sum(session.matched().entries.amounts) == 11000
+    session.forget([right])
+    assert session.take_all([wrong]) == {}
+    repair_all(session)
+    assert sum(session.matched().entries.amounts) == 10000
+
+
+@pytest.mark.usefixtures("later")
+def test_what_is_posted_after_its_line_was_repaired_is_there_twice(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    session.take_all([one_line(tmp_path, 100, "F-1")])
+    repair_all(session)
+    pay(client, 10000, "F-1")
+    assert repair_all(session) == [(State.DUPLICATE, -10000)]
+
+
+@pytest.mark.usefixtures("later")
+def test_a_repair_is_open_once_the_bank_tells_what_it_took_back(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    pay(client, 500, "F-5")
+    quiet = saved(tmp_path, "1.sta", of_a_day(1, 10000, day=1) + of_a_day(2, 9990, day=9))
+    assert session.take_all([quiet]) == {}
+    assert (State.MISSING_THERE, -500) in repair_all(session)
+    told = next_day("5.00", "F-5", "99.80", "104.80").replace("2027-01-03", "2027-01-10")
+    session.banks_accounts.clear()
+    assert session.take_all([saved(tmp_path, "2.xml", told)]) == {}
+    assert repair_all(session) == [(State.MISSING_THERE, 500)]
 
 
 MIXED = camt(
