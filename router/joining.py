@@ -124,7 +124,9 @@ def _with_older_roles(answers: Sequence[Answered]) -> Iterator[str]:
 
 def _joined_group(group: GroupDescription, own: Sequence[Answered]) -> GroupDescription:
     joined = GroupDescription(group=group.group, slots=group.slots)
-    files = {one.address: one for answer in own for one in _replicas_of_file(answer)}
+    # One that was taken out of the others' files has itself in its own for ever.
+    asked = [answer for answer in own if answer.said is not None] or own
+    files = {one.address: one for answer in asked for one in _replicas_of_file(answer)}
     for answer in own:
         if answer.said is None:
             joined.replicas.append(_silent(answer, files.get(answer.address)))

@@ -65,7 +65,7 @@ class Router:
         """
         self._joins = joins
         self._config, self._address, self._link = config, section.grpc, section.link
-        number = config.routers.index(section) if section in config.routers else 0
+        number = _number_of(config, section)
         self._security = security = security_of(config, router_name(number))
         self._tracing = tracing = tracing_of(router_name(number))
         traced = None if tracing is None else partial(client_of, make=partial(TracedGroupClient, tracing))
@@ -175,6 +175,10 @@ class Router:
         }
 
 
+def _number_of(config: ClusterConfig, section: RouterConfig) -> int:
+    return config.routers.index(section) if section in config.routers else 0
+
+
 def _token_port(config: ClusterConfig, section: RouterConfig, security: Security | None) -> TokenPort | None:
     """Read the keys of tokens, where the cluster's file has a port for them; raises `EngineStopped`."""
     if security is None or section.tokens is None:
@@ -198,6 +202,8 @@ async def run_router(
     for warning in unprotected(config):
         logger.warning("%s", warning)
     before = None if after is None else Predecessor(after)
+    if before is not None:  # which may be ended next: not for one that lacks its certificate
+        security_of(config, router_name(_number_of(config, section)))
     joins = before is not None and await before.lets_in(section, config.limits.drain_ms_max / 1000 + END_SLACK_S)
     router = Router(config, section, joins=joins, file=file)
     await router.start()

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 import grpc
 import msgspec
@@ -23,6 +24,7 @@ from cli.server import holds, until_serving
 from engine.config import (
     ClusterConfig,
     GroupConfig,
+    PlainText,
     ReplicaConfig,
     SecurityConfig,
     load_config,
@@ -33,6 +35,7 @@ from engine.config import (
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.raft.identity import IDENTITY_FILE, decode_identity
 from engine.rpc.process.new_groups import READ_AGAIN, knows, only_adds_groups
+from engine.rpc.security.certificates import node_name, router_name, security_of
 from engine.rpc.server import CAUGHT_UP, LEADS
 from engine.service.kept_data import has_data
 from engine.storage.environment import disk_bytes_free
@@ -75,6 +78,16 @@ def lacking_room(config: ClusterConfig, groups: Iterable[GroupConfig]) -> Iterat
                 if free < config.limits.disk_free_bytes_min:
                     words = f"replica {replica.id} of group {group.group} has {free >> 20} MiB left for {folder}"
                     yield f"{words}: free some space, or lower `disk_free_bytes_min`"
+
+
+def lacking_certificates(config: ClusterConfig) -> Iterator[str]:
+    """Say why processes, on this machine, would not start with the certificates that a file names."""
+    nodes = [node_name(group.group, replica.id) for group in config.groups for replica in group.replicas]
+    for name in (*map(router_name, range(len(config.routers))), *nodes):
+        try:
+            security_of(config, name)
+        except EngineStopped as wrong:
+            yield str(wrong)
 
 
 def _files(config_path: Path, config: ClusterConfig, _: ReplicaConfig) -> object:
@@ -203,6 +216,14 @@ STOP_SLACK_S: Final = 10
 LISTENS_S_MAX: Final = 1.0
 """To find out whether a process of this machine listens."""
 
+TO_TLS: Final = {
+    None: "no `security`",
+    PlainText.PREFERRED: "`security: {plain: preferred}`",
+    PlainText.ACCEPTED: "`security: {plain: accepted}`",
+    PlainText.REFUSED: "`security: {}`",
+}
+"""The steps from plain text to TLS, as cluster.yml has them. Processes reach each other over one step at most."""
+
 Announce = Callable[[str], None]
 
 
@@ -224,6 +245,8 @@ class Supervisor:
         self._fork_servers = ForkServers(logs, hosts)
         self._announce = announce
         self._config_path, self._logs = config_path, logs
+        self._steps = WeakKeyDictionary[Child, int]()
+        """Of each process the step towards TLS that it was first started with."""
         self.nodes, self.routers = self._children_of(config)
         self._reloading: asyncio.Task[None] | None = None
         self._reload_again = False
@@ -239,8 +262,10 @@ class Supervisor:
     def _children_of(self, config: ClusterConfig) -> tuple[list[Child], list[Child]]:
         """Describe the nodes and the routers of a file; nothing is started."""
         launch_of = self._fork_servers.launch
-        nodes = _nodes(config, self._config_path, self._logs, launch_of, self._mended)
-        return list(nodes), list(_routers(config, self._config_path, self._logs, launch_of))
+        nodes = list(_nodes(config, self._config_path, self._logs, launch_of, self._mended))
+        routers = list(_routers(config, self._config_path, self._logs, launch_of))
+        self._steps.update(dict.fromkeys((*nodes, *routers), _step_of(config)))
+        return nodes, routers
 
     @property
     def children(self) -> list[Child]:
@@ -362,6 +387,7 @@ class Supervisor:
                 config = load_config(self._config_path)
                 self._require_found(config)
                 self._require_room(config)
+                self._require_reached(config)
                 self.credentials = own_credentials(config)
             except EngineStopped as wrong:
                 said = fault = f"the cluster runs on as it was: {wrong}"
@@ -398,6 +424,19 @@ class Supervisor:
         kept = len(self.config.groups) if only_adds_groups(self.config, config) else 0
         if lacking := next(lacking_room(config, config.groups[kept:]), ""):
             raise EngineStopped(ExitCode.REFUSED, lacking)
+
+    def _require_reached(self, config: ClusterConfig) -> None:
+        """Refuse a file by which a process would have no certificate, or not speak with those that run. One that was
+        started again has read the file by itself, as it was then."""
+        if lacking := next(lacking_certificates(config), ""):
+            raise EngineStopped(ExitCode.CONFIG_INVALID, lacking)
+        wanted, steps = _step_of(config), list(TO_TLS.values())
+        for child in self.children:
+            step = self._steps[child]
+            if abs(wanted - step) > 1 and child in self._serving and child.pid is not None and not child.restarts:
+                words = f"{child.name} runs with {steps[step]}, and would not reach one with {steps[wanted]}"
+                mend = f"first reload with {steps[step + 1 if wanted > step else step - 1]}"
+                raise EngineStopped(ExitCode.REFUSED, f"{words}: {mend}, or stop `up` and start it again")
 
     async def _go_by(self, config: ClusterConfig) -> Child | None:
         """Start what the file names anew, and restart all else one by one, what is down first, so that no caller misses
@@ -441,6 +480,7 @@ class Supervisor:
         for child in new:  # their groups know them only now
             await self._settle(child)
         for child in (one for name, one in running.items() if name not in informed):
+            self._note(doing=f"{child.name} is being stopped: cluster.yml names it no longer")
             await child.stop(self._stop_s)
             (self.routers if child.group is None else self.nodes).remove(child)
         if not informed:
@@ -619,6 +659,10 @@ async def run(supervisor: Supervisor, tell: Callable[[str], None], greet: Callab
     finally:
         clean = await supervisor.stop()
     return clean
+
+
+def _step_of(config: ClusterConfig) -> int:
+    return list(TO_TLS).index(config.security.plain if isinstance(config.security, SecurityConfig) else None)
 
 
 def _still_starts(child: Child) -> bool:

@@ -19,6 +19,7 @@ from cli.cluster.fork_server.client import read_hosts
 from cli.cluster.kernels import compile_once, end_with_parent
 from cli.cluster.running import only_supervisor, supervisor_of, tells_of_reloads, until_free, until_reloaded
 from cli.cluster.supervisor import READY_S_MAX, RELOAD, Supervisor, lost_data, note_begun, run, write_atomically
+from cli.operating.describe import voters_of
 from cli.options import (
     config_option,
     folder_option,
@@ -32,11 +33,11 @@ from cli.options import (
 from cli.security.certs import secure_cluster
 from cli.security.credentials import own_credentials
 from cli.server import Server
-from engine.config import ClusterConfig, load_config
+from engine.config import ClusterConfig, SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process.logs import utc_text
 from engine.shown import as_text
-from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse
 
 LOGS_FOLDER: Final = "logs"
 RELOAD_S_MAX: Final = 2.0 * READY_S_MAX
@@ -152,8 +153,13 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
     process = supervisor_of(logs)
     if process is None:
         raise EngineStopped(ExitCode.UNREACHABLE, f"no `posting-engine up` runs the cluster of {folder}: start it")
-    config = (secure_cluster if secure else load_config)(folder / FILE_NAME)  # what is wrong with it is told here
-    _require_groups(config, logs)
+    config = load_config(folder / FILE_NAME)  # what is wrong with it is told here
+    if secure and not isinstance(config.security, SecurityConfig):
+        words = "a cluster that runs is made secure in three steps: see `posting-engine certs --help`"
+        raise EngineStopped(ExitCode.REFUSED, f"{words}, or stop `up` and start it again with --secure")
+    if secure:
+        config = secure_cluster(folder / FILE_NAME)
+    _require_named(config, logs)
     asked_ns, is_told = time.monotonic_ns(), tells_of_reloads(logs, process)
     os.kill(process, RELOAD)
     if not is_told:
@@ -165,18 +171,30 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
     _say(f"All go by {folder / FILE_NAME}.")
 
 
-def _require_groups(config: ClusterConfig, logs: Path) -> None:
-    """Raise `EngineStopped` for a file without a group that has accounts: the processes that have them would end."""
+def _require_named(config: ClusterConfig, logs: Path) -> None:
+    """Raise `EngineStopped` for a file that lacks what the running cluster needs: those processes would end."""
     try:
         address = json.loads((logs / PROCESSES_FILE).read_text())["router"]
         with Server(address, DESCRIBE_S_MAX, own_credentials(config)) as server:
             described = server.ask(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
     except (OSError, ValueError, EngineStopped):
         return  # a new file may be just what lets it answer
-    named = {one.group for one in config.groups}
-    if lacking := [str(one.group) for one in described.groups if one.slots and one.group not in named]:
-        words = f"cluster.yml lacks group {' and '.join(lacking)}, which has accounts"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}: put its section back; the cluster runs on as it was")
+    if lacking := "; ".join(left_out(config, described)):
+        raise EngineStopped(ExitCode.REFUSED, f"{lacking}; the cluster runs on as it was")
+
+
+def left_out(config: ClusterConfig, described: DescribeClusterResponse) -> Iterator[str]:
+    """Name the groups with accounts, and the replicas with a vote, that a file lacks."""
+    named = {group.group: [one.id for one in group.replicas] for group in config.groups}
+    for group in described.groups if described.cluster_id == config.cluster_id else ():
+        if group.group not in named:
+            if group.slots:
+                yield f"cluster.yml lacks group {group.group}, which has accounts: put its section back"
+        elif lacking := [one for one in voters_of(group) if one not in named[group.group]]:
+            able = {*voters_of(group), *(one.replica for one in group.replicas if one.version)}
+            kept = " ".join([one for one in named[group.group] if one in able] or named[group.group])
+            words = f"cluster.yml lacks {' and '.join(lacking)} of group {group.group}, who can still vote"
+            yield f"{words}: put that back, or first run `posting-engine replicas {kept} --group {group.group}`"
 
 
 def _announce(event: str) -> None:

@@ -12,8 +12,8 @@ import click
 
 from cli.cluster.cluster_file import config_of
 from cli.cluster.running import loads_anew, supervisor_of
-from cli.cluster.supervisor import lacking_room
-from cli.cluster.up import LOGS_FOLDER, reload_cluster
+from cli.cluster.supervisor import lacking_certificates, lacking_room
+from cli.cluster.up import LOGS_FOLDER, left_out, reload_cluster
 from cli.cluster_reader import cluster_reader
 from cli.operating.describe import voters_of
 from cli.operating.replicas import hand_over
@@ -63,6 +63,7 @@ def upgrade(target: Target, only_checks: bool, restart: str | None) -> None:
     supervisor = supervisor_of(target.folder / LOGS_FOLDER)
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         found = look_over(cluster.description, installed)
+        found.refused.extend(left_out(config, cluster.description))
     by_nobody = (
         f"no `posting-engine up` runs the cluster of {target.folder} here: say by --restart what restarts a process"
     )
@@ -73,6 +74,7 @@ def upgrade(target: Target, only_checks: bool, restart: str | None) -> None:
         (found.notes if only_checks else found.refused).append(by_nobody)
     if supervisor is not None:  # also of replicas that are down for it, and cannot say so
         found.refused.extend(islice(lacking_room(config, config.groups), 1))
+        found.refused.extend(islice(lacking_certificates(config), 1))
     for note in found.notes:
         say(f"note: {note}")
     if found.refused:

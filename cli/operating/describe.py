@@ -161,13 +161,14 @@ def _warnings(group: GroupDescription) -> list[str]:
 
 
 def _without_vote(group: GroupDescription) -> list[str]:
-    """Name the replicas that decide nothing, by their leader's word."""
-    voters, names = voters_of(group), [one.replica for one in group.replicas]
+    """Name the replicas that decide nothing, by their leader's word. One command is for all: it takes the votes of
+    those whom it leaves out."""
+    voters = voters_of(group)
+    without = [one.replica for one in group.replicas if voters and one.replica not in {"", *voters}]
     return [
         f"replica {name} of group {group.group} has no vote: it gets one by "
-        f"`posting-engine replicas {' '.join([*voters, name])} --group {group.group}`"
-        for name in names
-        if voters and name not in voters
+        f"`posting-engine replicas {' '.join([*voters, *without])} --group {group.group}`"
+        for name in without
     ]
 
 
@@ -179,7 +180,7 @@ def _vote_without_replica(group: GroupDescription) -> list[str]:
         f"replica {voter} of group {group.group} has a vote and is not in cluster.yml: put it back, or run "
         f"`posting-engine replicas {others} --group {group.group}`"
         for voter in voters_of(group)
-        if all(names) and voter not in names
+        if voter not in names
     ]
 
 

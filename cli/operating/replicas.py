@@ -49,8 +49,10 @@ def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
         change = server.ask(server.admin.ChangeReplicas, request)
         if tuple(change.replicas) != voters:
             voters, waiting.moved_s = tuple(change.replicas), time.monotonic()
-            say(f"group {group} is decided by {', '.join(voters)}")
+            if change.waits_for and set(voters) != set(replicas):
+                say(f"group {group} is decided by {', '.join(voters)}")
         if not change.waits_for:
+            say(f"group {group} is decided by {', '.join(voters)}")
             if len(voters) == 2:
                 say("note: two replicas are no better than one, as both must acknowledge")
             return

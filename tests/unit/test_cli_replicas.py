@@ -30,6 +30,11 @@ def test_a_change_that_does_not_go_on_ends_and_can_be_repeated() -> None:
     )
 
 
+def test_a_change_is_not_said_to_be_made_while_it_waits() -> None:
+    stuck = ChangeReplicasResponse(replicas=["a", "b"], waits_for="a majority to take note of who votes")
+    assert run("replicas", {**LED, "ChangeReplicas": stuck}, "b", "a", *DEADLINE) == ("", ExitCode.REFUSED)
+
+
 def test_a_change_says_once_what_it_waits_for() -> None:
     stuck = ChangeReplicasResponse(replicas=["a"], waits_for="b to be started")
     with serving({**LED, "ChangeReplicas": stuck}) as address:
@@ -68,9 +73,19 @@ def test_a_replica_without_a_vote_is_named() -> None:
     assert notes == ["note: replica b of group 0 has no vote: it gets one by `posting-engine replicas a b --group 0`"]
 
 
+def test_one_command_gives_all_their_votes() -> None:
+    group = leader(0)
+    group.replicas[0].voters.append("a")
+    group.replicas.extend(ReplicaDescription(replica=name, address=f"h{name}:2") for name in ("b", "c", ""))
+    told, _ = run("describe", {"DescribeCluster": described(group)})
+    notes = [line for line in told.splitlines() if "no vote" in line]
+    assert [one.split("`")[1] for one in notes] == ["posting-engine replicas a b c --group 0"] * 2
+
+
 def test_a_vote_of_a_replica_that_the_file_lacks_is_named() -> None:
     group = leader(0)
     group.replicas[0].voters.extend(["a", "b"])
+    group.replicas.append(ReplicaDescription(address="h:2"))  # where a router still looks for it
     told, _ = run("describe", {"DescribeCluster": described(group)})
     (note,) = [line for line in told.splitlines() if line.startswith("note: replica")]
     assert "replica b of group 0 has a vote and is not in cluster.yml" in note

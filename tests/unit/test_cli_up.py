@@ -28,7 +28,7 @@ from cli.cluster.running import (
     until_reloaded,
 )
 from cli.cluster.supervisor import Supervisor
-from cli.cluster.up import PROCESSES_FILE, _require_groups
+from cli.cluster.up import PROCESSES_FILE, _require_named
 from cli.main import posting_engine
 from cli.security.certs import secure_cluster
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, RouterConfig, load_config, split_address
@@ -551,6 +551,51 @@ async def test_a_reload_moves_no_replicas_that_would_not_find_each_other(
     assert ("change one replica's with each reload" in said) == (not started)
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "lost", "why"),
+    [
+        ("", "{plain: preferred}", "", ""),
+        ("{plain: accepted}", "{}", "", ""),
+        ("{}", "{plain: accepted}", "", ""),
+        ("", "{plain: preferred}", "node-1-b.pem", "node-1-b.pem cannot be read"),
+        ("", "{}", "", "first reload with `security: {plain: preferred}`"),
+        ("{plain: preferred}", "{}", "", "first reload with `security: {plain: accepted}`"),
+        ("{}", "", "", "first reload with `security: {plain: accepted}`"),
+    ],
+)
+async def test_a_reload_goes_to_tls_step_by_step_and_with_all_certificates(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, before: str, after: str, lost: str, why: str
+) -> None:
+    path, said, gone_by = write_cluster(two_groups_of_three(tmp_path), tmp_path), list[str](), list[ClusterConfig]()
+    plain = path.read_text()
+    secure_cluster(path)
+
+    async def go_by(config: ClusterConfig) -> None:
+        gone_by.append(config)
+
+    path.write_text(plain + f"\nsecurity: {before}\n" * bool(before))
+    one = Supervisor(load_config(path), path, tmp_path / "logs", said.append)
+    one._serving.update(one.children)
+    monkeypatch.setattr(Child, "pid", 7)
+    monkeypatch.setattr(one, "_go_by", go_by)
+    path.write_text(plain + f"\nsecurity: {after}\n" * bool(after))
+    if lost:
+        (tmp_path / "certificates" / lost).unlink()
+    one.reload_soon()
+    assert one._reloading is not None
+    await one._reloading
+    assert (bool(gone_by), why in said[0]) == (not why, True)
+
+
+def test_a_reload_does_not_make_a_plain_cluster_secure_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = write_cluster(cluster(tmp_path), tmp_path)
+    plain = path.read_text()
+    monkeypatch.setattr(os, "kill", None)
+    with only_supervisor(tmp_path / "logs", "127.0.0.1:7000"), pytest.raises(EngineStopped, match="three steps"):
+        up_module.reload_cluster(tmp_path, secure=True)
+    assert path.read_text() == plain
+
+
 def test_a_replica_without_its_certificate_is_started_once_that_is_there(tmp_path: Path) -> None:
     path = write_cluster(two_groups(tmp_path), tmp_path)
     config = secure_cluster(path)
@@ -574,9 +619,9 @@ async def test_a_file_without_a_group_that_has_accounts_is_not_gone_by(tmp_path:
     (tmp_path / PROCESSES_FILE).write_text(json.dumps({"router": config.routers[0].grpc}))
     async with running(config) as started:
         await started.log_records()
-        await asyncio.to_thread(_require_groups, config, tmp_path)
+        await asyncio.to_thread(_require_named, config, tmp_path)
         with pytest.raises(EngineStopped, match="lacks group 1, which has accounts: put its section back") as refused:
-            await asyncio.to_thread(_require_groups, lacking, tmp_path)
+            await asyncio.to_thread(_require_named, lacking, tmp_path)
     assert refused.value.code is ExitCode.REFUSED
 
 

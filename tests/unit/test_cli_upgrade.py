@@ -1,15 +1,25 @@
 """Before anything is restarted, `upgrade` says what stands in the way."""
 
+import json
+import os
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
+from click.testing import CliRunner
 
+from cli.cluster.running import Reloaded, note_reloaded, only_supervisor
+from cli.cluster.up import PROCESSES_FILE, _require_named
 from cli.cluster.upgrade import heir_of, look_over, not_restarted, require_router_version, require_version
+from cli.main import posting_engine
 from cli.options import Target
+from engine.config import GroupConfig, ReplicaConfig
 from engine.exit_codes import EngineStopped
 from engine.rpc.process import process
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, ReplicaDescription
+from tests.ports import free_address
+from tests.running_node import cluster, write_cluster
 from tests.scripted_admin import serving
 
 
@@ -58,6 +68,32 @@ def test_a_router_with_other_code_is_named(tmp_path: Path, runs: str, said: str)
         require_router_version(address, target._replace(deadline=60), runs)
         with pytest.raises(EngineStopped, match=said):
             require_router_version(address, target, "1.3")
+
+
+@pytest.mark.parametrize(
+    ("voters", "in_file", "advice"),
+    [("abcde", "abc", "a b c"), ("abc", "cde", "c d"), ("abc", "abc", ""), ("abc", "abcde", ""), ("", "a", "")],
+)
+def test_a_file_that_lacks_a_voter_is_not_gone_by(tmp_path: Path, voters: str, in_file: str, advice: str) -> None:
+    replicas = tuple(
+        ReplicaConfig(id=one, peer=free_address(), grpc=free_address(), folder=str(tmp_path / one)) for one in in_file
+    )
+    config = msgspec.structs.replace(cluster(tmp_path), groups=(GroupConfig(group=0, replicas=replicas),))
+    write_cluster(config, tmp_path)
+    described = group({"voters": voters, "version": "0"}, *[{"version": "0"}] * 3, SILENT)
+    described.cluster_id = config.cluster_id
+    with serving({"DescribeCluster": described}) as address, only_supervisor(tmp_path / "logs", address):
+        note_reloaded(tmp_path / "logs", Reloaded(os.getpid(), begun_ns=0, loads_anew=True))
+        (tmp_path / "logs" / PROCESSES_FILE).write_text(json.dumps({"router": address}))
+        words = ["upgrade", "--check", "--server", address, "--folder", str(tmp_path)]
+        checked = CliRunner().invoke(posting_engine, words, standalone_mode=False).exception
+        if advice:
+            assert f"`posting-engine replicas {advice} --group 0`" in str(checked)
+            with pytest.raises(EngineStopped, match=f"`posting-engine replicas {advice} --group 0`"):
+                _require_named(config, tmp_path / "logs")
+        else:
+            assert checked is None
+            _require_named(config, tmp_path / "logs")
 
 
 def test_an_upgrade_asks_for_no_leader_that_would_be_refused() -> None:

@@ -94,12 +94,17 @@ def test_a_replica_gets_its_vote_once_a_majority_knows_who_votes_and_then_counts
     assert answers == [2]
 
 
-def test_voters_that_would_need_a_full_disk_are_refused_unless_the_present_ones_do(leader):
+def test_voters_that_would_need_a_full_disk_are_refused_unless_nothing_gets_worse(leader):
     leader.receive("b", Applied(1, Grade.FULL, "its disk is full"))
     for wanted in ("b", "ab"):
         with pytest.raises(ChangeRefused, match="each write would need replica b, and its disk is full"):
             leader.log.change_voters(wanted)
     leader.receive("c", Applied(1, Grade.FULL, "its disk is full"))
+    with pytest.raises(ChangeRefused, match="each write would need replica b"):
+        leader.log.change_voters("ab")  # room at c would help no more
+    assert leader.log.change_voters(ALL).waits_for
+    leader.log._changer._now = lambda: leader.loop.time() + CLAIM_S
+    leader.transport.connected.remove("c")
     assert leader.log.change_voters("ab").waits_for
 
 

@@ -54,6 +54,12 @@ def test_a_replica_that_does_not_answer_is_named_by_its_peers() -> None:
     assert not described.unreachable, "a leader answers for either group"
 
 
+def test_a_silent_replica_that_only_its_own_file_names_is_none_of_the_group() -> None:
+    own = Heard(0.0, said(0, replica("a"), replica("d")))
+    described = joined(Answered(0, "a:1", said(0, replica("a", role=LEADER))), Answered(0, "d:1", None, own))
+    assert [one.replica for one in described.groups[0].replicas] == ["a", ""]
+
+
 def test_a_silent_group_is_named_with_its_last_figures_and_their_age() -> None:
     other = said(0, replica("z", role=LEADER), accounts=5)
     before = said(1, replica("a", role=LEADER, applied_index=15), accounts=3, open_reservations=2)

@@ -7,15 +7,19 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
+import msgspec
 import pytest
 
-from engine.config import RouterConfig, split_address
+from engine.config import RouterConfig, SecurityConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.doors import bound
 from router import succession
+from router.server import run_router
 from router.succession import Predecessor, let_in, listening
 from tests.ports import free_address
+from tests.running_cluster import two_groups
 
 END_S_MAX = 60
 SLEEPS = "import time; print(flush=True); time.sleep(600)"
@@ -91,6 +95,14 @@ async def test_a_router_that_knows_of_no_successors_is_ended_first() -> None:
     with sleeping("router") as before:
         assert not await Predecessor(before.pid).lets_in(RouterConfig(grpc=free_address()), END_S_MAX)
         assert before.wait(END_S_MAX) == -signal.SIGTERM
+
+
+async def test_a_successor_without_its_certificate_ends_nobody(tmp_path: Path) -> None:
+    config = msgspec.structs.replace(two_groups(tmp_path), security=SecurityConfig(folder=str(tmp_path)))
+    with sleeping("router") as before:
+        with pytest.raises(EngineStopped, match="cannot be read"):
+            await run_router(config, config.routers[0], before.pid)
+        assert before.poll() is None
 
 
 async def test_one_that_has_ended_needs_nothing() -> None:

@@ -65,7 +65,10 @@ class VoterChanger:
             silent = ", ".join(one for one in wanted if one not in up) or "nobody"
             words = f"without {silent} no majority of {', '.join(wanted) or 'no replica'} would be up"
             raise ChangeRefused(f"{words}, and the group would stop: start them first")
-        if self._needs_full(wanted) and not self._needs_full(self._electorate.voters.members):
+        members = self._electorate.voters.members
+        # Also where writes are refused already: whoever is up may be the first to have room again.
+        is_worse = not self._needs_full(members) or any(one in up and one not in wanted for one in members)
+        if self._needs_full(wanted) and is_worse:
             full = next(one for one in wanted if self._trouble_of(one).is_full)
             raise ChangeRefused(f"each write would need replica {full}, and {self._trouble_of(full).sentence}")
 
