@@ -17,7 +17,8 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.group_client import LAST_S_MIN, MOMENT_KEY, GroupClient, by_epoch
 from engine.rpc.links.frames import Metadata
-from router.replicas import SILENCE_S_MAX, Replicas, leads, now_s, without_leader
+from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
+from router.replicas import SILENCE_S_MAX, Replicas, leads, now_s, own_words, without_leader
 
 ADMIN: Final = "/postingengine.v1.AdminService/"
 POSTING: Final = "/postingengine.v1.PostingService/"
@@ -268,9 +269,9 @@ def _told(tasks: "Mapping[int, asyncio.Future[A]]") -> dict[int, A | Fault]:
     return found
 
 
-def _leaderless(client: GroupClient, said: Mapping[str, object]) -> Fault:
+def _leaderless(client: GroupClient, said: Mapping[str, DescribeClusterResponse | None]) -> Fault:
     answers = {address: one is not None for address, one in said.items()}
-    return without_leader(client.group, answers)._replace(group=client.group)
+    return without_leader(client.group, answers, own_words(client.group, said))._replace(group=client.group)
 
 
 async def _unless(answer: "asyncio.Task[bytes]", looking: Coroutine[None, None, T]) -> T | None:

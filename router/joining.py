@@ -29,7 +29,7 @@ from postingengine.v1.transfer_pb2 import (
     TransferKind,
 )
 from postingengine.v1.types_pb2 import Uint128
-from router.replicas import SILENCE_S_MAX, Heard, group_in, leads, replica_in, roles_in, without_leader
+from router.replicas import SILENCE_S_MAX, Heard, group_in, leads, own_words, replica_in, roles_in, without_leader
 
 if TYPE_CHECKING:  # the console joins answers, too, and needs no compiled code
     from router.directory import Placement
@@ -87,7 +87,8 @@ def joined_description(answers: Sequence[Answered]) -> DescribeClusterResponse:
         if not own and group.slots:
             joined.unreachable.append(unreachable_group(number, not_in_file(number), {}))
         if own and not any(leads(one.said, number, one.address) or _follows(one) for one in own):
-            fault = without_leader(number, {one.address: one.said is not None for one in own})
+            words = own_words(number, {one.address: one.said for one in own})
+            fault = without_leader(number, {one.address: one.said is not None for one in own}, words)
             joined.unreachable.append(unreachable_group(number, fault, {one.address: one.last for one in own}))
     return joined
 

@@ -1,7 +1,7 @@
 """Every replica of every group, asked about itself; the last word of each is kept, for when it falls silent."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 import grpc
@@ -130,14 +130,44 @@ def leads(said: DescribeClusterResponse | None, group: int, address: str) -> boo
     return own is not None and own.role == ReplicaRole.REPLICA_ROLE_LEADER
 
 
-def without_leader(group: int, answers: Mapping[str, bool]) -> Fault:
-    """Say why a group cannot answer. answers: by address, whether the replica does."""
+def own_words(group: int, said: Mapping[str, DescribeClusterResponse | None]) -> list[ReplicaDescription]:
+    """Return what the replicas that answered, by address, say of themselves."""
+    found = (replica_in(one, group, address) for address, one in said.items() if one is not None)
+    return [one for one in found if one is not None]
+
+
+class Electors(NamedTuple):
+    """Who could elect a leader."""
+
+    voters: tuple[str, ...]
+    """By the word of who has the newest log; none where that is not known."""
+    empty: tuple[str, ...]
+    """Those of them that answer, and have no record, though others have: only a leader could give them any."""
+
+
+def electors(own: Sequence[ReplicaDescription]) -> Electors:
+    """Judge by what replicas say of themselves. One whose log is not open yet names no voters."""
+    best = max((one for one in own if one.last_log_index), key=lambda one: (one.term, one.last_log_index), default=None)
+    voters = () if best is None else tuple(best.voters)
+    empty = {one.replica for one in own if one.voters and not one.last_log_index}
+    return Electors(voters, tuple(one for one in voters if one in empty))
+
+
+def without_leader(group: int, answers: Mapping[str, bool], own: Sequence[ReplicaDescription] = ()) -> Fault:
+    """Say why a group cannot answer. answers: by address, whether the replica does; own: what those say."""
+    voters, empty = electors(own)
+    down = [one for one in voters if all(each.replica != one for each in own)]
     count, alive = len(answers), sum(answers.values())
     silent = ", ".join(address for address, answered in answers.items() if not answered)
     if not alive:
         where = ", ".join(answers)
         whom = f"its replica at {where} is" if count == 1 else f"its replicas at {where} are"
         message = f"group {group} does not answer: {whom} silent; start what is down, and end what hangs"
+    elif voters and 2 * (len(down) + len(empty)) >= len(voters) and (empty or len(voters) != count):
+        needed = f"of {', '.join(voters)}, which vote, {len(voters) // 2 + 1} are needed with their data"
+        lacking = ", ".join((*(f"{one} is silent" for one in down), *(f"{one} has none" for one in empty)))
+        mend = "start what is down; if " if down else "as "
+        message = f"group {group} has no leader: {needed}, and {lacking}; {mend}too many are lost, `restore` a backup"
     elif 2 * alive <= count:
         needed = f"of its {count} replicas {alive} can be reached, and {count // 2 + 1} are needed"
         message = f"group {group} has no leader: {needed}; start what is down at {silent}"

@@ -4,6 +4,7 @@ import errno
 import shutil
 import socket
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -16,15 +17,21 @@ from cli.cluster.up import LOGS_FOLDER
 from cli.cluster_reader import without_majority
 from cli.options import folder_option, process_config_option, with_server
 from cli.output import say
+from cli.security.credentials import own_credentials
 from cli.server import Server, missing_sentence
-from engine.config import group_config, load_config, replica_config, split_address
+from engine.config import ClusterConfig, group_config, load_config, replica_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.sockets import open_blocking_channel
 from engine.shown import as_text
 from postingengine.v1.admin_service_pb2 import (
     ChangeReplicasRequest,
     DescribeClusterRequest,
+    ReplicaDescription,
+    ReplicaRole,
     TransferLeadershipRequest,
 )
+from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
+from router.replicas import electors, own_words
 
 PAUSE_S: Final = 0.1
 SAY_EVERY_S: Final = 1.0
@@ -134,6 +141,7 @@ def hand_over(server: Server, replica: str, group: int, *, is_starting: bool = T
 
 OF_A_NEW_DISK: Final = "lost+found"
 """Where it is mounted."""
+OTHERS_S_MAX: Final = 2.0
 
 
 @click.command()
@@ -146,7 +154,8 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
 
     Only where the old folder is gone for good, and the group's other replicas are there. The replica then joins as a
     learner and gets everything from the leader; until it has it all, it neither votes nor counts. A folder that holds
-    anything is refused, unless it is what a start left there that ended with DATA_MISSING.
+    anything is refused, unless it is what a start left there that ended with DATA_MISSING. Refused, too, where the
+    others say that they could never elect a leader without it. Once the successor has started, the old folder is void.
     """
     config_path = _file_meant(folder, config_path)
     config = load_config(config_path)
@@ -164,6 +173,7 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
     if held and not _is_unused(folder):
         words = f"{folder} holds data of a replica, which starts with it as it is: if it was found damaged"
         raise EngineStopped(ExitCode.REFUSED, f"{words}, name an empty folder in {config_path}, then run this again")
+    _require_electors(group, replica, _others(config, group, replica))
     for one in held:
         shutil.rmtree(one) if one.is_dir() else one.unlink()
     # Imported here: `--help` must not wait for the compiled kernels.
@@ -178,6 +188,33 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
     prepare_replacement(Placement(config.cluster_id, group, replica, replicas), folder / LOG_FOLDER)
     click.echo(f"{folder} stands in for the lost folder of replica {replica}: start the node now.")
     click.echo(f"It gets its data from the rest of group {group}: if most of that is lost, too, `restore` a backup.")
+
+
+def _others(config: ClusterConfig, group: int, replica: str) -> list[ReplicaDescription]:
+    """Return what the other replicas of a group say of themselves, as far as they answer who asks from here."""
+    try:
+        credentials = own_credentials(config)
+    except EngineStopped:  # a node's machine needs no operator's certificate
+        return []
+    addresses = [one.grpc for one in group_config(config, group).replicas if one.id != replica]
+    with ExitStack() as stack:
+        stubs = [AdminServiceStub(stack.enter_context(open_blocking_channel(one, credentials))) for one in addresses]
+        asked = [one.DescribeCluster.future(DescribeClusterRequest(), timeout=OTHERS_S_MAX) for one in stubs]
+        said = {address: one.result() for address, one in zip(addresses, asked, strict=True) if not one.exception()}
+    return own_words(group, {address: one for address, one in said.items() if one.cluster_id == config.cluster_id})
+
+
+def _require_electors(group: int, replica: str, others: list[ReplicaDescription]) -> None:
+    """Raise `EngineStopped` where no leader can ever give a successor its data: once it is started, the others take the
+    folder before it no more, which may yet be found."""
+    if any(one.role == ReplicaRole.REPLICA_ROLE_LEADER for one in others):
+        return
+    voters, empty = electors(others)
+    left = [one for one in voters if one not in {replica, *empty}]
+    if voters and 2 * len(left) <= len(voters):
+        words = f"of {', '.join(voters)}, which vote in group {group}, no majority has its data without {replica}"
+        mend = "bring its folder back, or `restore` a backup"
+        raise EngineStopped(ExitCode.REFUSED, f"{words}, so no leader could fill a successor: {mend}")
 
 
 def _file_meant(folder: Path, config_path: Path) -> Path:

@@ -147,7 +147,7 @@ class QuorumWatch:
     def _sentence(self, count: int, silent: list[str]) -> str:
         needed = f"group {self._group} has no leader: {count // 2 + 1} of its {count} replicas must be up"
         if not silent:
-            return f"{needed}, which they are; one will be elected shortly"
+            return f"{needed}, which they are; one will be elected shortly, if so many have their data: see `describe`"
         whom = " and ".join(
             f"replica {one} at {self._addresses.get(one, 'an address that cluster.yml lacks')}" for one in silent
         )

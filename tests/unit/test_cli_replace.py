@@ -1,7 +1,7 @@
 """What is not to be replaced is refused at once, with what to do instead; of two operators one hears of the other."""
 
 import socket
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
 import pytest
@@ -11,7 +11,9 @@ from cli.cluster.running import only_supervisor
 from cli.main import posting_engine as command
 from engine.config import load_config, replica_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 from tests.night import advised
+from tests.scripted_admin import serving
 
 
 def test_of_two_operators_who_replace_a_replica_at_once_one_is_refused(
@@ -30,6 +32,27 @@ def test_of_two_operators_who_replace_a_replica_at_once_one_is_refused(
     assert "somebody else prepares" in str(late.exception)
     monkeypatch.undo()
     assert {one: one.read_bytes() for one in folder.rglob("*") if one.is_file()} == before
+
+
+@pytest.mark.parametrize(
+    ("voters", "records", "is_refused"),
+    [("ab", (9, 9), True), ("abc", (9, 0), True), ("abc", (9, 9), False), ("bc", (9, 9), False), ("abc", (9,), False)],
+)
+def test_no_successor_is_made_that_no_leader_could_fill(
+    tmp_path: Path, *, voters: str, records: tuple[int, ...], is_refused: bool
+) -> None:
+    path = tmp_path / "cluster.yml"
+    assert CliRunner().invoke(command, ["init", "--folder", str(tmp_path), "--replicas", "3"]).exit_code == 0
+    config = load_config(path)
+    with ExitStack() as stack:
+        for name, last in zip("bc", records, strict=False):
+            told = DescribeClusterResponse(cluster_id=config.cluster_id)
+            address = stack.enter_context(serving({"DescribeCluster": told}))
+            told.groups.add().replicas.add(replica=name, address=address, voters=voters, last_log_index=last)
+            path.write_text(path.read_text().replace(replica_config(config, 0, name).grpc, address))
+        asked = CliRunner().invoke(command, ["replace", "--config", str(path), "--replica", "a"])
+    assert ("no leader could fill a successor" in str(asked.exception)) == is_refused
+    assert Path(replica_config(config, 0, "a").folder).exists() != is_refused
 
 
 def test_a_replica_that_runs_is_not_replaced(tmp_path: Path) -> None:

@@ -60,6 +60,25 @@ def test_a_silent_replica_that_only_its_own_file_names_is_none_of_the_group() ->
     assert [one.replica for one in described.groups[0].replicas] == ["a", ""]
 
 
+@pytest.mark.parametrize(
+    ("voters", "records", "why"),
+    [
+        ("ab", (None, 9, 9), "of a, b, which vote, 2 are needed with their data, and a is silent; start what is down"),
+        ("ab", (0, 9, 9), "and a has none; as too many are lost, `restore` a backup"),
+        ("abc", (0, 9, None), "c is silent, a has none; start what is down"),
+        ("abc", (0, 9, 9), "no leader yet"),
+        ("abc", (0, 0, 0), "no leader yet"),
+        ("bc", (None, 9, 9), "no leader yet"),
+    ],
+)
+def test_only_voters_with_their_data_count_for_an_election(voters: str, records: tuple[int | None], why: str) -> None:
+    answers = [
+        Answered(0, f"{name}:1", None if last is None else said(0, replica(name, voters=voters, last_log_index=last)))
+        for name, last in zip("abc", records, strict=True)
+    ]
+    assert why in joined(*answers).unreachable[0].fault.message
+
+
 def test_a_silent_group_is_named_with_its_last_figures_and_their_age() -> None:
     other = said(0, replica("z", role=LEADER), accounts=5)
     before = said(1, replica("a", role=LEADER, applied_index=15), accounts=3, open_reservations=2)
