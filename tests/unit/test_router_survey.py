@@ -14,7 +14,7 @@ from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.day_report_pb2 import GroupDay, ReportDayRequest, ReportDayResponse
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
-from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferKind
+from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Uint128
 from router.ask_groups import Caller
 from router.replicas import Replicas
@@ -36,6 +36,7 @@ class Group:
         self.asked: list[str] = []
         self.chains: list[messages.OpenChain] = []
         self.outcomes: dict[bytes, int] = {}
+        self.linked: set[bytes] = set()
 
     async def describe(self, address: str, timeout_s: float) -> messages.DescribeClusterResponse:
         role = self.roles[self.addresses.index(address)]
@@ -70,6 +71,7 @@ class Group:
         answers = []
         for one in GetTransfersRequest.FromString(request).ids:
             stored = StoredTransfer(outcome=self.outcomes.get(one, 0), moved=Uint128(low=18))  # type: ignore[arg-type]
+            stored.transfer.flags.extend([TransferFlag.TRANSFER_FLAG_LINKED] * (one in self.linked))
             known = one in self.outcomes
             answers.append(TransferAnswer(stored=stored) if known else TransferAnswer(fault=None))
         return GetTransfersResponse(transfers=answers).SerializeToString()
@@ -230,6 +232,7 @@ def test_how_much_a_commit_of_all_moved_its_decider_says() -> None:
         chain(b"w", 1, commit(b"w", everything)),
     ]
     decider.outcomes = {b"c": Outcome.POSTED, b"d": Outcome.POSTED}
+    decider.linked = {b"c"}
 
     async def ask(survey: Survey, caller: Caller) -> list[Uint128]:
         page = await survey.list_open(messages.ListOpenRequest(groups=[0], return_partial_success=True), caller)
