@@ -177,11 +177,6 @@ def compare_rows(
         if count > due:
             amiss += count - due
             shown.append(RowAmiss(IdBytes(bytes(16)), what, str(count), str(due)))
-    ledgers = client.ledgers()
-    for copied in connection.execute("SELECT ledger, code, scale FROM ledgers"):
-        if copied != (known := tuple(ledgers.get(copied[0], ()))):
-            amiss += 1
-            shown.append(RowAmiss(IdBytes(bytes(16)), "ledger", str(copied), str(known) if known else MISSING))
     for query in (ENTRIES_AMISS, LINES_AMISS, SUMS_AMISS):
         found = connection.execute(f"SELECT count(*) OVER (), * FROM ({query}) AS amiss LIMIT {SHOWN_MAX}").fetchall()
         amiss += found[0][0] if found else 0
@@ -321,8 +316,17 @@ class _Comparison:
                 if monotonic() > until_s:
                     break
         rows = compare_rows(self._client, self._connection, places_of(self._cursor), since_ns, patience_s)
+        ledgers = [*self._ledgers_amiss()]
+        rows = rows._replace(amiss=rows.amiss + len(ledgers), shown=[*ledgers, *rows.shown][:SHOWN_MAX])
         as_of = max((place.time for place in places_of(self._cursor).values()), default=0)
         return Compared(self._accounts, as_of, sorted(differences), sorted(map(IdBytes, suspects)), rows)
+
+    def _ledgers_amiss(self) -> Iterator[RowAmiss]:
+        """Yield those that are not the engine's: by their scales the views make whole units."""
+        ledgers = self._client.ledgers()
+        for copied in self._connection.execute("SELECT ledger, code, scale FROM ledgers"):
+            if copied != (known := tuple(ledgers.get(copied[0], ()))):
+                yield RowAmiss(IdBytes(bytes(16)), "ledger", str(copied), str(known) if known else MISSING)
 
     def _suspects(self) -> dict[bytes, Shown | None]:
         """Return what the engine says of the accounts that are not the same in the copy's rows."""

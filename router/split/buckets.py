@@ -222,7 +222,7 @@ class Buckets:
 
     def home_of(self, account: bytes) -> int:
         """Return the group of an account's slot."""
-        return self._directory.placement.home_of(account)
+        return int(self._directory.placement.groups_of_ids([account])[0])
 
     async def read_rests(self, group: int, sources: Sequence[Source], deadline_s: float) -> Rests:
         """Ask a group what is left of reservations, of what can be reversed, and of accounts; raises `CallFailed`."""
