@@ -99,10 +99,16 @@ def _follows(answer: Answered) -> bool:
     return own is not None and own.HasField("standby")
 
 
+def _settles(answer: Answered) -> bool:
+    """Whether a replica leads a group whose settings are its own: one that is being added copies another one's."""
+    own = None if answer.said is None else replica_in(answer.said, answer.group, answer.address)
+    return own is not None and not own.copying and leads(answer.said, answer.group, answer.address)
+
+
 def _lacking(answers: Sequence[Answered]) -> Iterator[str]:
     """Name ledgers that some groups have in use and others, by their leaders' word, have not: where adding one was
     interrupted, or an older backup of one group was put back. A group that has none at all is only starting."""
-    told = (one for one in answers if one.said and one.said.ledgers and leads(one.said, one.group, one.address))
+    told = (one for one in answers if one.said and one.said.ledgers and _settles(one))
     in_use = {one.group: one.said.ledgers for one in told if one.said}
     known = {ledger.ledger: ledger for ledgers in in_use.values() for ledger in ledgers}
     for number, ledger in sorted(known.items()):
@@ -114,7 +120,7 @@ def _lacking(answers: Sequence[Answered]) -> Iterator[str]:
 
 def _with_older_roles(answers: Sequence[Answered]) -> Iterator[str]:
     """Name groups that a change of roles did not reach, by their leaders' word."""
-    told = {one.group: roles_in(one.said) for one in answers if one.said and leads(one.said, *one[:2])}
+    told = {one.group: roles_in(one.said) for one in answers if one.said and _settles(one)}
     own = {group: roles for group, roles in told.items() if roles is not None}
     newest = max(own.values(), key=lambda one: one.version, default=Roles())
     older = [group for group, roles in sorted(own.items()) if roles.version < newest.version]

@@ -73,8 +73,11 @@ def backup(target: Target, archive: Path, follow: bool, check: bool, keep_days: 
     shown = target.shown()
 
     def credentials() -> grpc.ChannelCredentials | None:
-        """As their files are by now: who follows may do so for longer than a certificate lasts."""
+        """As their files are by now: who follows may do so for longer than a certificate lasts, or than its cluster
+        takes plain text."""
         if shown is None:
+            with suppress(EngineStopped):  # who has none is told so by whom it asks
+                return target.credentials()
             return None
         shown.look()
         return shown.channel

@@ -76,6 +76,8 @@ def supervisor_of(logs: Path) -> int | None:
 # How `up --reload` hears from the supervisor that all processes go by cluster.yml: a small file beside their logs.
 
 RELOADED_FILE: Final = "up.reloaded"
+HALT_FILE: Final = "up.halt"
+"""While it is there, a reload restarts no further process."""
 
 
 class Reloaded(msgspec.Struct, frozen=True):
@@ -100,6 +102,12 @@ def note_reloaded(logs: Path, reloaded: Reloaded) -> None:
     with contextlib.suppress(OSError):
         part.write_bytes(msgspec.json.encode(reloaded))
         part.replace(path)
+
+
+def forget_halt(logs: Path) -> None:
+    """Let reloads go to their end again."""
+    with contextlib.suppress(OSError):
+        (logs / HALT_FILE).unlink()
 
 
 def tells_of_reloads(logs: Path, process: int) -> bool:

@@ -18,7 +18,7 @@ import msgspec
 
 from cli.cluster.children import Child, Launch, Mended
 from cli.cluster.fork_server.client import ForkServers, Host
-from cli.cluster.running import Reloaded, note_reloaded
+from cli.cluster.running import HALT_FILE, Reloaded, forget_halt, note_reloaded
 from cli.security.credentials import own_credentials
 from cli.server import holds, until_serving
 from engine.config import (
@@ -227,6 +227,10 @@ TO_TLS: Final = {
 Announce = Callable[[str], None]
 
 
+class _Halted(Exception):
+    """Whoever asked for a reload wants no further restart; names who would have been next."""
+
+
 class Supervisor:
     """Runs a cluster until it is told to stop."""
 
@@ -392,15 +396,24 @@ class Supervisor:
             except EngineStopped as wrong:
                 said = fault = f"the cluster runs on as it was: {wrong}"
             else:
-                failed = await self._go_by(config)
-                said, fault = f"all processes go by {self._config_path} as it is now", ""
-                if failed is not None:
-                    words = f"{failed.name} does not serve by {self._config_path} as it is now"
-                    said = fault = f"{words}, so all not restarted yet run on as they were: see {failed.log}"
-                elif silent := ", ".join(child.name for child in self.silent):
-                    said = fault = f"all go by {self._config_path} but {silent}, which cannot serve: see {self._logs}"
+                fault = await self._fault_going_by(config)
+                said = fault or f"all processes go by {self._config_path} as it is now"
+            if not self._reload_again:
+                forget_halt(self._logs)
             self._announce(said)
             self._note(begun_ns=begun_ns, fault=fault, doing="")
+
+    async def _fault_going_by(self, config: ClusterConfig) -> str:
+        """Go by a file; return what did not go as it should."""
+        try:
+            failed = await self._go_by(config)
+        except _Halted as before:
+            return f"interrupted before {before}: all not restarted yet run on as they were"
+        if failed is not None:
+            words = f"{failed.name} does not serve by {self._config_path} as it is now"
+            return f"{words}, so all not restarted yet run on as they were: see {failed.log}"
+        silent = ", ".join(child.name for child in self.silent)
+        return silent and f"all go by {self._config_path} but {silent}, which cannot serve: see {self._logs}"
 
     def _require_found(self, config: ClusterConfig) -> None:
         """Refuse a file that moves several running replicas of a group: the first one to go by it would look for the
@@ -464,7 +477,7 @@ class Supervisor:
                 kept = [one for one in self.nodes if one not in new and any(one.name == each.name for each in nodes)]
                 if (lacking := await self._lacking_without(running[child.name], kept)) is not None:
                     return lacking
-                self._note(doing=f"{child.name} is being restarted")
+                self._begin_restart(child)
                 known.remove(child)
                 before = running.pop(child.name)
                 has_served = before.pid is not None and before in self._serving
@@ -487,6 +500,11 @@ class Supervisor:
             self._fork_servers.leave_earlier()
         self._changed()
         return None
+
+    def _begin_restart(self, child: Child) -> None:
+        if (self._logs / HALT_FILE).exists():
+            raise _Halted(child.name)
+        self._note(doing=f"{child.name} is being restarted")
 
     async def _inform(self, config: ClusterConfig) -> set[str]:
         """Have all that serves read the file again; return the names of those that know its groups now."""
@@ -548,6 +566,7 @@ class Supervisor:
 
     def note_reloads(self) -> None:
         """Let `up --reload` know that it will be told."""
+        forget_halt(self._logs)
         self._note()
 
     def _note(self, **changed: int | str) -> None:

@@ -7,6 +7,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,15 @@ from cli.cluster.children import Child
 from cli.cluster.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, open_or_make, parse_ledgers, write_new_cluster
 from cli.cluster.fork_server.client import read_hosts
 from cli.cluster.kernels import compile_once, end_with_parent
-from cli.cluster.running import only_supervisor, supervisor_of, tells_of_reloads, until_free, until_reloaded
+from cli.cluster.running import (
+    HALT_FILE,
+    forget_halt,
+    only_supervisor,
+    supervisor_of,
+    tells_of_reloads,
+    until_free,
+    until_reloaded,
+)
 from cli.cluster.supervisor import READY_S_MAX, RELOAD, Supervisor, lost_data, note_begun, run, write_atomically
 from cli.operating.describe import voters_of
 from cli.options import (
@@ -161,13 +170,22 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
         config = secure_cluster(folder / FILE_NAME)
     _require_named(config, logs)
     asked_ns, is_told = time.monotonic_ns(), tells_of_reloads(logs, process)
+    forget_halt(logs)
     os.kill(process, RELOAD)
     if not is_told:
         _say(f"Process {process}, which runs the cluster, says when all go by {folder / FILE_NAME}.")
         return
     processes = sum(len(group.replicas) for group in config.groups) + len(config.routers)
     _say(f"{processes} processes take up the file one after the other; for new groups alone none is restarted.")
-    until_reloaded(logs, process, asked_ns, RELOAD_S_MAX * (processes + 1), lambda doing: _say(doing, err=True))
+    wait = partial(until_reloaded, logs, process, asked_ns, RELOAD_S_MAX * (processes + 1), partial(_say, err=True))
+    try:
+        wait()
+    except KeyboardInterrupt:  # which reaches this command, and not who restarts
+        with contextlib.suppress(OSError):
+            (logs / HALT_FILE).touch()
+        _say("Waiting for the process that is being restarted; no other one will be.", err=True)
+        wait()
+        forget_halt(logs)
     _say(f"All go by {folder / FILE_NAME}.")
 
 

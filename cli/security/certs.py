@@ -157,5 +157,5 @@ def _said(made: list[Path], advice: str, plain: Path | None) -> Iterator[str]:
     else:
         yield "Nothing was made: all of it is there, for 30 days at least."
     if plain is not None:
-        yield f"Write `security: {{}}` into {plain} and start all of its processes again to use them."
+        yield f"Write `security: {{}}` into {plain}, stop all of its processes, then start them again."
         yield "`certs --help` tells how to switch over a cluster that must not stop."

@@ -16,6 +16,7 @@ from cli.backups import backup
 from cli.backups import copying as backing_up
 from cli.backups.copying import MARK_TIME, READ_JOURNAL, Copied, Copier
 from cli.main import posting_engine
+from cli.security.certs import secure_cluster
 from engine.core.cuts import INDEX_SHIFT
 from engine.core.settings import Cut
 from engine.core.settings_change import CutSlots
@@ -39,6 +40,8 @@ from postingengine.v1.admin_service_pb2 import (
     SlotRange,
 )
 from tests.archives import CLUSTER, PAGE_BYTES, page_of
+from tests.running_cluster import two_groups
+from tests.running_node import write_cluster
 from tests.storage_histories import ROOMY, apply_all, change_record, make_records, opened
 
 RECORDS = make_records(8, 40)
@@ -293,6 +296,24 @@ async def test_a_group_that_cannot_get_the_accounts_that_a_lost_majority_gave_it
         assert [(one.group, one.log_index) for one in copied.manifest.groups] == [(0, 10), (1, other.applied_index)]
 
 
+def test_a_backup_begun_in_plain_text_shows_a_certificate_once_its_cluster_wants_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, shown = write_cluster(two_groups(tmp_path), tmp_path), list[bool]()
+
+    def reader(_: object, __: Path, ___: float, credentials: object) -> object:
+        shown.append(credentials is not None)
+        if len(shown) > 1:
+            raise EngineStopped(ExitCode.REFUSED, "enough")
+        secure_cluster(path)
+        return nullcontext(SimpleNamespace(description=DescribeClusterResponse(), elsewhere=[]))
+
+    monkeypatch.setattr(backup, "cluster_reader", reader)
+    monkeypatch.setattr(backup, "JUST_STARTED_S", 0)
+    CliRunner().invoke(posting_engine, ["backup", str(tmp_path / "archive"), "--follow", "--folder", str(tmp_path)])
+    assert shown == [False, True]
+
+
 async def test_an_archive_that_follows_says_when_what_happened_and_ends_when_its_disk_is_full(
     replicas: dict[str, Replica],
     machine_at: Callable[[int], StateMachine],
@@ -314,7 +335,7 @@ async def test_an_archive_that_follows_says_when_what_happened_and_ends_when_its
 
     monkeypatch.setattr(copier, "copy", once_then_fail)
     with open_archive(tmp_path / "archive", CLUSTER) as writer, pytest.raises(EngineStopped) as stopped:
-        await backup._follow(copier, writer)
+        await backup._follow(copier, writer, lambda: cluster)
     assert stopped.value.code is ExitCode.DISK_FULL
     followed, failed = capsys.readouterr().out.splitlines()
     moment = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z"

@@ -507,6 +507,32 @@ async def test_a_reload_restarts_a_frozen_replica_before_those_that_its_group_ne
     assert said.startswith("all processes go by")
 
 
+async def test_a_reload_that_is_interrupted_restarts_no_further_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def caught_up(_: Supervisor, child: Child) -> None:
+        if child.name == "node-0-a":
+            (tmp_path / "logs" / sole.HALT_FILE).touch()
+
+    monkeypatch.setattr(Supervisor, "_catch_up", caught_up)
+    did, said = await reloaded(tmp_path, monkeypatch)
+    assert (did, said.split(":")[0]) == (["router-0", "node-0-a"], "interrupted before node-0-b")
+    assert not (tmp_path / "logs" / sole.HALT_FILE).exists()
+
+
+def test_ctrl_c_halts_a_reload_and_waits_for_how_that_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def wait(logs: Path, *_: object) -> None:
+        raise EngineStopped(ExitCode.INCOMPLETE, "halted") if (logs / sole.HALT_FILE).exists() else KeyboardInterrupt
+
+    write_cluster(cluster(tmp_path), tmp_path)
+    monkeypatch.setattr(os, "kill", lambda *_: None)
+    monkeypatch.setattr(up_module, "until_reloaded", wait)
+    with only_supervisor(tmp_path / "logs", "127.0.0.1:7000"):
+        note_reloaded(tmp_path / "logs", Reloaded(os.getpid(), begun_ns=0))
+        done = CliRunner().invoke(posting_engine, ["up", "--reload", "--folder", str(tmp_path)])
+    assert str(done.exception) == "halted"
+
+
 async def test_a_reload_takes_no_majority_from_a_group_whose_replica_stays_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

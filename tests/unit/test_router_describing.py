@@ -101,6 +101,8 @@ def test_a_group_lacks_a_ledger_only_once_it_has_some() -> None:
     young.ledgers.append(euro)
     (lacking,) = joined(Answered(0, "z:1", whole), Answered(1, "a:1", young)).differences
     assert lacking.startswith("group 1 lacks ledger 2 (USD)")
+    young.groups[1].replicas[0].copying = "copies group 0"
+    assert not joined(Answered(0, "z:1", whole), Answered(1, "a:1", young)).differences, "it comes with the copy"
 
 
 def test_a_group_that_was_never_heard_has_no_figures_not_zeros() -> None:
