@@ -122,7 +122,7 @@ def posting_engine() -> None:
 
 def main() -> None:
     """Run the command line; every failure ends in one sentence and an exit code of `engine.exit_codes`."""
-    if SERVING.isdisjoint(sys.argv[1:2]):
+    if SERVING.isdisjoint(sys.argv[1:2]) or "--reload" in sys.argv:
         os.environ.setdefault(*ERRORS_ONLY)  # read when gRPC is imported
     sys.exit(_exit_code())
 
