@@ -12,7 +12,7 @@ from jobs.transfers import Ids, Job, as_amounts, as_ids, transfers
 from matching.decoding import lines_of_text
 from matching.lines import Refused, Wanted
 from matching.numbers import DIGITS, SHORTENED, SYMBOLS, THOUSAND_DIGITS, Amounts
-from matching.tables import Row, Titles, possible_titles, rows_below
+from matching.tables import Commas, Titles, possible_titles, rows_below
 from postingengine.amounts import whole_units
 from postingengine.ids import NO_ID
 from postingengine.texts import with_texts
@@ -53,9 +53,6 @@ TOTAL: Final = re.compile(
 )
 SUMMING: Final = re.compile(rf"(?:sub-? ?|zwischen|sous-)?{TOTAL.pattern}s?(?!\w)", re.IGNORECASE)
 """How a cell begins in a line that may be a sum."""
-CUT: Final = re.compile(r"[0-9]+(?:\.[0-9]{3})*,[0-9]{1,2}|[0-9]{1,3},[0-9]{3}(?:\.[0-9]+)?")
-"""An amount and the next cell that may be one amount, whose comma had no quotes around it."""
-WITH_CENTS: Final = re.compile(r".*(?:,[0-9]{2}|,[0-9]{3}\.[0-9]+)")
 UNSEEN: Final = "\u200b\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2060\ufeff \t"
 """What comes along with an account or an amount that is copied from a page."""
 NARROW: Final = {code + 0xFEE0: code for code in range(0x21, 0x7F)}
@@ -222,7 +219,9 @@ def _is_currency(told: str, wanted: Wanted) -> bool:
 def _lines(text: str, found: Titles, titles: Sequence[str]) -> Iterator[Line]:
     """Yield the lines below the titles that have anything in them, but for the titles again."""
     keys = [title if title in TITLES else str(place) for place, title in enumerate(titles)]
-    commas = _Commas(keys) if found.separator == "," and titles[-1] != "amount" and TRANSFER not in titles else None
+    commas = (
+        Commas(keys, "amount") if found.separator == "," and titles[-1] != "amount" and TRANSFER not in titles else None
+    )
     for row in rows_below(text, found, keys, str.strip, may_lack=True):
         if row.place > LINES_MAX:
             raise Refused(f"it has more than {LINES_MAX} lines: divide it, and give each part a --name")
@@ -270,42 +269,6 @@ def _require_no_sum(lines: Sequence[Line], amounts: Sequence[int]) -> None:
                 words = f"line {line.number} may be the sum of others, and no payment to account {account}"
                 how = "take it out, or if it is a payment, put it first and without a word such as Total"
                 raise Refused(f"{words}: {how}")
-
-
-class _Commas:
-    """Finds amounts that a comma cut in two: without quotes `1,234.50` is an amount of 1, and a reference."""
-
-    def __init__(self, titles: Sequence[str]) -> None:
-        self._behind, self._shortest = titles[titles.index("amount") + 1], len(titles)
-        self._longest: Row | None = None
-        self._with_cents: Row | None = None
-        """Of the rows that may be cut."""
-        self._has_numbers = False
-        """Whether the next column has a number that is no part of an amount."""
-
-    def see(self, row: Row) -> None:
-        """Look at the next row."""
-        both = self._both(row)
-        self._shortest = min(self._shortest, row.length)
-        if not CUT.fullmatch(both):
-            self._has_numbers |= row.cell(self._behind).replace(".", "").isdecimal()
-            return
-        if self._longest is None or row.length > self._longest.length:
-            self._longest = row
-        self._has_numbers |= len(row.cell(self._behind)) == 1  # lines that are counted
-        if self._with_cents is None and WITH_CENTS.fullmatch(both):
-            self._with_cents = row
-
-    def require_whole(self) -> None:
-        """Refuse a row that may be cut, and is longer than others, or has cents in a column without numbers."""
-        is_longer = self._longest is not None and self._longest.length > self._shortest
-        row = self._longest if is_longer else None if self._has_numbers else self._with_cents
-        if row is not None:
-            words = f"line {row.place}: {self._both(row)} could be one amount, or two cells"
-            raise Refused(f"{words}: put it in quotes if it is one, and give all amounts decimals")
-
-    def _both(self, row: Row) -> str:
-        return f"{row.cell('amount')},{row.cell(self._behind)}"
 
 
 def _as_read(line: Line) -> str:

@@ -31,6 +31,8 @@ SPANS_TOLD_MAX: Final = 5
 LEDGER_SUFFIX: Final = "-STATEMENTS"
 _BANKS_ACCOUNT: Final = "account "
 """Before its number, where the numbers of statements are kept."""
+_EMPTY: Final = "nothing before "
+"""Likewise, before the day of an opening balance of zero, which no line can tell."""
 _CODES: Final = {Side.DEBIT: 0, Side.CREDIT: 1}
 """Of accounts of statements, by the side of ours on which money comes in."""
 
@@ -160,6 +162,19 @@ class Books:
         """Return the numbers that the account has at its bank, as its statements said."""
         return {told for one in self._notes(self._numbered)[0] if (told := _banks_account_in(one.description))}
 
+    def empty_before(self) -> date | None:
+        """Return the first day of the first statement, if that opened with nothing."""
+        days = []
+        for one in self._notes(self._numbered)[0]:
+            if one.description.startswith(_EMPTY):
+                with suppress(ValueError):  # somebody posted something else there
+                    days.append(date.fromisoformat(one.description.removeprefix(_EMPTY)))
+        return min(days, default=None)
+
+    def keep_empty_before(self, day: date, ledger: int) -> None:
+        """Keep it."""
+        self._keep_told([f"{_EMPTY}{day}"], ledger)
+
     def _numbers(self) -> tuple[dict[bytes, Numbered], set[bytes]]:
         """Return the numbers kept, by the ids of the transfers that say so, and the ids of what was reversed."""
         kept, gone = self._notes(self._numbered)
@@ -198,9 +213,10 @@ class Books:
         self._forget_told((id for id, one in self._numbers()[0].items() if one in numbers), ledger)
 
     def forget_banks_accounts(self, ledger: int) -> None:
-        """Keep no number of the account any more: nothing of a bank is left."""
+        """Keep no number of the account, and no first day, any more: nothing of a bank is left."""
         notes = self._notes(self._numbered)[0]
-        self._forget_told((one.transfer_id for one in notes if _banks_account_in(one.description)), ledger)
+        told = (one for one in notes if one.description.startswith((_BANKS_ACCOUNT, _EMPTY)))
+        self._forget_told((one.transfer_id for one in told), ledger)
 
     def _forget_told(self, ids: Iterable[bytes], ledger: int) -> None:
         for id in ids:

@@ -352,14 +352,17 @@ def decide(
     grace_days: int = GRACE_DAYS,
     accepted: Accepted = (),
     told_until: date | None = None,
+    *,
     gone: Iterable[Stored] = (),
+    since: date | None = None,
 ) -> Decision:
     """Give each line and each entry its state.
 
     grace_days: how long after an entry's date the bank may still tell it. told_until: the last day of all statements,
-    where that is known: they may have no lines. gone: lines that were taken back.
+    where that is known: they may have no lines. gone: lines that were taken back. since: the first day of all
+    statements, where they open with nothing.
     """
-    return _Deciding(lines, entries, accepted, gone).decided(grace_days, told_until)
+    return _Deciding(lines, entries, accepted, gone, since).decided(grace_days, told_until)
 
 
 class _Dated:
@@ -386,7 +389,9 @@ def _places(parts: Iterable[Part]) -> tuple[int, ...]:
 
 
 class _Deciding:
-    def __init__(self, lines: Sequence[Stored], entries: Entries, accepted: Accepted, gone: Iterable[Stored]) -> None:
+    def __init__(
+        self, lines: Sequence[Stored], entries: Entries, accepted: Accepted, gone: Iterable[Stored], since: date | None
+    ) -> None:
         self._lines, self._entries = lines, entries
         self._accepted = places_of_accepted(lines, entries, accepted)
         said = {entry for _, entry in self._accepted}
@@ -414,6 +419,8 @@ class _Deciding:
         self._among = 0
         self._told = {day for day, one in zip(self._days, lines, strict=True) if is_of_bank(one)} or set(self._days)
         """Where the bank tells anything, a provider's days do not count: they may be of before, or after."""
+        if since and not any(one.kind == Kind.OPENING for one in lines):
+            self._told = {since.toordinal(), *(self._told if any(map(is_of_bank, lines)) else ())}
 
     def decided(self, grace_days: int, told_until: date | None) -> Decision:
         """Settle what references link, then what a payout sums up; say why the rest is open."""

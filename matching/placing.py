@@ -89,11 +89,15 @@ def counted_lines(account: bytes, statements: Iterable[Statement], gone: Collect
     return numbered_in(account, told, gone)
 
 
+def beginning_of(first: Statement) -> date | None:
+    """Return the first day of which a statement tells all."""
+    day = first.first_day or min((line.day for line in first.lines), default=None)
+    return day + timedelta(days=1) if day and first.is_first_day_over else day
+
+
 def opening_of(first: Statement) -> list[Stored]:
     """Return what the account held before the first statement, as a line, so that balances agree from then on."""
-    day = first.first_day or min((line.day for line in first.lines), default=None)
-    if day and first.is_first_day_over:
-        day += timedelta(days=1)
+    day = beginning_of(first)
     return [stored(Line(day, first.opening, (), "opening balance", Kind.OPENING))] if first.opening and day else []
 
 

@@ -7,6 +7,7 @@ from datetime import date
 from itertools import chain, islice, takewhile
 from typing import Final
 
+from matching.deciding import NEAR_DAYS
 from matching.lines import DAY_CHARACTERS, Kind, Line, Lines, Refused, Statement, Stored, digest_of, is_of_bank, stored
 from matching.numbers import counted_number
 from matching.ordering import Numbered, numbers_of, told_until
@@ -144,6 +145,8 @@ def require_untold(
     new = [one for one in new if one.kind != Kind.OPENING and not one.batch]
     if not new or not known or any(line.key for one in statements for line in one.lines):
         return
+    if statements[0].opening is None:
+        _require_uncorrected(account, statements, new, known)
     days = {one.day for one in new}
     others = [one for one in known if one.kind != Kind.OPENING and one.day in days and not one.batch]
     if is_of_bank(new[0]):
@@ -160,3 +163,29 @@ def require_untold(
             words = f"lines of {same[0].day} with the same amounts were taken from another file, in other words"
             how = "begin behind them, or take that file back with --forget"
             raise Refused(f"{words}, and would be there twice: {how}")
+
+
+def _require_uncorrected(
+    account: bytes, statements: Sequence[Statement], new: Sequence[Stored], known: Sequence[Stored]
+) -> None:
+    """Raise `Refused` where a file lacks a known line of its days, and has its reference with another day or amount."""
+    named: dict[tuple[str, int], list[Stored]] = defaultdict(list)
+    for one in new:
+        if any(map(str.isdigit, one.reference)):
+            named[one.reference, one.kind].append(one)
+    same = [one for one in known if (one.reference, one.kind) in named and not one.batch]
+    if not same:
+        return
+    lines = list(each_line(statements))
+    told, overlaps = {digest_of(account, one) for one in lines}, len(new) < len(lines)
+    first, last = min(one.day for one in lines), max(one.day for one in lines)
+    for old in same:
+        if not first <= old.day <= last or (old.day == first and not overlaps) or digest_of(account, old) in told:
+            continue
+        for one in named[old.reference, old.kind]:
+            is_like = one.amount == old.amount or (overlaps and one.amount * old.amount > 0)
+            is_other = (one.day, one.amount) != (old.day, old.amount)
+            if is_like and is_other and abs((one.day - old.day).days) <= NEAR_DAYS:
+                words = f"{old.reference} of {old.day} was taken from another file, and has another day or amount here"
+                how = "take that file back with --forget, or if they are two payments, put both into this one"
+                raise Refused(f"{words}, and would be there twice: {how}")

@@ -6,7 +6,7 @@ import tomllib
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import date
-from itertools import chain
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -15,7 +15,7 @@ from matching.days import day_of, day_order
 from matching.given import NotRead, read_given, require_short
 from matching.lines import FEE_OF, Kind, Line, Lines, Refused, Statement, Wanted
 from matching.numbers import SHORTENED, SYMBOLS, Amounts
-from matching.tables import Row, Titles, possible_titles, rows_below
+from matching.tables import Commas, Row, Titles, possible_titles, rows_below
 
 # Which column of a settlement file says what: mappings in TOML, one for each provider, or your own.
 
@@ -25,6 +25,7 @@ ONE: Final = frozenset({"date", "currency", "gross", "net", "credit", "debit", "
 SEVERAL: Final = frozenset({"fees", "references", "text"})
 KEYS: Final = f"{', '.join(sorted(ONE | SEVERAL))}; one signed amount is `net`, or its sign is in `side`"
 """What a mapping may say of columns, for people."""
+AMOUNTS: Final = ("gross", "net", "credit", "debit")
 BESIDE: Final = ("kinds", "skip", "batch_has_payout", "several_currencies")
 KINDS: Final = {"payment": Kind.PAYMENT, "refund": Kind.REFUND, "fee": Kind.FEE, "payout": Kind.PAYOUT}
 MAPPING_BYTES_MAX, MAPPING_LINE_BYTES_MAX = 1 << 16, 1 << 11
@@ -68,6 +69,11 @@ class Mapping(NamedTuple):
             if not any(one.lower() in titles for one in some):
                 lacking |= set(some[:1])
         return sorted(lacking)
+
+    @property
+    def amounts(self) -> list[str]:
+        """The columns that have some."""
+        return [*(self.column[one] for one in AMOUNTS if one in self.column), *self.columns.get("fees", ())]
 
     @property
     def titles(self) -> set[str]:
@@ -205,7 +211,11 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
     if other is not None and not (batches and mapping.has_currencies):
         raise other
     del others[wanted.currency.upper()]
-    left_out = ", ".join(f"{count} {'row' if count == 1 else 'rows'} in {one}" for one, count in others.items())
+    counts = {f"in {one}": count for one, count in others.items()}
+    titles = mapping.amounts
+    if mapping.name not in READY and (empty := [row.place for row in rows if not any(map(row.cell, titles))]):
+        counts[f"without an amount, first in line {empty[0]}"] = len(empty)
+    left_out = ", ".join(f"{count} {'row' if count == 1 else 'rows'} {why}" for why, count in counts.items())
     for batch, members in batches.items():
         lines = _batch(batch, members, mapping, known)
         name = f"batch {batch}" if batch else "the file"
@@ -262,7 +272,15 @@ def _rows(text: str, found: Titles, titles: list[str], mapping: Mapping) -> list
     if mapping.name == paypal.NAME:
         first = zip(titles, found.below[0] if found.below else (), strict=False)
         read |= {*paypal.TITLES, *(title for title, cell in first if paypal.EVENT_CODE.fullmatch(cell))}
-    return list(rows_below(text, found, titles, only={one.lower() for one in read}))
+    amounts = [one.lower() for one in mapping.amounts] if found.separator == "," and mapping.name not in READY else []
+    commas = [Commas(titles, one, has_numbers=behind in amounts) for one, behind in pairwise(titles) if one in amounts]
+    only = {*(one.lower() for one in read), *(one.behind for one in commas)}
+    rows = list(rows_below(text, found, titles, only=only, dated=mapping.column["date"].lower()))
+    for one in commas:
+        for row in rows:
+            one.see(row)
+        one.require_whole()
+    return rows
 
 
 def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known, wanted: Wanted) -> tuple[set[int], str]:
@@ -315,8 +333,7 @@ def _is_skipped(row: Row, mapping: Mapping) -> bool:
 
 def _known(rows: Sequence[Row], mapping: Mapping, wanted: Wanted, given: Spelling) -> _Known:
     """Return how the file writes amounts and dates; raises `Refused` where it leaves that open."""
-    titles = [mapping.column[one] for one in ("gross", "net", "credit", "debit") if one in mapping.column]
-    titles += mapping.columns.get("fees", ())
+    titles = mapping.amounts
     amounts = ((row.place, row.cell(title)) for title in titles for row in rows)
     date_of = mapping.column["date"]
     try:

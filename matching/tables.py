@@ -2,6 +2,7 @@
 
 import csv
 import io
+import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
@@ -14,6 +15,10 @@ HEADER_ROWS_MAX: Final = 30
 """How far down the titles may stand: below a heading, say."""
 CELLS_KEPT: Final = 1000
 """Rows share those that many have."""
+CUT: Final = re.compile(r"[0-9]+(?:\.[0-9]{3})*,[0-9]{1,2}|[0-9]{1,3},[0-9]{3}(?:\.[0-9]+)?")
+"""An amount and the next cell that may be one amount, whose comma had no quotes around it."""
+WITH_CENTS: Final = re.compile(r".*(?:,[0-9]{2}|,[0-9]{3}\.[0-9]+)")
+DAY: Final = re.compile(r"(?:[0-9]{1,4}[./-][0-9]{1,2}[./-][0-9]{2,4}|20[0-9]{6})(?:[ T][0-9:]+.*)?")
 
 
 class Titles(NamedTuple):
@@ -63,9 +68,10 @@ def rows_below(
     *,
     may_lack: bool = False,
     only: Collection[str] | None = None,
+    dated: str | None = None,
 ) -> Iterator[Row]:
     """Yield the rows below the titles that have anything in them; raises `Refused`. may_lack: whether cells of the last
-    row may; else the file is torn. only: the titles whose cells are wanted."""
+    row may; else the file is torn. only: the titles whose cells are wanted. dated: that of each row's date."""
     lines = (line for piece in pieces_of(text) for line in io.StringIO(piece, newline=""))
     reader = csv.reader(lines, delimiter=found.separator, strict=True)
     columns = {title: at for at, title in enumerate(titles) if only is None or title in only}
@@ -78,10 +84,56 @@ def rows_below(
             continue
         if len(cells) > len(titles) and any(cells[len(titles) :]):
             raise Refused(f"line {place} has more cells than there are titles: is a text without quotes?")
+        if dated in columns and "\n" in "".join(cells) and _has_rows(cells, found.separator, columns[dated]):
+            raise Refused(f"line {place} ends a cell that has other rows in it: take out the quote that begins it")
         kept = [tidy(cells[at]) if at < len(cells) else "" for at in columns.values()]
         yield Row(place, tuple(kept), places, len(cells))
     if not is_whole and len(cells) < len(titles):
         raise Refused(f"line {place} ends within a row: the file is torn")
+
+
+def _has_rows(cells: Sequence[str], separator: str, dated: int) -> bool:
+    """Whether a stray quote has made rows a part of a cell: they have a date where rows do."""
+    within = ((at, line.split(separator)) for at, cell in enumerate(cells) for line in cell.splitlines()[1:])
+    return any(len(row) > max(at, dated, 1) and DAY.fullmatch(row[dated]) for at, row in within)
+
+
+class Commas:
+    """Finds amounts that a comma cut in two: without quotes `1,234.50` is an amount of 1, and a reference."""
+
+    def __init__(self, titles: Sequence[str], amount: str, *, has_numbers: bool = False) -> None:
+        """amount: the title of a column that is not the last. has_numbers: whether the next is known to."""
+        self._amount = amount
+        self.behind, self._shortest = titles[titles.index(amount) + 1], len(titles)
+        self._longest: Row | None = None
+        self._with_cents: Row | None = None
+        """Of the rows that may be cut."""
+        self._has_numbers = has_numbers
+        """Whether the next column has a number that is no part of an amount."""
+
+    def see(self, row: Row) -> None:
+        """Look at the next row."""
+        both = self._both(row)
+        self._shortest = min(self._shortest, row.length)
+        if not CUT.fullmatch(both):
+            self._has_numbers |= row.cell(self.behind).replace(".", "").isdecimal()
+            return
+        if self._longest is None or row.length > self._longest.length:
+            self._longest = row
+        self._has_numbers |= len(row.cell(self.behind)) == 1  # lines that are counted
+        if self._with_cents is None and WITH_CENTS.fullmatch(both):
+            self._with_cents = row
+
+    def require_whole(self) -> None:
+        """Refuse a row that may be cut, and is longer than others, or has cents in a column without numbers."""
+        is_longer = self._longest is not None and self._longest.length > self._shortest
+        row = self._longest if is_longer else None if self._has_numbers else self._with_cents
+        if row is not None:
+            words = f"line {row.place}: {self._both(row)} could be one amount, or two cells"
+            raise Refused(f"{words}: put it in quotes if it is one, and give all amounts decimals")
+
+    def _both(self, row: Row) -> str:
+        return f"{row.cell(self._amount)},{row.cell(self.behind)}"
 
 
 def _read(reader: Any) -> Iterator[tuple[int, list[str]]]:

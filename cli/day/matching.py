@@ -65,7 +65,8 @@ def _unmatched_at(server: Server, client: Client, ledgers: Iterable[Ledger], day
                 for page in books.entries():
                     entries.extend(page)
                 accepted, until = books.accepted(), told_until(books.numbers())
-                decision = decide(lines, entries, accepted=accepted, told_until=until, gone=books.gone.values())
+                gone, since = books.gone.values(), books.empty_before()
+                decision = decide(lines, entries, accepted=accepted, told_until=until, gone=gone, since=since)
                 matched = Matched(lines, entries, decision, ledger.scale)
                 if lines:
                     found.append(_unmatched(books.account, ledger, matched, day))

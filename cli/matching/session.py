@@ -26,7 +26,7 @@ from matching.deciding import Decision, Item, State, decide, taken
 from matching.entries import Entries
 from matching.lines import Kind, Refused, Statement, Stored, Wanted, is_fee_of, is_of_bank
 from matching.ordering import Gap, gaps, in_order, new_number, numbers_of, told_until
-from matching.placing import covered, file_id, is_told, new_lines, own_lines
+from matching.placing import beginning_of, covered, file_id, is_told, new_lines, own_lines
 from matching.reading import Told, read_file
 from matching.retelling import as_taken, require_untold
 from postingengine import Client, Fault, Side, Transfer
@@ -233,6 +233,7 @@ class Session:
         self.numbers = self.books.numbers()  # kept once their lines are: who reads these later has them
         self.lines = self.books.lines()
         self.files, self.banks_accounts = self.books.files(), self.books.banks_accounts()
+        self._since = self.books.empty_before()
 
     def forget_entries(self) -> None:
         """Read all entries of ours again when they are next asked for."""
@@ -285,9 +286,10 @@ class Session:
                 self.books.forget_numbers(forgotten, self._statements_ledger())
                 self.numbers -= forgotten
             click.echo(as_text(f"{path}: {number_of(len(found), 'line')} taken back"), err=True)
-        if self.banks_accounts and not any(map(is_of_bank, self.lines)):
+        if (self.banks_accounts or self._since) and not any(map(is_of_bank, self.lines)):
             self.books.forget_banks_accounts(self._statements_ledger())
             self.banks_accounts.clear()
+            self._since = None
 
     def _as_taken(self, statements: list[Statement]) -> list[Statement]:
         return as_taken(self.books.statements, statements, self.lines, self.books.gone.values(), self.numbers)
@@ -297,6 +299,10 @@ class Session:
         number = new_number(statements, self.banks_accounts, chosen=self._told.number is not None)
         new = new_lines(account, statements, self.lines, self.wanted, gone, self.numbers)
         require_untold(account, statements, new, self.lines)
+        is_first = statements[0].opening == 0 and not any(map(is_of_bank, self.lines))
+        if is_first and (day := beginning_of(statements[0])) and day < (self._since or date.max):
+            self.books.keep_empty_before(day, self._statements_ledger())
+            self._since = day
         if new:
             self.books.take(new, self._statements_ledger())
             self.lines += new
@@ -425,7 +431,8 @@ class Session:
         """Read what is new of our entries, and decide."""
         self._read_entries()
         accepted, until = self.books.accepted(), told_until(self.numbers)
-        decision = decide(self.lines, self.entries, self._chosen.grace_days, accepted, until, self.books.gone.values())
+        grace_days, gone = self._chosen.grace_days, self.books.gone.values()
+        decision = decide(self.lines, self.entries, grace_days, accepted, until, gone=gone, since=self._since)
         return Matched(self.lines, self.entries, decision, self.wanted.scale)
 
 

@@ -696,6 +696,56 @@ def test_a_repair_is_open_once_the_bank_tells_what_it_took_back(
     assert repair_all(session) == [(State.MISSING_THERE, 500)]
 
 
+@pytest.mark.parametrize(("line", "closing"), [("", "0,00"), (":61:270115C7,00NTRFF-7\n", "7,00")])
+def test_a_first_statement_that_opens_with_nothing_tells_of_all_its_days(
+    session: Session, client: ListedClient, tmp_path: Path, line: str, closing: str
+) -> None:
+    pay(client, 500, "F-5")
+    told = f":20:S\n:25:NL1\n:28C:1\n:60F:C270101EUR0,00\n{line}:62F:C270120EUR{closing}\n"
+    path = saved(tmp_path, "1.sta", told)
+    assert session.take_all([path]) == {}
+    assert session.matched().decision.entries == again_of(session).matched().decision.entries == [State.MISSING_THERE]
+    session.forget([path])
+    assert session.take_all([saved(tmp_path, "2.sta", told.replace("C270101", "C270110"))]) == {}
+    assert session.matched().decision.entries == again_of(session).matched().decision.entries == [State.EARLIER]
+
+
+def take_rows(session: Session, folder: Path, rows: str) -> str:
+    """Take a bank's CSV, and return why it is refused."""
+    told = '[columns]\ndate = "Day"\nnet = "Sum"\nreferences = ["Ref"]\ntext = ["Text"]\n'
+    session._told = reading.Told(mapping=read_mapping(saved(folder, "own.toml", told)))
+    return "".join(map(str, session.take_all([saved(folder, "a.csv", f"Day,Sum,Ref,Text\n{rows}\n")]).values()))
+
+
+@pytest.mark.parametrize(
+    ("rows", "why"),
+    [
+        ("2027-01-02,1,250.00,,\n2027-01-02,20.00,7,b", "line 2: 1,250.00 could be one amount"),
+        ("2027-01-02,1,250.00,x\n2027-01-02,20.00,,b", "line 2: 1,250.00 could be one amount"),
+        ('2027-01-02,10.00,,"screen\n2027-01-03,-3.50,,tv 27"', "line 3 ends a cell that has other rows in it"),
+    ],
+)
+def test_rows_that_commas_or_quotes_have_changed_are_refused(
+    session: Session, tmp_path: Path, rows: str, why: str
+) -> None:
+    assert why in take_rows(session, tmp_path, rows)
+
+
+def test_a_row_without_an_amount_is_named(session: Session, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert not take_rows(session, tmp_path, '2027-01-02,,,20.00\n2027-01-02,10,4711,"rent\nof 2027-01-02, a, b, c"')
+    assert "1 new line; left out: 1 row without an amount, first in line 2" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("row", ["2027-01-04,-30.50,TX-1,Shop", "2027-01-03,-33.50,TX-1,Shop"])
+def test_a_row_that_a_later_export_corrects_is_not_taken_twice(session: Session, tmp_path: Path, row: str) -> None:
+    first, old = "2027-01-02,10.00,,a", "2027-01-03,-30.50,TX-1,Shop"
+    assert not take_rows(session, tmp_path, f"{first}\n{old}")
+    assert "TX-1 of 2027-01-03 was taken from another file" in take_rows(session, tmp_path, f"{first}\n{row}")
+    assert not take_rows(session, tmp_path, f"{first}\n{old}\n{row}")
+    assert not take_rows(session, tmp_path, "2027-01-05,-30.50,TX-1,Shop")
+    assert len(session.lines) == 4
+
+
 MIXED = camt(
     "".join(entry(amount, payment(f"F-{amount}")) for amount in ("8.00", "-3.00", "5.00", "-2.00")),
     opening="100.00",
