@@ -5,6 +5,7 @@ import uuid
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import date
 from typing import Final, NamedTuple
 
@@ -16,6 +17,7 @@ from matching.placing import Files, lines_in_spans, spans_of
 from matching.summing import EverySum, Part, Sums
 from postingengine import Account, Client, Entry, Result, Side, StoredTransfer, Transfer, id_of_name
 from postingengine.ids import NO_ID, IdBytes, as_id, custom
+from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.texts import fitted
 
 BATCH_TRANSFERS: Final = 1500
@@ -264,6 +266,11 @@ class Books:
         (found,) = self._client.balances([self.account])
         return 0 if found is None else found.credits_posted - found.debits_posted
 
+    def turnover(self) -> int:
+        """Return what all lines add up to without their signs."""
+        (found,) = self._client.balances([self.statements])
+        return 0 if found is None else found.credits_posted + found.debits_posted
+
     def version(self) -> tuple[object, ...]:
         """Return what changes with each entry, with each decision, and, in the last two places, with each file."""
         found = self._client.balances([self.account, self._accepted, self.statements, self._numbered])
@@ -407,10 +414,10 @@ def _summed(decision: Decision, item: Item) -> Item | None:
 
 
 def reserved_for(
-    line: Stored, lacking: int, holds: Sequence[StoredTransfer], account: bytes, comes_in: Side
+    line: Stored, lacking: int, holds: Sequence[StoredTransfer], account: bytes, comes_in: Side, *, free: Iterable[int]
 ) -> list[bytes] | None:
     """Return the reservations of an account that a line names, or that add up to what it lacks, by ids; None where they
-    are too many to be certain that none do."""
+    are too many to be certain that none do. free: the amounts of open entries, which may be the rest of a sum."""
     named = {*keys_of(line.reference), *keys_within(f"{line.reference} {line.text}", WORDS_MAX)}
     parts, found = list[Part](), list[int]()
     for place, one in enumerate(holds):
@@ -420,12 +427,30 @@ def reserved_for(
         key = reference if isinstance(reference, str) else getattr(reference, "text", "") or as_id(reference)
         if is_in == (lacking > 0) and named & {as_id(one.transfer.id), key.casefold() if isinstance(key, str) else key}:
             found.append(place)
-    if not found:
-        summed = Sums(parts).of_any_day(lacking) or EverySum(parts).of(lacking)
+    if parts and not found:
+        sums, posted = Sums(parts), (Part(0, amount, ()) for amount in free)
+        summed = sums.of_any_day(lacking) or EverySum(parts).of(lacking)
+        if not summed and (short := sums.nearly(lacking, 0)):
+            summed = None if sums.is_crowded(lacking, 0) else short
+        if summed == ():
+            summed = EverySum([*parts, *posted]).of(lacking)
         if summed is None:
             return None
-        found = [one.places[0] for one in summed]
+        found = [place for one in summed for place in one.places]
     return [as_id(holds[place].transfer.id) for place in found]
+
+
+def with_free_id(client: Client, repair: Transfer, entries: Entries) -> Transfer:
+    """Return a repair under the first of its ids that was neither refused nor undone: all who ask find the same."""
+    id, spent = as_id(repair.id), _undone(entries)
+    while (before := client.transfers([id])[0]) is not None and before.outcome > TOOK_EFFECT_MAX:
+        spent.add(id)
+        id = unspent(id, spent)
+    return replace(repair, id=id)
+
+
+def _undone(entries: Entries) -> set[bytes]:
+    return {*entries.followed.values(), *(entries.id(named) for _, named in entries.followers())}
 
 
 def knows(lines: list[Stored], entries: Entries, id: bytes) -> bool:
@@ -447,13 +472,12 @@ def repair_of(
     debit, credit = (ours, other) if is_debit else (other, ours)
     id = custom(hashlib.sha256(_REPAIR + str(item.difference).encode() + b"".join(ids)).digest())
     told = " ".join(filter(None, (lines[place].description for place in item.lines)))
-    undone = {*entries.followed.values(), *(entries.id(named) for _, named in entries.followers())}
     return Transfer(
         debit,
         credit,
         abs(item.difference),
         ledger,
-        id=unspent(id, undone),
+        id=unspent(id, _undone(entries)),
         reference=ids[0],
         description=fitted(f"{REPAIR}{item.state.value}: {told}" if told else f"{REPAIR}{item.state.value}"),
     )

@@ -388,6 +388,12 @@ def _places(parts: Iterable[Part]) -> tuple[int, ...]:
     return tuple(place for one in parts for place in one.places)
 
 
+def _short(sums: Iterable[Sums], amount: int, day: int) -> tuple[int, ...] | None:
+    """Return entries of which a little was kept on the way; None where so many are about the amount that one is."""
+    near = [(one, short) for one in sums if (short := one.nearly(amount, day))]
+    return next((_places(short) for one, short in near if not one.is_crowded(amount, day)), None) if near else ()
+
+
 class _Deciding:
     def __init__(
         self, lines: Sequence[Stored], entries: Entries, accepted: Accepted, gone: Iterable[Stored], since: date | None
@@ -488,7 +494,7 @@ class _Deciding:
         for one in ours if len(lacking) > 1 else ():
             for part in parts.of(one.amount, one.day):
                 part_of.setdefault(part.places[0], one.places)
-        found, unsure = dict[int, tuple[int, ...]](), set[int]()
+        found, unsure, totals = dict[int, tuple[int, ...]](), set[int](), far.totals()
         for place, item in lacking.items():
             line, own, day = self._lines[place], set(item.entries), self._days[place]
             named = tuple(one for one in names.within(f"{line.reference} {line.text}") if one not in own)
@@ -501,11 +507,10 @@ class _Deciding:
             if not late or late[0].day < day - EARLY_DAYS:
                 late = since.of_any_day(item.difference)
             found[place] = together or part_of.get(place) or _places(late or far.of_many(item.difference, day))
-            if not (found[place] or own) and (short := far.nearly(item.difference, day)):
-                if far.is_crowded(item.difference, day):
-                    unsure.add(place)
-                else:
-                    found[place] = _places(short)
+            if not (found[place] or own):
+                short = _short((far, totals), item.difference, day)
+                found[place] = short or ()
+                unsure.update([place] if short is None else [])
         left = [place for place, together in found.items() if not together]
         if len(left) > 1 and (total := sum(lacking[place].difference for place in left)):  # several for several
             found |= dict.fromkeys(left, _places(far.of(total, self._days[left[-1]])))

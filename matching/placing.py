@@ -55,7 +55,8 @@ def new_lines(
     if later := next_of(statements, numbers):
         found = counted_lines(account, later, gone)
         new = [one for one in found if one.id not in ids]  # who was cut off asks again
-        if held[-1] - sum(one.amount for one in found) + sum(one.amount for one in new) == later[0].opening:
+        before = held[-1] - sum(one.amount for one in found) + sum(one.amount for one in new)
+        if before == later[0].opening and not _tells_again(account, later[0], found, banks, max(numbers)):
             return new
     lines = lines_in(statements)
     for place in (*places_of(lines, banks, held, opening), 0):  # lines may have been booked in another order
@@ -71,6 +72,17 @@ def new_lines(
     ):
         why = f"other lines of {lines[0].day} were taken from that balance on: --forget their file, or begin behind it"
     raise Refused(f"{words} {wanted.shown(held[-1])}: {why}")
+
+
+def _tells_again(
+    account: bytes, first: Statement, lines: Sequence[Stored], banks: Iterable[Stored], last: Numbered
+) -> bool:
+    """Whether statements that end after the last one have known lines of days that were over: an export of several
+    days, whose opening balance fits because the account is swept."""
+    is_other_series = first.sequence != last.number + 1 and first.last_day != last.day
+    past = [one for one in lines if one.day < last.day or (is_other_series and one.day == last.day)]
+    ids = {one.id for one in lines}
+    return bool(past) and len(_lacking(account, past, (one for one in banks if one.id not in ids))) < len(past)
 
 
 def lines_in(statements: Iterable[Statement]) -> list[Stored]:
@@ -154,6 +166,11 @@ def _require_same_batches(
         if one.kind == Kind.PAYOUT and batch in others and (batch, one.amount) in payouts:
             words = f"batch {one.batch} was taken before, and its lines had other references, dates or texts"
             raise Refused(f"{words}: take the file as it came, or take the earlier one back with --forget")
+    shared = {batch for batch, one in before if batch in others and digest_of(account, one) in told}
+    for one in new:
+        if one.kind == Kind.PAYOUT and counted_number(one.batch) in shared:
+            words = f"batch {one.batch} was taken with some of these rows and another sum, and would be paid out twice"
+            raise Refused(f"{words}: take the file that has all of its rows, after --forget of one that has a part")
 
 
 def _is_past(held: Sequence[int], opening: int, closing: int) -> bool:

@@ -1,6 +1,7 @@
 """Lines that were taken, and that a file tells in other words: in another format, language or time zone, or read by
 another version. Taken again they would be missing here, and a repair would book them twice."""
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import date
@@ -15,6 +16,9 @@ from matching.placing import counted_lines, each_line, held_by
 
 ZONE_DAYS_MAX: Final = 1
 """By how much time zones move a row."""
+MONTHS: Final = 12
+_ONCE: Final = re.compile(r"txn_\w+")
+"""What Stripe calls a row, in each report: the first or second of its references."""
 
 
 def as_taken(
@@ -27,24 +31,24 @@ def as_taken(
     """Return statements whose lines say what the same ones do that were taken, or taken back."""
     if not (known or gone):
         return list(statements)
-    left = _told_about(account, (line for one in statements for line in one.lines), chain(known, gone))
+    left = _told_about(account, (line for one in statements for line in one.lines), chain(gone, known))
     if not left:
         return list(statements)
     again = len(list(takewhile(lambda one: _is_renumbered(account, one, known, numbers), statements)))
     statements = [*(one._replace(sequence=None) for one in statements[:again]), *statements[again:]]
     lines = [line for one in statements for line in one.lines]
-    new = list[int]()
+    new, taken_back = list[int](), {one.id for one in gone}
     for place, line in enumerate(lines):
         earlier = [line._replace(references=line.before[0], text=line.before[1])] if line.before else []
         for one in (line, *earlier):
             if same := left.get(digest_of(account, stored(one))):
                 lines[place] = one
-                same.pop()
+                if same.pop().id in taken_back and statements[0].opening is not None:
+                    new.append(place)  # it may have come again in other words
                 break
         else:
             new += [place] if line.amount else []
     if statements[0].opening is None:
-        taken_back = {one.id for one in gone}
         found = _by_keys(lines, new, (one for same in left.values() for one in same if one.id not in taken_back))
     else:
         is_told = new and (again or _is_told(statements, known, numbers))
@@ -108,7 +112,8 @@ def _is_told(statements: Sequence[Statement], known: Iterable[Stored], numbers: 
     own, last = numbers_of(statements[:1]), max(numbers, default=None)
     skips = last and any(one > last and one.number > last.number + 1 for one in own)
     is_past = statements[0].opening not in (held, statements[-1].closing) and not skips
-    return is_past or not own.isdisjoint(numbers)
+    goes_back = last is not None and any(line.day < last.day for line in statements[0].lines)
+    return is_past or (goes_back and statements[0].opening == held) or not own.isdisjoint(numbers)
 
 
 def _by_balances(
@@ -138,15 +143,25 @@ def _is_named(line: Stored, other: Stored) -> bool:
 
 
 def require_untold(
-    account: bytes, statements: Sequence[Statement], new: Sequence[Stored], known: Sequence[Stored]
+    account: bytes,
+    statements: Sequence[Statement],
+    new: Sequence[Stored],
+    known: Sequence[Stored],
+    numbers: Collection[Numbered] = (),
 ) -> None:
     """Raise `Refused` where new lines look like what other files told of their days, and no balance can decide: a
     bank's CSV beside its statement, or a CSV whose texts were changed."""
+    if new:
+        _require_statements_once(statements)
+        _require_rows_once(new, known)
+        if statements[0].opening is None:
+            _require_same_order(account, statements, new, known)
     new = [one for one in new if one.kind != Kind.OPENING and not one.batch]
     if not new or not known or any(line.key for one in statements for line in one.lines):
         return
-    if statements[0].opening is None:
-        _require_uncorrected(account, statements, new, known)
+    is_again = statements[0].opening == statements[-1].closing and not numbers_of(statements).isdisjoint(numbers)
+    if statements[0].opening is None or is_again:
+        _require_uncorrected(account, statements, new, known, is_again=is_again)
     days = {one.day for one in new}
     others = [one for one in known if one.kind != Kind.OPENING and one.day in days and not one.batch]
     if is_of_bank(new[0]):
@@ -165,10 +180,60 @@ def require_untold(
             raise Refused(f"{words}, and would be there twice: {how}")
 
 
-def _require_uncorrected(
+def _require_statements_once(statements: Sequence[Statement]) -> None:
+    """Raise `Refused` where a file has a statement twice: if it adds up to nothing, the balances fit."""
+    before = dict[tuple[object, ...], Statement]()
+    for one in statements:
+        if one.sequence and one.lines:
+            other = before.setdefault((one.last_day, one.sequence, one.opening, len(one.lines), one.lines[0]), one)
+            if other is not one and other.lines == one.lines:
+                words = f"statement {one.sequence} of {one.last_day} stands twice in it"
+                raise Refused(f"{words}: take one out, or if the bank wrote two, give the second the next number")
+
+
+def _require_same_order(
     account: bytes, statements: Sequence[Statement], new: Sequence[Stored], known: Sequence[Stored]
 ) -> None:
-    """Raise `Refused` where a file lacks a known line of its days, and has its reference with another day or amount."""
+    """Raise `Refused` where all new lines are known with day and month the other way round."""
+
+    def turned(one: Stored) -> bytes:
+        told = one.description
+        return digest_of(account, one._replace(description=f"{told[:5]}{told[8:10]}-{told[5:7]}{told[10:]}"))
+
+    if any(one.day.day > MONTHS or one.day.day == one.day.month for one in new):
+        return
+    days = {(one.day.month, one.day.day) for one in new}
+    there = {digest_of(account, one) for one in known if (one.day.day, one.day.month) in days}
+    if there and (len(new) > 1 or any(line.key for one in statements for line in one.lines)):
+        there.difference_update(digest_of(account, one) for one in each_line(statements))
+        if there.issuperset(map(turned, new)):
+            words = "its rows were taken with day and month the other way round, and would be there twice"
+            raise Refused(f"{words}: if that was wrong, take them back with --forget and the other --dates")
+
+
+def _require_rows_once(new: Iterable[Stored], known: Iterable[Stored]) -> None:
+    """Raise `Refused` where a provider's own name of a row says that it would be there twice."""
+
+    def named(lines: Iterable[Stored]) -> Iterator[tuple[str, int, int]]:
+        for one in lines:
+            if not is_of_bank(one) and (found := _ONCE.match(one.reference) or _ONCE.match(one.text)):
+                yield found[0], one.kind, one.amount
+
+    rows = Counter(named(new))
+    if twice := next((row for row, count in rows.items() if count > 1), None):
+        raise Refused(f"the row {twice[0]} stands twice in it: take one out")
+    if again := next((row for row in named(known if rows else ()) if row in rows), None):
+        words = f"the row {again[0]} was taken from another file, with another payout, day or text"
+        raise Refused(f"{words}, and would be there twice: if this one is right, take that back with --forget")
+
+
+def _require_uncorrected(
+    account: bytes, statements: Sequence[Statement], new: Sequence[Stored], known: Sequence[Stored], *, is_again: bool
+) -> None:
+    """Raise `Refused` where a file lacks a known line of its days, and has its reference with another day or amount.
+
+    is_again: whether its number says that it overlaps with what is known.
+    """
     named: dict[tuple[str, int], list[Stored]] = defaultdict(list)
     for one in new:
         if any(map(str.isdigit, one.reference)):
@@ -177,7 +242,7 @@ def _require_uncorrected(
     if not same:
         return
     lines = list(each_line(statements))
-    told, overlaps = {digest_of(account, one) for one in lines}, len(new) < len(lines)
+    told, overlaps = {digest_of(account, one) for one in lines}, is_again or len(new) < len(lines)
     first, last = min(one.day for one in lines), max(one.day for one in lines)
     for old in same:
         if not first <= old.day <= last or (old.day == first and not overlaps) or digest_of(account, old) in told:

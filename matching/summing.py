@@ -103,6 +103,16 @@ class Sums:
         found = self._among(start, end).above(amount)
         return (found,) if found and (found.amount - amount) * 100 <= abs(found.amount) * KEPT_PERCENT_MAX else ()
 
+    def totals(self) -> "Sums":
+        """Return what came in on each day as one amount, and what went out: a payout may be that, less a fee."""
+        found = list[Part]()
+        for way, _, _ in self._ways[:2]:
+            days = (list(some) for _, some in groupby(way, lambda one: one.day))
+            for some in (one for one in days if len(one) > 1):
+                places = tuple(place for one in some for place in one.places)
+                found.append(Part(some[0].day, sum(one.amount for one in some), places))
+        return Sums(found)
+
     def is_crowded(self, amount: int, day: int) -> bool:
         """Whether so many from about a day are about an amount that it says little if one is `nearly` it."""
         by = abs(amount) * CROWD_PERCENT // 100

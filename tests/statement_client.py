@@ -30,6 +30,7 @@ def message_of(entry: Entry) -> statement_pb2.Entry:
 
 
 DAY_NS = 86_400_000_000_000
+UNKNOWN = id_of_name("unknown").bytes
 
 
 class ListedClient:
@@ -41,6 +42,7 @@ class ListedClient:
     def __init__(self) -> None:
         self.made: dict[bytes, Account] = {}
         self.posted: dict[bytes, Transfer] = {}
+        self.refused: dict[bytes, Transfer] = {}
         self._near: dict[bytes, bytes] = {}
         self.reserved: list[SimpleNamespace] = []
         self.asked: list[int] = []
@@ -55,9 +57,13 @@ class ListedClient:
 
     def post_transfer(self, transfer: Transfer) -> Result:
         id = as_id(transfer.id)
-        known = self.posted.setdefault(id, transfer) == transfer
-        outcome = Outcome.POSTED if known else Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT
+        kept = self.refused if id in self.refused or transfer.credit == UNKNOWN else self.posted
+        known = kept.setdefault(id, transfer) == transfer
+        outcome = self._outcome(transfer) if known else Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT
         return Result(IdBytes(id), outcome, 1, 0, 0, 0)
+
+    def _outcome(self, transfer: Transfer) -> Outcome:
+        return Outcome.CREDIT_ACCOUNT_UNKNOWN if as_id(transfer.id) in self.refused else Outcome.POSTED
 
     def post_batch(self, batch: Sequence[Transfer]) -> SimpleNamespace:
         """Book a batch in its order within a group; between groups there is none, and here it is turned round."""
@@ -83,8 +89,8 @@ class ListedClient:
                 yield SimpleNamespace(id=IdBytes(id), created_at=number)
 
     def transfers(self, ids: Iterable[Id]) -> list[SimpleNamespace | None]:
-        found = (self.posted.get(as_id(one)) for one in ids)
-        return [None if one is None else SimpleNamespace(transfer=one) for one in found]
+        found = (self.posted.get(as_id(one)) or self.refused.get(as_id(one)) for one in ids)
+        return [None if one is None else SimpleNamespace(transfer=one, outcome=self._outcome(one)) for one in found]
 
     def statement(self, account: Id, *, from_time: int = 0, to_time: int = 0, page_entries: int = 1) -> Iterator[Entry]:
         ours = as_id(account)

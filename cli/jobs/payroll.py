@@ -87,6 +87,8 @@ def command(
             encoding,
             lambda text: read_payroll(text, wanted_in, parse_id, decimal, description, repeated=repeated),
         )
+    if found.refused is None and chosen.unserved and chosen.unserved.exists() and chosen.unserved.samefile(file):
+        raise click.UsageError(f"--unserved would overwrite the list {file}: name another file")
     if found.unread:
         click.echo(as_text(f"{file}: not read: {', '.join(found.unread)}"), err=True)
     if found.total:

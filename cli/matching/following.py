@@ -28,6 +28,8 @@ from postingengine import Fault
 
 LOOK_S: Final = 1.0
 AWAY_S: Final = 5.0
+STALLED_S: Final = 300
+"""So long a table whose last row has no line end may still be on its way: no balance says that its amount is cut."""
 REST: Final = 2
 """So much longer than the work it rests, where an account changes all the time."""
 STATEMENTS: Final = slice(-2, None)
@@ -43,6 +45,7 @@ class Arrivals:
         self._folder = folder
         self._seen: dict[Path, Look] = {}
         self._told: dict[Path, Look] = {}
+        self._waiting: set[Path] = set()
         self._is_away = False
 
     def look(self) -> list[Path]:
@@ -56,7 +59,12 @@ class Arrivals:
             return []
         self._is_away = False
         ready = [path for path, one in now.items() if self._seen.get(path) == one != self._told.get(path)]
-        self._seen = now
+        waiting = {path for path in ready if _may_be_cut(path, now[path])}
+        for path in sorted(waiting - self._waiting):
+            words = f"{path}: its last row has no line end; it is taken once it has, or after {STALLED_S} s"
+            click.echo(as_text(words), err=True)
+        ready = [path for path in ready if path not in waiting]
+        self._seen, self._waiting = now, waiting
         self._told |= {path: now[path] for path in ready}
         return sorted(ready)
 
@@ -68,6 +76,18 @@ class Arrivals:
                 continue
             if path.is_file() and not path.name.startswith("."):
                 yield path, (found.st_mtime_ns, found.st_size)
+
+
+def _may_be_cut(path: Path, look: Look) -> bool:
+    changed_ns, size = look
+    if path.suffix.lower() not in (".csv", ".tsv") or abs(time.time() - changed_ns / 1e9) > STALLED_S:
+        return False
+    try:
+        with path.open("rb") as file:
+            file.seek(max(size - 2, 0))
+            return not file.read(2).rstrip(b"\0").endswith((b"\n", b"\r"))  # in UTF-16 too
+    except OSError:  # who reads it says why
+        return False
 
 
 class _Told(NamedTuple):

@@ -229,7 +229,7 @@ def repair(
 
     The transfer is an ordinary one on the account, and names ITEM as its reference. Where `match` shows what ITEM may
     be (`perhaps`), nothing is posted, or it could be booked twice: `match accept` says that they are the same. Nor
-    while an open reservation may be it.
+    while an open reservation may be it, nor for a line that is a `duplicate`.
     """
     with faults_told(server), client_of(server) as client:
         session = Session(server, client, Chosen(account, _side(money_in), grace_days))

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import date
 from functools import partial
-from itertools import islice, pairwise
+from itertools import chain, dropwhile, islice, pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -13,7 +13,7 @@ import click
 
 from cli.books.accounts import ledger_of
 from cli.operating.ledgers import add_request, require_in_use
-from cli.options import refused_transfer
+from cli.options import meaning_of
 from cli.output import print_table, say
 from cli.server import Server
 from cli.values import amount_text, id_text
@@ -21,8 +21,8 @@ from engine.core.outcomes import is_conflict
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.shown import as_text
-from matching.books import LEDGER_SUFFIX, Books, better_accepted, repair_of, reserved_for
-from matching.deciding import Decision, Item, State, decide, taken
+from matching.books import LEDGER_SUFFIX, Books, better_accepted, repair_of, reserved_for, with_free_id
+from matching.deciding import FREE, Decision, Item, State, decide, taken
 from matching.entries import Entries
 from matching.lines import Kind, Refused, Statement, Stored, Wanted, is_fee_of, is_of_bank
 from matching.ordering import Gap, gaps, in_order, new_number, numbers_of, told_until
@@ -298,13 +298,14 @@ class Session:
         account, gone = self.books.statements, self.books.gone
         number = new_number(statements, self.banks_accounts, chosen=self._told.number is not None)
         new = new_lines(account, statements, self.lines, self.wanted, gone, self.numbers)
-        require_untold(account, statements, new, self.lines)
+        require_untold(account, statements, new, self.lines, self.numbers)
         is_first = statements[0].opening == 0 and not any(map(is_of_bank, self.lines))
         if is_first and (day := beginning_of(statements[0])) and day < (self._since or date.max):
             self.books.keep_empty_before(day, self._statements_ledger())
             self._since = day
         if new:
             self.books.take(new, self._statements_ledger())
+            self._require_alone(new)
             self.lines += new
         file = file_id(account, statements)
         told = self.files.get(file, frozenset())
@@ -321,6 +322,18 @@ class Session:
             self.banks_accounts.add(number)
         self.batches |= dict.fromkeys(line.batch for one in statements for line in one.lines if line.batch)
         return new
+
+    def _require_alone(self, new: Sequence[Stored]) -> None:
+        """Take back a bank's lines that were booked behind others of which nothing was known here, and raise `Refused`
+        then: somebody took the same statement meanwhile, in other words."""
+        if not is_of_bank(new[0]) or self.books.turnover() == sum(abs(one.amount) for one in chain(self.lines, new)):
+            return
+        own, known, now = {one.id for one in new}, {one.id for one in self.lines}, self.books.lines()
+        behind = dropwhile(lambda one: one.id in own or one.id in known or not is_of_bank(one), now)
+        if late := [one for one in behind if one.id in own]:
+            self.books.take_back(late)
+            self.read_lines()
+            raise Refused("another `match` took statements of this account at the same time: repeat the command")
 
     def _statements_ledger(self) -> int:
         """Return the ledger of statements, which the first lines make."""
@@ -371,6 +384,10 @@ class Session:
                 f"{words}, which no other line has; `posting-engine match accept {accept}` says so, and --anyway posts"
                 " all the same"
             )
+        if item.state is State.DUPLICATE and item.lines and not anyway:
+            words = "nothing was posted: a line of this reference and amount is booked already"
+            how = "if files told one payment twice, --forget one of them; if it was paid twice, --anyway posts it"
+            raise Refused(f"{words}; {how}")
         held = [] if anyway else self._reserved(found, item)
         if held:
             words = f"nothing was posted: it may be what {' and '.join(map(id_text, held))} reserved"
@@ -384,12 +401,14 @@ class Session:
             )
         accounts = (self._chosen.account, other)
         transfer = repair_of(item, found.lines, found.entries, accounts, self.ledger, self.comes_in)
+        transfer = with_free_id(self._client, transfer, found.entries)
         result = self._client.post_transfer(transfer)
         if is_conflict(result.outcome):
             words = f"{id_text(result.id)} repaired this with another account meanwhile"
             raise EngineStopped(ExitCode.REFUSED, f"{words}: reverse that first if it was the wrong one")
         if not result.posted:
-            raise refused_transfer(result.id, result.outcome)
+            words = f"{id_text(result.id)} was refused, {result.outcome.name}: {meaning_of(result.outcome)}"
+            raise EngineStopped(ExitCode.REFUSED, f"{words}; mend that, or choose another account, and ask again")
         return transfer
 
     def _reserved(self, found: Matched, item: Item) -> list[bytes] | None:
@@ -397,7 +416,9 @@ class Session:
         if not item.lines:
             return []
         holds = list(islice(self._client.holds(self._chosen.account), HOLDS_MAX))
-        held = reserved_for(found.lines[item.lines[0]], item.difference, holds, self._chosen.account, self.comes_in)
+        free = (one for one, state in zip(found.entries.amounts, found.decision.entries, strict=True) if state in FREE)
+        line = found.lines[item.lines[0]]
+        held = reserved_for(line, item.difference, holds, self._chosen.account, self.comes_in, free=free)
         return held if held or len(holds) < HOLDS_MAX else None
 
     def book_differences(self, tolerance: int, other: bytes) -> None:

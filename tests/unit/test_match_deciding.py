@@ -310,6 +310,7 @@ def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
         "by their numbers, less a discount": ([(2, 7840, "")], "Rechnungen 1006, 1007", both, [MAYBE]),
         "a year names nothing": ([(2, 7840, "")], "fees 2027", [(2, 3000, "RENT/2027")], [HERE]),
         "less what banks kept": ([(2, 98500, "")], "", [(2, 100000, "INV-1")], [MAYBE]),
+        "a day's, less 1 %": ([(2, 7920, "")], "", [(2, 3000, ""), (2, 5000, "")], [MAYBE]),
         "with their charges": ([(2, -101500, "")], "", [(2, -100000, "INV-1")], [MAYBE]),
         "more than was asked": ([(2, 101500, "")], "", [(2, 100000, "INV-1")], [HERE]),
         "seven of twenty": ([(9, sum(one[1] for one in many[:20:3]), "")], "", many[:20], [MAYBE]),

@@ -37,6 +37,17 @@ def test_a_file_is_told_once_it_has_stopped_growing(tmp_path: Path) -> None:
     assert [arrivals.look(), arrivals.look()] == [[], []]
 
 
+def test_a_table_that_ends_within_a_row_is_waited_for(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    arrivals, file = Arrivals(tmp_path), tmp_path / "january.csv"
+    file.write_text("Day,Sum\n2027-01-02,12")
+    assert [arrivals.look() for _ in range(3)] == [[], [], []]
+    assert capsys.readouterr().err.count("its last row has no line end") == 1
+    os.utime(file, ns=(5, 5))
+    assert [arrivals.look(), arrivals.look()] == [[], [file]]
+    file.write_text("Day,Sum\n2027-01-02,1250\n")
+    assert [arrivals.look(), arrivals.look()] == [[], [file]]
+
+
 def test_a_folder_may_be_away_for_a_while(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "share"
     folder.mkdir()

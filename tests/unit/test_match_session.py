@@ -24,7 +24,7 @@ from matching.lines import Line, Refused, Statement
 from matching.settlement import read_mapping
 from postingengine import Client, Fault, Side, Transfer, as_id, id_of_name
 from postingengine.faults import Told
-from tests.statement_client import DAY_NS, ListedClient
+from tests.statement_client import DAY_NS, UNKNOWN, ListedClient
 from tests.statement_files import ADYEN, CAMT, MT940, camt, entry, payment
 
 OURS, OTHER = id_of_name("ours").bytes, id_of_name("other").bytes
@@ -290,7 +290,8 @@ def test_a_bank_s_csv_is_refused_where_another_file_told_its_days(
 
 
 @pytest.mark.parametrize(
-    ("amount", "reference", "is_it"), [(1250, "", True), (1300, "invoice-17", True), (1300, "", False)]
+    ("amount", "reference", "is_it"),
+    [(1250, "", True), (1300, "invoice-17", True), (1300, "", False), (1260, "", True)],
 )
 def test_a_line_is_not_repaired_while_it_is_reserved(
     session: Session, client: ListedClient, tmp_path: Path, amount: int, reference: str, *, is_it: bool
@@ -744,6 +745,106 @@ def test_a_row_that_a_later_export_corrects_is_not_taken_twice(session: Session,
     assert not take_rows(session, tmp_path, f"{first}\n{old}\n{row}")
     assert not take_rows(session, tmp_path, "2027-01-05,-30.50,TX-1,Shop")
     assert len(session.lines) == 4
+
+
+def swept_on(number: int, *days: int, amount: int = 50, word: str = "in") -> str:
+    told = "".join(
+        f":61:2701{day:02}C{amount},NTRFF-1\n:86:{word}\n:61:2701{day:02}D{amount},NTRFNONREF\n" for day in days
+    )
+    return f":20:S\n:25:NL1\n:28C:{number}\n:60F:C2701{days[0]:02}EUR0,\n{told}:62F:C2701{days[-1]:02}EUR0,\n-\n"
+
+
+@pytest.mark.parametrize(("number", "first", "word"), [(1, 1, "in"), (4, 2, "in"), (12, 3, "in"), (12, 1, "paid")])
+def test_an_export_of_several_days_of_a_swept_account_brings_the_new_ones(
+    session: Session, tmp_path: Path, number: int, first: int, word: str
+) -> None:
+    days = [saved(tmp_path, f"{day}.sta", swept_on(day, day)) for day in (1, 2, 3)]
+    export = saved(tmp_path, "export.sta", swept_on(number, *range(first, 5), word=word))
+    for paths in (days, [export], [export]):
+        assert session.take_all(paths) == {}
+    assert [one.day.day for one in session.lines] == [1, 1, 2, 2, 3, 3, 4, 4]
+    session.forget([export])
+    assert len(session.lines) == 6
+
+
+def test_a_statement_of_a_swept_account_is_not_taken_twice_nor_beside_its_correction(
+    session: Session, tmp_path: Path
+) -> None:
+    (why,) = session.take_all([saved(tmp_path, "a.sta", 2 * swept_on(7, 2))]).values()
+    assert "statement 7 of 2027-01-02 stands twice" in str(why)
+    assert session.take_all([saved(tmp_path, "a.sta", swept_on(7, 2))]) == {}
+    (why,) = session.take_all([saved(tmp_path, "b.sta", swept_on(7, 2, amount=55))]).values()
+    assert "F-1 of 2027-01-02 was taken from another file" in str(why)
+    assert session.take_all([saved(tmp_path, "b.sta", swept_on(8, 2, amount=55))]) == {}
+
+
+@pytest.mark.parametrize(
+    ("before", "rows", "why"),
+    [
+        ("po_1:1", "po_1:1 po_1:2", "batch po_1 was taken with some of these rows"),
+        ("po_1:1 po_1:2", "po_1:1", "batch po_1 was taken with some of these rows"),
+        (":1", "po_1:1", "the row txn_1 was taken from another file"),
+        ("po_2:2", "po_1:1 po_1:1", "the row txn_1 stands twice"),
+        ("po_1:1", "po_1:2", ""),
+        ("po_1:1", "po_1:1 po_2:2", ""),
+    ],
+)
+def test_a_row_of_stripe_s_counts_once(session: Session, tmp_path: Path, before: str, rows: str, why: str) -> None:
+    def take(told: str) -> str:
+        text = "automatic_payout_id,balance_transaction_id,created,currency,gross,net,reporting_category,source_id,"
+        text += "automatic_payout_effective_at\n"
+        for payout, row in (one.split(":") for one in told.split()):
+            text += f"{payout},txn_{row},2027-01-02,eur,{row}0.00,{row}.00,charge,ch_{row},2027-01-05\n"
+        return "".join(map(str, session.take_all([saved(tmp_path, "a.csv", text)]).values()))
+
+    assert not take(before)
+    refused = take(rows)
+    assert why in refused
+    assert bool(why) == bool(refused)
+
+
+def test_a_repair_that_was_refused_is_tried_again(session: Session, tmp_path: Path) -> None:
+    session.take_all([one_line(tmp_path, 100, "F-1")])
+    found = session.matched()
+    (item,) = found.decision.items()
+    for _ in range(2):
+        with pytest.raises(EngineStopped, match="CREDIT_ACCOUNT_UNKNOWN"):
+            session.repair(found, item, UNKNOWN)
+    assert session.repair(found, item, OTHER) == session.repair(found, item, OTHER)
+    assert session.matched().entries.amounts == [10000]
+
+
+def test_a_line_is_not_repaired_that_is_there_twice_or_posted_and_reserved(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    pay(client, 800, "F-1")
+    pay(client, 1000, "cash")
+    client.reserved.append(SimpleNamespace(transfer=Transfer(OURS, OTHER, 3000, 1), remaining=3000))
+    session.take_all(
+        [saved(tmp_path, "a.xml", camt(2 * entry("8.00", payment("F-1")) + entry("40.00"), closing="156.00"))]
+    )
+    found = session.matched()
+    for item, why in zip(found.decision.linked, ("is booked already", "reserved"), strict=True):
+        with pytest.raises(Refused, match=f"nothing was posted: .*{why}"):
+            session.repair(found, item, OTHER)
+        assert session.repair(found, item, OTHER, anyway=True).amount == item.difference
+
+
+@pytest.mark.parametrize("content", [MT940, CAMT])
+def test_a_statement_that_two_take_at_the_same_time_is_there_once(
+    session: Session, tmp_path: Path, content: str
+) -> None:
+    other, path = again_of(session), saved(tmp_path, "b.txt", content)
+    assert session.take_all([saved(tmp_path, "a.xml", CAMT)]) == {}
+    assert ("at the same time" in str(other.take_all([path]))) == (content != CAMT)
+    assert again_of(session).take_all([path]) == {}
+    assert [one.amount for one in session.books.lines()] == [10000, 1250, -450]
+
+
+def test_a_file_is_not_taken_again_with_day_and_month_turned(session: Session, tmp_path: Path) -> None:
+    assert not take_rows(session, tmp_path, "2027-02-10,5.00,,a\n2027-02-11,6.00,,b")
+    assert "the other way round" in take_rows(session, tmp_path, "2027-10-02,5.00,,a\n2027-11-02,6.00,,b")
+    assert not take_rows(session, tmp_path, "2027-10-02,5.00,,a\n2027-11-02,7.00,,b")
 
 
 MIXED = camt(
