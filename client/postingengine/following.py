@@ -29,6 +29,8 @@ LOG: Final = logging.getLogger(__name__)
 
 SILENT_S_MAX: Final = 5.0
 """Servers tell how far they are every second or two: one that says nothing for so long is left."""
+UNTOLD_S: Final = 10.0
+"""Who waits on for longer than this says why, once."""
 GROUP_MAX: Final = 1023
 READS_MAX: Final = 32
 """Balances read at a time."""
@@ -192,6 +194,7 @@ class Following:
     async def _batches(self, request: SubscribeRequest, wait_s: float = math.inf) -> AsyncGenerator[EventBatch, None]:
         places: Mapping[int, Place] = {}
         failures, until_s = 0, self._now_s() + self._timeout_s
+        heard_s, has_warned = self._now_s(), False
         while True:
             endpoint = self._endpoints.current
             told, begun = _ENDED, False
@@ -200,12 +203,16 @@ class Following:
                     async for answer, packed in answers:
                         batch = EventBatch(answer, packed, places)
                         failures = 0 if begun else failures  # one may say where it begins, and fail again at once
-                        begun = True
+                        if begun and has_warned:
+                            has_warned = False
+                            LOG.warning("events are told again")
+                        is_heard, begun = begun, True
                         if not places:
                             self._tell_away(batch.places)
                         places = batch.places
                         yield batch
                         until_s = self._now_s() + wait_s
+                        heard_s = self._now_s() if is_heard else heard_s
             except NotAnswered as failed:
                 told = failed.told
             failures += 1
@@ -214,6 +221,9 @@ class Following:
                 raise Unavailable(CLOSED, outcome_unknown=False)
             if not told.is_transient or self._now_s() + pause >= until_s:
                 raise fault_of(told, outcome_unknown=False, attempts=failures)
+            if not has_warned and self._now_s() - heard_s >= UNTOLD_S:
+                has_warned = True
+                LOG.warning("no events are told, and this asks on: %s", told.message)
             if places:
                 request.ClearField("from_time")
                 del request.groups[:], request.begin[:]

@@ -173,6 +173,28 @@ async def test_servers_that_say_where_they_begin_and_then_fail_are_asked_ever_la
     assert failures == [1, 2, 3]
 
 
+async def test_who_is_told_nothing_for_long_says_so_once_and_when_that_is_over(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    counts = iter((1, 0, 0, 1, 2))
+
+    async def answers(*_: object) -> AsyncIterator[tuple[SubscribeResponse, bytes]]:
+        for __ in range(next(counts)):
+            yield SubscribeResponse(next=[GroupPosition(position=1, time=1)]), b""
+        raise NotAnswered(Told(grpc.StatusCode.UNAVAILABLE, "it wants a certificate"))
+
+    monkeypatch.setattr(following, "_answers", answers)
+    monkeypatch.setattr(following, "pause_s", lambda *_: 0.0)
+    monkeypatch.setattr(following, "UNTOLD_S", 0.0)
+    async with AsyncClient(["127.0.0.1:1"]) as one:
+        batches = one.event_batches()
+        for _ in range(4):
+            await anext(batches)
+        await batches.aclose()
+    said = [one.message for one in caplog.records if one.name == following.LOG.name]
+    assert said == ["no events are told, and this asks on: it wants a certificate", "events are told again"]
+
+
 def stopped_while_it_waits(engine: Engine, **wanted: Any) -> None:
     """Follow with a client of its own until a signal ends that, as it ends a relay."""
 
