@@ -17,6 +17,7 @@ import grpc
 import msgspec
 
 from cli.cluster.children import Child, Launch, Mended
+from cli.cluster.cluster_file import is_free
 from cli.cluster.fork_server.client import ForkServers, Host
 from cli.cluster.running import HALT_FILE, Reloaded, forget_halt, note_reloaded
 from cli.security.credentials import own_credentials
@@ -251,6 +252,8 @@ class Supervisor:
         self._config_path, self._logs = config_path, logs
         self._steps = WeakKeyDictionary[Child, int]()
         """Of each process the step towards TLS that it was first started with."""
+        self._router_addresses = set[str]()
+        """All that any of its routers was to listen at."""
         self.nodes, self.routers = self._children_of(config)
         self._reloading: asyncio.Task[None] | None = None
         self._reload_again = False
@@ -269,6 +272,7 @@ class Supervisor:
         nodes = list(_nodes(config, self._config_path, self._logs, launch_of, self._mended))
         routers = list(_routers(config, self._config_path, self._logs, launch_of))
         self._steps.update(dict.fromkeys((*nodes, *routers), _step_of(config)))
+        self._router_addresses |= _router_addresses(config)
         return nodes, routers
 
     @property
@@ -369,6 +373,8 @@ class Supervisor:
         try:
             while not caught_up.done() and time.monotonic() < min(led_s + LEADERLESS_S_MAX, begun_s + START_S_MAX):
                 await asyncio.wait({caught_up}, timeout=LOOK_S)
+                if child.gave_up is not None:  # its peers may refuse it only once it serves
+                    return
                 if any(await asyncio.gather(*(self._holds(one, LEADS) for one in group))):
                     led_s = time.monotonic()
         finally:
@@ -392,6 +398,7 @@ class Supervisor:
                 self._require_found(config)
                 self._require_room(config)
                 self._require_reached(config)
+                self._require_places(config)
                 self.credentials = own_credentials(config)
             except EngineStopped as wrong:
                 said = fault = f"the cluster runs on as it was: {wrong}"
@@ -437,6 +444,23 @@ class Supervisor:
         kept = len(self.config.groups) if only_adds_groups(self.config, config) else 0
         if lacking := next(lacking_room(config, config.groups[kept:]), ""):
             raise EngineStopped(ExitCode.REFUSED, lacking)
+
+    def _require_places(self, config: ClusterConfig) -> None:
+        """Refuse to stop a replica for a folder without its data, or a router for an address that is taken."""
+        wanted = _replicas_of(config)
+        for child in (one for one in self.nodes if one.pid is not None and one.name in wanted):
+            before, now = Path(self._replicas[child.name].folder), Path(wanted[child.name].folder)
+            if config.standby is None and now != before and has_data(before) and not has_data(now):
+                words = f"{child.name} has its data in {before}, and none in {now}"
+                raise EngineStopped(ExitCode.REFUSED, f"{words}: correct its folder in cluster.yml")
+        if not any(one.restarts for one in self.routers):  # else it may be they who listen there
+            for address in sorted(_router_addresses(config) - self._router_addresses):
+                host, port = split_address(address)
+                if not is_free(port, host):
+                    words = f"a router cannot listen at {address}"
+                    raise EngineStopped(
+                        ExitCode.REFUSED, f"{words}: name a free address of this machine in cluster.yml"
+                    )
 
     def _require_reached(self, config: ClusterConfig) -> None:
         """Refuse a file by which a process would have no certificate, or not speak with those that run. One that was
@@ -487,9 +511,9 @@ class Supervisor:
                     self._changed()
                     return child
                 await self._settle(child)
-                if has_served and child not in self._serving:
-                    return child
                 await self._catch_up(child)
+                if has_served and child in self.silent:
+                    return child
         for child in new:  # their groups know them only now
             await self._settle(child)
         for child in (one for name, one in running.items() if name not in informed):
@@ -678,6 +702,11 @@ async def run(supervisor: Supervisor, tell: Callable[[str], None], greet: Callab
     finally:
         clean = await supervisor.stop()
     return clean
+
+
+def _router_addresses(config: ClusterConfig) -> set[str]:
+    named = (address for one in config.routers for address in (one.grpc, one.link, one.tokens, metrics_address(one)))
+    return set(filter(None, named))
 
 
 def _step_of(config: ClusterConfig) -> int:

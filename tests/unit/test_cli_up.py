@@ -613,6 +613,38 @@ async def test_a_reload_goes_to_tls_step_by_step_and_with_all_certificates(
     assert (bool(gone_by), why in said[0]) == (not why, True)
 
 
+async def test_a_reload_stops_nobody_for_an_empty_folder_or_an_address_that_is_taken(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = two_groups_of_three(tmp_path)
+    path, folder, address = write_cluster(config, tmp_path), config.groups[0].replicas[1].folder, free_address()
+    one, text = Supervisor(config, path, tmp_path / "logs", print), path.read_text()
+    monkeypatch.setattr(Child, "pid", 7)
+    monkeypatch.setattr(supervising, "has_data", lambda asked: asked == Path(folder))
+    with socket.create_server(split_address(address)), socket.create_server(split_address(config.routers[0].grpc)):
+        one._require_places(config)
+        for old, new, why in (
+            (folder, f"{folder}x", "correct its folder"),
+            (config.routers[0].grpc, address, "listen"),
+        ):
+            path.write_text(text.replace(old, new))
+            with pytest.raises(EngineStopped, match=why):
+                one._require_places(load_config(path))
+
+
+async def test_a_reload_does_not_wait_for_a_replica_that_stays_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def leads(*_: object) -> bool:
+        return True
+
+    one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", print)
+    monkeypatch.setattr(one, "_holds", leads)
+    one._serving.update(one.children)
+    one.nodes[1].gave_up = ExitCode.DATA_MISSING
+    await asyncio.wait_for(one._catch_up(one.nodes[1]), 20)
+
+
 def test_a_reload_does_not_make_a_plain_cluster_secure_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write_cluster(cluster(tmp_path), tmp_path)
     plain = path.read_text()
