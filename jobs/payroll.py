@@ -48,7 +48,8 @@ HEADING: Final = re.compile(r"(?i:\bin |\ben |\(|(?:currency|währung|devise|val
 DATE: Final = re.compile(r"[0-9]+[./-][0-9]+.*")
 """What German files have below `Valuta`."""
 TOTAL: Final = re.compile(
-    r"(?:grand )?(?:totale?|totaal|totalt|sum|summe|summa|suma|somme|soma|gesamt|gesamtsumme|razem|итого|合计|合計):?",
+    r"(?:grand )?(?:totale?|totaal|totalt|sum|summe|summa|suma|somme|soma|gesamt|gesamtsumme|razem|итого|合计|合計)"
+    r"(?: général| general| geral| generale)? ?:?",
     re.IGNORECASE,
 )
 SUMMING: Final = re.compile(rf"(?:sub-? ?|zwischen|sous-)?{TOTAL.pattern}s?(?!\w)", re.IGNORECASE)

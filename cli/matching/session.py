@@ -76,6 +76,17 @@ def counts(found: Matched) -> dict[str, dict[str, int]]:
     }
 
 
+def before_first(found: Matched) -> str:
+    """Say where the opening balance is not what our entries from before it add up to: no item tells that."""
+    states = zip(found.entries.amounts, found.decision.entries, strict=True)
+    ours = [amount for amount, state in states if state is State.EARLIER]
+    opening = sum(one.amount for one in found.lines if one.kind == Kind.OPENING)
+    if not ours or sum(ours) == opening or not any(map(is_of_bank, found.lines)):
+        return ""
+    words = f"the first statement opens with {found.amount(opening)}"
+    return f"{words}, and our `earlier` entries add up to {found.amount(sum(ours))}: earlier statements may say why"
+
+
 def payouts(lines: Iterable[Stored], batches: Iterable[str]) -> dict[str, dict[str, int]]:
     """Return what each batch of a provider adds up from, minor units."""
     wanted = set(batches)
@@ -100,6 +111,8 @@ def print_matched(found: Matched, batches: Iterable[str], items: Sequence[Item])
         say(f"batch {batch}: {sums}, {found.amount(parts['fee'])} fees{other}: {total}")
     if items:
         print_table(COLUMNS, [_row(found, one) for one in items], numbers=NUMBERS)
+    if differs := before_first(found):
+        click.echo(differs, err=True)
 
 
 def item_json(found: Matched, item: Item) -> dict[str, object]:

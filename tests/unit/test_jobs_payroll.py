@@ -43,6 +43,7 @@ def read(text: str, decimal: str | None = None, told: str = "") -> Payroll:
         ("account,amount（ＥＵＲ）,currency\nname:a,１２．５０,ＥＵＲ\nname:b,７,\n", [1250, 700]),
         ("account,amount,reference\nname:a,100,9\nname:b,200,10\n", [10000, 20000]),
         ("account,amount,reference\nname:a,100,101\nname:b,200,102\n", [10000, 20000]),
+        ("compte;montant\nname:a;5\nname:b;6\nTotal général :;11\n", [500, 600]),
         ("account,amount,tax\nname:a,900,120.50\nname:b,950.25,130.10\n", [90000, 95025]),
         ('account,amount,description\nname:a,"1,234.50","two\nlines, it seems"\nname:b,1.00,\n', None),
     ],

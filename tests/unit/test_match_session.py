@@ -13,7 +13,7 @@ from grpc import StatusCode
 
 from cli.matching import session as match_session
 from cli.matching.following import Reporter, follow
-from cli.matching.session import Chosen, Session
+from cli.matching.session import Chosen, Session, before_first
 from cli.server import Server
 from cli.values import id_text
 from engine.exit_codes import EngineStopped
@@ -845,6 +845,14 @@ def test_a_file_is_not_taken_again_with_day_and_month_turned(session: Session, t
     assert not take_rows(session, tmp_path, "2027-02-10,5.00,,a\n2027-02-11,6.00,,b")
     assert "the other way round" in take_rows(session, tmp_path, "2027-10-02,5.00,,a\n2027-11-02,6.00,,b")
     assert not take_rows(session, tmp_path, "2027-10-02,5.00,,a\n2027-11-02,7.00,,b")
+
+
+def test_an_opening_balance_that_is_not_ours_is_told(session: Session, client: ListedClient, tmp_path: Path) -> None:
+    session.take_all([saved(tmp_path, "1.sta", of_a_day(1, 10000, day=9))])
+    pay(client, 8000, "F-1")
+    assert "opens with 100.00, and our `earlier` entries add up to 80.00" in before_first(session.matched())
+    pay(client, 2000, "F-2")
+    assert not before_first(session.matched())
 
 
 MIXED = camt(
