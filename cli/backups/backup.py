@@ -5,6 +5,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -28,6 +29,7 @@ from engine.storage.archive.manifest import (
 )
 from engine.storage.archive.writing import explained, note_secure
 from engine.storage.files import sync_folder
+from postingengine.certificates import Shown
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 
 if TYPE_CHECKING:
@@ -71,16 +73,7 @@ def backup(target: Target, archive: Path, follow: bool, check: bool, keep_days: 
     if follow and keep_days:
         raise click.UsageError("--follow goes on with one archive: leave --keep out")
     shown = target.shown()
-
-    def credentials() -> grpc.ChannelCredentials | None:
-        """As their files are by now: who follows may do so for longer than a certificate lasts, or than its cluster
-        takes plain text."""
-        if shown is None:
-            with suppress(EngineStopped):  # who has none is told so by whom it asks
-                return target.credentials()
-            return None
-        shown.look()
-        return shown.channel
+    credentials = partial(_credentials, target, shown)
 
     def describe() -> DescribeClusterResponse:
         with cluster_reader(target.server, target.folder, target.deadline, credentials()) as reader:
@@ -134,6 +127,17 @@ def backup(target: Target, archive: Path, follow: bool, check: bool, keep_days: 
     if warning := shortfall(copied):
         raise EngineStopped(ExitCode.INCOMPLETE, warning)
     remove()
+
+
+def _credentials(target: Target, shown: Shown | None) -> grpc.ChannelCredentials | None:
+    """As their files are by now: who follows may do so for longer than a certificate lasts, or than its cluster takes
+    plain text."""
+    if shown is None:
+        with suppress(EngineStopped):  # who has none is told so by whom it asks
+            return target.credentials()
+        return None
+    shown.look()
+    return shown.channel
 
 
 async def _follow(
