@@ -38,11 +38,11 @@ async def note_created(
 ) -> None:
     """Log what stands beside accounts that are there; raises `CallFailed`. In the middle of an upgrade they are made
     without it, whoever leads: commands of every day name accounts, and must neither fail nor stop a replica."""
-    values = {
-        one.id: Beside(FIRST_VERSION, composed(one.name), one.kept_by)
-        for one, result in zip(accounts[::-1], results[::-1], strict=True)  # of one id the first holds
+    values = [
+        (one.id, Beside(FIRST_VERSION, composed(one.name), one.kept_by))
+        for one, result in zip(accounts, results, strict=True)
         if (one.name or one.kept_by) and result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED
-    }
+    ]
     if values and not _earlier(replica):
         await _log(replica, values, identity, deadline_s)
 
@@ -55,17 +55,18 @@ async def note_updated(
     deadline_s: float,
 ) -> None:
     """Log the new names of accounts; raises `CallFailed`."""
-    named = {
-        one.account: (one.expected_version + 1, composed(one.name))
-        for one, result in zip(updates[::-1], results[::-1], strict=True)
+    named = [
+        one
+        for one, result in zip(updates, results, strict=True)
         if one.HasField("name") and result.outcome == Outcome.OUTCOME_ACCOUNT_UPDATED
-    }
+    ]
     if named:
-        known = await _known(replica, named, deadline_s)
-        values = {
-            account: Beside(version, name, known[account].kept_by if account in known else "")
-            for account, (version, name) in named.items()
-        }
+        known = await _known(replica, {one.account for one in named}, deadline_s)
+        kept_by = {account: one.kept_by for account, one in known.items()}
+        values = [
+            (one.account, Beside(one.expected_version + 1, composed(one.name), kept_by.get(one.account, "")))
+            for one in named
+        ]
         await _log(replica, values, identity, deadline_s)
 
 
@@ -89,11 +90,10 @@ async def _known(replica: Replica, accounts: Iterable[bytes], deadline_s: float)
         raise CallFailed(fate_unknown(_UNNAMED)) from None
 
 
-async def _log(replica: Replica, values: dict[bytes, Beside], identity: str, deadline_s: float) -> None:
-    if not values:
-        return
-    known = await _known(replica, values, deadline_s)
-    new = [(account, one) for account, one in values.items() if newer(known.get(account), one)]
+async def _log(replica: Replica, values: Sequence[tuple[bytes, Beside]], identity: str, deadline_s: float) -> None:
+    """Log what is new, in its order: of several for one account the store keeps the first of the greatest version."""
+    known = await _known(replica, {account for account, _ in values}, deadline_s)
+    new = [(account, one) for account, one in values if newer(known.get(account), one)]
     try:
         async with asyncio.timeout_at(deadline_s):
             for first in range(0, len(new), ACCOUNTS_PER_RECORD_MAX):

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from decimal import Decimal
 from itertools import islice
 from types import SimpleNamespace
@@ -231,3 +232,12 @@ def test_a_balance_says_until_when_nothing_is_left(posting_engine: Engine, month
     run(posting_engine, f"post {card} {shop} 1")
     (told,) = json.loads(run(posting_engine, f"balance {card} --json"))
     assert f"may leave {card} until {told['debit_limits'][until]}." in run(posting_engine, f"balance {card}")
+
+
+def test_of_renamings_in_one_call_the_last_holds_and_not_its_repeat(posting_engine: Engine) -> None:
+    card = new_id()
+    first, second = (AccountUpdate(card, 1, version, name=name) for version, name in ((1, "Ana"), (2, "Bo")))
+    with Client(posting_engine.address) as client:
+        client.create_account(Account(card, 1))
+        assert all(one.posted for one in client.update_accounts([first, second, replace(second, name="Cy")]))
+        assert client.account(card).name == "Bo"
