@@ -20,15 +20,13 @@ import numpy as np
 import numpy.typing as npt
 
 from bench.batches import account_ids
-from bench.bulk import create_accounts, open_stub
+from bench.bulk import ACCOUNTS, LEDGER, create_accounts, open_stub
 from bench.cluster import BenchCluster, run_benchmark, running_cluster, say, until_idle
 from bench.machine import MachineRun
 from bench.options import above_zero, at_least, parser_of
 from bench.single import pairs_in_turn
 from postingengine import Client
 
-ACCOUNTS: Final = 10_000
-LEDGER: Final = 1
 WARM_UP_POSTS: Final = 500
 """Threads that begin with their first job exist after so many."""
 LOOP: Final = "loop"

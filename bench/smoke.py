@@ -20,7 +20,17 @@ from typing import Final
 import numpy as np
 
 from bench.batches import account_ids, expected_balances, uniform_batch
-from bench.bulk import BulkRun, balances, create_accounts, open_stub, post_batches
+from bench.bulk import (
+    ACCOUNTS,
+    BATCH_TRANSFERS,
+    CALLS_IN_FLIGHT,
+    LEDGER,
+    BulkRun,
+    balances,
+    create_accounts,
+    open_stub,
+    post_batches,
+)
 from bench.cluster import BenchCluster, run_benchmark, running_cluster, say, until_idle
 from bench.cross import CrossOptions, cross_figures
 from bench.machine import MachineRun, processors
@@ -30,12 +40,8 @@ from engine.config import REPLICAS_MAX
 from engine.rpc.typed import uint128
 from postingengine.v1.account_pb2 import Limits
 
-ACCOUNTS: Final = 10_000
-BATCH_TRANSFERS: Final = 8190
-CALLS_IN_FLIGHT: Final = 4
 WARM_UP_BATCHES: Final = 12
 SINGLES_IN_FLIGHT: Final = 256
-LEDGER: Final = 1
 ROOMY: Final = Limits(payment_max=uint128(10**6), day_max=uint128(10**12), month_max=uint128(10**13))
 """Each payment is judged and counted, and none refused."""
 

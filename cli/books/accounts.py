@@ -208,7 +208,7 @@ def _left_today(server: Server, state: AccountState, side: str) -> str:
 
 
 def _used_up(state: AccountState) -> Iterator[str]:
-    """Say until when, where limits over time leave nothing today."""
+    """Say until when, where limits over time leave nothing today. Where a limit is zero, waiting frees nothing."""
     for side, way in WAYS.items():
         told: Allowance = getattr(state.balances, f"{side}_allowance")
         if (

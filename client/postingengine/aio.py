@@ -81,9 +81,9 @@ def original_of(stored: StoredTransfer, debit: Id | None, credit: Id | None, led
 
 
 TIMEOUT_S: Final = 10.0
+"""How long a call may take where its caller does not say."""
 TIMEOUT_S_MAX: Final = 1e6
 """For who gives infinity, which locks and timers do not take."""
-"""How long a call may take where its caller does not say."""
 
 
 class AsyncClient(Posting):
