@@ -212,7 +212,7 @@ class ReplicatedLog(Protocol):
 
     def staleness_s(self) -> float | None:
         """How old this replica's state is at most: seconds since it had applied all that a leader had then committed;
-        0.0 on a leader, None before any leader was heard."""
+        None before any leader was heard."""
 
 
 # What a log holds of the service's, for whoever looks behind what is applied.

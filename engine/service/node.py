@@ -134,7 +134,7 @@ class Standing:
     def _has_caught_up(self) -> bool:
         """Whether this replica could take over: the log alone answers nobody."""
         status = self._replica.log.status()
-        self._state.heard(status.commit_index)
+        self._state.heard(status.commit_index, asyncio.get_running_loop().time())
         self._state.applied(self._replica.applier.applied_through(status.handed_index))
         ages_s = self._replica.log.staleness_s(), self._state.age_s()
         return all(age_s is not None and age_s < BEHIND_S_MAX for age_s in ages_s)

@@ -6,7 +6,16 @@ import pytest
 
 from engine.replication.interface import ClockReading
 from engine.replication.raft.boot import Machine
-from engine.replication.transport.messages import COMPARES_CLOCKS, ClockAnswer, ClockRequest
+from engine.replication.raft.clocks import DATE_EVERY_S
+from engine.replication.transport.messages import (
+    COMPARES_CLOCKS,
+    Applied,
+    ClockAnswer,
+    ClockRequest,
+    PreVote,
+    PreVoteRequest,
+    Vote,
+)
 from tests import raft_bench
 from tests.raft_bench import OLD, Bench, hello
 
@@ -80,3 +89,106 @@ def test_who_asks_gets_its_own_time_back(bench):
 
 def test_a_hello_says_that_this_release_compares_clocks(bench):
     assert bench.transport.handshake.hello().boot.endswith(COMPARES_CLOCKS)
+
+
+# Answers date what comes behind them: a state is never told to be younger than it is.
+
+FROZEN_S = 8.0
+
+
+@pytest.fixture
+def dated(make_bench, clock):
+    """Makes benches whose steady clock runs."""
+
+    def make(**options) -> Bench:
+        made = make_bench(**options)
+        clock.steady_ns = lambda: round(made.loop.time() * 1e9)
+        return made
+
+    return make
+
+
+def answer(bench: Bench, peer: str) -> None:
+    """A peer answers the last question that it has got."""
+    bench.receive(peer, ClockAnswer(bench.told(ClockRequest, peer)[-1].asked_ns, 5, 6))
+
+
+def freeze(bench: Bench) -> None:
+    bench.loop.virtual_s += FROZEN_S
+
+
+def following(bench: Bench, term: int = 1) -> float | None:
+    """Let b lead for a while, whose first record is committed; return the age that is told."""
+    for _ in range(10):
+        bench.run(0.03)
+        answer(bench, "b")
+        bench.append(term, (0, 0), [(1, b"one")], commit=1)
+    bench.run(0.03)
+    return bench.log.staleness_s()
+
+
+def leading(bench: Bench) -> float | None:
+    """Let b and c follow for a while; return the age that is told."""
+    bench.elect()
+    for _ in range(10):
+        bench.run(0.03)
+        for peer in "bc":
+            answer(bench, peer)
+            bench.acknowledge(peer, 1)
+    return bench.log.staleness_s()
+
+
+def test_what_a_follower_reads_after_a_freeze_does_not_make_it_younger(dated):
+    bench = dated()
+    assert following(bench) < 2 * DATE_EVERY_S
+    freeze(bench)
+    bench.append(1, (1, 1), [(1, b"lay in the socket")], commit=2)
+    bench.run(0.1)
+    assert bench.applied[-1][0] == 2
+    assert bench.log.staleness_s() > FROZEN_S
+    answer(bench, "b")
+    bench.append(1, (2, 1), [], commit=2)
+    bench.run(0.03)
+    assert bench.log.staleness_s() < 2 * DATE_EVERY_S
+
+
+def test_a_leader_that_has_committed_nothing_in_its_term_makes_nobody_younger(dated):
+    """The one before may have acknowledged more than this one knows to be committed."""
+    bench = dated()
+    following(bench)
+    bench.run(FROZEN_S)
+    assert following(bench, term=2) > FROZEN_S
+
+
+def test_acks_that_a_leader_reads_after_a_freeze_do_not_make_it_younger(dated):
+    bench = dated()
+    assert leading(bench) < 2 * DATE_EVERY_S
+    freeze(bench)
+    for peer in "bc":
+        bench.acknowledge(peer, 1)
+    bench.run(0.05)
+    assert bench.log.staleness_s() > FROZEN_S
+
+
+def test_two_of_five_that_hear_only_each_other_do_not_make_each_other_younger(dated):
+    leader = dated(members=tuple("abcde"))
+    while not leader.told(PreVoteRequest):
+        leader.run(0.05)
+    asked = leader.told(PreVoteRequest)[-1]
+    leader.receive("c", PreVote(0, asked.round, True))
+    leader.loop.call_later(0.0015, leader.log._reception.received, "c", Vote(1), memoryview(b""))
+    assert leading(leader) < 2 * DATE_EVERY_S
+    leader.run(0.4)
+    leader.receive("b", ClockRequest(123))
+    word, answered = (message for _, message, _ in leader.transport.sent[-2:])
+    assert (type(word), type(answered)) == (Applied, ClockAnswer)
+    assert word.unconfirmed_ms >= 400
+
+    follower = dated(members=tuple("abcde"))
+    follower.run(2.0)
+    follower.receive("b", word)
+    answer(follower, "b")
+    asked_s = follower.told(ClockRequest, "b")[-1].asked_ns / 1e9
+    follower.append(1, (0, 0), [(1, b"one")], commit=1)
+    follower.run(0.03)
+    assert follower.log.staleness_s() >= follower.loop.time() - asked_s + 0.4

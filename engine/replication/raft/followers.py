@@ -2,6 +2,7 @@
 
 from collections import OrderedDict
 from collections.abc import Callable
+from math import inf
 from typing import NamedTuple
 
 from engine.exit_codes import EngineStopped, ExitCode
@@ -49,7 +50,7 @@ class Acks:
         return matched.leader, Ack(term, log_index + 1, reset=False, success=True, learner=self._learner())
 
 
-# How old a follower's state is at most: what a stale read says about itself.
+# How old a replica's state is at most: what a stale read says about itself.
 
 
 class Freshness:
@@ -58,26 +59,26 @@ class Freshness:
     def __init__(self, now: Callable[[], float]) -> None:
         """Nothing is known yet."""
         self._now = now
-        self._fresh_at_s: float | None = None
+        self._fresh_at_s = -inf
         self._target: tuple[int, float] | None = None
 
-    def heard(self, commit_index: int) -> None:
-        """A leader says that all up to `commit_index` is committed. One target at a time."""
-        if self._target is None:
-            self._target = commit_index, self._now()
+    def is_news(self, at_s: float) -> bool:
+        """Whether it would count to hear of that time. One target at a time."""
+        return self._target is None and at_s > self._fresh_at_s
+
+    def heard(self, commit_index: int, at_s: float) -> None:
+        """At that time nothing behind `commit_index` was committed."""
+        if self.is_news(at_s):
+            self._target = commit_index, at_s
 
     def applied(self, log_index: int) -> None:
         """All up to `log_index` was handed over."""
         if self._target is not None and log_index >= self._target[0]:
             self._fresh_at_s, self._target = self._target[1], None
 
-    def led(self, until_s: float) -> None:
-        """This replica led until then, and nobody else had committed anything."""
-        self._fresh_at_s, self._target = until_s, None
-
     def age_s(self) -> float | None:
         """None before there was a leader."""
-        return None if self._fresh_at_s is None else self._now() - self._fresh_at_s
+        return None if self._fresh_at_s == -inf else self._now() - self._fresh_at_s
 
 
 # Compares this replica's running state hash with its leader's at the same log index (invariant I12).

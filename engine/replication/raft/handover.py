@@ -42,6 +42,8 @@ class Backlog:
         self._told, self._tell_at_s = Applied(0), 0.0
         self._replica, self._troubles = replica, {replica: Trouble()}
         self._peers: dict[str, int] = {}
+        self.unconfirmed_s: dict[str, float] = {}
+        """By peer, what its last word said of that."""
         self._committed: deque[tuple[float, int]] = deque()
         """What was known to be committed, by time: no more than `NEARLY_S` of it."""
         self._settled = 0
@@ -91,19 +93,21 @@ class Backlog:
             for peer in list(self._transport.peers()):
                 self.tell(peer)
 
-    def tell(self, peer: str) -> None:
+    def tell(self, peer: str, unconfirmed_ms: int = 0) -> None:
         """Say it to one that understands it."""
         if self._knows(peer):
-            self._transport.send(peer, self._word())
+            self._transport.send(peer, self._word(unconfirmed_ms))
 
-    def _word(self) -> Applied:
-        return Applied(self.own, int(self.trouble.grade), self.trouble.sentence[:TROUBLE_CHARACTERS_MAX])
+    def _word(self, unconfirmed_ms: int = 0) -> Applied:
+        grade, sentence = self.trouble
+        return Applied(self.own, int(grade), sentence[:TROUBLE_CHARACTERS_MAX], unconfirmed_ms)
 
     # The others.
 
     def heard(self, peer: str, told: Applied) -> None:
         """A peer has said how it is."""
         self._peers[peer], self._troubles[peer] = told.log_index, Trouble(told.grade, told.trouble)
+        self.unconfirmed_s[peer] = told.unconfirmed_ms / 1000
 
     def forget(self, peer: str) -> None:
         """Its connection ended."""

@@ -1,7 +1,8 @@
 """What peers say, taken one message at a time: the rules of each are in the part that it concerns."""
 
 from collections.abc import Callable
-from typing import Any
+from math import ceil, inf
+from typing import Any, Final
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.raft.components import Components
@@ -27,6 +28,9 @@ from engine.replication.transport.messages import (
     VotersTold,
 )
 
+UNCONFIRMED_S_MAX: Final = 1e9
+"""What a leader says that no majority has confirmed yet."""
+
 
 class Inbox:
     """One per replica."""
@@ -35,6 +39,8 @@ class Inbox:
         """`freshness` learns what leaders say is committed."""
         self._components = components
         self.freshness = freshness
+        self._followed_at_s: dict[str, float] = {}
+        """By voter: until then it knew of no later term than this replica's."""
         self._takers: dict[type, Callable[[str, Any, memoryview], None]] = {
             Append: self._take_append,
             Ack: self._take_ack,
@@ -65,6 +71,26 @@ class Inbox:
         learner = not self._components.membership.voter
         self._components.transport.send(peer, Ack(self._components.core.term, next_index, reset, False, learner))
 
+    def note_leading(self) -> None:
+        """Tell `freshness` what this leader knows by itself."""
+        core = self._components.core
+        self._note_committed(core.commit_index, self._confirmed_at_s())
+        self.freshness.applied(core.applied_index)
+
+    def _confirmed_at_s(self) -> float:
+        """Return when a majority followed this leader last: another one may lead since then."""
+        followed_s = sorted(self._followed_at_s.get(peer, -inf) for peer in self._components.electorate.others)
+        needed = (len(followed_s) + 1) // 2
+        return followed_s[-needed] if needed else self._components.now()
+
+    def _note_committed(self, commit_index: int, at_s: float) -> None:
+        """A new leader knows what those before it have committed only once a record of its own term is."""
+        if self.freshness.is_news(at_s):
+            wal = self._components.wal
+            held = min(commit_index, wal.last_index)
+            if held >= wal.base_index and wal.term_at(held) == self._components.core.term:
+                self.freshness.heard(commit_index, at_s)
+
     def _take_append(self, peer: str, append: Append, payload: memoryview) -> None:
         if append.term < self._components.core.term:
             return self._components.transport.send(peer, StaleTerm(self._components.core.term))
@@ -80,7 +106,7 @@ class Inbox:
             self._judge(peer, append, records)
         if append.hashed_index:
             self._components.hashes.expect(append.hashed_index, append.state_hash)
-        self.freshness.heard(append.commit_index)
+        self._note_committed(append.commit_index, self._components.clocks.true_since_s(peer))
         return None
 
     def _continues(self, peer: str, append: Append) -> bool:
@@ -102,6 +128,8 @@ class Inbox:
         if self._components.guard.counts_ack(ack, self._components.core.term):
             if self._components.core.is_leader:
                 self._components.sender.acknowledged(peer, ack)
+                if not ack.learner:
+                    self._followed_at_s[peer] = self._components.clocks.true_since_s(peer)
         else:
             self._components.core.adopt_term(ack.term)
 
@@ -156,10 +184,14 @@ class Inbox:
         self._components.election.answered(peer, answer)
 
     def _take_clock_request(self, peer: str, request: ClockRequest, _: memoryview) -> None:
+        electorate = self._components.electorate
+        if self._components.core.is_leader and not (peer in electorate.others and electorate.is_majority(2)):
+            unconfirmed_s = min(self._components.now() - self._confirmed_at_s(), UNCONFIRMED_S_MAX)
+            self._components.backlog.tell(peer, ceil(max(unconfirmed_s, 0) * 1000))
         self._components.clocks.asked(peer, request)
 
     def _take_clock_answer(self, peer: str, answer: ClockAnswer, _: memoryview) -> None:
-        self._components.clocks.answered(peer, answer)
+        self._components.clocks.answered(peer, answer, self._components.backlog.unconfirmed_s.pop(peer, 0.0))
         self._components.confirming.answered(peer, answer.asked_ns)
 
     def _take_voters(self, peer: str, told: VotersTold, _: memoryview) -> None:

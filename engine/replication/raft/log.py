@@ -438,7 +438,7 @@ class RaftLog:
         self._role_changes: list[Role] = []
         self._role_listeners: list[Callable[[Role, int], None]] = []
         self._synced_index = 0
-        self._closed = self._built = self._writes_in_turn = self._has_led = False
+        self._closed = self._built = self._writes_in_turn = False
         self._scheduler = Scheduler(self._advance, stop_process, self._now)
         self._freshness = Freshness(self._now)
 
@@ -585,13 +585,9 @@ class RaftLog:
         """See `interface.ReplicatedLog`. Callers come before the log is open."""
         if not self._built:
             return None
-        return max(0.0, self._now() - self._answered_at_s()) if self._core.is_leader else self._freshness.age_s()
-
-    def _answered_at_s(self) -> float:
-        """Return when a quorum answered this leader last: another one may lead since then."""
-        answered_s = sorted(self._core.heard_at_s(peer) or 0.0 for peer in self._electorate.others)
-        needed = (len(answered_s) + 1) // 2
-        return answered_s[-needed] if needed else self._now()
+        if self._core.is_leader:
+            self._inbox.note_leading()
+        return self._freshness.age_s()
 
     def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
         """See `interface.ReplicatedLog`."""
@@ -629,7 +625,8 @@ class RaftLog:
         may_campaign = self._election.before_tick()
         if self._core.is_leader:
             self._sender.before_tick()
-        self._clocks.step()
+            self._inbox.note_leading()
+        self._clocks.step(leads=self._core.is_leader)
         self._backlog.step(self._core.commit_index)
         self._snapshots_out.step(self._wal.log_bytes)
         self._snapshots_in.step()
@@ -723,9 +720,6 @@ class RaftLog:
     def role_changed(self, role: Role) -> None:
         """See `core.CoreOwner`. A leader that is one no longer gives up all that waits: unknown."""
         self._role_changes.append(role)
-        if self._has_led:
-            self._freshness.led(self._answered_at_s())
-        self._has_led = role is Role.LEADER
         if role is not Role.LEADER:
             self._pending.end_barriers(self._confirming.give_up(), None)
             self._pending.give_up()

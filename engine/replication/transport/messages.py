@@ -203,6 +203,8 @@ class Applied(Message, tag=19, forbid_unknown_fields=False):
     grade: Count = 0
     trouble: str = ""
     """Both as `interface.Trouble`."""
+    unconfirmed_ms: Count = 0
+    """Right before a leader's `ClockAnswer`, where the two are no majority: for so long another one may have led."""
 
 
 AnyMessage = (
