@@ -155,7 +155,8 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
     Only where the old folder is gone for good, and the group's other replicas are there. The replica then joins as a
     learner and gets everything from the leader; until it has it all, it neither votes nor counts. A folder that holds
     anything is refused, unless it is what a start left there that ended with DATA_MISSING. Refused, too, where the
-    others say that they could never elect a leader without it. Once the successor has started, the old folder is void.
+    others say that they could never elect a leader without it. The old folder is void once the successor has run
+    beside a leader.
     """
     config_path = _file_meant(folder, config_path)
     config = load_config(config_path)
@@ -205,8 +206,7 @@ def _others(config: ClusterConfig, group: int, replica: str) -> list[ReplicaDesc
 
 
 def _require_electors(group: int, replica: str, others: list[ReplicaDescription]) -> None:
-    """Raise `EngineStopped` where no leader can ever give a successor its data: once it is started, the others take the
-    folder before it no more, which may yet be found."""
+    """Raise `EngineStopped` where no leader can ever give a successor its data."""
     if any(one.role == ReplicaRole.REPLICA_ROLE_LEADER for one in others):
         return
     voters, empty = electors(others)

@@ -5,8 +5,19 @@ import pytest
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.raft.boot import Placement, prepare_replacement
 from engine.replication.raft.identity import IDENTITY_FILE, decode_identity, encode_identity, make_identity
-from engine.replication.transport.messages import Ack, Promote, Refusal, Vote, VoteRequest
-from tests.raft_bench import CLUSTER, FOLDER, GROUP, hello
+from engine.replication.transport.messages import (
+    Ack,
+    AddressesTold,
+    Applied,
+    ClockRequest,
+    PreVote,
+    Promote,
+    Refusal,
+    Vote,
+    VoteRequest,
+    VotersTold,
+)
+from tests.raft_bench import CLUSTER, FOLDER, GROUP, NEW, OLD, hello
 
 
 @pytest.mark.parametrize(
@@ -36,12 +47,45 @@ def test_a_peers_folder_is_remembered_over_a_restart(make_bench):
     assert bench.transport.handshake.judge(hello("b", incarnation=b"w" * 16)).wiped
 
 
-def test_an_operators_replacement_is_accepted_and_the_old_folder_refused(make_bench):
+SUCCESSOR = {"incarnation": b"n" * 16, "replaces": True, "made_at_ns": 2}
+
+
+@pytest.mark.parametrize(
+    ("boot", "is_led", "said"),
+    [
+        (OLD, False, ClockRequest(1)),
+        (NEW, True, ClockRequest(1)),
+        (NEW, False, Applied(1)),
+        (NEW, False, Ack(0, 1, False, True, True)),
+        (NEW, False, PreVote(0, 0, True)),
+        (NEW, False, VoteRequest(5, 10, 4)),
+    ],
+)
+def test_an_operators_replacement_is_accepted_and_the_old_folder_refused(make_bench, boot, is_led, said):
     bench = make_bench()
+    assert bench.transport.handshake.judge(hello("b", boot=boot, **SUCCESSOR)) is None
+    if is_led:
+        bench.append(1, (0, 0), [], peer="c")
+    bench.receive("b", said)
+    bench.voter = False  # nobody greets by itself
+    bench.power_cut()
+    bench.boot()
     judge = bench.transport.handshake.judge
-    assert judge(hello("b", incarnation=b"n" * 16, replaces=True, made_at_ns=2)) is None
     assert judge(hello("b")).wiped
     assert judge(hello("b", incarnation=b"o" * 16, replaces=True, made_at_ns=1)).wiped
+
+
+def test_a_successor_that_no_leader_has_met_does_not_shut_out_the_folder_before_it(make_bench):
+    """That may be the only way back to a majority."""
+    bench = make_bench()
+    judge = bench.transport.handshake.judge
+    assert judge(hello("b", **SUCCESSOR)) is None
+    for said in (ClockRequest(1), VotersTold(0, 0, 0, [], False), AddressesTold([]), Applied(0), PreVote(0, 1, False)):
+        bench.receive("b", said)
+    bench.run(3.0)
+    assert judge(hello("b", blank=False)) is None
+    bench.append(1, (0, 0), [(1, b"one")], commit=1)
+    assert judge(hello("b", blank=False)) is None
 
 
 def test_a_wiped_replica_stops_when_its_peers_know_another_folder(make_bench):

@@ -124,6 +124,9 @@ def test_a_replica_that_lacks_much_gets_no_vote_yet(leader):
     change = leader.log.change_voters(ALL)
     assert change.voters == ("a", "b", "c")
     assert change.waits_for == "d to catch up: it has record 1 of 1"
+    leader.log._sender.connection_changed("d")
+    leader.receive("d", Applied(1))
+    assert leader.log.change_voters(ALL).waits_for.endswith("record 1 of 1"), "what it says counts until its first ack"
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ class VoterChanger:
         """`connected`: peers that are there; `now` is the monotonic clock, in seconds."""
         self._core, self._wal, self._sender, self._electorate = core, wal, sender, electorate
         self._membership, self._hand_over, self._connected, self._now = membership, hand_over, connected, now
-        self._trouble_of = backlog.trouble_of
+        self._backlog, self._trouble_of = backlog, backlog.trouble_of
         self._wanted: tuple[str, ...] = ()
         self._claimed_until_s = 0.0
 
@@ -112,7 +112,7 @@ class VoterChanger:
             return f"{replica} to be started"
         follower, last = self._sender.followers[replica], self._core.commit_index
         if follower.learner or not follower.match_index or follower.match_index + BEHIND_RECORDS_MAX < last:
-            return f"{replica} to catch up: it has record {follower.match_index} of {last}"
+            return f"{replica} to catch up: {self._backlog.progress(replica, follower.match_index, last)}"
         return ""
 
     def _remove(self, wanted: tuple[str, ...], members: tuple[str, ...]) -> str:

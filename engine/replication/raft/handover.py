@@ -122,6 +122,10 @@ class Backlog:
         """Return how far a peer is; None if it does not say."""
         return self._peers.get(peer)
 
+    def progress(self, peer: str, match_index: int, last_index: int) -> str:
+        """Say how far a peer is: until its first ack to this leader it matches nothing, whatever it has."""
+        return f"it has record {match_index or self._peers.get(peer, 0)} of {last_index}"
+
     def can_serve(self, peer: str) -> bool:
         """Whether a peer has applied nearly all, or as much as this replica. One that does not say is trusted."""
         applied = self._peers.get(peer)
@@ -249,7 +253,7 @@ class HandOver:
         if self._backlog.trouble_of(peer).is_full and not self._backlog.trouble.is_full:
             return "have room"
         if last_index - match_index > LACKS_RECORDS_MAX:
-            return f"get the log: it has record {match_index} of {last_index}"
+            return f"get the log: {self._backlog.progress(peer, match_index, last_index)}"
         if not self._backlog.can_serve(peer):
             return f"apply what was logged: it is at record {self._backlog.of(peer)} of {self._core.commit_index}"
         return "be asked again, as it did not take over in time" if self._now() < self._again_at_s else ""

@@ -5,7 +5,8 @@ lacks acknowledged records. So:
 
 * A data folder draws an **incarnation** when it is made. Peers remember it durably with their first greeting and
   refuse another one under the same name, unless its folder was made by the operator's `replace` step
-  (`make_replacement`) and is younger than the one that they know.
+  (`make_replacement`) and is younger than the one that they know. Such a successor is **on trial** while no leader is
+  known and it shows no record: until then it has helped to decide nothing, and the folder before it may come back.
 * A new folder is a **learner**: its acks steer the flow of records but count towards no quorum, and it neither votes
   nor campaigns. It becomes a voter durably in one of two ways. All peers greet it as blank (no term, no record ever):
   then this is the birth of the group, and nothing can be forgotten. Or a leader promotes it: the leader has committed a
@@ -143,6 +144,8 @@ class Membership:
         self._boots: dict[str, bytes] = {}
         """Of peers' last greetings: it says what they know."""
         self._blank_peers: set[str] = set()
+        self.on_trial: dict[str, Hello] = {}
+        """Successors that are let in, and not remembered yet."""
         if len(self._members) == 1 and not identity.voter:
             self._become_voter()
 
@@ -192,7 +195,7 @@ class Membership:
         )
 
     def judge(self, hello: Hello) -> Refusal | None:
-        """See `transport.Handshake`. An accepted peer's folder is remembered before this returns."""
+        """See `transport.Handshake`. An accepted peer's folder is remembered before this returns, or on trial."""
         reason = self._stranger(hello)
         if reason is not None:
             return Refusal(reason[:HELLO_TEXT_MAX], hello.incarnation, wiped=False)
@@ -200,12 +203,21 @@ class Membership:
         if known is not None and known.incarnation != hello.incarnation:
             if not hello.replaces or hello.made_at_ns <= known.made_at_ns:
                 return Refusal(_another_folder(hello)[:HELLO_TEXT_MAX], hello.incarnation, wiped=True)
-            known = None
+            self.on_trial[hello.replica] = hello
+        else:
+            self.on_trial.pop(hello.replica, None)
         if known is None:
             self._remember(hello)
         self._note_blank(hello)
         self._boots[hello.replica] = hello.boot
+        if not self.tells_applied(hello.replica):
+            self.end_trial(hello.replica)
         return None
+
+    def end_trial(self, peer: str) -> None:
+        """If the peer is a successor on trial, remember it durably: the folder before it is refused from now on."""
+        if (hello := self.on_trial.pop(peer, None)) is not None:
+            self._remember(hello)
 
     def refused(self, peer: str, refusal: Refusal) -> None:
         """A peer knows another folder under our name: ours was wiped, or another has replaced it."""

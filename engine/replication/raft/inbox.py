@@ -32,6 +32,15 @@ UNCONFIRMED_S_MAX: Final = 1e9
 """What a leader says that no majority has confirmed yet."""
 
 
+def _shows_nothing(message: AnyMessage) -> bool:
+    """Whether this is what a replica says that has no record and no vote."""
+    if isinstance(message, Applied):
+        return not message.log_index
+    if isinstance(message, PreVote):
+        return not message.granted
+    return isinstance(message, ClockRequest | ClockAnswer | VotersTold | AddressesTold)
+
+
 class Inbox:
     """One per replica."""
 
@@ -62,6 +71,8 @@ class Inbox:
 
     def take(self, peer: str, message: AnyMessage, payload: memoryview) -> None:
         """Raises `FrameRefused` for a damaged payload, `EngineStopped` where the group has gone wrong."""
+        if peer in self._components.membership.on_trial:
+            self._judge_successor(peer, message)
         taker = self._takers.get(type(message))
         if taker is not None:
             taker(peer, message, payload)
@@ -90,6 +101,11 @@ class Inbox:
             held = min(commit_index, wal.last_index)
             if held >= wal.base_index and wal.term_at(held) == self._components.core.term:
                 self.freshness.heard(commit_index, at_s)
+
+    def _judge_successor(self, peer: str, message: AnyMessage) -> None:
+        """Before anything that it says can count: it asks for clocks every second."""
+        if self._components.core.leader is not None or not _shows_nothing(message):
+            self._components.membership.end_trial(peer)
 
     def _take_append(self, peer: str, append: Append, payload: memoryview) -> None:
         if append.term < self._components.core.term:
