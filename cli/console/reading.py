@@ -247,7 +247,9 @@ class Reading:
             each = [_Questions(self._pool, one, visitor) for one in leaders]
             referring = _referring(each, wanted.references, STALE)
         stored = [one for answer in transfers for one in ask.stored(answer())]
-        told = [*(one for answer in accounts for one in ask.known(answer())), *ask.known(named())]
+        told = [one for answer in accounts for one in ask.known(answer())]
+        # A group of a version without names passes over the one that is sought.
+        told += [one for one in ask.known(named()) if one.state.account.name]
         known = {one.state.account.id: one for one in told}
         return Found(stored, list(known.values()), *referring, ask.is_partial)
 

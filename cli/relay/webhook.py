@@ -27,6 +27,7 @@ SECRET_BYTES: Final = 32
 WRITTEN_S_MAX: Final = 1.0
 GONE: Final = 410
 """By which a receiver says that it wants nothing more."""
+TOO_LARGE: Final = 413
 RETRY_S_MAX: Final = 3600.0
 """Of what a receiver asks for."""
 AWAY: Final = frozenset({408, 429, 502, 503, 504})
@@ -91,6 +92,9 @@ class Receiver:
             raise EngineStopped(ExitCode.REFUSED, f"{words}, and this one is still to be taken")
         if status in AWAY:
             raise SinkAway(f"{self.url} is away or busy: it answered {status}", retry_after_s)
+        if status == TOO_LARGE:  # an event cannot be cut
+            advice = f"raise its limit, or its proxy's, above {len(body)} bytes"
+            raise Refused(f"{self.url} answered {status} ({advice})", retry_after_s)
         if not 200 <= status < 300:
             raise Refused(f"{self.url} answered {status}", retry_after_s)
 

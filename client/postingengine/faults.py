@@ -243,6 +243,12 @@ def told_by(status: Status) -> Told:
 
 
 _OLDER: Final = "the server is of an older version, which lacks this call: upgrade it"
+_HTTP_413: Final = "Received http2 header with status: 413"
+TOO_LARGE: Final = Told(
+    grpc.StatusCode.FAILED_PRECONDITION,
+    "a proxy takes no request of this size (HTTP 413): send smaller batches, or raise its limit",
+    "TOO_LARGE_FOR_PROXY",
+)
 
 
 def told_by_error(error: grpc.aio.AioRpcError) -> Told:
@@ -256,6 +262,8 @@ def told_by_error(error: grpc.aio.AioRpcError) -> Told:
         told = told_by(Status.FromString(details))
     elif error.code() is grpc.StatusCode.UNIMPLEMENTED:
         told = told._replace(message=_OLDER)
+    elif _HTTP_413 in said:
+        return TOO_LARGE
     pushback = metadata.get(PUSHBACK_KEY)
     if isinstance(pushback, str) and pushback.isdecimal():
         told = told._replace(retry_after_s=int(pushback) / 1000)

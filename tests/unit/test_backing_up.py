@@ -4,7 +4,7 @@ import asyncio
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, nullcontext
-from itertools import islice
+from itertools import chain, islice, repeat
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -294,6 +294,23 @@ async def test_a_group_that_cannot_get_the_accounts_that_a_lost_majority_gave_it
             copied = await Copier(cluster, lambda: cluster, 0.1).copy(writer)
         assert set(copied.without_leader) == {0, 2}
         assert [(one.group, one.log_index) for one in copied.manifest.groups] == [(0, 10), (1, other.applied_index)]
+
+
+def test_a_backup_that_starts_with_its_cluster_waits_until_that_knows_its_groups(
+    replicas: dict[str, Replica],
+    machine_at: Callable[[int], StateMachine],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    begins = DescribeClusterResponse(cluster_id=CLUSTER, groups=[GroupDescription(group=0)])
+    told = chain([begins] * 3, repeat(described("a:1")))
+    monkeypatch.setattr(
+        backup, "cluster_reader", lambda *_: nullcontext(SimpleNamespace(description=next(told), elsewhere=()))
+    )
+    monkeypatch.setattr(backup, "JUST_STARTED_S", 0)
+    replicas["a:1"] = Replica(machine_at(10), 10, leads=True)
+    assert CliRunner().invoke(posting_engine, ["backup", str(tmp_path / "archive"), "--server", "a:1"]).exit_code == 0
+    assert [one.log_index for one in read_manifest(tmp_path / "archive").groups] == [10]
 
 
 def test_a_backup_begun_in_plain_text_shows_a_certificate_once_its_cluster_wants_one(

@@ -353,3 +353,30 @@ async def test_reads_wait_in_the_client_where_posts_pass_them_and_who_gets_no_tu
         assert (await client.post(A, B, 1, ledger=1)).posted
         may_end.set()
         assert await first == await second
+
+
+class BehindAProxy(FakePosting):
+    """Takes three transfers in a call at most, and refuses more in the words that gRPC has for nginx's answer."""
+
+    async def PostTransfers(self, request: Any, context: Any) -> Any:  # noqa: N802 - the contract names it
+        if len(request.packed) > 3 * 128:
+            self.attempts.append(request.attempt)
+            await context.abort(grpc.StatusCode.UNKNOWN, "Received http2 header with status: 413")
+        return await super().PostTransfers(request, context)
+
+
+async def test_posts_that_are_too_many_for_a_proxy_go_in_smaller_calls_and_chains_whole() -> None:
+    fake, legs = BehindAProxy(), [Transfer(A, B, 5, ledger=1, id=new_id().bytes) for _ in range(7)]
+    async with serving(fake) as address, AsyncClient(address, timeout_s=2) as client:
+        await asyncio.gather(client.post_chain(legs[:3]), *map(client.post_transfer, legs[3:]))
+    assert sorted(id for ids in ids_of(fake) for id in ids) == [one.id for one in legs]
+    assert [one.id for one in legs[:3]] in ids_of(fake)
+
+
+@pytest.mark.parametrize("method", ["post_batch", "post_chain"])
+async def test_what_a_caller_made_too_large_for_a_proxy_is_sent_once_and_told_so(method: str) -> None:
+    fake = BehindAProxy()
+    async with serving(fake) as address, AsyncClient(address, timeout_s=2) as client:
+        with pytest.raises(ClientFault, match="send smaller batches, or raise its limit; the outcome is unknown"):
+            await getattr(client, method)([Transfer(A, B, 5, ledger=1) for _ in range(4)])
+    assert fake.attempts == [1]

@@ -1,15 +1,23 @@
 """`day close --auto` goes on until it is stopped: only what needs an operator ends it."""
 
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 from google.protobuf.message import Message
 
 from cli.cluster_reader import ClusterReader
 from cli.day import day
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, fate_unknown, overloaded, refused
-from postingengine.v1.admin_service_pb2 import BusinessDay, BusinessDays, CloseDayResponse, ReadDaysResponse
+from postingengine.v1.admin_service_pb2 import (
+    BusinessCalendar,
+    BusinessDay,
+    BusinessDays,
+    CloseDayResponse,
+    ReadDaysResponse,
+)
 
 BEFORE, OVER = BusinessDay(date="2026-01-01", cut=5), BusinessDay(date="2026-01-02", cut=9)
 EARLY = refused(Reason.DAY_NOT_NEXT, "2026-01-02 goes on until 12:00: close it then")
@@ -51,3 +59,18 @@ def test_what_needs_an_operator_ends_it(fault: Fault, closed: BusinessDay) -> No
     cluster, _ = closing(fault, closed)
     with pytest.raises(EngineStopped, match=fault.message):
         day.close_next(cluster, "me", as_json=False)
+
+
+@pytest.mark.parametrize(("options", "changes"), [([], False), (["--zone", "UTC"], True), (["--weekend", ""], True)])
+def test_a_calendar_that_some_groups_have_already_is_sent_again_to_all(
+    options: list[str], changes: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    days, asked = BusinessDays(calendar=BusinessCalendar(time_zone="UTC", ends=1440), next=OVER), list[str]()
+
+    def ask(rpc: str, _: Message) -> Any:
+        asked.append(rpc)
+        return ReadDaysResponse(days=days)
+
+    monkeypatch.setattr("cli.options.cluster_reader", lambda *_: nullcontext(ClusterReader(ask, 1.0)))
+    assert CliRunner().invoke(day.calendar, [*options, "--server", "127.0.0.1:1"]).exit_code == 0
+    assert ("ChangeCalendar" in asked) == changes

@@ -134,6 +134,16 @@ async def test_who_was_not_served_is_paid_by_the_file_of_those_with_the_same_opt
         options = ("--from", id_text(employer), "--day", str(datetime.now(UTC).date()), "--decimal", ",")
         with pytest.raises(EngineStopped, match="1 of 2 could not be served"):
             await said(cluster, "payroll", str(listed), *options, "--unserved", str(left))
+        with pytest.raises(SystemExit):
+            await said(
+                cluster,
+                "payroll",
+                str(listed),
+                *options,
+                "--unserved",
+                str(tmp_path / ".." / tmp_path.name / "pay.csv"),
+            )
+        assert id_text(ann) in listed.read_text(), "the list is not overwritten"
         await cluster.node.make_accounts(ben)
         charge = cluster.pay(ben, cluster.accounts(0, 3)[2], 1)
         await cluster.post(charge)

@@ -407,3 +407,12 @@ def test_how_long_to_leave_it_alone_may_be_a_date() -> None:
     said = {"120": 120, "Tue, 22 Dec 2026 16:00:30 GMT": 30, "Tue, 22 Dec 2020 16:00:30 GMT": 0, "soon": 0, "": 0}
     assert {one: webhook.seconds_in(one, now) for one in said} == said
     assert webhook.seconds_in("9" * 30, now) == webhook.RETRY_S_MAX
+
+
+def test_a_receiver_that_takes_no_event_of_a_size_is_said_to_need_a_higher_limit(
+    receiver: Receiver, tmp_path: Path
+) -> None:
+    receiver.answer = lambda event: 413
+    sender = webhook.Receiver(receiver.url, webhook.secret_in(receiver.secret)[0])
+    with closing(sender), pytest.raises(Refused, match=r"413 \(raise its limit, or its proxy's, above 12 bytes"):
+        sender.send("id", b'{"id": "id"}')

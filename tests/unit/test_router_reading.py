@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -144,3 +145,13 @@ async def test_a_statement_that_was_begun_before_its_account_was_split_has_to_be
     with pytest.raises(CallFailed) as failed:
         await SplitReading(cast(Any, None), lambda: [0, 1]).entries(request, cast(Any, None))
     assert failed.value.fault.reason == Reason.PAGE_TOKEN_INVALID
+
+
+async def test_more_transfers_than_a_group_takes_are_asked_of_none() -> None:
+    directory = SimpleNamespace(placement=placed(SlotRange(0, 0, 4095)), client=None, replicas=None)
+    reading = Reading(cast(Any, directory), LimitsConfig(), cast(Any, None))
+    reading.asker = Mock()  # type: ignore[method-assign]
+    with pytest.raises(CallFailed) as failed:
+        await reading.get_transfers(GetTransfersRequest(ids=HOT * 8191).SerializeToString(), cast(Any, None))
+    assert failed.value.fault.reason == Reason.BATCH_TOO_LARGE
+    reading.asker.return_value.assert_not_called()

@@ -89,6 +89,16 @@ class Batch:
         rest.extend(self, self.waiting_rows())
         return rest
 
+    def halves(self) -> "list[Batch]":
+        """Return two batches of half the chains each; none if this is one chain."""
+        chains = list(self.chains(range(len(self))))
+        if len(chains) == 1:
+            return []
+        first, second, cut = Batch(), Batch(), chains[len(chains) // 2].start
+        first.extend(self, range(cut))
+        second.extend(self, range(cut, len(self)))
+        return [first, second]
+
     def waiting_rows(self) -> list[int]:
         """Return the rows of all chains that somebody waits for."""
         chains = self.chains(range(len(self)))

@@ -14,7 +14,7 @@ from typing import Final
 
 import grpc
 
-from postingengine.faults import NotAdmitted, Told, Unavailable, told_by
+from postingengine.faults import TOO_LARGE, NotAdmitted, Told, Unavailable, told_by
 from postingengine.results import PACKED_RESULT, require_answers, result_of
 from postingengine.sending.batch import Batch, Waiter
 from postingengine.sending.endpoints import Endpoint, Endpoints
@@ -298,6 +298,9 @@ class Coalescer:
         """The whole call failed: the same rows again, elsewhere or later."""
         batch.told = told
         batch.may_be_logged |= told.may_be_logged
+        if told == TOO_LARGE and (halves := batch.halves()):  # no caller chose its size
+            self._ready.extendleft(reversed(halves))
+            return
         if not told.is_transient:
             for row in range(len(batch)):
                 batch.fail(row, told, outcome_unknown=batch.may_be_logged)

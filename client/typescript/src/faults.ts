@@ -93,11 +93,24 @@ export function toldBy(one: StatusMessage): Told {
 /** What grpc-js says where there was no connection to send a call by. */
 const UNCONNECTED = /^(No connection established|Name resolution failed)/;
 
+const HTTP_413 = "Received HTTP status code 413";
+const TOO_LARGE: Told = {
+  code: status.FAILED_PRECONDITION,
+  message: "a proxy takes no request of this size (HTTP 413): send smaller batches, or raise its limit",
+  reason: "TOO_LARGE_FOR_PROXY",
+  mayBeLogged: true,
+  isTransient: false,
+  retryAfterMs: undefined,
+};
+
 /** Reads the status of a failed call. `isConnected`: whether there is a connection, by which a proxy may say anything. */
 export function toldByError(error: ServiceError, isConnected = true): Told {
   const [packed] = error.metadata.get("grpc-status-details-bin");
   if (packed instanceof Buffer) {
     return toldBy(decode<StatusMessage>("google.rpc.Status", packed));
+  }
+  if (error.details === HTTP_413) {
+    return TOO_LARGE;
   }
   const told = toldBy({ code: error.code, message: error.details, details: [] });
   if (!UNCONNECTED.test(error.details) || isConnected) {

@@ -1,6 +1,9 @@
 // Against a running cluster, see engine.ts.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http2";
+import type { AddressInfo } from "node:net";
 import { mock, test } from "node:test";
 import { setTimeout as pause } from "node:timers/promises";
 
@@ -469,4 +472,50 @@ test("a newer engine's outcomes are values too, and what an answer lacks is aske
   const told = await caller.postAll([payment, payment]);
   assert.deepEqual(told.map((one) => !(one instanceof Fault) && [one.outcome, one.posted]), [["999", false], ["POSTED", true]]);
   caller.close();
+});
+
+test("an attempt that ran out of time is followed by a longer one", async (context) => {
+  const now = performance.now.bind(performance);
+  let passedMs = 0;
+  context.mock.method(performance, "now", () => now() + passedMs);
+  const givenS: number[] = [];
+  const port = await serve("PostTransfers", (call, answer) => {
+    givenS.push(Math.ceil((Number(call.getDeadline()) - Date.now()) / 3000 - 0.1) * 3);
+    if (givenS.length === 3) {
+      return answer!(null, encode("postingengine.v1.PostTransfersResponse", { results: [{ outcome: "OUTCOME_POSTED" }] }));
+    }
+    passedMs += givenS.at(-1)! * 1000;
+    answer!({ code: 4, details: "too late", metadata: new Metadata() });
+  });
+  const caller = new PostingClient(`127.0.0.1:${port}`, { timeoutMs: 60_000 });
+  await caller.post({ debit: newId(), credit: newId(), amount: 1n, ledger: 1 });
+  caller.close();
+  assert.deepEqual(givenS, [3, 6, 12]);
+});
+
+test("a group that knows no names lists no strangers in a search by name", async () => {
+  const [sums, found] = [{ debitsPosted: {}, creditsPosted: {}, debitsReserved: {}, creditsReserved: {} }, [] as unknown[]];
+  const listed = ["", "alice"].map((name) => ({ state: { account: { id: Buffer.alloc(16, 1), name }, balances: sums } }));
+  const page = encode("postingengine.v1.ListAccountsResponse", { accounts: listed });
+  const older = new PostingClient(`127.0.0.1:${await serve("ListAccounts", (_, answer) => answer!(null, page))}`);
+  for (const search of [{ name: "alice" }, { ledger: 1 }]) {
+    for await (const [, , account] of older.findAccounts(search)) {
+      found.push(account.name);
+    }
+  }
+  older.close();
+  assert.deepEqual(found, ["alice", undefined, "alice"]);
+});
+
+test("what is too large for a proxy is sent once, and told so", async (context) => {
+  let asked = 0;
+  const proxy = createServer().on("stream", (stream) => {
+    asked++;
+    stream.respond({ ":status": 413 }, { endStream: true });
+  });
+  await once(proxy.listen(0, "127.0.0.1"), "listening");
+  const caller = new PostingClient(`127.0.0.1:${(proxy.address() as AddressInfo).port}`, { timeoutMs: 2000 });
+  context.after(() => (caller.close(), proxy.close()));
+  await assert.rejects(caller.post({ debit: newId(), credit: newId(), amount: 1n, ledger: 1 }), /send smaller batches/);
+  assert.equal(asked, 1);
 });

@@ -191,6 +191,29 @@ test("whoever lost a subscription stands by, and goes on where that is left", { 
   assert.deepEqual(kept.at(-1)!.action, "SUBSCRIPTION_ACTION_LEAVE");
 });
 
+test("a group that a subscription has no place in tells what came since the others did", { timeout: 30_000 }, async () => {
+  const kept = { group: 3, position: "8", time: "9000000" };
+  const [now, then] = [{ group: 4, position: "6", time: "20000000" }, { group: 4, position: "2", time: "9000000" }];
+  const asked: { begin: PlaceMessage[]; fromTime?: string }[] = [];
+  const place = encode("postingengine.v1.KeepPlaceResponse", { places: [kept] });
+  const port = await serve(
+    "Subscribe",
+    (call) => {
+      const one = decode<(typeof asked)[0]>("postingengine.v1.SubscribeRequest", call.request);
+      asked.push(one);
+      const next = one.begin.length === 2 ? one.begin : [kept, one.fromTime === kept.time ? then : now];
+      [{ next }, eventAt(9n)].forEach((answer) => call.write(encode("postingengine.v1.SubscribeResponse", answer)));
+    },
+    { KeepPlace: (_, answer) => answer!(null, place) },
+  );
+  const caller = new PostingClient(`127.0.0.1:${port}`);
+  const events = caller.events({ subscription: "books" });
+  await events.next();
+  await events.return();
+  caller.close();
+  assert.deepEqual(asked.at(-1)!.begin, [kept, then]);
+});
+
 test("transfers come with what both accounts held after each, if that is asked for", { timeout: 30_000 }, async () => {
   const { alice, pay } = await paid(70); // more than wait for each other
   const back = { debit: alice, credit: newId(), amount: 1n, ledger: 1 };

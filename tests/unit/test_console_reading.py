@@ -1,11 +1,17 @@
-"""The newest lines of a statement are found, however many are before them, by servers that list the oldest first."""
+"""What the console reads: a statement's newest lines of servers that list the oldest first, and accounts by name."""
 
 from collections.abc import Callable
+from contextlib import closing
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
-from cli.console.reading import LINES_MAX, LINES_MIN, last_lines
+from cli.console.reading import LINES_MAX, LINES_MIN, Reading, Wanted, last_lines
 from cli.values import NS_PER_S
+from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState
+from postingengine.v1.finding_pb2 import ListAccountsResponse
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
 from postingengine.v1.statement_pb2 import Entry
 
@@ -57,3 +63,17 @@ def test_few_lines_are_all() -> None:
 def test_lines_of_which_the_newest_are_not_known_are_not_shown(answers: int) -> None:
     crowded = Statement([NOW_NS - 1] * 3000, answers)
     assert last_lines(crowded, b"a", NOW_NS, None) == ([], False)
+
+
+def test_a_group_that_knows_no_names_lists_no_strangers_in_a_search_by_name() -> None:
+    def ask(rpc: str, request: Any) -> Any:
+        if rpc != "ListAccounts" or not request.name:
+            return SimpleNamespace(accounts=[], transfers=[])
+        listed = [Account(id=b"of an older group"), Account(id=b"hers", name="alice")]
+        return ListAccountsResponse(accounts=[AccountAnswer(state=AccountState(account=one)) for one in listed])
+
+    rpcs = SimpleNamespace(ListAccounts="ListAccounts", ListTransfers="ListTransfers")
+    server = cast(Any, SimpleNamespace(ask=ask, posting=rpcs))
+    with closing(Reading()) as reading:
+        found = reading.found(Mock(), server, (), Wanted.read("text:alice"), None)
+    assert [one.state.account.id for one in found.accounts] == [b"hers"]
