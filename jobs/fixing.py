@@ -6,7 +6,7 @@ starts the job from another machine finds it.
 
 import hashlib
 from collections.abc import Iterable
-from datetime import date, timedelta
+from datetime import date
 from typing import Final
 
 from jobs.transfers import READ_AT_ONCE, Ids, Job
@@ -25,10 +25,9 @@ AGREED: Final = "interest of "
 
 LIST: Final = "list"
 AGAIN: Final = "again"
-"""What the notes of a job are about: the second one is there once it was started again."""
+ENDED: Final = "ended"
+"""What the notes of a job are about: its first start, a second one, and that a payroll has served everybody."""
 
-STOPPED_DAYS_MAX: Final = 3
-"""So long before a job's day one is looked for that was stopped."""
 AWAY_DAYS_MAX: Final = 31
 """So long before its day, or after it, a job begins without a question."""
 
@@ -60,24 +59,9 @@ async def is_begun(client: AsyncClient, job: Job) -> bool:
     return (await client.accounts([job.key(LIST)]))[0] is not None
 
 
-async def stopped_before(client: AsyncClient, job: Job, told: str, accounts: Ids) -> tuple[Job, int] | None:
-    """Return a job of the same list that was begun on one of the days before and not ended, with how many transfers of
-    it are on record; None if there is none, or this one was begun.
-
-    Whoever takes the day from the clock, and goes on behind midnight, would pay those again. told: as for `fix`.
-    """
-    jobs = [job._replace(day=job.day - timedelta(days=days)) for days in range(STOPPED_DAYS_MAX + 1)]
-    own, *notes = await client.accounts([one.key(LIST) for one in jobs])
-    for one, note in zip(jobs[1:], notes, strict=True):
-        if own is not None or note is None or f": {told}, list " not in note.description:
-            continue
-        ids, known = [id.tobytes() for id in one.ids(accounts)], 0
-        for start in range(0, len(ids), READ_AT_ONCE):
-            found = await client.transfers(ids[start : start + READ_AT_ONCE])
-            known += sum(transfer is not None for transfer in found)
-        if 0 < known < len(ids):
-            return one, known
-    return None
+async def end(client: AsyncClient, job: Job) -> None:
+    """Keep that a job has served everybody."""
+    await _note(client, job, ENDED, f"{job} has ended")
 
 
 async def require_refused(client: AsyncClient, job: Job, transfers: Ids, accounts: Ids) -> None:
@@ -109,7 +93,8 @@ async def fix(client: AsyncClient, job: Job, told: str, digest: str) -> bool:
         if not known.endswith(digest):  # else it is the same, told by a ledger's other name
             words = f"it was started as {known!r}, and this is {described!r}"
             how = "go on with the list of then; under a --name of its own all of this one is posted on top of that"
-            raise Refused(f"{words}; nothing was posted: {how}")
+            corrected = ", and with --corrected only what that has not paid" if job.kind == "payroll" else ""
+            raise Refused(f"{words}; nothing was posted: {how}{corrected}")
     await _note(client, job, AGAIN, f"{job} was started again")
     return False
 

@@ -64,6 +64,10 @@ class Job(NamedTuple):
         words = "\0".join([self.kind, self.day.isoformat(), str(self.ledger), self.name, what])
         return custom(hashlib.sha256(_JOB + words.encode()).digest())
 
+    def mask(self, nth: int) -> bytes:
+        """Return what lies over an account's id in that of its nth transfer, from 0 on."""
+        return self.key(f"transfer {nth}")
+
     def ids(self, accounts: Ids) -> Ids:
         """Return the id of each account's transfer. Where an account is there several times, its place among these
         counts: the same list gives the same ids.
@@ -71,7 +75,7 @@ class Job(NamedTuple):
         The account's own id with a mask over it: no two accounts share one.
         """
         nth = _nth(accounts)
-        masks = as_ids(self.key(f"transfer {number}") for number in range(int(nth.max(initial=0)) + 1))
+        masks = as_ids(self.mask(number) for number in range(int(nth.max(initial=0)) + 1))
         return accounts ^ masks[nth]
 
 

@@ -127,16 +127,20 @@ def joined(*parts: str | int) -> str:
     return ", ".join(str(one) for one in parts if one)
 
 
+def day_fault(server: Server, job: Job) -> str:
+    """Say why nobody begins to pay on a job's day unless that is meant; nothing if it is as good as any."""
+    days = server.ask(server.admin.ReadDays, ReadDaysRequest()).days
+    closed = max((date.fromisoformat(one.date) for one in days.closed), default=date.min)
+    return wrong_day(job.day, closed, datetime.now(UTC).date())
+
+
 def require_day(server: Server, job: Job) -> None:
     """Refuse to begin a job whose payments would be dated in a closed day, or far away; raises `EngineStopped`. Say so
     where the day is past, and nobody closed it.
 
     What was begun before may go on.
     """
-    days = server.ask(server.admin.ReadDays, ReadDaysRequest()).days
-    closed = [date.fromisoformat(one.date) for one in days.closed]
-    today = datetime.now(UTC).date()
-    wrong = wrong_day(job.day, max(closed, default=date.min), today)
+    wrong, today = day_fault(server, job), datetime.now(UTC).date()
     if (not wrong and job.day >= today) or with_client(server, lambda client: is_begun(client, job)):
         return
     if wrong:

@@ -1,6 +1,8 @@
 """`posting-engine job run payroll`: one account pays many, as a file says."""
 
-from collections.abc import Callable
+import shlex
+from collections.abc import Callable, Sequence
+from contextlib import aclosing
 from datetime import date
 from pathlib import Path
 from typing import Any
@@ -9,21 +11,33 @@ import click
 
 from cli.books.accounts import ledger_of
 from cli.books.post import CODE_MAX
-from cli.jobs.paying import Chosen, Fixed, List, name_option, one_sentence, paying, require_day, run_list, with_client
+from cli.jobs.paying import (
+    Chosen,
+    Fixed,
+    List,
+    day_fault,
+    name_option,
+    one_sentence,
+    paying,
+    require_day,
+    run_list,
+    with_client,
+)
 from cli.options import ID, DateType, with_router
 from cli.server import Server
 from cli.texts import description_option
-from cli.values import amount_text, parse_id
-from engine.exit_codes import EngineStopped, ExitCode
+from cli.values import amount_text, id_text, parse_id
 from engine.settings.days import FIRST, LAST
 from engine.shown import as_text
-from jobs.fixing import require_refused, stopped_before
+from jobs.fixing import LIST, end, is_begun, require_refused
 from jobs.payroll import Payroll, read_payroll
-from jobs.transfers import Ids, Job
+from jobs.transfers import Job
+from jobs.unfinished import Payment, Record, begun_as, continued, record_of, told_of, unfinished
 from matching.decoding import text_of
 from matching.given import NotRead, read_given, require_short
 from matching.lines import Refused, Wanted
 from matching.numbers import SIGNS
+from postingengine import AsyncClient
 
 
 class PayDayType(DateType):
@@ -47,8 +61,10 @@ class PayDayType(DateType):
 @click.option("--decimal", type=click.Choice(SIGNS), help="What precedes decimals, where the file is unclear.")
 @click.option("--encoding", help="Of a file that is not UTF-8, such as cp1252.")
 @click.option("--repeated", is_flag=True, help="Pay also lines with the account, amount and reference of another one.")
+@click.option("--late", is_flag=True, help="Begin although --day is closed, or far away.")
+@click.option("--corrected", is_flag=True, help="FILE replaces the list that was begun: pay whom that has not paid.")
 @click.option(
-    "--late", is_flag=True, help="Begin although --day is closed, or far away, or an earlier day's was stopped."
+    "--anyway", is_flag=True, help="Begin although a payroll that is not finished has paid some of its lines."
 )
 @paying
 @with_router
@@ -64,6 +80,8 @@ def command(
     encoding: str | None,
     repeated: bool,
     late: bool,
+    corrected: bool,
+    anyway: bool,
     chosen: Chosen,
 ) -> None:
     """Pay everybody in FILE, a CSV file with the columns account and amount, and, if you like, reference, description
@@ -74,7 +92,8 @@ def command(
 
     A line that cannot be read refuses the whole file, as does one that stands twice. Stopped anywhere and started
     again, it pays everybody once. The list is fixed at the first start: another one of the same --day needs a --name.
-    What was begun goes on after its day was closed.
+    What was begun goes on after its day was closed. Until it is finished, a list of the same payer that has lines which
+    it paid is refused under any other day and name.
 
     Whom it could not serve is listed. Mend their accounts and run the same again; or write them to a file with
     --unserved, mend that, and run it with the same options.
@@ -95,26 +114,58 @@ def command(
         click.echo(as_text(f"{file}: line {found.total} is the total of the others, and is not paid"), err=True)
     job = Job("payroll", day, ledger, name)
     total = f"{amount_text(sum(found.amounts), server.scale(ledger))} {server.code(ledger)}"
-    told = f"{len(found.lines)} payments of {total}"
+    lines = [(account.tobytes(), amount) for account, amount in zip(found.accounts, found.amounts, strict=True)]
+    wanted = List(found.rows(job, payer, code), found.accounts, found.told, found.texts, found.spelled)
+    fixed = None
     if (refused := found.refused) is not None:
         with_client(server, lambda client: require_refused(client, job, refused, found.accounts))
+    elif corrected:
+        record = with_client(server, lambda client: _record(client, job, payer, len(lines)))
+        for account, amount in continued(job, wanted.rows, lines, record):
+            paid = f"{id_text(account)} was paid {amount_text(amount, server.scale(ledger))} {server.code(ledger)}"
+            click.echo(as_text(f"{paid}, which no line says now: reverse that, or post the difference"), err=True)
+    else:
+        fixed = Fixed(told_of(len(lines), total, payer), [wanted.rows.tobytes(), *found.texts])
+        if not anyway:
+            is_told = late and not day_fault(server, job)
+            with_client(server, lambda client: _require_finished(client, job, payer, lines, but_earlier=is_told))
     if not late:
         require_day(server, job)
-        if found.refused is None:
-            _require_none_stopped(server, job, told, found.accounts)
-    wanted = List(found.rows(job, payer, code), found.accounts, found.told, found.texts, found.spelled)
-    fixed = Fixed(told, [wanted.rows.tobytes(), *found.texts])
-    run_list(server, job, wanted, chosen, fixed if found.refused is None else None)
+    run_list(server, job, wanted, chosen, fixed)
+    if refused is None:
+        with_client(server, lambda client: end(client, job))
 
 
-def _require_none_stopped(server: Server, job: Job, told: str, accounts: Ids) -> None:
-    """Refuse to begin a list that was stopped half-way under an earlier day; raises `EngineStopped`."""
-    found = with_client(server, lambda client: stopped_before(client, job, told, accounts))
-    if found is not None:
-        before, known = found
-        words = f"the {before} has the same {told}, and was stopped when {known} were posted"
-        how = f"go on with it by --day {before.day}, or add --late if these are others"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}; nothing was posted: {how}")
+async def _require_finished(
+    client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment], *, but_earlier: bool
+) -> None:
+    """Refuse to begin a list of which a payroll that is not finished has paid lines; raises `Refused`.
+
+    but_earlier: not for one of its name and an earlier day, which --late says where the day needs none.
+    """
+    if await is_begun(client, job):
+        return
+    async with aclosing(unfinished(client, job, payer, lines)) as found:
+        async for other, record in found:
+            if but_earlier and other.job.name == job.name and other.job.day < job.day:
+                continue
+            ended = f"could not serve {len(record.refused)}" if record.refused else "was stopped"
+            words = f"the {other.job} has lines of this list, and {ended} when {len(record.paid)} were posted"
+            named = f" --name {shlex.quote(other.job.name)}" if other.job.name else " without --name" * bool(job.name)
+            how = f"go on with it by --day {other.job.day}{named} (and --corrected, if the file was changed)"
+            raise Refused(f"{words}; nothing was posted: {how}, or add --anyway if they are to be paid again")
+
+
+async def _record(client: AsyncClient, job: Job, payer: bytes, lines: int) -> Record:
+    """Return what a payroll has done whose list is replaced; raises `Refused` unless this payer began it."""
+    (note,) = await client.accounts([job.key(LIST)])
+    begun = note and begun_as(job, note)
+    if not begun:
+        raise Refused(f"the {job} was not begun, and nothing was posted: give --day and --name of the one that was")
+    record = await record_of(client, job, payer, begun.payments + lines)
+    if not (begun.is_by(payer) and (begun.payer or record.paid or record.refused)):
+        raise Refused(f"the {job} was not begun from this account, and nothing was posted: correct --from")
+    return record
 
 
 def _read(file: Path, encoding: str | None, read: Callable[[str], Payroll]) -> Payroll:

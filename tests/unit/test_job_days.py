@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from cli.jobs import paying, payroll
 from cli.main import posting_engine
 from cli.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
@@ -89,40 +90,117 @@ async def test_a_run_knows_for_its_own_what_it_paid_although_the_answer_was_lost
         assert "0 paid, 2 paid before\n" in await said(cluster, *payroll)
 
 
-async def test_a_payroll_that_was_stopped_before_midnight_is_not_begun_anew_behind_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    today = datetime.now(UTC).date()
-    async with running(two_groups(tmp_path)) as cluster:
-        (employer, *people) = cluster.accounts(0, 4)
-        await cluster.node.make_accounts(employer, *people)
-        (tmp_path / "pay.csv").write_text("\n".join(["account,amount", *(f"{id_text(one)},5.00" for one in people)]))
+class Payer:
+    """An employer with three people, in two groups."""
 
-        def pay(day: date, *more: str) -> Coroutine[Any, Any, str]:
-            return said(
-                cluster, "payroll", str(tmp_path / "pay.csv"), "--from", id_text(employer), "--day", str(day), *more
-            )
+    def __init__(self, cluster: Running, folder: Path) -> None:
+        self._cluster, self._file = cluster, folder / "pay.csv"
+        self.account, first, self.other = cluster.accounts(0, 3)
+        self.people = [first, *cluster.accounts(1, 2)]
 
-        with monkeypatch.context() as dying:
-            dying.setattr(Pace, "step", 1)
-            post_batch, left = AsyncClient.post_batch, [1, 1]
+    async def pay(self, lines: str, days: int, *more: str) -> str:
+        """lines: such as `0:5 1:6`, who gets how much. days: from today."""
+        told = (f"{id_text(self.people[int(one[0])])},{one[2:]}" for one in lines.split())
+        self._file.write_text("\n".join(["account,amount", *told]))
+        day = str(datetime.now(UTC).date() + timedelta(days=days))
+        return await said(
+            self._cluster, "payroll", str(self._file), "--from", id_text(self.account), "--day", day, *more
+        )
 
-            async def post_two(client: AsyncClient, *batch: Any, **given: Any) -> Any:
-                if not left:
-                    raise RuntimeError
-                left.pop()
-                return await post_batch(client, *batch, **given)
+    async def die(self, posts: int, lines: str, days: int, *more: str) -> None:
+        """Die once so many were answered."""
+        post_batch, left = AsyncClient.post_batch, [1] * posts
 
-            dying.setattr(AsyncClient, "post_batch", post_two)
+        async def post(client: AsyncClient, *batch: Any, **given: Any) -> Any:
+            answer = await post_batch(client, *batch, **given)
+            left.pop()
+            if not left:
+                raise RuntimeError
+            return answer
+
+        with pytest.MonkeyPatch.context() as dying:
+            dying.setattr(paying, "Pace", lambda **_: Pace(batch_transfers=1, in_flight_batches=1))
+            dying.setattr(AsyncClient, "post_batch", post)
             with pytest.raises(ExceptionGroup):
-                await pay(today - timedelta(days=1))
-        with pytest.raises(
-            EngineStopped, match=r"was stopped when 2 were posted; nothing was posted: go on with it by"
-        ):
-            await pay(today)
-        assert "1 paid, 5.00 EUR credited, 2 paid before" in await pay(today - timedelta(days=1))
-        assert [await cluster.balance(one) for one in people] == [5_00] * 3
-        assert "3 paid, 15.00 EUR credited" in await pay(today), "as one that ended may be paid every day"
+                await self.pay(lines, days, *more)
+
+    async def held(self) -> list[int]:
+        return [await self._cluster.balance(one) // 100 for one in self.people]
+
+
+@pytest.fixture
+async def payer(tmp_path: Path) -> AsyncIterator[Payer]:
+    async with running(two_groups(tmp_path)) as cluster:
+        made = Payer(cluster, tmp_path)
+        await cluster.node.make_accounts(made.account, *made.people)
+        await cluster.node.make_accounts(made.other, flags=["ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS"])
+        made.people.append(cluster.accounts(1, 3)[2])
+        yield made
+
+
+@pytest.mark.parametrize("is_upgraded", [False, pytest.param(True, marks=pytest.mark.long)])
+async def test_a_payroll_that_was_stopped_is_not_begun_anew_under_any_day_or_name(
+    payer: Payer, monkeypatch: pytest.MonkeyPatch, is_upgraded: bool
+) -> None:
+    lines, name = "0:5 1:6 2:7", ("--name", "of May")
+    with monkeypatch.context() as earlier:
+        if is_upgraded:
+            earlier.setattr(payroll, "told_of", lambda count, total, _: f"{count} payments of {total}")
+            earlier.setattr(payroll, "end", lambda *_: asyncio.sleep(0))
+        with pytest.raises(EngineStopped, match="1 of 3 could not be served"):
+            await payer.pay("0:5 1:6 3:9", -20)
+        await payer.pay(lines, -10)
+        await payer.die(1, lines, 0, *name)
+    for told, days, more in (
+        (lines, 30, name),
+        (lines, -1, name),
+        (lines, 0, ()),
+        (lines, 40, (*name, "--late")),
+        ("2:8 1:6 0:5", 4, ()),
+        ("0:4 1:6 2:7", 4, ()),
+    ):
+        with pytest.raises(EngineStopped, match=r"stopped when 1 were posted; .* by --day .* --name 'of May'"):
+            await payer.pay(told, days, *more)
+    assert "3 paid" in await payer.pay("0:1 1:1 2:1", 0), "another list"
+    assert "1 paid" in await payer.pay("0:5", 1, "--anyway")
+    assert "1 paid" in await payer.pay("0:5", 2, *name, "--late")
+    assert "2 paid, 13.00 EUR credited, 1 paid before" in await payer.pay(lines, 0, *name)
+    assert "3 paid, 18.00 EUR credited" in await payer.pay(lines, 3), "one that ended may be paid every day"
+
+
+@pytest.mark.long
+async def test_a_payroll_is_not_finished_before_it_said_so_nor_while_some_wait_for_its_money(payer: Payer) -> None:
+    await payer.die(2, "0:5 1:6", 0)
+    with pytest.raises(EngineStopped, match="was stopped when 2 were posted"):
+        await payer.pay("0:5 1:6", 1)
+    assert "0 paid, 2 paid before" in await payer.pay("0:5 1:6", 0)
+    with pytest.raises(EngineStopped, match="1 of 2 could not be served"):
+        await payer.pay("0:5 3:6", 1)
+    with pytest.raises(EngineStopped, match="could not serve 1 when 1 were posted"):
+        await payer.pay("0:5 1:6", 1, "--name", "mended")
+    payer.people[2] = payer.other
+    await payer.pay("2:5", 2)
+    payer.account = payer.other
+    with pytest.raises(EngineStopped, match="1 of 2 could not be served"):
+        await payer.pay("0:5 1:6", 3)
+    with pytest.raises(EngineStopped, match="could not serve 1 when 1 were posted"):
+        await payer.pay("0:5 1:6", 30)
+
+
+@pytest.mark.long
+async def test_a_corrected_list_pays_whom_the_stopped_one_has_not_paid(payer: Payer) -> None:
+    payer.people.pop()
+    await payer.die(2, "0:100 1:6 0:1 2:7 0:2", 0)
+    lines = "0:2 0:1 0:100 1:9 2:8"
+    with pytest.raises(EngineStopped, match="with --corrected only what that has not paid"):
+        await payer.pay(lines, 0)
+    for days, more, why in ((1, (), "was not begun,"), (0, ("--from", id_text(payer.other)), "correct --from")):
+        with pytest.raises(EngineStopped, match=why):
+            await payer.pay(lines, days, "--corrected", *more)
+    for _ in range(2):
+        assert "was paid 6.00 EUR, which no line says now" in await payer.pay(lines, 0, "--corrected")
+        assert await payer.held() == [103, 6, 8]
+    assert "5 paid" in await payer.pay(lines, 1)
 
 
 async def test_who_was_not_served_is_paid_by_the_file_of_those_with_the_same_options(tmp_path: Path) -> None:

@@ -1,0 +1,182 @@
+"""Payrolls that were begun and not finished, found by their payer and their lines: under another day or name the same
+lines have other ids, and would be paid again."""
+
+import re
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from contextlib import aclosing
+from datetime import date
+from itertools import count
+from typing import Final, NamedTuple
+
+from engine.core.records import ID, Words
+from jobs.fixing import ENDED, LIST, REFERENCE, end
+from jobs.transfers import READ_AT_ONCE, Job, another_try, as_ids, read_all
+from postingengine import AsyncClient, Side, StoredTransfer, as_id
+from postingengine.accounts import AccountState
+from postingengine.ids import ID_BYTES, IdBytes
+from postingengine.results import TOOK_EFFECT_MAX
+from postingengine.statements import ChainState
+from postingengine.v1.outcomes import Outcome
+
+AGAIN_DAYS_MIN: Final = 7
+"""A payroll that only some receivers refused has ended. So much later its lines are those of the next one."""
+CLOCKS_APART_NS: Final = 3600 * 10**9
+"""The group that keeps a note may be so far ahead of the payer's."""
+_NOTED: Final = re.compile(
+    r"payroll (?:(?P<name>.+) )?of (?P<day>[0-9]{4}-[0-9]{2}-[0-9]{2}): (?P<count>[0-9]+) payments of (?P<sum>[0-9.]+)"
+    r" \S+(?: from (?P<payer>\S+))?, list \w+"
+)
+"""Earlier versions name no payer, and note no end."""
+
+Payment = tuple[bytes, int]
+"""An account, and minor units."""
+
+
+class Begun(NamedTuple):
+    """A payroll as it was noted at its first start."""
+
+    job: Job
+    payments: int
+    total: int
+    """Minor units."""
+    payer: str
+    """Empty where an earlier version began it."""
+
+    def is_by(self, payer: bytes) -> bool:
+        """Whether an account may be its payer."""
+        return self.payer in ("", str(IdBytes(payer)))
+
+
+class Record(NamedTuple):
+    """What became of the lines of a payroll, by the ids under which they were first tried."""
+
+    paid: dict[bytes, Payment]
+    """Or on their way."""
+    refused: dict[bytes, Outcome]
+    """At their last try."""
+    was_refused: bool
+    """Whether any was at its first."""
+
+
+def told_of(payments: int, total: str, payer: bytes) -> str:
+    """Return what is noted of a list; total: with its currency."""
+    return f"{payments} payments of {total} from {IdBytes(payer)}"
+
+
+async def unfinished(
+    client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]
+) -> AsyncGenerator[tuple[Begun, Record], None]:
+    """Yield the other payrolls of a payer that are not finished, and have paid some of these lines."""
+    accounts = as_ids(account for account, _ in lines)
+    for other in await _not_ended(client, job):
+        is_far_shorter = len(lines) > max(READ_AT_ONCE, 2 * other.payments)
+        if other.job == job or not other.is_by(payer) or (is_far_shorter and not other.payer):
+            continue
+        found = await read_all(client.transfers, [id.tobytes() for id in other.job.ids(accounts)])
+        known = [one for one in found if one is not None and as_id(one.transfer.debit) == payer]
+        if not known:
+            continue
+        record = await record_of(client, other.job, payer, other.payments, known)
+        if _is_finished(other, record, job.day):
+            if not record.refused:
+                await end(client, other.job)
+        elif _has_paid(other, record, lines):
+            yield other, record
+
+
+async def _not_ended(client: AsyncClient, job: Job) -> list[Begun]:
+    found, ids = list[Begun](), set[bytes]()
+    async for note in client.find_accounts(ledger=job.ledger, reference=REFERENCE + job.kind):
+        ids.add(bytes(note.id))
+        if one := begun_as(job, note):
+            found.append(one)
+    return sorted(one for one in found if one.job.key(ENDED) not in ids)
+
+
+def begun_as(like: Job, note: AccountState) -> Begun | None:
+    """Return the payroll whose list a note keeps; None if it keeps something else. like: any of its ledger."""
+    told = _NOTED.fullmatch(note.description)
+    if told is None:
+        return None
+    job = like._replace(day=date.fromisoformat(told["day"]), name=told["name"] or "")
+    found = Begun(job, int(told["count"]), int(told["sum"].replace(".", "")), told["payer"] or "")
+    return found if job.key(LIST) == note.id else None
+
+
+async def record_of(
+    client: AsyncClient, job: Job, payer: bytes, payments: int, known: Iterable[StoredTransfer] | None = None
+) -> Record:
+    """Return what a payroll that was begun has done, whatever its list was: an id tells its job.
+
+    payments: how many it has at most. known: some that are; then no more are looked for than it has.
+    """
+    tried = {as_id(one.transfer.id): one for one in known or ()}
+    if known is None or len(tried) < payments:
+        masks = {int.from_bytes(job.mask(nth)) for nth in range(payments)}
+        since_ns = (await client.account(job.key(LIST))).created_at - CLOCKS_APART_NS
+        pages = client.transfer_pages(account=payer, side=Side.DEBIT, from_time=since_ns, refusals=True)
+        async with aclosing(pages):
+            async for page in pages:
+                for one in page:
+                    id = as_id(one.transfer.id)
+                    if int.from_bytes(id) ^ int.from_bytes(as_id(one.transfer.credit)) in masks:
+                        tried[id] = one
+                if known is not None and len(tried) >= payments:
+                    break
+    last, again = dict(tried), [id for id, one in tried.items() if _is_refused(one)]
+    was_refused = bool(again)
+    while again:
+        found = await read_all(client.transfers, [another_try(as_id(last[id].transfer.id)) for id in again])
+        later = {id: one for id, one in zip(again, found, strict=True) if one is not None}
+        last |= later
+        again = [id for id, one in later.items() if _is_refused(one)]
+    refused = {id: one.outcome for id, one in last.items() if _is_refused(one)}
+    paid = {id: (as_id(one.transfer.credit), int(one.transfer.amount)) for id, one in last.items() if id not in refused}
+    return Record(paid, refused, was_refused)
+
+
+def _is_refused(one: StoredTransfer) -> bool:
+    return one.outcome > TOOK_EFFECT_MAX and one.chain_state is not ChainState.OPEN
+
+
+def _is_finished(other: Begun, record: Record, day: date) -> bool:
+    """Whether the same lines are those of another payroll on a day."""
+    if len(record.paid) + len(record.refused) < other.payments:
+        return False
+    if not record.refused:  # one that went well and noted no end was stopped before it could say so
+        return record.was_refused or not other.payer
+    by_receivers = all(one.name.startswith("CREDIT_") for one in record.refused.values())
+    return by_receivers and abs((day - other.job.day).days) >= AGAIN_DAYS_MIN
+
+
+def _has_paid(other: Begun, record: Record, lines: Sequence[Payment]) -> bool:
+    """Whether a payroll has paid one of these lines, or its rest is theirs: then all that it paid was corrected."""
+    if not set(lines).isdisjoint(record.paid.values()):
+        return True
+    served = {account for account, _ in record.paid.values()}
+    rest = [amount for account, amount in lines if account not in served]
+    left = other.total - sum(amount for _, amount in record.paid.values())
+    return 0 < len(rest) < len(lines) and sum(rest) == left
+
+
+def continued(job: Job, rows: Words, lines: Sequence[Payment], record: Record) -> list[Payment]:
+    """Give the rows of a corrected list the ids of what was paid for them, and the others ids that paid nothing; return
+    what was paid and is no line now."""
+    same: dict[Payment, list[bytes]] = defaultdict(list)
+    for id, payment in record.paid.items():
+        same[payment].append(id)
+    ids = [same[one].pop() if same.get(one) else b"" for one in lines]
+    others: dict[bytes, list[bytes]] = defaultdict(list)
+    for (account, _), left in same.items():
+        others[account] += left
+    changed = [record.paid[id] for left in others.values() for id in left]
+    nth: dict[bytes, count[int]] = defaultdict(count)
+    for place, (account, _) in enumerate(lines):
+        if not ids[place] and others.get(account):
+            ids[place] = others[account].pop()
+        while not ids[place]:
+            id = (int.from_bytes(account) ^ int.from_bytes(job.mask(next(nth[account])))).to_bytes(ID_BYTES)
+            ids[place] = b"" if id in record.paid else id
+    rows[:, ID : ID + 2] = as_ids(ids)
+    return changed
