@@ -31,6 +31,7 @@ SILENT_S_MAX: Final = 5.0
 """Servers tell how far they are every second or two: one that says nothing for so long is left."""
 UNTOLD_S: Final = 10.0
 """Who waits on for longer than this says why, once."""
+_AWAY: Final = "group %s does not answer: its events are missing until it does"
 GROUP_MAX: Final = 1023
 READS_MAX: Final = 32
 """Balances read at a time."""
@@ -194,10 +195,10 @@ class Following:
     async def _batches(self, request: SubscribeRequest, wait_s: float = math.inf) -> AsyncGenerator[EventBatch, None]:
         places: Mapping[int, Place] = {}
         failures, until_s = 0, self._now_s() + self._timeout_s
-        heard_s, has_warned = self._now_s(), False
+        heard_s, has_warned, silences = self._now_s(), False, _Silences()
         while True:
             endpoint = self._endpoints.current
-            told, begun = _ENDED, False
+            told, begun, asked_s = _ENDED, False, self._now_s()
             try:
                 async with aclosing(_answers(endpoint, request)) as answers:
                     async for answer, packed in answers:
@@ -210,9 +211,10 @@ class Following:
                         if not places:
                             self._tell_away(batch.places)
                         places = batch.places
+                        silences.heard(batch, self._now_s() - asked_s)
                         yield batch
-                        until_s = self._now_s() + wait_s
-                        heard_s = self._now_s() if is_heard else heard_s
+                        asked_s = self._now_s()
+                        until_s, heard_s = asked_s + wait_s, asked_s if is_heard else heard_s
             except NotAnswered as failed:
                 told = failed.told
             failures += 1
@@ -234,9 +236,31 @@ class Following:
     def _tell_away(self, places: Mapping[int, Place]) -> None:
         away = frozenset(group for group, place in places.items() if place.was_away)
         if not away <= self._told_away:
-            words = "group %s does not answer: its events are missing until it does"
-            LOG.warning(words, ", ".join(map(str, sorted(away))))
+            LOG.warning(_AWAY, ", ".join(map(str, sorted(away))))
         self._told_away = away
+
+
+class _Silences:
+    """Says when one group tells nothing while others do: their router goes on, and asks for it without a word."""
+
+    def __init__(self) -> None:
+        self._waited_s = 0.0
+        """For answers: the time that a program takes to work on them does not count."""
+        self._heard_s: dict[int, float] = {}
+        self._silent: set[int] = set()
+
+    def heard(self, batch: EventBatch, waited_s: float) -> None:
+        self._waited_s += waited_s
+        self._heard_s[batch.group] = self._waited_s
+        if batch.group in self._silent:
+            self._silent.remove(batch.group)
+            LOG.warning("group %d tells events again", batch.group)
+        for group, place in batch.places.items():
+            is_silent = self._waited_s - self._heard_s.setdefault(group, self._waited_s) > UNTOLD_S
+            if is_silent and group not in self._silent:
+                self._silent.add(group)
+                if not place.was_away:  # that was said at the start
+                    LOG.warning(_AWAY, group)
 
 
 def _parts(batch: EventBatch, wanted: Wanted) -> Iterable[EventBatch]:

@@ -7,7 +7,7 @@ import signal
 import time
 import uuid
 from collections.abc import AsyncIterator, Iterator
-from contextlib import closing
+from contextlib import aclosing, closing
 from typing import Any
 
 import grpc
@@ -34,6 +34,7 @@ from postingengine.faults import Told
 from postingengine.sending.stream import NotAnswered
 from postingengine.testing import Engine
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
+from tests.simulation.virtual_loop import virtually
 
 WAIT_S_MAX = 30.0
 
@@ -193,6 +194,28 @@ async def test_who_is_told_nothing_for_long_says_so_once_and_when_that_is_over(
         await batches.aclose()
     said = [one.message for one in caplog.records if one.name == following.LOG.name]
     assert said == ["no events are told, and this asks on: it wants a certificate", "events are told again"]
+
+
+def test_a_group_that_tells_nothing_behind_a_living_router_is_named_once(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def answers(*_: object) -> AsyncIterator[tuple[SubscribeResponse, bytes]]:
+        for group in (0, 1, 0, 0, 0, 1, 0, 1, *[0] * 30, 1):
+            await asyncio.sleep(1)
+            yield SubscribeResponse(group=group, next=[GroupPosition(group=group, position=1, time=1)]), b""
+
+    async def follow() -> None:
+        async with AsyncClient(["127.0.0.1:1"]) as one, aclosing(one.event_batches()) as batches:
+            for _ in range(39):
+                await anext(batches)
+                await asyncio.sleep(60)  # a slow program
+
+    monkeypatch.setattr(following, "_answers", answers)
+    virtually(follow())
+    assert [one.message for one in caplog.records if one.name == following.LOG.name] == [
+        "group 1 does not answer: its events are missing until it does",
+        "group 1 tells events again",
+    ]
 
 
 def stopped_while_it_waits(engine: Engine, **wanted: Any) -> None:
