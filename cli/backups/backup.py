@@ -160,7 +160,10 @@ async def _follow(
                 raise
             now, is_led = f"{stopped}; trying again", False
         if not is_led:
-            await copier.look_again()
+            try:
+                await copier.look_again()
+            except EngineStopped as stopped:  # it knows why, as where a certificate is wanted by now
+                now = f"the archive falls behind, as {stopped}; trying again"
         if now != told:
             say_now(now)
             told = now

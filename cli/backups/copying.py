@@ -88,11 +88,9 @@ class Copier:
         await asyncio.gather(*(client.close() for client in self._clients.values()))
 
     async def look_again(self) -> None:
-        """Learn where the replicas are by now: those that were known may have been replaced, one after the other."""
-        try:
-            described = await asyncio.to_thread(self._describe)
-        except EngineStopped:  # whoever copies next says what is wrong
-            return
+        """Learn where the replicas are by now: those that were known may have been replaced, one after the other.
+        Raises `EngineStopped`."""
+        described = await asyncio.to_thread(self._describe)
         if described.cluster_id == self._cluster_id and (found := _with_accounts(described)):
             await self.close()
             self._groups = []

@@ -170,7 +170,7 @@ class Promoted(NamedTuple):
     is_flag=True,
     help="The archive is lost, too: go by what the standby has. Only for a cluster of one group.",
 )
-@click.option("--yes", "is_sure", is_flag=True, help="Also while the archive grows, as the other cluster lives.")
+@click.option("--yes", "is_sure", is_flag=True, help="Also while the archive grows, or is there and not to be used.")
 @plain_option
 def promote(folder: Path, is_alone: bool, is_sure: bool, plain: bool) -> None:
     """Make the standby in --folder a cluster of its own, with all that its archive has.
@@ -189,14 +189,22 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, plain: bool) -> None:
         require(len(config.groups) == 1, ExitCode.REFUSED, words)
     else:
         _archive_of(folder, config)
-        if not is_sure:
-            _require_lost(Path(config.standby or ""))
+    if not is_sure:
+        (_require_gone if is_alone else _require_lost)(Path(config.standby or ""))
     _stop(folder / LOGS_FOLDER, config.limits.drain_ms_max / 1000 + STOP_SLACK_S)
     with only_supervisor(folder / LOGS_FOLDER, "no address, as it is being promoted"):
         made = (_promote_alone if is_alone else _promote)(folder, config, plain=plain)
     say(f"{folder} is a cluster of its own, with {restored_text(made.until_ns, beyond=made.beyond)}.")
     say("What was acknowledged later is missing: let callers send again, with the same ids, what they sent since then.")
     say_how_to_start(folder, secure=made.secure)
+
+
+def _require_gone(kept: Path) -> None:
+    """Refuse to pass over an archive that is there: it may have more than the standby, and its cluster may live."""
+    from engine.storage.archive.manifest import is_archive, newest_archive
+
+    words = f"{kept} is there, and may have more than this standby: leave --without-archive out"
+    require(not is_archive(newest_archive(kept)), ExitCode.REFUSED, f"{words}; add --yes if it is damaged, or older")
 
 
 def _require_lost(kept: Path) -> None:

@@ -341,8 +341,15 @@ async def test_an_archive_that_follows_says_when_what_happened_and_ends_when_its
     monkeypatch.setattr(backup, "FOLLOW_EVERY_S", 0)
     replicas |= {"a:1": Replica(machine_at(10), 10, leads=True)}
     cluster = described("a:1")
-    copier = Copier(cluster, lambda: cluster, 0.1)
-    ends = iter([EngineStopped(ExitCode.UNREACHABLE, "nobody answers"), EngineStopped(ExitCode.DISK_FULL, "full")])
+    silent, looks = EngineStopped(ExitCode.UNREACHABLE, "nobody answers"), iter([cluster])
+
+    def describe() -> DescribeClusterResponse:
+        if next(looks, None) is None:
+            raise EngineStopped(ExitCode.UNREACHABLE, "it speaks TLS")
+        return cluster
+
+    copier = Copier(cluster, describe, 0.1)
+    ends = iter([silent, silent, EngineStopped(ExitCode.DISK_FULL, "full")])
     copies, copy = iter([copier.copy]), copier.copy
 
     async def once_then_fail(archive: ArchiveWriter) -> Copied:
@@ -354,7 +361,8 @@ async def test_an_archive_that_follows_says_when_what_happened_and_ends_when_its
     with open_archive(tmp_path / "archive", CLUSTER) as writer, pytest.raises(EngineStopped) as stopped:
         await backup._follow(copier, writer, lambda: cluster)
     assert stopped.value.code is ExitCode.DISK_FULL
-    followed, failed = capsys.readouterr().out.splitlines()
+    followed, failed, shut_out = capsys.readouterr().out.splitlines()
+    assert "the archive falls behind, as it speaks TLS" in shut_out
     moment = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z"
     assert re.fullmatch(rf"{moment} Following into .+", followed)
     assert re.fullmatch(rf"{moment} nobody answers; trying again", failed)

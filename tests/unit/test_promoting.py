@@ -178,6 +178,8 @@ def test_a_standby_that_cannot_be_promoted_is_not_stopped(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cli.backups.standby._stop", lambda *_: pytest.fail("it answers no reads any more"))
+    passing_over = asked("promote", "--folder", tmp_path / "standby", "--without-archive")
+    assert "leave --without-archive out" in str(passing_over.exception)
     (tmp_path / "archive").rename(tmp_path / "lost")
     assert "add --without-archive" in refused(tmp_path / "standby", ExitCode.DATA_MISSING)
     write_group(tmp_path / "standby" / "cluster.yml", 1, 1)
