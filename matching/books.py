@@ -376,6 +376,17 @@ def _require_posted(results: Sequence[Result]) -> None:
 _REPAIR: Final = b"posting-engine repair\0"
 
 
+class Settling(NamedTuple):
+    """What is accepted to be some entries."""
+
+    lines: list[bytes]
+    """By ids: one, or several that add up to them only together."""
+    rest: int
+    """What the bank has more even then, minor units."""
+    is_free: bool
+    """Whether no other line is linked with the entries."""
+
+
 def item_of(decision: Decision, lines: list[Stored], entries: Entries, id: bytes) -> Item | None:
     """Return what is open about a line or an entry; None if nothing is."""
     for one in decision.items():
@@ -402,6 +413,25 @@ def better_accepted(
     else:
         return None
     return lines[line].id, [entries.id(place) for place in found]
+
+
+def settled_by(
+    decision: Decision, lines: Sequence[Stored], entries: Entries, line: bytes, found: Collection[bytes]
+) -> Settling:
+    """Return what comes of accepting that a line is some entries, all by ids."""
+    items = [one for one in decision.linked if one.lines]
+    places = {place for id in found for place in entries.places(id)[:1]}
+    own = next((one for one in items if line in (lines[place].id for place in one.lines)), None)
+    if own is None:  # a payout, which is settled
+        return Settling([line], 0, is_free=True)
+    holding = [one for one in items if one is not own and not places.isdisjoint(one.entries)]
+    sharing = [one for one in items if one is not own and one not in holding and one.together == own.together != ()]
+    rests = []
+    for some in ([own], [own, *sharing]):
+        linked = {place for one in (*some, *holding) for place in one.entries}
+        rest = sum(one.difference for one in (*some, *holding)) - sum(entries.amounts[one] for one in places - linked)
+        rests.append(Settling([line, *(lines[one.lines[0]].id for one in some[1:])], rest, not holding))
+    return next((one for one in rests if not one.rest), rests[0])
 
 
 def _summed(decision: Decision, item: Item) -> Item | None:

@@ -508,7 +508,7 @@ class _Deciding:
                 late = since.of_any_day(item.difference)
             found[place] = together or part_of.get(place) or _places(late or far.of_many(item.difference, day))
             if not (found[place] or own):
-                short = _short((far, totals), item.difference, day)
+                short = _short((far, totals, far.few_of(item.difference, day)), item.difference, day)
                 found[place] = short or ()
                 unsure.update([place] if short is None else [])
         left = [place for place, together in found.items() if not together]
@@ -681,12 +681,15 @@ class _Deciding:
                 if line.kind == Kind.PAYOUT and self._is_received(whole):
                     booked.add(line.batch)
         for batch, members in batches.items():
-            lines = [place for one in members for place in one.lines]
-            entries = [place for one in members for place in one.entries]
-            if not self._grouped(Component(lines, entries), is_booked=batch in booked).lines:
-                for one in members:
-                    one.lines.clear()
-                    one.entries.clear()
+            # Payments that are booked less their fees add up without the payout, which may come later.
+            paid = [one for one in members if all(self._lines[place].kind != Kind.PAYOUT for place in one.lines)]
+            for some, is_booked in ((members, batch in booked), (paid, False)):
+                lines = [place for one in some for place in one.lines]
+                entries = [place for one in some for place in one.entries]
+                if not self._grouped(Component(lines, entries), is_booked=is_booked).lines:
+                    for one in some:
+                        one.lines.clear()
+                        one.entries.clear()
 
     def _is_received(self, payout: Component) -> bool:
         """Whether the bank's line of a payout has its entry."""

@@ -126,6 +126,8 @@ class Statement(NamedTuple):
     """What else is in its file, and of another account, for people."""
     gap: str = ""
     """Where its own balances show that it lacks rows, for people."""
+    is_plain: bool = False
+    """Whether it is a CSV that knows neither fees nor payouts, as a bank's: then it explains no line of a statement."""
 
 
 def of_another(name: str, number: str, why: OtherCurrency) -> Statement:
@@ -292,6 +294,11 @@ def digest_of(account: bytes, line: Stored) -> bytes:
 def is_of_bank(line: Stored) -> bool:
     """Whether a line counts for the bank's balance; those of providers explain one."""
     return line.kind in (Kind.BANK, Kind.OPENING)
+
+
+def is_named(line: Stored, other: Stored) -> bool:
+    """Whether no reference says that two lines are different ones."""
+    return any(one.reference in f"{its.reference} {its.text}" for one, its in ((line, other), (other, line)))
 
 
 def is_fee_of(line: Stored, before: Stored) -> bool:

@@ -9,7 +9,19 @@ from itertools import chain, islice, takewhile
 from typing import Final
 
 from matching.deciding import NEAR_DAYS
-from matching.lines import DAY_CHARACTERS, Kind, Line, Lines, Refused, Statement, Stored, digest_of, is_of_bank, stored
+from matching.lines import (
+    DAY_CHARACTERS,
+    Kind,
+    Line,
+    Lines,
+    Refused,
+    Statement,
+    Stored,
+    digest_of,
+    is_named,
+    is_of_bank,
+    stored,
+)
 from matching.numbers import counted_number
 from matching.ordering import Numbered, numbers_of, told_until
 from matching.placing import counted_lines, each_line, held_by
@@ -132,14 +144,9 @@ def _by_balances(
             free[lines[place].day, lines[place].amount].append(place)
         run = banks[start : start + len(moving)]
         found = [(same.pop(), one) for one in run if (same := free[one.day, one.amount])]
-        if len(found) == len(run) and all(_is_named(stored(lines[place]), one) for place, one in found):
+        if len(found) == len(run) and all(is_named(stored(lines[place]), one) for place, one in found):
             yield from found
             return
-
-
-def _is_named(line: Stored, other: Stored) -> bool:
-    """Whether no reference says that two lines are different ones."""
-    return any(one.reference in f"{its.reference} {its.text}" for one, its in ((line, other), (other, line)))
 
 
 def require_untold(
@@ -178,6 +185,17 @@ def require_untold(
             words = f"lines of {same[0].day} with the same amounts were taken from another file, in other words"
             how = "begin behind them, or take that file back with --forget"
             raise Refused(f"{words}, and would be there twice: {how}")
+    if statements[0].is_plain:
+        _require_other_days(new, known, numbers)
+
+
+def _require_other_days(new: Iterable[Stored], known: Iterable[Stored], numbers: Collection[Numbered]) -> None:
+    """Raise `Refused` where a bank's CSV has lines of days that statements have told, as their balances prove."""
+    told = {one.day for one in known if is_of_bank(one)} | {one.day for one in numbers}
+    first, last = min(told, default=date.max), max(told, default=date.min)
+    if day := next((one.day for one in new if first <= one.day <= last), None):
+        words = f"statements have told all from {first} to {last}, and its lines of {day} would be there twice"
+        raise Refused(f"{words}: begin behind them, or if it is not this bank's, give it an account of its own")
 
 
 def _require_statements_once(statements: Sequence[Statement]) -> None:

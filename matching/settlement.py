@@ -71,6 +71,12 @@ class Mapping(NamedTuple):
         return sorted(lacking)
 
     @property
+    def is_plain(self) -> bool:
+        """As of a `Statement`."""
+        has_fees = "gross" in self.column or "fees" in self.columns
+        return not (has_fees or "batch" in self.column or Kind.PAYOUT in self.kinds.values())
+
+    @property
     def amounts(self) -> list[str]:
         """The columns that have some."""
         return [*(self.column[one] for one in AMOUNTS if one in self.column), *self.columns.get("fees", ())]
@@ -221,7 +227,7 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
         name = f"batch {batch}" if batch else "the file"
         if batch and (rest := sum(one.amount for one in lines)):
             raise Refused(f"{name} does not add up to its payout: {wanted.shown(rest)} is left, so rows are missing")
-        yield Statement(name, "", None, None, lines, left_out=left_out, gap=gap)
+        yield Statement(name, "", None, None, lines, left_out=left_out, gap=gap, is_plain=mapping.is_plain)
 
 
 def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, list[Row]]:

@@ -23,6 +23,8 @@ RUN_DAYS_MAX: Final = 31
 """Of how many days in a row all amounts may be booked as one sum: a provider's fees of a month."""
 KEPT_PERCENT_MAX: Final = 3
 """What a payer takes off for paying early, or banks on the way."""
+FEW_MAX: Final = 4
+"""Among more amounts, some choice is nearly any other one by chance."""
 SEARCHED_MAX: Final = 28
 """Of how many amounts each sum is tried, the nearest by their days."""
 SEARCH_STEPS_MAX: Final = 1 << 24
@@ -108,10 +110,21 @@ class Sums:
         found = list[Part]()
         for way, _, _ in self._ways[:2]:
             days = (list(some) for _, some in groupby(way, lambda one: one.day))
-            for some in (one for one in days if len(one) > 1):
-                places = tuple(place for one in some for place in one.places)
-                found.append(Part(some[0].day, sum(one.amount for one in some), places))
+            found += (_joined(some, some[0].day) for some in days if len(some) > 1)
         return Sums(found)
+
+    def few_of(self, amount: int, day: int) -> "Sums":
+        """Return what went the way of an amount until a day as one, and of a few each choice that is about as much: a
+        collective payment may be that, with a charge."""
+        start, end = self._about(day)[0], bisect_right(self._days, day)
+        if self._steps < end - start:
+            return Sums(())
+        self._steps -= end - start
+        way = [one for one in self._parts[start:end] if one.amount * amount > 0]
+        sizes = range(2, len(way)) if len(way) <= FEW_MAX else ()
+        chosen = [way, *(some for size in sizes for some in combinations(way, size))]
+        near = (some for some in chosen if abs(sum(one.amount for one in some) - amount) * 10 <= abs(amount))
+        return Sums(_joined(some, day) for some in near)
 
     def is_crowded(self, amount: int, day: int) -> bool:
         """Whether so many from about a day are about an amount that it says little if one is `nearly` it."""
@@ -159,6 +172,10 @@ class Sums:
         self._steps -= STEPS_OF_A_SEARCH + (4 << half)
         found = _Halves(some, half).of(amount)
         return () if _is_chance(len(found), len(parts), amount // gcd(*(one.amount for one in some))) else found
+
+
+def _joined(parts: Sequence[Part], day: int) -> Part:
+    return Part(day, sum(one.amount for one in parts), tuple(place for one in parts for place in one.places))
 
 
 def _is_chance(chosen: int, among: int, sums: int) -> bool:

@@ -213,7 +213,8 @@ def files(
 @account_options
 @click.option("--to", "other", type=ID, required=True, help="The account that takes the difference: fees, suspense.")
 @click.option("--anyway", is_flag=True, help="Post even where open entries or lines may be what ITEM lacks.")
-@click.option("--checked", is_flag=True, help="Post where a sum is only `not ruled out`: you know that ITEM is none.")
+@click.option("--checked", is_flag=True, help="Post where a sum or a part is only not ruled out: ITEM is none.")
+@click.option("--dated", is_flag=True, help="Give it ITEM's date, also of a closed day: interest counts from then.")
 @with_router
 def repair(
     server: Server,
@@ -224,12 +225,14 @@ def repair(
     other: bytes,
     anyway: bool,
     checked: bool,
+    dated: bool,
 ) -> None:
     """Post what ITEM lacks, an open line or entry, so that both sides are the same: once, however often it is asked.
 
     The transfer is an ordinary one on the account, and names ITEM as its reference. Where `match` shows what ITEM may
     be (`perhaps`), nothing is posted, or it could be booked twice: `match accept` says that they are the same. Nor
-    while an open reservation may be it, nor for a line that is a `duplicate`.
+    while an open reservation may be it, nor for a line that is a `duplicate`, that a CSV file and a statement both
+    tell, or that may be a part of an open entry. It is dated today, unless --dated.
     """
     with faults_told(server), client_of(server) as client:
         session = Session(server, client, Chosen(account, _side(money_in), grace_days))
@@ -241,7 +244,7 @@ def repair(
         if found is None:
             say(f"{id_text(item)}: nothing is open, and nothing was posted")
             return
-        transfer = session.repair(matched, found, other, anyway=anyway, checked=checked)
+        transfer = session.repair(matched, found, other, anyway=anyway, checked=checked, dated=dated)
     side = "debited" if transfer.debit == account else "credited"
     say(f"{id_text(as_id(transfer.id))}: the account is {side} with {session.wanted.shown(int(transfer.amount))}")
 

@@ -3,6 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import date
 from functools import partial
 from itertools import chain, dropwhile, islice, pairwise
@@ -17,19 +18,21 @@ from cli.options import meaning_of
 from cli.output import print_table, say
 from cli.server import Server
 from cli.values import amount_text, id_text
+from engine.core.days import ClosedDay
 from engine.core.outcomes import is_conflict
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.shown import as_text
-from matching.books import LEDGER_SUFFIX, Books, better_accepted, repair_of, reserved_for, with_free_id
+from matching.books import LEDGER_SUFFIX, Books, better_accepted, repair_of, reserved_for, settled_by, with_free_id
 from matching.deciding import FREE, Decision, Item, State, decide, taken
+from matching.doubting import doubts, turned_of
 from matching.entries import Entries
 from matching.lines import Kind, Refused, Statement, Stored, Wanted, is_fee_of, is_of_bank
 from matching.ordering import Gap, gaps, in_order, new_number, numbers_of, told_until
 from matching.placing import beginning_of, covered, file_id, is_told, new_lines, own_lines
 from matching.reading import Told, read_file
 from matching.retelling import as_taken, require_untold
-from postingengine import Client, Fault, Side, Transfer
+from postingengine import Client, Fault, Flag, Side, Transfer
 
 # What `posting-engine match` shows: counts by state, payouts, and what is open.
 
@@ -195,6 +198,8 @@ def _row(found: Matched, item: Item) -> list[str]:
     return [item.state.value, day, amount, found.amount(item.difference), id, reference, text, perhaps]
 
 
+SIDE_LINES_MAX: Final = 200
+"""Of the first file, that are asked on which side money comes in."""
 HOLDS_MAX: Final = 100_000
 """Of an account, that a repair looks at."""
 LATE_NS: Final = 60_000_000_000
@@ -312,6 +317,8 @@ class Session:
         number = new_number(statements, self.banks_accounts, chosen=self._told.number is not None)
         new = new_lines(account, statements, self.lines, self.wanted, gone, self.numbers)
         require_untold(account, statements, new, self.lines, self.numbers)
+        if new and self.books.kept_side() is None:
+            self._require_side(new)
         is_first = statements[0].opening == 0 and not any(map(is_of_bank, self.lines))
         if is_first and (day := beginning_of(statements[0])) and day < (self._since or date.max):
             self.books.keep_empty_before(day, self._statements_ledger())
@@ -335,6 +342,16 @@ class Session:
             self.banks_accounts.add(number)
         self.batches |= dict.fromkeys(line.batch for one in statements for line in one.lines if line.batch)
         return new
+
+    def _require_side(self, first: Sequence[Stored]) -> None:
+        """Raise `Refused` where the first lines say that money comes in on the other side, which is kept with them."""
+        self._read_entries()
+        some = first[:SIDE_LINES_MAX]
+        turned = turned_of(decide(some, self.entries), self.entries)
+        if len(turned) > (self.comes_in is Side.DEBIT):  # one may be posted wrongly
+            other = "credits" if self.comes_in is Side.DEBIT else "debits"
+            words = f"no line matches, and {some[turned[0].lines[0]].reference or 'one'} is posted the other way round"
+            raise Refused(f"{words}: say --money-in {other}, or reverse what was posted wrongly")
 
     def _require_alone(self, new: Sequence[Stored]) -> None:
         """Take back a bank's lines that were booked behind others of which nothing was known here, and raise `Refused`
@@ -384,19 +401,21 @@ class Session:
         return self.books.accept(id, transfers, ledger, found.lines[line].earlier)
 
     def repair(
-        self, found: Matched, item: Item, other: bytes, *, anyway: bool = False, checked: bool = False
+        self,
+        found: Matched,
+        item: Item,
+        other: bytes,
+        *,
+        anyway: bool = False,
+        checked: bool = False,
+        dated: bool = False,
     ) -> Transfer:
         """Post what an item lacks, and return that; raises `EngineStopped` if it is refused, and `Refused` where that
-        amount may be booked already, but `anyway`; `checked` is enough where nothing in particular looks like it."""
+        amount may be booked already, but `anyway`; `checked` is enough where nothing in particular looks like it.
+        `dated`: on the item's day, closed or not."""
         known = None if anyway else better_accepted(found.decision, found.lines, found.entries, item)
         if known is not None:
-            line, entries = known
-            words = f"nothing was posted: line {id_text(line)} may be {' and '.join(map(id_text, entries))}"
-            accept = f"{' '.join(map(id_text, (line, *entries)))} --account {id_text(self._chosen.account)}"
-            raise Refused(
-                f"{words}, which no other line has; `posting-engine match accept {accept}` says so, and --anyway posts"
-                " all the same"
-            )
+            raise Refused(f"nothing was posted: {self._advice(found, *known)}, and --anyway posts all the same")
         if item.state is State.DUPLICATE and item.lines and not anyway:
             words = "nothing was posted: a line of this reference and amount is booked already"
             how = "if files told one payment twice, --forget one of them; if it was paid twice, --anyway posts it"
@@ -405,6 +424,11 @@ class Session:
         if held:
             words = f"nothing was posted: it may be what {' and '.join(map(id_text, held))} reserved"
             raise Refused(f"{words}; a commit would book it once more: commit first, or --anyway posts all the same")
+        against = [] if anyway else list(doubts(found.decision, found.lines, found.entries, item))
+        if doubt := next((one for one in against if one.is_likely), None if checked else next(iter(against), None)):
+            raise Refused(
+                f"nothing was posted: {doubt.words}; else say {'--anyway' if doubt.is_likely else '--checked'}"
+            )
         if (item.among or held is None) and not (anyway or checked):
             which = f"open entries ({item.among})" if item.among else "open reservations"
             words = f"nothing was posted: nothing in particular looks like it, but sums of {which} and lines"
@@ -414,6 +438,10 @@ class Session:
             )
         accounts = (self._chosen.account, other)
         transfer = repair_of(item, found.lines, found.entries, accounts, self.ledger, self.comes_in)
+        if dated:
+            transfer = replace(
+                transfer, effective_at=ClosedDay(found.day(item).toordinal(), 0).date_ns, flags=Flag.LATE
+            )
         transfer = with_free_id(self._client, transfer, found.entries)
         result = self._client.post_transfer(transfer)
         if is_conflict(result.outcome):
@@ -423,6 +451,21 @@ class Session:
             words = f"{id_text(result.id)} was refused, {result.outcome.name}: {meaning_of(result.outcome)}"
             raise EngineStopped(ExitCode.REFUSED, f"{words}; mend that, or choose another account, and ask again")
         return transfer
+
+    def _advice(self, found: Matched, line: bytes, entries: Sequence[bytes]) -> str:
+        """Say which entries a line may be, and print no command that would tie it to another line's in vain."""
+        told = settled_by(found.decision, found.lines, found.entries, line, entries)
+        which = f"line {id_text(line)}"
+        if told.lines[1:]:
+            which = f"lines {' and '.join(map(id_text, told.lines))} together"
+        words = f"{which} may be {' and '.join(map(id_text, entries))}"
+        words += ", which no other line has" if told.is_free else ", which other lines have in part"
+        if told.rest and not told.is_free:
+            return f"{words}; settle those first"
+        rest = f"{' '.join(map(id_text, entries))} --account {id_text(self._chosen.account)}"
+        accept = " and then ".join(f"`posting-engine match accept {id_text(one)} {rest}`" for one in told.lines)
+        left = f", which leaves a difference of {found.amount(told.rest)}" if told.rest else ""
+        return f"{words}; {accept} says so{left}"
 
     def _reserved(self, found: Matched, item: Item) -> list[bytes] | None:
         """Return the open reservations that a line may be, by ids: they are no entries yet. None: it is not known."""

@@ -202,6 +202,15 @@ def test_a_batch_of_which_nothing_is_booked_is_missing_though_it_adds_up_to_noth
     assert by_kind(bank, decide(bank, Entries(sums))) == {"PAYMENT": {G}, "REFUND": {G}, "FEE": {G}, "PAYOUT": {M}}
 
 
+def test_payments_that_are_booked_less_their_fees_add_up_before_their_payout_is(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    bank = settlement(tmp_path_factory)
+    net = [(1970, "ORDER-1"), (1970, "ORDER-2"), (109975, "ORDER-3"), (-500, "ORDER-2"), (-310, "Fees of January 4")]
+    found = decide(bank, Entries(entry(4, *one) for one in net))
+    assert [(one.state, one.difference) for one in found.items()] == [(HERE, -113105)]
+
+
 def test_a_payout_that_the_bank_tells_too_is_missing_by_what_it_sums(tmp_path_factory: pytest.TempPathFactory) -> None:
     bank = [*lines((6, 113105, "TX77001XT BATCH 7 SHOP")), *settlement(tmp_path_factory)]
     found = decide(bank, Entries([]))
@@ -312,6 +321,13 @@ def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
         "less what banks kept": ([(2, 98500, "")], "", [(2, 100000, "INV-1")], [MAYBE]),
         "a day's, less 1 %": ([(2, 7920, "")], "", [(2, 3000, ""), (2, 5000, "")], [MAYBE]),
         "with their charges": ([(2, -101500, "")], "", [(2, -100000, "INV-1")], [MAYBE]),
+        "of two days, with a charge": (
+            [(3, -30150, "")],
+            "",
+            [(1, -10000, ""), (2, -20000, ""), (2, -900, "")],
+            [MAYBE],
+        ),
+        "all of a week, with a charge": ([(9, -70150, "")], "", [(day, -10000, "") for day in range(1, 8)], [MAYBE]),
         "more than was asked": ([(2, 101500, "")], "", [(2, 100000, "INV-1")], [HERE]),
         "seven of twenty": ([(9, sum(one[1] for one in many[:20:3]), "")], "", many[:20], [MAYBE]),
         "none of twenty": ([(9, sum(one[1] for one in many[:20:3]) + 1, "")], "", many[:20], [HERE]),

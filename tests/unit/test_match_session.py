@@ -22,7 +22,7 @@ from matching.books import Books, better_accepted, item_of
 from matching.deciding import State
 from matching.lines import Line, Refused, Statement
 from matching.settlement import read_mapping
-from postingengine import Client, Fault, Side, Transfer, as_id, id_of_name
+from postingengine import Client, Fault, Flag, Side, Transfer, as_id, id_of_name
 from postingengine.faults import Told
 from tests.statement_client import DAY_NS, UNKNOWN, ListedClient
 from tests.statement_files import ADYEN, CAMT, MT940, camt, entry, payment
@@ -853,6 +853,107 @@ def test_an_opening_balance_that_is_not_ours_is_told(session: Session, client: L
     assert "opens with 100.00, and our `earlier` entries add up to 80.00" in before_first(session.matched())
     pay(client, 2000, "F-2")
     assert not before_first(session.matched())
+
+
+def statement(number: int, day: int, opening: int, *amounts: int, text: str = "") -> str:
+    """Whole euros, without references."""
+    told = "".join(f":61:2701{day:02}{'CD'[one < 0]}{abs(one)},NTRFNONREF\n:86:{text}\n" for one in amounts)
+    told += f":62F:C2701{day:02}EUR{opening + sum(amounts)},\n"
+    return f":20:S\n:25:NL1\n:28C:{number}\n:60F:C2701{day:02}EUR{opening},\n{told}"
+
+
+def refusals(session: Session, **flags: bool) -> list[str]:
+    """Try to repair each open line, and return why not."""
+    found, told = session.matched(), []
+    for item in (one for one in found.decision.linked if one.lines):
+        try:
+            session.repair(found, item, OTHER, **flags)
+            told.append("")
+        except Refused as why:
+            told.append(str(why))
+    return told
+
+
+def test_a_csv_adds_nothing_to_days_that_statements_have_told(session: Session, tmp_path: Path) -> None:
+    assert session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 60, 40) + statement(2, 4, 100, -25))]) == {}
+    repair_all(session)
+    for row in ("2027-01-02,100.00,,both", "2027-01-03,-25.00,,by value"):
+        assert "statements have told all from 2027-01-02 to 2027-01-04" in take_rows(session, tmp_path, row)
+    assert not take_rows(session, tmp_path, "2027-01-01,60.00,,by value\n2027-01-05,7.00,,new")
+    twice, new = refusals(session, checked=True)
+    assert ("may tell this payment twice" in twice, new) == (True, "")
+
+
+def test_a_statement_is_not_repaired_where_a_csv_of_its_day_was(session: Session, tmp_path: Path) -> None:
+    assert not take_rows(session, tmp_path, "2027-01-02,100.00,,both\n2027-01-02,3.00,,open")
+    found = session.matched()
+    session.repair(found, found.decision.linked[0], OTHER)
+    assert session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 63, 40, -9))]) == {}
+    assert ["twice" in one for one in refusals(session)] == [True, True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("amount", "text", "is_part"),
+    [(600, "", True), (617, "Teilzahlung", True), (617, "", False), (50, "", False)],
+)
+def test_what_the_bank_tells_in_parts_is_not_repaired(
+    session: Session, client: ListedClient, tmp_path: Path, amount: int, text: str, is_part: bool
+) -> None:
+    pay(client, 1000_00, "INV-70001")
+    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, amount, text=text))])
+    assert ("may be a part of the open entry" in refusals(session)[0]) == is_part
+    assert not any(refusals(session, checked=True))
+    session.take_all([saved(tmp_path, "2.sta", statement(2, 3, amount, 1000 - amount))])
+    assert "it adds up to the open entry" in refusals(session, checked=True)[0]
+
+
+def test_another_invoice_is_no_part(session: Session, client: ListedClient, tmp_path: Path) -> None:
+    pay(client, 100_00, "INV-70001")
+    session.take_all([one_line(tmp_path, 50, "INV-70002")])
+    assert refusals(session) == [""]
+
+
+def test_a_first_file_is_refused_where_all_is_the_other_way_round(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    pay(client, 100_00, "F-1")
+    wrong = Session(session._server, cast(Client, client), Chosen(OURS, Side.CREDIT, 3))
+    assert "say --money-in debits" in str(wrong.take_all([one_line(tmp_path, 100, "F-1")]))
+    assert again_of(session).take_all([one_line(tmp_path, 100, "F-1")]) == {}
+
+
+@pytest.mark.parametrize("reference", ["F-1", ""])
+def test_what_is_the_other_way_round_is_not_repaired_while_nothing_matches(
+    session: Session, client: ListedClient, tmp_path: Path, reference: str
+) -> None:
+    pay(client, 70_00, "F-1")
+    assert session.take_all([one_line(tmp_path, -70, reference)]) == {}
+    assert "was --money-in wrong?" in refusals(session, checked=bool(reference))[0]
+    pay(client, 5_00, "F-2")
+    assert session.take_all([saved(tmp_path, "b.xml", next_day("5.00", "F-2", "30.00", "35.00"))]) == {}
+    assert refusals(session) == [""]
+
+
+def test_the_accept_that_is_printed_adds_up_or_says_what_is_left(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    ours = [pay(client, amount, "sale") for amount in (30_00, 50_00)]
+    both = saved(tmp_path, "1.sta", statement(1, 2, 0, 21, 59))
+    session.take_all([both])
+    lines = [id_text(one.id) for one in session.lines]
+    told = refusals(session)[0]
+    assert f"lines {lines[0]} and {lines[1]} together may be" in told
+    assert all(f"match accept {one} {' '.join(map(id_text, ours))}" in told for one in lines)
+    session.forget([both])
+    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 79))])
+    assert "says so, which leaves a difference of -1.00" in refusals(session)[0]
+
+
+def test_a_repair_may_have_the_date_of_its_line(session: Session, tmp_path: Path) -> None:
+    session.take_all([one_line(tmp_path, 100, "F-1")])
+    found = session.matched()
+    repair = session.repair(found, found.decision.linked[0], OTHER, dated=True)
+    assert (session.matched().entries.day(0), repair.flags) == (date(2027, 1, 2), Flag.LATE)
 
 
 MIXED = camt(
