@@ -22,7 +22,7 @@ from chaos.breaking.folders import Replace
 from chaos.breaking.machines import Machines, network_faults
 from cli.cluster.cluster_file import DEFAULT_LEDGERS, FILE_NAME, LOOPBACK, Shape, open_or_make
 from cli.cluster.fork_server.client import Host
-from cli.cluster.supervisor import write_atomically
+from cli.cluster.running import write_atomically
 from cli.cluster.up import LOGS_FOLDER
 from cli.cluster.up_process import UpProcess
 from cli.output import say

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from cli.cluster.cluster_file import is_free
-from engine.config import split_address
+from engine.config import GroupConfig, ReplicaConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.sockets import address_in_use
 
@@ -80,6 +80,34 @@ HALT_FILE: Final = "up.halt"
 """While it is there, a reload restarts no further process."""
 
 
+class Runs(msgspec.Struct, frozen=True):
+    """A process, as it was started."""
+
+    name: str
+    grpc: str
+    step: int
+    """Towards TLS, at its first start."""
+    has_served: bool
+    restarts: int
+    group: int | None = None
+    replica: str = ""
+    peer: str = ""
+    folder: str = ""
+
+
+class Running(msgspec.Struct, frozen=True):
+    """What a new file is held against."""
+
+    processes: tuple[Runs, ...] = ()
+    router_addresses: tuple[str, ...] | None = None
+    """All that routers were to listen at; None where one was started again, by whatever the file said then."""
+
+    def replicas_of(self, group: GroupConfig) -> list[tuple[ReplicaConfig, Runs]]:
+        """Return those of a group that run, each as the file has it and as it was started."""
+        runs = {one.replica: one for one in self.processes if one.group == group.group}
+        return [(one, runs[one.id]) for one in group.replicas if one.id in runs]
+
+
 class Reloaded(msgspec.Struct, frozen=True):
     """The last reload that ended."""
 
@@ -93,15 +121,21 @@ class Reloaded(msgspec.Struct, frozen=True):
     """What a later one, which has not ended, is at."""
     loads_anew: bool = False
     """Whether the supervisor restarts processes with what is installed by then: earlier versions do not."""
+    running: Running = Running()
+    """As it is now."""
+
+
+def write_atomically(path: Path, text: str) -> None:
+    """Put a file in place whole: a reader that polls for it never sees a part."""
+    part = path.with_name(path.name + ".part")
+    part.write_text(text)
+    part.replace(path)
 
 
 def note_reloaded(logs: Path, reloaded: Reloaded) -> None:
     """For the supervisor. On a full disk nothing is noted."""
-    path = logs / RELOADED_FILE
-    part = path.with_name(path.name + ".part")
     with contextlib.suppress(OSError):
-        part.write_bytes(msgspec.json.encode(reloaded))
-        part.replace(path)
+        write_atomically(logs / RELOADED_FILE, msgspec.json.encode(reloaded).decode())
 
 
 def forget_halt(logs: Path) -> None:
@@ -120,6 +154,12 @@ def loads_anew(logs: Path, process: int) -> bool:
     """Whether a supervisor can upgrade its processes."""
     noted = _noted(logs)
     return noted is not None and noted.process == process and noted.loads_anew
+
+
+def running_of(logs: Path, process: int) -> Running:
+    """Return what a supervisor runs, as far as it says."""
+    noted = _noted(logs)
+    return noted.running if noted is not None and noted.process == process else Running()
 
 
 def until_reloaded(

@@ -17,15 +17,15 @@ import grpc
 import msgspec
 
 from cli.cluster.children import Child, Launch, Mended
-from cli.cluster.cluster_file import is_free
 from cli.cluster.fork_server.client import ForkServers, Host
-from cli.cluster.running import HALT_FILE, Reloaded, forget_halt, note_reloaded
+from cli.cluster.obstacles import left_out, obstacles, router_addresses, step_of
+from cli.cluster.running import HALT_FILE, Reloaded, Running, Runs, forget_halt, note_reloaded
+from cli.cluster_reader import ClusterReader
 from cli.security.credentials import own_credentials
 from cli.server import holds, until_serving
 from engine.config import (
     ClusterConfig,
     GroupConfig,
-    PlainText,
     ReplicaConfig,
     SecurityConfig,
     load_config,
@@ -33,14 +33,14 @@ from engine.config import (
     replica_config,
     split_address,
 )
-from engine.exit_codes import EngineStopped, ExitCode
+from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.raft.identity import IDENTITY_FILE, decode_identity
 from engine.rpc.process.new_groups import READ_AGAIN, knows, only_adds_groups
-from engine.rpc.security.certificates import node_name, router_name, security_of
 from engine.rpc.server import CAUGHT_UP, LEADS
 from engine.service.kept_data import has_data
 from engine.storage.environment import disk_bytes_free
 from engine.storage.files import write_durably
+from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 
 # What keeps a replica down, and whether an operator has mended it since: then `up` starts it again by itself.
 
@@ -67,28 +67,6 @@ def _successor(_: Path, __: ClusterConfig, replica: ReplicaConfig) -> object:
 
 def _room(_: Path, config: ClusterConfig, replica: ReplicaConfig) -> object:
     return True if disk_bytes_free(Path(replica.folder)) > config.limits.disk_free_bytes_min else None
-
-
-def lacking_room(config: ClusterConfig, groups: Iterable[GroupConfig]) -> Iterator[str]:
-    """Name the replicas, on this machine, that would take no writes once they are started by a file, or not start."""
-    for group in groups:
-        for replica in group.replicas:
-            folder = Path(replica.folder).absolute()
-            with contextlib.suppress(OSError):  # its start says what is wrong with it
-                free = disk_bytes_free(next(one for one in (folder, *folder.parents) if one.exists()))
-                if free < config.limits.disk_free_bytes_min:
-                    words = f"replica {replica.id} of group {group.group} has {free >> 20} MiB left for {folder}"
-                    yield f"{words}: free some space, or lower `disk_free_bytes_min`"
-
-
-def lacking_certificates(config: ClusterConfig) -> Iterator[str]:
-    """Say why processes, on this machine, would not start with the certificates that a file names."""
-    nodes = [node_name(group.group, replica.id) for group in config.groups for replica in group.replicas]
-    for name in (*map(router_name, range(len(config.routers))), *nodes):
-        try:
-            security_of(config, name)
-        except EngineStopped as wrong:
-            yield str(wrong)
 
 
 def _files(config_path: Path, config: ClusterConfig, _: ReplicaConfig) -> object:
@@ -214,16 +192,10 @@ TELL_AGAIN_S: Final = 2.0
 STOP_SLACK_S: Final = 10
 """Beyond the time that a process may take to drain."""
 
+DESCRIBE_S_MAX: Final = 5.0
+"""The cluster may be stopped meanwhile, and waits for this."""
 LISTENS_S_MAX: Final = 1.0
 """To find out whether a process of this machine listens."""
-
-TO_TLS: Final = {
-    None: "no `security`",
-    PlainText.PREFERRED: "`security: {plain: preferred}`",
-    PlainText.ACCEPTED: "`security: {plain: accepted}`",
-    PlainText.REFUSED: "`security: {}`",
-}
-"""The steps from plain text to TLS, as cluster.yml has them. Processes reach each other over one step at most."""
 
 Announce = Callable[[str], None]
 
@@ -271,8 +243,8 @@ class Supervisor:
         launch_of = self._fork_servers.launch
         nodes = list(_nodes(config, self._config_path, self._logs, launch_of, self._mended))
         routers = list(_routers(config, self._config_path, self._logs, launch_of))
-        self._steps.update(dict.fromkeys((*nodes, *routers), _step_of(config)))
-        self._router_addresses |= _router_addresses(config)
+        self._steps.update(dict.fromkeys((*nodes, *routers), step_of(config)))
+        self._router_addresses |= router_addresses(config)
         return nodes, routers
 
     @property
@@ -395,10 +367,7 @@ class Supervisor:
             self._reload_again, begun_ns = False, time.monotonic_ns()
             try:
                 config = load_config(self._config_path)
-                self._require_found(config)
-                self._require_room(config)
-                self._require_reached(config)
-                self._require_places(config)
+                await self._require_fit(config)
                 self.credentials = own_credentials(config)
             except EngineStopped as wrong:
                 said = fault = f"the cluster runs on as it was: {wrong}"
@@ -422,58 +391,34 @@ class Supervisor:
         silent = ", ".join(child.name for child in self.silent)
         return silent and f"all go by {self._config_path} but {silent}, which cannot serve: see {self._logs}"
 
-    def _require_found(self, config: ClusterConfig) -> None:
-        """Refuse a file that moves several running replicas of a group: the first one to go by it would look for the
-        others where they are not yet, and they for it where it is no more."""
-        wanted = _replicas_of(config)
-        for group in config.groups:
-            moved = [
-                now.id
-                for child in self.nodes
-                if child.group == group.group and child.pid is not None and child in self._serving
-                if (now := wanted.get(child.name)) is not None
-                and (now.grpc, now.peer) != (child.address, self._replicas[child.name].peer)
-            ]
-            if len(moved) > 1:
-                words = f"replicas {' and '.join(moved)} of group {group.group} have other addresses in cluster.yml"
-                mend = "change one replica's with each reload, or stop `up` and start it again"
-                raise EngineStopped(ExitCode.REFUSED, f"{words}, and would not find each other meanwhile: {mend}")
-
-    def _require_room(self, config: ClusterConfig) -> None:
-        """Refuse to start a replica on a full disk, or to take one away that its group needs in place of that one."""
+    async def _require_fit(self, config: ClusterConfig) -> None:
+        """Refuse a file by which the cluster would not serve as it does."""
         kept = len(self.config.groups) if only_adds_groups(self.config, config) else 0
-        if lacking := next(lacking_room(config, config.groups[kept:]), ""):
-            raise EngineStopped(ExitCode.REFUSED, lacking)
+        running = self._running()
+        obstacle = next(obstacles(config, running, config.groups[kept:]), "")
+        is_short = not {one.name for one in self.nodes} <= _replicas_of(config).keys()
+        if not obstacle and is_short and running.processes:
+            with contextlib.suppress(EngineStopped):  # a new file may be just what lets them answer
+                obstacle = "; ".join(left_out(config, await asyncio.to_thread(self._described)))
+        require(not obstacle, ExitCode.REFUSED, obstacle)
 
-    def _require_places(self, config: ClusterConfig) -> None:
-        """Refuse to stop a replica for a folder without its data, or a router for an address that is taken."""
-        wanted = _replicas_of(config)
-        for child in (one for one in self.nodes if one.pid is not None and one.name in wanted):
-            before, now = Path(self._replicas[child.name].folder), Path(wanted[child.name].folder)
-            if config.standby is None and now != before and has_data(before) and not has_data(now):
-                words = f"{child.name} has its data in {before}, and none in {now}"
-                raise EngineStopped(ExitCode.REFUSED, f"{words}: correct its folder in cluster.yml")
-        if not any(one.restarts for one in self.routers):  # else it may be they who listen there
-            for address in sorted(_router_addresses(config) - self._router_addresses):
-                host, port = split_address(address)
-                if not is_free(port, host):
-                    words = f"a router cannot listen at {address}"
-                    raise EngineStopped(
-                        ExitCode.REFUSED, f"{words}: name a free address of this machine in cluster.yml"
-                    )
+    def _described(self) -> DescribeClusterResponse:
+        """Ask the nodes themselves: no router need be up."""
+        from cli.nodes import Nodes  # here: few reloads need all that a router does
 
-    def _require_reached(self, config: ClusterConfig) -> None:
-        """Refuse a file by which a process would have no certificate, or not speak with those that run. One that was
-        started again has read the file by itself, as it was then."""
-        if lacking := next(lacking_certificates(config), ""):
-            raise EngineStopped(ExitCode.CONFIG_INVALID, lacking)
-        wanted, steps = _step_of(config), list(TO_TLS.values())
-        for child in self.children:
-            step = self._steps[child]
-            if abs(wanted - step) > 1 and child in self._serving and child.pid is not None and not child.restarts:
-                words = f"{child.name} runs with {steps[step]}, and would not reach one with {steps[wanted]}"
-                mend = f"first reload with {steps[step + 1 if wanted > step else step - 1]}"
-                raise EngineStopped(ExitCode.REFUSED, f"{words}: {mend}, or stop `up` and start it again")
+        with Nodes(self.config, DESCRIBE_S_MAX, self.credentials) as nodes:
+            return ClusterReader(nodes.ask, DESCRIBE_S_MAX).description
+
+    def _running(self) -> Running:
+        processes = list[Runs]()
+        for child in (one for one in self.children if one.pid is not None):
+            runs = Runs(child.name, child.address, self._steps[child], child in self._serving, child.restarts)
+            if (replica := self._replicas.get(child.name)) is not None:
+                place = {"peer": replica.peer, "folder": str(Path(replica.folder).absolute())}
+                runs = msgspec.structs.replace(runs, group=child.group, replica=replica.id, **place)
+            processes.append(runs)
+        is_known = not any(one.restarts for one in self.routers)
+        return Running(tuple(processes), tuple(sorted(self._router_addresses)) if is_known else None)
 
     async def _go_by(self, config: ClusterConfig) -> Child | None:
         """Start what the file names anew, and restart all else one by one, what is down first, so that no caller misses
@@ -594,7 +539,7 @@ class Supervisor:
         self._note()
 
     def _note(self, **changed: int | str) -> None:
-        self._reloaded = msgspec.structs.replace(self._reloaded, **changed)
+        self._reloaded = msgspec.structs.replace(self._reloaded, running=self._running(), **changed)
         note_reloaded(self._logs, self._reloaded)
 
     @property
@@ -619,6 +564,7 @@ class Supervisor:
         """Tell the ready text; what cannot be written now, on a full disk for example, is told again later."""
         if self._tell is None:
             return
+        self._note()
         before, self._untold = self._untold, None
         if before is not None:
             before.cancel()
@@ -704,15 +650,6 @@ async def run(supervisor: Supervisor, tell: Callable[[str], None], greet: Callab
     return clean
 
 
-def _router_addresses(config: ClusterConfig) -> set[str]:
-    named = (address for one in config.routers for address in (one.grpc, one.link, one.tokens, metrics_address(one)))
-    return set(filter(None, named))
-
-
-def _step_of(config: ClusterConfig) -> int:
-    return list(TO_TLS).index(config.security.plain if isinstance(config.security, SecurityConfig) else None)
-
-
 def _still_starts(child: Child) -> bool:
     """Whether this is a node that runs, has not ended since it was first started, and does not listen yet: that comes
     once its store is loaded. Who listens and is not known to serve has something else."""
@@ -734,13 +671,6 @@ async def until_settled(child: Child, credentials: grpc.ChannelCredentials | Non
         return serving.done()
     finally:
         serving.cancel()
-
-
-def write_atomically(path: Path, text: str) -> None:
-    """Put a file in place whole: a reader that polls for it never sees a part."""
-    part = path.with_name(path.name + ".part")
-    part.write_text(text)
-    part.replace(path)
 
 
 def _nodes(

@@ -18,6 +18,7 @@ from cli.cluster.children import Child
 from cli.cluster.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, open_or_make, parse_ledgers, write_new_cluster
 from cli.cluster.fork_server.client import read_hosts
 from cli.cluster.kernels import compile_once, end_with_parent
+from cli.cluster.obstacles import left_out
 from cli.cluster.running import (
     HALT_FILE,
     forget_halt,
@@ -26,9 +27,17 @@ from cli.cluster.running import (
     tells_of_reloads,
     until_free,
     until_reloaded,
+    write_atomically,
 )
-from cli.cluster.supervisor import READY_S_MAX, RELOAD, Supervisor, lost_data, note_begun, run, write_atomically
-from cli.operating.describe import voters_of
+from cli.cluster.supervisor import (
+    DESCRIBE_S_MAX,
+    READY_S_MAX,
+    RELOAD,
+    Supervisor,
+    lost_data,
+    note_begun,
+    run,
+)
 from cli.options import (
     config_option,
     folder_option,
@@ -46,15 +55,13 @@ from engine.config import ClusterConfig, SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process.logs import utc_text
 from engine.shown import as_text
-from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 
 LOGS_FOLDER: Final = "logs"
 RELOAD_S_MAX: Final = 2.0 * READY_S_MAX
 """For each process."""
 PROCESSES_FILE: Final = "processes.json"
 """Among the logs: what `--ready-file` has."""
-DESCRIBE_S_MAX: Final = 5.0
-"""The cluster may be stopped meanwhile, and waits for this."""
 
 
 @click.command()
@@ -199,20 +206,6 @@ def _require_named(config: ClusterConfig, logs: Path) -> None:
         return  # a new file may be just what lets it answer
     if lacking := "; ".join(left_out(config, described)):
         raise EngineStopped(ExitCode.REFUSED, f"{lacking}; the cluster runs on as it was")
-
-
-def left_out(config: ClusterConfig, described: DescribeClusterResponse) -> Iterator[str]:
-    """Name the groups with accounts, and the replicas with a vote, that a file lacks."""
-    named = {group.group: [one.id for one in group.replicas] for group in config.groups}
-    for group in described.groups if described.cluster_id == config.cluster_id else ():
-        if group.group not in named:
-            if group.slots:
-                yield f"cluster.yml lacks group {group.group}, which has accounts: put its section back"
-        elif lacking := [one for one in voters_of(group) if one not in named[group.group]]:
-            able = {*voters_of(group), *(one.replica for one in group.replicas if one.version)}
-            kept = " ".join([one for one in named[group.group] if one in able] or named[group.group])
-            words = f"cluster.yml lacks {' and '.join(lacking)} of group {group.group}, who can still vote"
-            yield f"{words}: put that back, or first run `posting-engine replicas {kept} --group {group.group}`"
 
 
 def _announce(event: str) -> None:

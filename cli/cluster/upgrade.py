@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 import click
 
 from cli.cluster.cluster_file import config_of
-from cli.cluster.running import loads_anew, supervisor_of
-from cli.cluster.supervisor import lacking_certificates, lacking_room
-from cli.cluster.up import LOGS_FOLDER, left_out, reload_cluster
+from cli.cluster.obstacles import left_out, obstacles
+from cli.cluster.running import loads_anew, running_of, supervisor_of
+from cli.cluster.up import LOGS_FOLDER, reload_cluster
 from cli.cluster_reader import cluster_reader
 from cli.operating.describe import voters_of
 from cli.operating.replicas import hand_over
@@ -73,8 +73,8 @@ def upgrade(target: Target, only_checks: bool, restart: str | None) -> None:
     elif supervisor is None and restart is None:
         (found.notes if only_checks else found.refused).append(by_nobody)
     if supervisor is not None:  # also of replicas that are down for it, and cannot say so
-        found.refused.extend(islice(lacking_room(config, config.groups), 1))
-        found.refused.extend(islice(lacking_certificates(config), 1))
+        running = running_of(target.folder / LOGS_FOLDER, supervisor)
+        found.refused.extend(islice(obstacles(config, running, config.groups), 1))
     for note in found.notes:
         say(f"note: {note}")
     if found.refused:

@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from cli.cluster.cluster_file import FILE_NAME
-from cli.cluster.supervisor import write_atomically
+from cli.cluster.running import write_atomically
 from cli.cluster_reader import ClusterReader
 from cli.options import config_option, folder_option, with_cluster
 from cli.output import json_option, print_json, print_table, say

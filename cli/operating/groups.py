@@ -16,7 +16,7 @@ import msgspec
 from cli.books.following import client_of, events_until_now, explained
 from cli.cluster.cluster_file import FILE_NAME, REPLICA_NAMES, config_of, free_ports, group_lines, loopback
 from cli.cluster.kernels import compile_in_sight
-from cli.cluster.supervisor import write_atomically
+from cli.cluster.running import write_atomically
 from cli.cluster_reader import ClusterReader, cluster_reader
 from cli.operating.ledgers import unfinished
 from cli.options import TIME, Target, server_options, with_cluster, with_server

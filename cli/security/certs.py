@@ -7,7 +7,7 @@ from typing import Final
 import click
 
 from cli.cluster.cluster_file import FILE_NAME, config_of
-from cli.cluster.supervisor import write_atomically
+from cli.cluster.running import write_atomically
 from cli.options import folder_option
 from cli.output import say
 from cli.security.credentials import OPERATOR

@@ -14,6 +14,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from cli.cluster import obstacles
 from cli.cluster import running as sole
 from cli.cluster import supervisor as mending
 from cli.cluster import supervisor as supervising
@@ -36,9 +37,11 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.raft.boot import Placement, prepare_replacement
 from engine.replication.raft.identity import IDENTITY_FILE, encode_identity, make_identity
 from engine.rpc.server import LEADS
+from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 from tests.ports import free_address
 from tests.running_cluster import running, two_groups, until
 from tests.running_node import cluster, write_cluster
+from tests.scripted_admin import serving
 
 
 def test_a_second_up_says_that_the_cluster_runs_before_it_starts_anything(tmp_path: Path) -> None:
@@ -546,7 +549,7 @@ async def test_a_reload_restarts_nothing_while_a_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str, started: int
 ) -> None:
     (tmp_path / folder).mkdir()
-    monkeypatch.setattr(supervising, "disk_bytes_free", lambda path: 3 << 20 if path.name == folder else 1 << 40)
+    monkeypatch.setattr(obstacles, "disk_bytes_free", lambda path: 3 << 20 if path.name == folder else 1 << 40)
     did, said = await reloaded(tmp_path, monkeypatch)
     assert len(did) == started
     assert ("runs on as it was: replica b of group 1 has 3 MiB left" in said) == (not started)
@@ -620,16 +623,23 @@ async def test_a_reload_stops_nobody_for_an_empty_folder_or_an_address_that_is_t
     path, folder, address = write_cluster(config, tmp_path), config.groups[0].replicas[1].folder, free_address()
     one, text = Supervisor(config, path, tmp_path / "logs", print), path.read_text()
     monkeypatch.setattr(Child, "pid", 7)
-    monkeypatch.setattr(supervising, "has_data", lambda asked: asked == Path(folder))
+    monkeypatch.setattr(obstacles, "has_data", lambda asked: asked == Path(folder))
     with socket.create_server(split_address(address)), socket.create_server(split_address(config.routers[0].grpc)):
-        one._require_places(config)
+        await one._require_fit(config)
+        one.note_reloads()
         for old, new, why in (
             (folder, f"{folder}x", "correct its folder"),
             (config.routers[0].grpc, address, "listen"),
         ):
             path.write_text(text.replace(old, new))
             with pytest.raises(EngineStopped, match=why):
-                one._require_places(load_config(path))
+                await one._require_fit(load_config(path))
+            with (
+                serving({"DescribeCluster": DescribeClusterResponse()}) as asked,
+                only_supervisor(tmp_path / "logs", ""),
+            ):
+                words = ["upgrade", "--check", "--server", asked, "--folder", str(tmp_path)]
+                assert why in str(CliRunner().invoke(posting_engine, words).exception)
 
 
 async def test_a_reload_does_not_wait_for_a_replica_that_stays_down(
@@ -681,6 +691,31 @@ async def test_a_file_without_a_group_that_has_accounts_is_not_gone_by(tmp_path:
         with pytest.raises(EngineStopped, match="lacks group 1, which has accounts: put its section back") as refused:
             await asyncio.to_thread(_require_named, lacking, tmp_path)
     assert refused.value.code is ExitCode.REFUSED
+
+
+@pytest.mark.parametrize(("voters", "is_led"), [("abc", True), ("abc", False), ("ab", True)])
+async def test_a_bare_signal_drops_no_voter_though_no_router_is_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, voters: str, is_led: bool
+) -> None:
+    config, told, said = two_groups_of_three(tmp_path), DescribeClusterResponse(), list[str]()
+
+    async def go_by(_: ClusterConfig) -> None:
+        said.append("gone by")
+
+    with serving({"DescribeCluster": told}) as address:
+        a, b, c = config.groups[0].replicas
+        replicas = (msgspec.structs.replace(a, grpc=address, link=None), b, c)
+        config = msgspec.structs.replace(config, groups=(GroupConfig(group=0, replicas=replicas),))
+        told.cluster_id, role = config.cluster_id, "REPLICA_ROLE_LEADER" if is_led else "REPLICA_ROLE_FOLLOWER"
+        group = told.groups.add(leader="a" * is_led)
+        group.replicas.add(replica="a", address=address, voters=voters, last_log_index=9, role=role, version="1")
+        shorter = msgspec.structs.replace(config, groups=(GroupConfig(group=0, replicas=replicas[:2]),))
+        one = Supervisor(config, write_cluster(shorter, tmp_path), tmp_path / "logs", said.append)
+        monkeypatch.setattr(Child, "pid", 7)
+        monkeypatch.setattr(one, "_go_by", go_by)
+        one._reload_again = True
+        await one._reload()
+    assert ("lacks c of group 0, who can still vote" if "c" in voters else "gone by") in said[0]
 
 
 def test_who_waits_for_a_reload_learns_that_the_cluster_has_stopped(tmp_path: Path) -> None:
