@@ -83,8 +83,9 @@ def address_text(name: tuple[Any, ...]) -> str:
     return f"ipv6:[{name[0]}]:{name[1]}" if ":" in name[0] else f"ipv4:{name[0]}:{name[1]}"
 
 
-def tune(raw: socket.socket | None, buffer_bytes: int | None = SOCKET_BUFFER_BYTES) -> None:
-    """No Nagle, large buffers, and an end to connections to machines that are gone."""
+def tune(raw: socket.socket | None, buffer_bytes: int | None = SOCKET_BUFFER_BYTES, *, pings: bool = False) -> None:
+    """No Nagle, large buffers, and an end to connections to machines that are gone. pings: both ends see to that
+    themselves, and the kernel must not: it would also end one whose window a slow line keeps closed."""
     if raw is None or raw.family not in {socket.AF_INET, socket.AF_INET6}:
         return
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -93,7 +94,7 @@ def tune(raw: socket.socket | None, buffer_bytes: int | None = SOCKET_BUFFER_BYT
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
-        raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNANSWERED_MS_MAX)
+        raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0 if pings else UNANSWERED_MS_MAX)
 
 
 def address_in_use(address: str) -> EngineStopped:

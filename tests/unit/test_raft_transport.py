@@ -1,6 +1,7 @@
 """The peer port: who is let in, what is refused, and that records arrive as they left. Real sockets on the loopback."""
 
 import asyncio
+import socket
 import ssl
 
 import pytest
@@ -37,6 +38,14 @@ async def test_records_arrive_as_they_left_whatever_their_size(size):
         await until(lambda: len(one.messages) == 2)
     assert one.messages[0] == ("b", append_of(records), b"".join(records))
     assert one.messages[1][1] == Ack(3, 9, False, True, False)
+
+
+async def test_the_kernel_ends_no_connection_whose_window_a_slow_line_keeps_closed():
+    """A record that takes longer than its patience would never arrive. Pings tell who is gone."""
+    async with Pair(Side("a"), Side("b")) as pair:
+        await pair.met()
+        raws = [one.raw_socket() for end in pair.ends.values() for one in end._connections.values()]
+        assert [one.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) for one in raws] == [0, 0]
 
 
 async def test_a_refused_peer_learns_why_and_both_log_one_sentence(caplog):

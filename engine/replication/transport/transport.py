@@ -194,7 +194,7 @@ class AsyncioTransport:
         if len(self._greeting) >= GREETING_CONNECTIONS_MAX:
             return connection.refuse(f"too many connections have not introduced themselves; {STRANGER}")
         self._greeting.add(connection)
-        sockets.tune(connection.raw_socket())
+        sockets.tune(connection.raw_socket(), pings=True)
         self._loop.call_later(GREETING_S_MAX, self._greeting_over, connection)
         if connection.dialled is not None:
             connection.say(self._handshake.hello())
