@@ -37,7 +37,7 @@ from bench.machine import MachineRun, processors
 from bench.options import at_least, parser_of
 from bench.single import SingleRun, pairs_in_turn, post_one_by_one, post_singles
 from engine.config import REPLICAS_MAX
-from engine.rpc.typed import uint128
+from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Limits
 
 WARM_UP_BATCHES: Final = 12

@@ -13,19 +13,10 @@ from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 
 from cli.cluster.cluster_file import config_of
-from cli.server import (
-    NOT_ANSWERED,
-    PAGE_MAX,
-    STALE,
-    Request,
-    Response,
-    Server,
-    answering,
-    from_uint128,
-    missing_sentence,
-)
+from cli.server import NOT_ANSWERED, PAGE_MAX, STALE, Request, Response, Server, answering, missing_sentence
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND, UNAVAILABLE, Reason, fault_of
+from postingengine.amounts import unsigned
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import (
     AuditRequest,
@@ -117,7 +108,7 @@ def oldest(limit: int, found: Iterable[Entry]) -> tuple[list[Entry], bool]:
 
 def committed_of(one: OpenReservation) -> int:
     """Return what was committed of a reservation, minor units: whatever else ends a part of it ends it whole."""
-    return from_uint128(one.amount) - from_uint128(one.remaining)
+    return unsigned(one.amount) - unsigned(one.remaining)
 
 
 def is_over(one: OpenReservation) -> bool:

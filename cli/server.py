@@ -39,7 +39,7 @@ from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from postingengine.v1.finding_pb2 import ListAccountsRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, ListLedgersRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
-from postingengine.v1.types_pb2 import Consistency, Int128, ReadPoint, Uint128
+from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 # Whether a server answers the standard gRPC health check with SERVING.
 
@@ -316,22 +316,6 @@ def fault_sentence(fault: Status) -> str:
 def name_of(enum: Any, number: int) -> str:
     """Return a member of one of the contract's enums without the prefix that all have; empty for 0, which is none."""
     return str(enum.Name(number)).removeprefix(enum.Name(0).removesuffix("UNSPECIFIED")) if number else ""
-
-
-def to_uint128(value: int) -> Uint128:
-    """Split a number from 0 to 2^128 - 1."""
-    return Uint128(low=value & ((1 << 64) - 1), high=value >> 64)
-
-
-def from_uint128(value: Uint128) -> int:
-    """Join a number from 0 to 2^128 - 1."""
-    return value.low | value.high << 64
-
-
-def from_int128(value: Int128) -> int:
-    """Join a signed number from its two's complement."""
-    joined = value.low | value.high << 64
-    return joined - (1 << 128) if joined >> 127 else joined
 
 
 # Questions that end because the caller lacks a role: what only adds to an answer is left out then.

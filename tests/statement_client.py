@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from types import SimpleNamespace
 
 from postingengine import Account, Entry, Id, Kind, Result, Side, Transfer, as_id, id_of_name
+from postingengine.amounts import uint128
 from postingengine.ids import NO_ID, IdBytes
-from postingengine.messages import uint128
 from postingengine.texts import reference_told
 from postingengine.v1 import statement_pb2
 from postingengine.v1.outcomes import Outcome

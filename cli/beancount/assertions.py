@@ -15,8 +15,8 @@ from cli.beancount.decompose import ROUNDING, TRADING
 from cli.beancount.earlier import Legs
 from cli.beancount.plan import PlannedAccount
 from cli.beancount.source import Assertion, Balances
-from cli.server import from_int128
 from cli.values import TIME_NS_MAX, day_start_ns
+from postingengine.amounts import signed
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetBalanceAtRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from postingengine.v1.types_pb2 import Basis
@@ -87,7 +87,7 @@ class Reader:
             request = GetAccountsRequest(ids=[one.id for one in asked])
             answer = await ask(self._stub.GetAccounts, request, lambda found: found.accounts)
             for account, one in zip(asked, answer.accounts, strict=True):
-                balances[account.key] = self._units(from_int128(one.state.balances.balance), account.key.commodity)
+                balances[account.key] = self._units(signed(one.state.balances.balance), account.key.commodity)
         return balances
 
     async def _balance_before(self, assertion: Assertion, kept: Kept) -> Decimal:
@@ -106,7 +106,7 @@ class Reader:
         request = GetBalanceAtRequest(account=account, basis=Basis.BASIS_VALUE, time=time_ns)
         async with self._permits:
             answer = await ask(self._stub.GetBalanceAt, request)
-        return from_int128(answer.balance.balance)
+        return signed(answer.balance.balance)
 
     def _units(self, balance: int, commodity: str) -> Decimal:
         """Turn credits less debits, in minor units, into debits less credits, in units."""

@@ -13,9 +13,9 @@ import grpc
 from cli.beancount.catalogue import ask
 from cli.beancount.plan import PlannedTransfer, part_digest
 from cli.books.transfers import reversed_not_told
-from cli.server import from_uint128
 from cli.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.amounts import unsigned
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, ListEntriesRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
@@ -148,7 +148,7 @@ def leg_of(stored: StoredTransfer) -> Leg:
     if not_told := reversed_not_told(stored):
         words = f"how much of transfer {id_text(asked.id)} was reversed is {not_told}"
         raise EngineStopped(ExitCode.UNREACHABLE, f"{words}: start the import again once it does")
-    left = 0 if refused else from_uint128(moved) - from_uint128(stored.reversed)
+    left = 0 if refused else unsigned(moved) - unsigned(stored.reversed)
     return Leg(
         asked.id,
         asked.debit_account,

@@ -10,10 +10,11 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from cli.beancount.plan import PlannedTransfer
-from cli.server import fault_sentence, logged_nothing, name_of, status_of, to_uint128
+from cli.server import fault_sentence, logged_nothing, name_of, status_of
 from cli.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.sockets import open_channel
+from postingengine.amounts import uint128
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
@@ -191,7 +192,7 @@ class Poster:
             id=planned.id,
             debit_account=planned.debit,
             credit_account=planned.credit,
-            amount=to_uint128(planned.amount),
+            amount=uint128(planned.amount),
             ledger=self._ledgers[planned.commodity],
             kind=TransferKind.TRANSFER_KIND_REVERSE if planned.reverses else TransferKind.TRANSFER_KIND_POST,
             followed=planned.reverses,

@@ -29,8 +29,6 @@ from cli.server import (
     Server,
     age_ms_of,
     fault_sentence,
-    from_int128,
-    from_uint128,
     keep_read_at,
     name_of,
     names_missing_group,
@@ -38,7 +36,6 @@ from cli.server import (
     require_complete,
     say_age,
     say_more,
-    to_uint128,
 )
 from cli.texts import (
     NAME,
@@ -57,6 +54,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason, fault_of
 from engine.shown import as_text
 from postingengine.accounts import LIMITED_SIDES, left_after
+from postingengine.amounts import signed, uint128, unsigned
 from postingengine.ids import NAME_PREFIX
 from postingengine.messages import LIMITS_IGNORED, account_state, ignored_limits
 from postingengine.v1.account_pb2 import (
@@ -187,7 +185,7 @@ def _print_table(server: Server, shown: Sequence[AccountAnswer], above: dict[str
 def _limits(account: Account, side: str) -> dict[str, int]:
     """Return the limits over time that one side has."""
     limits = getattr(account, f"{side}_limits")
-    return {name: from_uint128(getattr(limits, name)) for name in SPANS if limits.HasField(name)}
+    return {name: unsigned(getattr(limits, name)) for name in SPANS if limits.HasField(name)}
 
 
 def limit_name(side: str, name: str) -> str:
@@ -204,19 +202,15 @@ def _left_today(server: Server, state: AccountState, side: str) -> str:
     told: Allowance = getattr(state.balances, f"{side}_allowance")
     if not told.HasField("left_today"):
         return ""
-    return amount_text(from_uint128(told.left_today), server.scale(state.account.ledger))
+    return amount_text(unsigned(told.left_today), server.scale(state.account.ledger))
 
 
 def _used_up(state: AccountState) -> Iterator[str]:
     """Say until when, where limits over time leave nothing today. Where a limit is zero, waiting frees nothing."""
     for side, way in WAYS.items():
         told: Allowance = getattr(state.balances, f"{side}_allowance")
-        if (
-            told.HasField("left_today")
-            and not from_uint128(told.left_today)
-            and all(_limits(state.account, side).values())
-        ):
-            is_month = told.HasField("left_this_month") and not from_uint128(told.left_this_month)
+        if told.HasField("left_today") and not unsigned(told.left_today) and all(_limits(state.account, side).values()):
+            is_month = told.HasField("left_this_month") and not unsigned(told.left_this_month)
             until = time_text(told.next_month_at if is_month else told.next_day_at)
             yield f"Nothing more may {way} {shown(state.account.id, state.account.name)} until {until}."
 
@@ -228,7 +222,7 @@ def _limits_json(state: AccountState, side: str) -> dict[str, object] | None:
     amounts = ("left_today", "left_this_month", "spent_today", "spent_this_month")
     return {
         **{name: limits.get(name) for name in SPANS},
-        **{name: from_uint128(getattr(told, name)) if told.HasField(name) else None for name in amounts},
+        **{name: unsigned(getattr(told, name)) if told.HasField(name) else None for name in amounts},
         "next_day_at": time_text(told.next_day_at),
         "next_month_at": time_text(told.next_month_at),
     }
@@ -259,23 +253,21 @@ def account_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
         "scale": server.scale(state.account.ledger),
         "code": state.account.code,
         "flags": flag_names(state.account.flags),
-        "overdraft_limit": from_uint128(state.account.overdraft_limit),
+        "overdraft_limit": unsigned(state.account.overdraft_limit),
         **{f"{side}_limits": _limits_json(state, side) for side in WAYS},
         **texts_json(state.account),
         "name": state.account.name,
         "kept_by": state.account.kept_by,
         "version": state.version,
         "created_at": time_text(state.created_at),
-        "debits_posted": from_uint128(balances.debits_posted),
-        "credits_posted": from_uint128(balances.credits_posted),
-        "debits_reserved": from_uint128(balances.debits_reserved),
-        "credits_reserved": from_uint128(balances.credits_reserved),
-        "debits_under_way": from_uint128(balances.debits_under_way) if balances.HasField("debits_under_way") else None,
-        "credits_under_way": from_uint128(balances.credits_under_way)
-        if balances.HasField("credits_under_way")
-        else None,
-        "balance": from_int128(balances.balance),
-        "available": from_int128(balances.available),
+        "debits_posted": unsigned(balances.debits_posted),
+        "credits_posted": unsigned(balances.credits_posted),
+        "debits_reserved": unsigned(balances.debits_reserved),
+        "credits_reserved": unsigned(balances.credits_reserved),
+        "debits_under_way": unsigned(balances.debits_under_way) if balances.HasField("debits_under_way") else None,
+        "credits_under_way": unsigned(balances.credits_under_way) if balances.HasField("credits_under_way") else None,
+        "balance": signed(balances.balance),
+        "available": signed(balances.available),
         "buckets": [_bucket_json(one) for one in answer.buckets],
         "read_at": {
             "group": answer.read_at.group,
@@ -294,24 +286,24 @@ def flag_names(flags: Iterable[AccountFlag]) -> list[str]:
 def reserved_in(balances: Balances) -> tuple[int, int]:
     """Return what is reserved to go out, and what may come in, with what is on its way between groups."""
     return (
-        from_uint128(balances.debits_reserved) + from_uint128(balances.debits_under_way),
-        from_uint128(balances.credits_reserved) + from_uint128(balances.credits_under_way),
+        unsigned(balances.debits_reserved) + unsigned(balances.debits_under_way),
+        unsigned(balances.credits_reserved) + unsigned(balances.credits_under_way),
     )
 
 
 def _under_way(balances: Balances) -> int:
     """Return what transfers on their way between groups have reserved, which a stale read does not wait for."""
-    return from_uint128(balances.debits_under_way) + from_uint128(balances.credits_under_way)
+    return unsigned(balances.debits_under_way) + unsigned(balances.credits_under_way)
 
 
 def _bucket_row(server: Server, answer: AccountAnswer, one: BucketState) -> list[str]:
     scale = server.scale(answer.state.account.ledger)
     amounts = (
-        from_int128(one.balances.balance),
-        from_int128(one.balances.available),
+        signed(one.balances.balance),
+        signed(one.balances.available),
         *reserved_in(one.balances),
-        from_int128(one.moved_in),
-        from_uint128(one.moving_out),
+        signed(one.moved_in),
+        unsigned(one.moving_out),
     )
     return [id_text(answer.state.account.id), str(one.group), *(amount_text(amount, scale) for amount in amounts)]
 
@@ -319,30 +311,30 @@ def _bucket_row(server: Server, answer: AccountAnswer, one: BucketState) -> list
 def _bucket_json(one: BucketState) -> dict[str, object]:
     return {
         "group": one.group,
-        "balance": from_int128(one.balances.balance),
-        "available": from_int128(one.balances.available),
-        "debits_posted": from_uint128(one.balances.debits_posted),
-        "credits_posted": from_uint128(one.balances.credits_posted),
-        "debits_reserved": from_uint128(one.balances.debits_reserved),
-        "credits_reserved": from_uint128(one.balances.credits_reserved),
-        "moved_in": from_int128(one.moved_in),
-        "moving_out": from_uint128(one.moving_out),
+        "balance": signed(one.balances.balance),
+        "available": signed(one.balances.available),
+        "debits_posted": unsigned(one.balances.debits_posted),
+        "credits_posted": unsigned(one.balances.credits_posted),
+        "debits_reserved": unsigned(one.balances.debits_reserved),
+        "credits_reserved": unsigned(one.balances.credits_reserved),
+        "moved_in": signed(one.moved_in),
+        "moving_out": unsigned(one.moving_out),
         "log_index": one.log_index,
     }
 
 
 def _row(server: Server, state: AccountState) -> list[str]:
     scale, balances = server.scale(state.account.ledger), state.balances
-    limit = from_uint128(state.account.overdraft_limit)
+    limit = unsigned(state.account.overdraft_limit)
     limits = [*flag_names(state.account.flags), *([f"overdraft {amount_text(limit, scale)}"] if limit else [])]
     limits += [f"{name} {amount_text(most, scale)}" for name, most in limits_over_time(state.account).items()]
     return [
         shown(state.account.id, state.account.name),
         server.code(state.account.ledger),
-        amount_text(from_int128(balances.balance), scale),
-        amount_text(from_int128(balances.available), scale),
-        amount_text(from_uint128(balances.debits_posted), scale),
-        amount_text(from_uint128(balances.credits_posted), scale),
+        amount_text(signed(balances.balance), scale),
+        amount_text(signed(balances.available), scale),
+        amount_text(unsigned(balances.debits_posted), scale),
+        amount_text(unsigned(balances.credits_posted), scale),
         *(amount_text(amount, scale) for amount in reserved_in(balances)),
         ", ".join(limits),
         str(state.version),
@@ -371,7 +363,7 @@ def _limit_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def _limits_typed(typed: Mapping[str, str | None], side: str, scale: int) -> Limits | None:
     named = {
-        name: to_uint128(NO_LIMIT if text == "none" else _amount(text, scale, limit_name(side, name)))
+        name: uint128(NO_LIMIT if text == "none" else _amount(text, scale, limit_name(side, name)))
         for name in SPANS
         if (text := typed[f"{side}_{name}"]) is not None
     }
@@ -422,7 +414,7 @@ def create(
         ledger=known.number,
         code=code,
         flags=[*flags, AccountFlag.ACCOUNT_FLAG_FROZEN] if frozen else flags,
-        overdraft_limit=to_uint128(_amount(overdraft, known.scale)),
+        overdraft_limit=uint128(_amount(overdraft, known.scale)),
         **reference._asdict(),
         description=description,
         name=name_typed(account) if name is None else name,
@@ -553,7 +545,7 @@ def update(
         account=account,
         ledger=state.account.ledger,
         expected_version=state.version,
-        overdraft_limit=to_uint128(_amount(overdraft, scale)) if overdraft else limit,
+        overdraft_limit=uint128(_amount(overdraft, scale)) if overdraft else limit,
         frozen=was_frozen if frozen is None else frozen,
         closed=closed,
         name=name,
@@ -646,9 +638,9 @@ def balance(
                 id_text(account),
                 server.code(ledger),
                 time_text(time_ns),
-                amount_text(from_int128(found.balance.balance), server.scale(ledger)),
-                amount_text(from_uint128(found.balance.debits_posted), server.scale(ledger)),
-                amount_text(from_uint128(found.balance.credits_posted), server.scale(ledger)),
+                amount_text(signed(found.balance.balance), server.scale(ledger)),
+                amount_text(unsigned(found.balance.debits_posted), server.scale(ledger)),
+                amount_text(unsigned(found.balance.credits_posted), server.scale(ledger)),
                 *("" if held is None else amount_text(held, server.scale(ledger)) for held in _held(found.balance)),
             )
             for account, ledger, found in rows
@@ -678,7 +670,7 @@ def _held(balance: PostedBalance) -> tuple[int | None, int | None]:
     """Return what reservations held then of debits and credits; None where that is not known."""
     if not balance.HasField("debits_reserved"):
         return None, None
-    return from_uint128(balance.debits_reserved), from_uint128(balance.credits_reserved)
+    return unsigned(balance.debits_reserved), unsigned(balance.credits_reserved)
 
 
 def _json(account: bytes, ledger: int, found: GetBalanceAtResponse, time_ns: int, basis: str) -> dict[str, object]:
@@ -688,9 +680,9 @@ def _json(account: bytes, ledger: int, found: GetBalanceAtResponse, time_ns: int
         "ledger": ledger,
         "at": time_text(time_ns),
         "basis": basis,
-        "debits_posted": from_uint128(posted.debits_posted),
-        "credits_posted": from_uint128(posted.credits_posted),
-        "balance": from_int128(posted.balance),
+        "debits_posted": unsigned(posted.debits_posted),
+        "credits_posted": unsigned(posted.credits_posted),
+        "balance": signed(posted.balance),
         "debits_reserved": _held(posted)[0],
         "credits_reserved": _held(posted)[1],
         "stale_ms": age_ms,

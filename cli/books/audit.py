@@ -7,9 +7,10 @@ import click
 from cli.cluster_reader import ClusterReader
 from cli.options import with_cluster
 from cli.output import json_option, print_json, print_table, say
-from cli.server import from_int128, from_uint128, missing_json, missing_sentence, require_complete
+from cli.server import missing_json, missing_sentence, require_complete
 from cli.values import amount_text
 from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.amounts import signed, unsigned
 from postingengine.v1.admin_service_pb2 import GroupAudit, LedgerTrialBalance, UnreachableGroup
 
 COLUMNS: Final = (
@@ -65,7 +66,7 @@ def require_balanced(groups: list[GroupAudit]) -> None:
 
 def _sums(one: LedgerTrialBalance) -> dict[str, int]:
     """Return the sums by name, put together: they may be larger than 128 bits."""
-    return {name: from_uint128(getattr(one, name)) + (getattr(one.carries, name) << 128) for name in SUMS}
+    return {name: unsigned(getattr(one, name)) + (getattr(one.carries, name) << 128) for name in SUMS}
 
 
 def _difference(one: LedgerTrialBalance) -> int:
@@ -102,7 +103,7 @@ def _json(group: GroupAudit) -> dict[str, object]:
             for one in group.trial_balances
         ],
         "transit": [
-            {"peer_group": one.peer_group, "ledger": one.ledger, "balance": from_int128(one.balance)}
+            {"peer_group": one.peer_group, "ledger": one.ledger, "balance": signed(one.balance)}
             for one in group.transit_balances
         ],
     }

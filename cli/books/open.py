@@ -19,20 +19,11 @@ from cli.cluster_reader import (
 )
 from cli.options import ID, stale_option, with_cluster, with_server_to_read
 from cli.output import json_option, print_json, print_table, say
-from cli.server import (
-    Server,
-    from_uint128,
-    marked,
-    missing_json,
-    missing_sentence,
-    name_of,
-    require_complete,
-    say_age,
-    say_more,
-)
+from cli.server import Server, marked, missing_json, missing_sentence, name_of, require_complete, say_age, say_more
 from cli.texts import reference_of, texts_json, with_descriptions
 from cli.values import NS_PER_S, amount_text, id_text, time_text
 from engine.core.records import AMOUNT_ALL
+from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import OpenLeg, OpenReservation
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferKind
@@ -112,9 +103,9 @@ def _row(cluster: ClusterReader, held: Hold) -> list[str]:
         id_text(one.debit_account),
         id_text(one.credit_account),
         cluster.code(one.ledger),
-        amount_text(from_uint128(one.amount), scale),
+        amount_text(unsigned(one.amount), scale),
         amount_text(committed_of(one), scale),
-        amount_text(from_uint128(one.remaining), scale),
+        amount_text(unsigned(one.remaining), scale),
         _numbers(held.groups),
         str(one.age_ns // NS_PER_S),
         _expiry(one),
@@ -151,7 +142,7 @@ def _chain_rows(cluster: ClusterReader, transaction: Transaction) -> list[list[s
 
 
 def _leg_row(cluster: ClusterReader, leg: OpenLeg, kind: str) -> list[str]:
-    amount = from_uint128(leg.amount)
+    amount = unsigned(leg.amount)
     return [
         id_text(leg.id),
         kind,
@@ -174,9 +165,9 @@ def _json(held: Hold) -> dict[str, object]:
         "debit_account": id_text(one.debit_account),
         "credit_account": id_text(one.credit_account),
         "ledger": one.ledger,
-        "amount": from_uint128(one.amount),
+        "amount": unsigned(one.amount),
         "committed": committed_of(one),
-        "remaining": from_uint128(one.remaining),
+        "remaining": unsigned(one.remaining),
         "timestamp": time_text(one.timestamp),
         "deadline": time_text(one.deadline),
         "is_over": is_over(one),
@@ -211,7 +202,7 @@ def _chain_json(transaction: Transaction) -> dict[str, object]:
                 "debit_account": id_text(leg.debit_account),
                 "credit_account": id_text(leg.credit_account),
                 "ledger": leg.ledger,
-                "amount": from_uint128(leg.amount),
+                "amount": unsigned(leg.amount),
                 "debit_group": leg.debit_group,
                 "credit_group": leg.credit_group,
                 "code": leg.code,
@@ -256,8 +247,8 @@ def _hold_row(server: Server, one: StoredTransfer) -> list[str]:
         id_text(asked.id),
         id_text(asked.debit_account),
         id_text(asked.credit_account),
-        amount_text(from_uint128(one.moved), scale),
-        amount_text(from_uint128(one.remaining), scale),
+        amount_text(unsigned(one.moved), scale),
+        amount_text(unsigned(one.remaining), scale),
         server.code(asked.ledger),
         time_text(one.timestamp),
         time_text(one.timestamp + asked.timeout_s * NS_PER_S) if asked.timeout_s else "never",

@@ -21,13 +21,13 @@ from cli.server import (
     logged_nothing,
     name_of,
     status_of,
-    to_uint128,
     worth_telling,
 )
 from cli.texts import Reference, description_option, reference_option
 from cli.values import id_text, parse_amount, time_text
 from engine.core.records import AMOUNT_ALL
 from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.amounts import uint128
 from postingengine.ids import new_id_bytes
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
@@ -113,7 +113,7 @@ def post(
         id=transfer_id or new_id_bytes(),
         debit_account=debit,
         credit_account=credit,
-        amount=to_uint128(_amount(amount, kind, ledger)),
+        amount=uint128(_amount(amount, kind, ledger)),
         ledger=ledger.number,
         kind=kind,
         flags=_flags(keep_rest, force, late),

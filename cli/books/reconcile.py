@@ -12,10 +12,11 @@ from cli.books.transfers import kind_of
 from cli.cluster_reader import ClusterReader
 from cli.options import with_cluster
 from cli.output import json_option, print_json, print_table, say
-from cli.server import from_int128, from_uint128, missing_json, missing_sentence, require_complete
+from cli.server import missing_json, missing_sentence, require_complete
 from cli.values import amount_text, id_text
-from engine.core.records import signed
+from engine.core import records
 from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.amounts import signed, unsigned
 from postingengine.v1.admin_service_pb2 import GroupAudit, OpenChain, OpenLeg, ReusedId, UnreachableGroup
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferKind
 
@@ -61,7 +62,7 @@ class PairState(NamedTuple):
     @property
     def difference(self) -> int | None:
         """What the two balances add up to; None where one of them is not known."""
-        return None if self.lower is None or self.higher is None else signed(self.lower + self.higher)
+        return None if self.lower is None or self.higher is None else records.signed(self.lower + self.higher)
 
 
 class _Between:
@@ -90,7 +91,7 @@ def pair_states(
     for audit in audits:
         own = audit.read_at.group
         for one in audit.transit_balances:
-            balances[_pair(own, one.peer_group, one.ledger)][own] = from_int128(one.balance)
+            balances[_pair(own, one.peer_group, one.ledger)][own] = signed(one.balance)
     for chain in opened:
         for pair, amount in _moves(chain).items():
             between[pair].add(chain, amount)
@@ -103,7 +104,7 @@ def _state(pair: Pair, at: Mapping[int, int], between: _Between, missing: Collec
     if lower is None or higher is None:
         # What only the silent group has open, nobody knows of.
         return PairState((low, high), ledger, lower, higher, None, None, None, between.unknown, None)
-    rest: int | None = signed(lower + higher + between.on_its_way)
+    rest: int | None = records.signed(lower + higher + between.on_its_way)
     on_its_way: int | None = between.on_its_way
     undecided: int | None = between.undecided
     if between.unknown:
@@ -126,7 +127,7 @@ def _moves(chain: OpenChain) -> Mapping[Pair, int]:
     for leg in chain.legs:
         debited, credited = _direction(leg)
         if debited != credited and chain.group in (debited, credited) and leg.kind in MOVES:
-            amount = from_uint128(leg.amount)
+            amount = unsigned(leg.amount)
             found[_pair(debited, credited, leg.ledger)] += amount if chain.group == debited else -amount
     return found
 
@@ -165,7 +166,7 @@ def rows(cluster: ClusterReader, pairs: Iterable[ReusedPair]) -> list[list[str]]
             kind_of(one),
             id_text(one.transfer.debit_account),
             id_text(one.transfer.credit_account),
-            amount_text(from_uint128(one.moved), cluster.scale(one.transfer.ledger)),
+            amount_text(unsigned(one.moved), cluster.scale(one.transfer.ledger)),
             cluster.code(one.transfer.ledger),
         ]
         for pair in pairs
@@ -182,7 +183,7 @@ def reused_json(pair: ReusedPair) -> dict[str, object]:
             "debit_account": id_text(one.transfer.debit_account),
             "credit_account": id_text(one.transfer.credit_account),
             "ledger": one.transfer.ledger,
-            "moved": from_uint128(one.moved),
+            "moved": unsigned(one.moved),
         }
         for one in pair
     ]

@@ -8,20 +8,10 @@ import click
 from cli.books.accounts import ledger_of
 from cli.options import BASES, ID, TIME, basis_option, stale_option, with_server_to_read
 from cli.output import json_option, print_json_list, print_table
-from cli.server import (
-    Listing,
-    Server,
-    from_int128,
-    from_uint128,
-    keep_read_at,
-    name_of,
-    pages,
-    say_age,
-    say_if_nothing_fits,
-    say_more,
-)
+from cli.server import Listing, Server, keep_read_at, name_of, pages, say_age, say_if_nothing_fits, say_more
 from cli.texts import reference_of, texts_json, with_descriptions
 from cli.values import amount_text, id_text, time_text
+from postingengine.amounts import signed, unsigned
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.transfer_pb2 import TransferKind
@@ -82,13 +72,13 @@ def statement(
 
 
 def _row(entry: Entry, scale: int, basis: str) -> list[str]:
-    amount = amount_text(from_uint128(entry.amount), scale)
+    amount = amount_text(unsigned(entry.amount), scale)
     is_debit = entry.side == EntrySide.ENTRY_SIDE_DEBIT
     return [
         time_text(entry.effective_at if basis == "value" else entry.timestamp),
         amount if is_debit else "",
         "" if is_debit else amount,
-        amount_text(from_int128(entry.running_balance), scale),
+        amount_text(signed(entry.running_balance), scale),
         id_text(entry.counter_account),
         name_of(TransferKind, entry.kind),
         id_text(entry.transfer_id),
@@ -101,8 +91,8 @@ def _json(entry: Entry) -> dict[str, object]:
         "transfer": id_text(entry.transfer_id),
         "kind": name_of(TransferKind, entry.kind),
         "side": name_of(EntrySide, entry.side),
-        "amount": from_uint128(entry.amount),
-        "running_balance": from_int128(entry.running_balance),
+        "amount": unsigned(entry.amount),
+        "running_balance": signed(entry.running_balance),
         "counter_account": id_text(entry.counter_account),
         "ledger": entry.ledger,
         "code": entry.code,

@@ -21,22 +21,13 @@ from cli.books.transfers import (
 )
 from cli.options import ID, as_typed, meaning_of, stale_option, with_server_to_read
 from cli.output import json_option, print_json, print_table, say
-from cli.server import (
-    STALE,
-    Server,
-    from_int128,
-    from_uint128,
-    name_of,
-    names_missing_group,
-    require_complete,
-    say_age,
-    status_code,
-)
+from cli.server import STALE, Server, name_of, names_missing_group, require_complete, say_age, status_code
 from cli.texts import reference_of
 from cli.values import NS_PER_S, amount_text, id_text, time_text
 from engine.core.outcomes import took_effect
 from engine.exit_codes import EngineStopped
 from postingengine import AMOUNT_ALL
+from postingengine.amounts import signed, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
 from postingengine.v1.event_pb2 import EventKind
@@ -157,20 +148,20 @@ def refuses(one: TransferEvent) -> bool:
 
 def _is_of_all(one: TransferEvent) -> bool:
     """Whether it is for all that was left, as far as the group had counted that."""
-    amount = from_uint128(one.amount)
+    amount = unsigned(one.amount)
     return amount == AMOUNT_ALL or (not amount and one.kind == EventKind.EVENT_KIND_RELEASE)
 
 
 def _row(one: TransferEvent, scale: int) -> list[str]:
     def balance(field: str, value: Int128) -> str:
-        return amount_text(from_int128(value), scale) if one.HasField(field) else ""
+        return amount_text(signed(value), scale) if one.HasField(field) else ""
 
     return [
         time_text(one.timestamp),
         str(one.group),
         name_of(EventKind, one.kind),
         "refused" if refuses(one) else name_of(TransferStep, one.step).lower().replace("_", " "),
-        "all" if _is_of_all(one) else amount_text(from_uint128(one.amount), scale),
+        "all" if _is_of_all(one) else amount_text(unsigned(one.amount), scale),
         name_of(Outcome, one.outcome),
         balance("debit_balance", one.debit_balance),
         balance("credit_balance", one.credit_balance),
@@ -186,15 +177,15 @@ def _json(one: TransferEvent) -> dict[str, object]:
         "kind": name_of(EventKind, one.kind),
         "step": name_of(TransferStep, one.step).lower(),
         "outcome": name_of(Outcome, one.outcome) or None,
-        "amount": from_uint128(one.amount),
+        "amount": unsigned(one.amount),
         "timestamp": time_text(one.timestamp),
         "group": one.group,
         "position": one.position,
         "asked_by": one.asked_by,
         "asked_at": time_text(one.asked_at),
         "attempt": one.attempt,
-        "debit_balance": from_int128(one.debit_balance) if one.HasField("debit_balance") else None,
-        "credit_balance": from_int128(one.credit_balance) if one.HasField("credit_balance") else None,
+        "debit_balance": signed(one.debit_balance) if one.HasField("debit_balance") else None,
+        "credit_balance": signed(one.credit_balance) if one.HasField("credit_balance") else None,
         "log_index": one.log_index,
         "block_hash": one.block_hash.hex(),
         "description": one.description,
@@ -232,8 +223,8 @@ def funds_at_refusal(
         found: GetBalanceAtResponse = server.ask(server.posting.GetBalanceAt, request)
     except EngineStopped:  # its group is away
         return None
-    balance, held = from_int128(found.balance.balance), from_uint128(found.balance.debits_reserved)
-    explains = found.balance.HasField("debits_reserved") and balance - held < from_uint128(asked.amount)
+    balance, held = signed(found.balance.balance), unsigned(found.balance.debits_reserved)
+    explains = found.balance.HasField("debits_reserved") and balance - held < unsigned(asked.amount)
     return Funds(balance, held) if explains else None
 
 
@@ -302,7 +293,7 @@ def _rows(server: Server, one: StoredTransfer, had: Funds | None) -> list[tuple[
         return f"{amount_text(value, server.scale(asked.ledger))} {server.code(asked.ledger)}"
 
     def amount(value: Uint128) -> str:
-        return units(from_uint128(value))
+        return units(unsigned(value))
 
     return [
         (
@@ -318,7 +309,7 @@ def _rows(server: Server, one: StoredTransfer, had: Funds | None) -> list[tuple[
         ("credit", id_text(asked.credit_account)),
         ("amount", "all that was left" if asks_for_all(asked) else amount(asked.amount)),
         (moved, amount(one.moved) if one.outcome else ""),
-        ("reversed", amount(one.reversed) if from_uint128(one.reversed) else reversed_not_told(one)),
+        ("reversed", amount(one.reversed) if unsigned(one.reversed) else reversed_not_told(one)),
         ("reservation", held.lower()),
         ("committed", amount(one.committed) if held and one.HasField("committed") else ""),
         ("given back", amount(one.given_back) if one.HasField("given_back") else ""),

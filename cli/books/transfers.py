@@ -12,7 +12,6 @@ from cli.output import json_option, print_json, print_table, say
 from cli.server import (
     Server,
     first_of,
-    from_uint128,
     marked,
     missing_sentence,
     name_of,
@@ -21,12 +20,12 @@ from cli.server import (
     say_age,
     say_if_nothing_fits,
     say_more,
-    to_uint128,
 )
 from cli.texts import Reference, is_same_text, reference_of, sought_option, texts_json, with_descriptions
 from cli.values import amount_or_all, amount_text, id_text, parse_amount, time_text
 from engine.core.records import AMOUNT_ALL
 from engine.exit_codes import EngineStopped
+from postingengine.amounts import uint128, unsigned
 from postingengine.v1.admin_service_pb2 import OpenLeg, UnreachableGroup
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.outcome_pb2 import Outcome
@@ -66,13 +65,13 @@ def transfer_json(one: StoredTransfer) -> dict[str, object]:
         "debit_account": id_text(asked.debit_account),
         "credit_account": id_text(asked.credit_account),
         "ledger": asked.ledger,
-        "amount": from_uint128(asked.amount),
-        "moved": from_uint128(one.moved) if one.outcome or is_refused_somewhere(one) else None,
-        "reversed": from_uint128(one.reversed) if one.HasField("reversed") else None,
+        "amount": unsigned(asked.amount),
+        "moved": unsigned(one.moved) if one.outcome or is_refused_somewhere(one) else None,
+        "reversed": unsigned(one.reversed) if one.HasField("reversed") else None,
         "reservation": reservation_of(one) or None,
-        "committed": from_uint128(one.committed) if one.HasField("committed") else None,
-        "given_back": from_uint128(one.given_back) if one.HasField("given_back") else None,
-        "remaining": from_uint128(one.remaining),
+        "committed": unsigned(one.committed) if one.HasField("committed") else None,
+        "given_back": unsigned(one.given_back) if one.HasField("given_back") else None,
+        "remaining": unsigned(one.remaining),
         "followed": asked.followed.hex(),
         "flags": flags_of(one),
         "timeout_s": asked.timeout_s,
@@ -111,14 +110,14 @@ def kind_of(one: StoredTransfer) -> str:
 
 def asks_for_all(asked: Transfer) -> bool:
     """Whether it is for all that is left, whatever that is."""
-    return asked.kind == TransferKind.TRANSFER_KIND_RELEASE or from_uint128(asked.amount) == AMOUNT_ALL
+    return asked.kind == TransferKind.TRANSFER_KIND_RELEASE or unsigned(asked.amount) == AMOUNT_ALL
 
 
 def units_of(one: StoredTransfer) -> int:
     """Return what it moved, held or gave back, minor units; of what did not take effect what was asked for."""
     if outcome_of(one) == "POSTED":
-        return from_uint128(one.moved)
-    return AMOUNT_ALL if asks_for_all(one.transfer) else from_uint128(one.transfer.amount)
+        return unsigned(one.moved)
+    return AMOUNT_ALL if asks_for_all(one.transfer) else unsigned(one.transfer.amount)
 
 
 def flags_of(one: StoredTransfer) -> list[str]:
@@ -243,7 +242,7 @@ def _is_in_time(timestamp: int, request: ListTransfersRequest) -> bool:
 
 
 def _is_wanted(leg: OpenLeg, request: ListTransfersRequest) -> bool:
-    amount = from_uint128(leg.amount)
+    amount = unsigned(leg.amount)
     sides = {EntrySide.ENTRY_SIDE_DEBIT: leg.debit_account, EntrySide.ENTRY_SIDE_CREDIT: leg.credit_account}
     if leg.kind == TransferKind.TRANSFER_KIND_REVERSE:  # its money goes back
         sides = dict(zip(sides, reversed(sides.values()), strict=True))
@@ -258,8 +257,8 @@ def _is_wanted(leg: OpenLeg, request: ListTransfersRequest) -> bool:
         and (
             amount in (0, AMOUNT_ALL)  # its coordinator has not said how much that is
             or (
-                from_uint128(request.amount_min) <= amount
-                and (not request.HasField("amount_max") or amount <= from_uint128(request.amount_max))
+                unsigned(request.amount_min) <= amount
+                and (not request.HasField("amount_max") or amount <= unsigned(request.amount_max))
             )
         )
     )
@@ -339,8 +338,8 @@ def transfers(
         newest_first=newest,
         consistency=consistency,
     )
-    most_units = from_uint128(request.amount_max) if most else None
-    say_if_nothing_fits(from_ns, to_ns, from_uint128(request.amount_min), most_units)
+    most_units = unsigned(request.amount_max) if most else None
+    say_if_nothing_fits(from_ns, to_ns, unsigned(request.amount_min), most_units)
     found, more_follow, missing, not_told, read_at = search_each(server, request, references, limit)
     if more_follow:
         say_more(limit)
@@ -362,7 +361,7 @@ def transfers(
 
 def _amount(server: Server, ledger: int, text: str | None, option: str) -> Uint128 | None:
     try:
-        return to_uint128(parse_amount(text, server.scale(ledger))) if text else None
+        return uint128(parse_amount(text, server.scale(ledger))) if text else None
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint=option) from error
 
@@ -388,7 +387,7 @@ def _ended(server: Server, one: StoredTransfer) -> str:
     held = reservation_of(one)
     if not held:
         return outcome_of(one) or ("refused" if is_refused_somewhere(one) else "not decided")
-    committed = amount_text(from_uint128(one.committed), server.scale(one.transfer.ledger))
+    committed = amount_text(unsigned(one.committed), server.scale(one.transfer.ledger))
     if held == "OPEN":
-        return f"RESERVED, {committed} committed" if from_uint128(one.committed) else "RESERVED"
+        return f"RESERVED, {committed} committed" if unsigned(one.committed) else "RESERVED"
     return f"{held} {committed}" if held == "COMMITTED" else held

@@ -14,12 +14,12 @@ from cli.books.transfer import refuses, waits_text
 from cli.books.transfers import is_refused_somewhere, kind_of, outcome_of, reservation_of, reversed_not_told, units_of
 from cli.cluster_reader import DECISIONS
 from cli.output import member_sentences
-from cli.server import from_int128, from_uint128, name_of
+from cli.server import name_of
 from cli.texts import reference_of
 from cli.values import NS_PER_S, NS_PER_US, amount_text, id_text, time_text
 from engine.core.records import AMOUNT_ALL
-from engine.rpc.typed import uint128
 from engine.shown import as_text
+from postingengine.amounts import signed, uint128, unsigned
 from postingengine.v1 import outcome_pb2, outcomes
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import TransferEvent, TransferStep
@@ -106,7 +106,7 @@ def units(value: int | Uint128 | Int128) -> int:
     """Return minor units."""
     if isinstance(value, int):
         return value
-    return from_int128(value) if isinstance(value, Int128) else from_uint128(value)
+    return signed(value) if isinstance(value, Int128) else unsigned(value)
 
 
 def seconds(value: float) -> str:

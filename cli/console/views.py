@@ -7,11 +7,11 @@ from cli.console.live import Live, Moment
 from cli.console.reading import Account
 from cli.console.rendering import Renderer
 from cli.console.visitors import Visitor
-from cli.server import from_int128
 from cli.values import NS_PER_S
 from cli.watching.history import LINES_MAX, History
 from cli.watching.snapshot import OpenList, Snapshot
 from engine.core.roles import Role
+from postingengine.amounts import signed
 from postingengine.v1.admin_service_pb2 import SubscriptionPlace
 from postingengine.v1.types_pb2 import Ledger
 
@@ -49,7 +49,7 @@ def balance_curve(found: Account, ledgers: Mapping[int, Ledger]) -> list[list[fl
     unit = 10 ** (ledger.scale if ledger else 0)
     return [
         [one.timestamp / NS_PER_S for one in found.lines],
-        [from_int128(one.running_balance) / unit for one in found.lines],
+        [signed(one.running_balance) / unit for one in found.lines],
     ]
 
 

@@ -12,10 +12,10 @@ from cli.day.matching import COLUMNS as UNMATCHED_COLUMNS
 from cli.day.matching import Unmatched, unmatched_cells, unmatched_json
 from cli.names import with_names
 from cli.output import print_table, say
-from cli.server import from_int128, from_uint128
 from cli.values import amount_text, id_text, time_text
 from engine.shown import as_text
 from matching.books import is_of_statements
+from postingengine.amounts import signed, unsigned
 from postingengine.v1.day_report_pb2 import DayLine, GroupDay, LateTransfer, ReservationAge
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import TransferKind
@@ -111,7 +111,7 @@ def report_of(date: str, known_at: str, groups: Sequence[GroupDay], today: Mappi
     sums = defaultdict[tuple[int, bool], int](int)
     lines = [line for group in groups for line in group.lines]
     for line in lines:
-        sums[line.ledger, line.in_transit] += from_int128(line.closing)
+        sums[line.ledger, line.in_transit] += signed(line.closing)
     return Report(
         date,
         known_at,
@@ -135,8 +135,8 @@ def _lines(lines: Iterable[DayLine], ledgers: Mapping[int, Ledger]) -> list[Line
     sums = defaultdict[tuple[int, int], list[int]](lambda: [0] * 5)
     for one in lines:
         added = (
-            *map(from_uint128, (one.debits, one.credits)),
-            *map(from_int128, (one.opening, one.closing, one.later)),
+            *map(unsigned, (one.debits, one.credits)),
+            *map(signed, (one.opening, one.closing, one.later)),
         )
         sums[one.ledger, one.code] = [
             before + more for before, more in zip(sums[one.ledger, one.code], added, strict=True)
@@ -251,7 +251,7 @@ def late_cells(one: LateTransfer, ledgers: Mapping[int, Ledger]) -> tuple[str, .
         time_text(one.timestamp),
         id_text(debit),
         id_text(credit),
-        amount_text(from_uint128(one.amount), ledger.scale),
+        amount_text(unsigned(one.amount), ledger.scale),
         ledger.code,
         id_text(one.id),
     )

@@ -17,7 +17,7 @@ from cli.jobs.paying import Chosen, List, Moved, joined, one_sentence, paying, r
 from cli.jobs.payroll import PayDayType
 from cli.options import ID, DateType, with_router
 from cli.output import say
-from cli.server import Server, fault_behind, from_int128, from_uint128
+from cli.server import Server, fault_behind
 from cli.statements.reading import credit_text
 from engine.core.days import DAY_NS
 from engine.core.records import EFFECTIVE_AT, FLAGS_SHIFT, LAST, RECORD_WORDS, Flag, Words
@@ -29,6 +29,7 @@ from jobs.interest import DIVISOR, PERCENT_DECIMALS, PERCENT_MAX, due, weights
 from jobs.products import BASIS_DEFAULT, Agreed, Asked, Note, Product, newly_agreed, note_id, note_text, read_note
 from jobs.transfers import READ_AT_ONCE, Job, another_try, as_amounts, as_ids, transfers
 from matching.lines import Refused
+from postingengine.amounts import signed, unsigned
 from postingengine.results import CONFLICT_MAX, CONFLICT_MIN, TOOK_EFFECT_MAX
 from postingengine.texts import with_texts
 from postingengine.v1.account_pb2 import Account, AccountFlag
@@ -108,8 +109,8 @@ def accrued(server: Server, product: Product, days: Sequence[date]) -> Accrued:
             elif not_told := reversed_not_told(one.stored):
                 words = f"how much of the interest of {day} was reversed is {not_told}"
                 raise EngineStopped(server.without_group, f"{words}; run the same again once it does")
-            elif from_uint128(one.stored.moved):
-                moved = from_uint128(one.stored.moved) - from_uint128(one.stored.reversed)
+            elif unsigned(one.stored.moved):
+                moved = unsigned(one.stored.moved) - unsigned(one.stored.reversed)
                 found[day] = moved if one.stored.transfer.credit_account == product.accrued else -moved
             else:
                 refused.add(day)
@@ -226,7 +227,7 @@ def _days(server: Server, product: Product, days: Sequence[date]) -> Iterator[Da
     for answer in _answers(server, request):
         for one in answer.dated:
             day = date.fromisoformat(one.booked) if one.booked else days[0]
-            booked[day].append((date.fromisoformat(one.date), from_int128(one.sum)))
+            booked[day].append((date.fromisoformat(one.date), signed(one.sum)))
     sums = defaultdict[date, int](int)
     for day in days:
         for dated, amount in booked[day]:

@@ -8,8 +8,9 @@ from cli.books.accounts import ledger_of
 from cli.cluster_reader import ClusterReader
 from cli.options import ID, with_cluster, with_server
 from cli.output import json_option, print_json, print_table, say
-from cli.server import Server, fault_sentence, from_uint128, missing_json, missing_sentence, require_complete
+from cli.server import Server, fault_sentence, missing_json, missing_sentence, require_complete
 from cli.values import NS_PER_S, amount_text, id_text
+from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,
     GroupHeat,
@@ -143,7 +144,7 @@ def merge(server: Server, account: bytes, as_json: bool) -> None:
     buckets that receive them.
     """
     answer = server.ask(server.admin.MergeAccount, MergeAccountRequest(account=account))
-    moved = from_uint128(answer.moved)
+    moved = unsigned(answer.moved)
     if as_json:
         print_json({"account": id_text(account), "home": answer.home, "moved": moved, "moves": answer.moves})
         return

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from datetime import date
 from typing import Final
 
-from cli.server import from_int128, from_uint128
 from cli.statements.reading import Statement, signed
 from cli.texts import reference_of
 from cli.values import amount_text, id_text, time_text
 from engine.shown import as_text
+from postingengine import amounts
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.types_pb2 import Ledger
 
@@ -38,13 +38,16 @@ def statement_csv(lines: Iterable[Entry], ledger: Ledger) -> str:
     rows = csv.writer(written)
     rows.writerow(COLUMNS)
     for one in lines:
-        amount, is_debit = amount_text(from_uint128(one.amount), ledger.scale), one.side == EntrySide.ENTRY_SIDE_DEBIT
+        amount, is_debit = (
+            amount_text(amounts.unsigned(one.amount), ledger.scale),
+            one.side == EntrySide.ENTRY_SIDE_DEBIT,
+        )
         rows.writerow(
             (
                 time_text(one.timestamp),
                 amount if is_debit else "",
                 "" if is_debit else amount,
-                amount_text(from_int128(one.running_balance), ledger.scale),
+                amount_text(amounts.signed(one.running_balance), ledger.scale),
                 ledger.code,
                 id_text(one.counter_account),
                 id_text(one.transfer_id),

@@ -16,13 +16,14 @@ from rich.text import Text
 from cli.cluster_reader import Hold, Transaction
 from cli.options import Target, server_options
 from cli.output import print_json
-from cli.server import age_text, from_uint128
+from cli.server import age_text
 from cli.values import NS_PER_S, amount_text, id_text, time_text
 from cli.watching.history import History
 from cli.watching.snapshot import Group, Process, Snapshot
 from cli.watching.watch import Watch, watching
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.shown import as_text
+from postingengine.amounts import unsigned
 
 # What `top` tells of one look at a cluster. None stands for what nobody said, never 0.
 
@@ -182,7 +183,7 @@ def _hold(held: Hold, seen: Snapshot) -> Held:
     one = held.own
     ledger = next((each for each in seen.description.ledgers if each.ledger == one.ledger), None)
     code, scale = (ledger.code, ledger.scale) if ledger else (str(one.ledger), 0)
-    left = amount_text(from_uint128(one.remaining), scale)
+    left = amount_text(unsigned(one.remaining), scale)
     accounts = id_text(one.debit_account), id_text(one.credit_account)
     return Held(id_text(one.id), *accounts, code, left, one.age_ns // NS_PER_S)
 

@@ -4,6 +4,7 @@ from decimal import Decimal
 from typing import Final, TypeAlias
 
 from postingengine.faults import OUT_OF_RANGE, InvalidItem, invalid, wrong_type
+from postingengine.v1.types_pb2 import Int128, Uint128
 
 Amount: TypeAlias = int | Decimal
 """An int counts minor units (cents); a `Decimal` whole units (euros), exact at the ledger's scale."""
@@ -16,6 +17,8 @@ AMOUNT_ALL: Final = AMOUNT_MAX
 """COMMIT of this amount means: all that is left."""
 _DIGITS_MAX: Final = 39
 """2^128-1 has 39 digits."""
+_MASK_64: Final = (1 << 64) - 1
+_SIGN_BIT: Final = 1 << 127
 
 
 def minor_units(amount: Amount, scale: int) -> int:
@@ -37,6 +40,27 @@ def whole_units(minor: int, scale: int) -> Decimal:
     """Return minor units, signed, as a `Decimal` of whole units with `scale` decimal places."""
     digits = tuple(int(digit) for digit in str(abs(minor)))
     return Decimal((int(minor < 0), digits, -scale))
+
+
+def uint128(number: int) -> Uint128:
+    """Return a number from 0 to 2^128-1 for the wire."""
+    return Uint128(low=number & _MASK_64, high=number >> 64)
+
+
+def int128(number: int) -> Int128:
+    """Return a number from -2^127 to 2^127-1 for the wire: two's complement."""
+    return Int128(low=number & _MASK_64, high=number >> 64 & _MASK_64)
+
+
+def unsigned(number: Uint128) -> int:
+    """Read an unsigned number."""
+    return number.high << 64 | number.low
+
+
+def signed(number: Int128) -> int:
+    """Read a signed number: two's complement."""
+    value = number.high << 64 | number.low
+    return value - (1 << 128) if value & _SIGN_BIT else value
 
 
 def _unfit(words: str, reason: str = OUT_OF_RANGE) -> InvalidItem:

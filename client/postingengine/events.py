@@ -11,9 +11,10 @@ from sys import byteorder
 from typing import Any, Final, NamedTuple
 
 from postingengine.accounts import Limits
+from postingengine.amounts import unsigned
 from postingengine.faults import invalid
 from postingengine.ids import IdBytes
-from postingengine.messages import limits_of, unsigned
+from postingengine.messages import limits_of
 from postingengine.results import OUTCOMES, TOOK_EFFECT_MAX
 from postingengine.shared import Extended
 from postingengine.texts import reference_told

@@ -7,7 +7,7 @@ What can never succeed as it is ends as the same class, whether the engine says 
 """
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import grpc
 from google.protobuf.duration_pb2 import Duration
@@ -15,9 +15,7 @@ from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from google.rpc.status_pb2 import Status
 
 from postingengine.certificates import refused_by_grpc
-
-if TYPE_CHECKING:
-    from postingengine.ids import IdBytes
+from postingengine.shared import IdBytes
 
 A = TypeVar("A")
 B = TypeVar("B")
@@ -72,7 +70,7 @@ class Fault(Exception):
         """Whether the request may have taken effect, or still may: ask again with the same id."""
         self.attempts = attempts
         """How often it was tried."""
-        self.ids = _as_read(ids) if outcome_unknown else ()
+        self.ids = tuple(map(IdBytes, ids)) if outcome_unknown else ()
         """What to ask again with: the ids whose outcome is unknown, also those that the client made."""
 
     @property
@@ -98,12 +96,6 @@ class Fault(Exception):
         named = ", ".join(map(str, self.ids[:IDS_NAMED_MAX]))
         more = f" and {len(self.ids) - IDS_NAMED_MAX} more, see `ids`" if len(self.ids) > IDS_NAMED_MAX else ""
         return f"; the outcome is unknown: ask again with the same id{'s' * (len(self.ids) > 1)} {named}{more}".rstrip()
-
-
-def _as_read(ids: Iterable[bytes]) -> "tuple[IdBytes, ...]":
-    from postingengine.ids import IdBytes  # noqa: PLC0415 - which says by faults what is no id
-
-    return tuple(IdBytes(id) for id in ids)
 
 
 def _made_again(kind: type[Fault], told: "Told", outcome_unknown: bool, attempts: int, ids: Iterable[bytes]) -> Fault:

@@ -3,10 +3,10 @@
 from collections.abc import Iterable
 from typing import Final, Literal, TypedDict
 
-from postingengine.amounts import AMOUNT_MAX, LedgerName
+from postingengine.amounts import AMOUNT_MAX, LedgerName, uint128
 from postingengine.faults import invalid
 from postingengine.ids import NO_ID, Id, as_id
-from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, uint128, whole
+from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
 from postingengine.reading import Freshness
 from postingengine.statements import Listed, Side, StoredTransfer
 from postingengine.texts import REFERENCE_BYTES_MAX, Reference, checked, reference_of

@@ -10,11 +10,11 @@ from typing import Any, Final, Literal, TypeAlias, TypedDict, cast
 import grpc
 import grpc.aio
 
-from postingengine.amounts import LedgerName
+from postingengine.amounts import LedgerName, signed
 from postingengine.events import EventBatch, EventKind, Place, cursor_of, places_of, read_answer
 from postingengine.faults import Fault, NotFound, Told, Unavailable, fault_of, invalid, told_by_error, wrong_type
 from postingengine.ids import Id, as_id
-from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, signed, whole
+from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
 from postingengine.reading import Consistency, Reads
 from postingengine.sending.coalescer import CLOSED, Coalescer
 from postingengine.sending.endpoints import Endpoint, Endpoints

@@ -3,9 +3,10 @@
 from enum import IntEnum
 from typing import NamedTuple
 
+from postingengine.amounts import signed, unsigned
 from postingengine.events import EventKind
 from postingengine.ids import IdBytes
-from postingengine.messages import signed, stored_transfer, unsigned
+from postingengine.messages import stored_transfer
 from postingengine.statements import StoredTransfer
 from postingengine.v1 import history_pb2
 from postingengine.v1.outcomes import Outcome

@@ -10,11 +10,12 @@ import uuid
 from typing import Final, TypeAlias
 
 from postingengine.faults import invalid, wrong_type
+from postingengine.shared import ID_BYTES as ID_BYTES  # noqa: PLC0414
+from postingengine.shared import IdBytes as IdBytes  # noqa: PLC0414
 
 Id: TypeAlias = bytes | uuid.UUID | int
 """16 bytes; a `uuid.UUID` stands for its `bytes`; an int, 0 to 2^128-1, for its 16 bytes in big-endian order."""
 
-ID_BYTES: Final = 16
 NO_ID: Final = bytes(ID_BYTES)
 
 NAME_PREFIX: Final = "name:"
@@ -28,42 +29,6 @@ _VARIANT: Final = 2 << 62
 _LOW_RANDOM_MASK: Final = (1 << 61) - 1
 """The lower half starts at a random number with its top bit clear: there is room to count up from it."""
 _HIGH_RANDOM_MASK: Final = (1 << 12) - 1
-
-
-class IdBytes(bytes):
-    """An id as it comes back: 16 bytes that equal their `uuid.UUID` too, and print as one.
-
-    In a dict or a set it is found as bytes, never as a UUID: Python hashes the two differently, and an object has one
-    hash. So look up `id.uuid` among keys that are UUIDs; or make the keys with `as_id`, whatever your ids are.
-    """
-
-    __slots__ = ()
-
-    text: str = ""
-    """Of a reference that is a text: that."""
-
-    @property
-    def uuid(self) -> uuid.UUID:
-        """The same as `new_id()` gives."""
-        return uuid.UUID(bytes=bytes(self))
-
-    def __eq__(self, other: object) -> bool:
-        """Compare with bytes or a `uuid.UUID`."""
-        return super().__eq__(other.bytes if isinstance(other, uuid.UUID) else other)
-
-    def __ne__(self, other: object) -> bool:
-        """Compare with bytes or a `uuid.UUID`."""
-        return super().__ne__(other.bytes if isinstance(other, uuid.UUID) else other)
-
-    __hash__ = bytes.__hash__
-
-    def __str__(self) -> str:
-        """Write it as people read it, and as the command line takes it."""
-        return str(self.uuid) if len(self) == ID_BYTES else super().__str__()
-
-    def __repr__(self) -> str:
-        """Write it as people read it."""
-        return f"IdBytes({str(self)!r})"
 
 
 def as_id(value: Id, field: str = "id") -> bytes:

@@ -15,6 +15,7 @@ from postingengine.accounts import (
     Limits,
     ReadPoint,
 )
+from postingengine.amounts import signed, uint128, unsigned
 from postingengine.faults import Told, told_by, wrong_type
 from postingengine.ids import NO_ID, IdBytes, NameId, as_id
 from postingengine.results import NO_POSITION, OUTCOMES, PACKED_RESULT, REPLAYED, TOOK_EFFECT_MAX
@@ -36,24 +37,6 @@ FLAG_BITS: Final = 16
 LEDGER_MAX: Final = (1 << 32) - 1
 CODE_MAX: Final = 0xFFFF
 VERSION_MAX: Final = (1 << 32) - 1
-_MASK_64: Final = (1 << 64) - 1
-_SIGN_BIT: Final = 1 << 127
-
-
-def uint128(number: int) -> types_pb2.Uint128:
-    """Return a number from 0 to 2^128-1 for the wire."""
-    return types_pb2.Uint128(low=number & _MASK_64, high=number >> 64)
-
-
-def unsigned(number: types_pb2.Uint128) -> int:
-    """Read an unsigned number."""
-    return number.high << 64 | number.low
-
-
-def signed(number: types_pb2.Int128) -> int:
-    """Read a signed number: two's complement."""
-    value = number.high << 64 | number.low
-    return value - (1 << 128) if value & _SIGN_BIT else value
 
 
 def account_message(account: Account, overdraft_minor: int) -> account_pb2.Account:

@@ -1,14 +1,54 @@
-"""What several modules share: calls that are defined once for both clients, and values that have grown."""
+"""What several modules share: ids as they come back, calls defined once for both clients, values that have grown."""
 
+import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from dataclasses import fields
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 Arguments = ParamSpec("Arguments")
 Client = TypeVar("Client")
 Value = TypeVar("Value")
+
+ID_BYTES: Final = 16
+
+
+class IdBytes(bytes):
+    """An id as it comes back: 16 bytes that equal their `uuid.UUID` too, and print as one.
+
+    In a dict or a set it is found as bytes, never as a UUID: Python hashes the two differently, and an object has one
+    hash. So look up `id.uuid` among keys that are UUIDs; or make the keys with `as_id`, whatever your ids are.
+    """
+
+    __slots__ = ()
+    __module__ = "postingengine.ids"  # where older clients look for it, when they read a pickle
+
+    text: str = ""
+    """Of a reference that is a text: that."""
+
+    @property
+    def uuid(self) -> uuid.UUID:
+        """The same as `new_id()` gives."""
+        return uuid.UUID(bytes=bytes(self))
+
+    def __eq__(self, other: object) -> bool:
+        """Compare with bytes or a `uuid.UUID`."""
+        return super().__eq__(other.bytes if isinstance(other, uuid.UUID) else other)
+
+    def __ne__(self, other: object) -> bool:
+        """Compare with bytes or a `uuid.UUID`."""
+        return super().__ne__(other.bytes if isinstance(other, uuid.UUID) else other)
+
+    __hash__ = bytes.__hash__
+
+    def __str__(self) -> str:
+        """Write it as people read it, and as the command line takes it."""
+        return str(self.uuid) if len(self) == ID_BYTES else super().__str__()
+
+    def __repr__(self) -> str:
+        """Write it as people read it."""
+        return f"IdBytes({str(self)!r})"
 
 
 def documented_as(original: Callable[..., Any]) -> Callable[[Method], Method]:

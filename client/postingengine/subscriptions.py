@@ -5,7 +5,6 @@ import logging
 import math
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from types import TracebackType
 from typing import Final
 
 import grpc
@@ -62,9 +61,7 @@ class Subscription:
             self._keeping = asyncio.create_task(self._keep_on())
             return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         """Keep the last place, and let the next instance have it."""
         keeping, self._keeping = self._keeping, None
         if keeping is None:

@@ -14,7 +14,6 @@ from concurrent.futures import CancelledError, Future
 from contextlib import closing, suppress
 from contextvars import copy_context
 from functools import partial, wraps
-from types import TracebackType
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Unpack, cast
 
 import grpc
@@ -196,9 +195,7 @@ class Client:
         """Give the client itself."""
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         """Close."""
         self.close()
 

@@ -11,16 +11,14 @@ from engine.core.records import RECORD_BYTES, AccountFlag, Flag, Kind, Words, as
 from engine.core.unpacked import LAYOUT, NO_ID, pack, unpack
 from engine.rpc.faults import Fault, Reason, invalid
 from engine.rpc.texts import TextRefused, Texts, reference_in
+from postingengine.amounts import unsigned
 from postingengine.texts import KEPT_BY_BYTES_MAX, NAME_BYTES_MAX, fault_in
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag
-from postingengine.v1.types_pb2 import Int128, Uint128
 
 ID_BYTES: Final = 16
 CODE_MAX: Final = 0xFFFF
 KIND_MAX: Final = 0xFF
-MASK_64: Final = (1 << 64) - 1
-SIGN_BIT: Final = 1 << 127
 LIMIT_FIELDS: Final = ("payment_max", "day_max", "month_max")
 
 Item = TypeVar("Item")
@@ -59,22 +57,6 @@ def words_of_ids(ids: Sequence[bytes]) -> Words:
 def id_if_any(identity: bytes) -> bytes:
     """Return an id for the wire: empty where the row has none."""
     return b"" if identity == NO_ID else identity
-
-
-def uint128(number: int) -> Uint128:
-    """Return a number from 0 to 2^128-1 for the wire."""
-    return Uint128(low=number & MASK_64, high=number >> 64)
-
-
-def number_of(value: Uint128) -> int:
-    """Inverse of `uint128`."""
-    return int(value.low | value.high << 64)
-
-
-def int128(number: int) -> Int128:
-    """Return a number from -2^127 to 2^127-1 for the wire: two's complement."""
-    wrapped = number & ((1 << 128) - 1)
-    return Int128(low=wrapped & MASK_64, high=wrapped >> 64)
 
 
 def _words_of(
@@ -170,7 +152,7 @@ def _with_limits(record: bytes, command: Account | AccountUpdate) -> bytes:
     limits = list[int | None]()
     for side, named in (("debit_limits", command.debit_limits), ("credit_limits", command.credit_limits)):
         for field in LIMIT_FIELDS:
-            limit = number_of(getattr(named, field)) if named.HasField(field) else None
+            limit = unsigned(getattr(named, field)) if named.HasField(field) else None
             if limit is not None and not is_limit(limit):
                 words = (
                     f"a limit is below 2^127, with at most {DIGITS_MAX} digits before the zeros at its end: round it"

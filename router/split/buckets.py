@@ -30,7 +30,7 @@ from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavai
 from engine.rpc.group_client import by_epoch
 from engine.rpc.links.frames import Metadata
 from engine.rpc.steps import SentAs
-from engine.rpc.typed import number_of
+from postingengine.amounts import unsigned
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
 from router.ask_groups import all_of, answers_of
@@ -365,8 +365,8 @@ def move_row(state: SplitState, side: Side, pull: Pull, nonce: bytes) -> tuple[b
 
 def _rest_of(one: StoredTransfer) -> int:
     if one.transfer.kind == TransferKind.TRANSFER_KIND_RESERVE:
-        return number_of(one.remaining)
-    return number_of(one.moved) - number_of(one.reversed)
+        return unsigned(one.remaining)
+    return unsigned(one.moved) - unsigned(one.reversed)
 
 
 def _held(one: np.void) -> Held:

@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 from engine.core.split.pools import Counters
 from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
 from engine.rpc.page_tokens import make_token, not_ours, page_size_of, read_token
-from engine.rpc.typed import int128, number_of, uint128
+from postingengine.amounts import int128, signed, uint128, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, Balances, BucketState
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
@@ -27,7 +27,7 @@ from postingengine.v1.posting_service_pb2 import (
     ListEntriesResponse,
 )
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
-from postingengine.v1.types_pb2 import Basis, Int128, ReadPoint
+from postingengine.v1.types_pb2 import Basis, ReadPoint
 from router.ask_groups import Ask, all_of, answers_of
 from router.split.buckets import Buckets
 from router.split.funds import contended
@@ -117,8 +117,8 @@ class SplitReading:
         is_stale = request.consistency.WhichOneof("level") == "stale"
         found = await self._balances_at(request, 0 if is_stale else await self._moment(request, ask), ask)
         balances = [one.balance for _, one in found]
-        debits = sum(number_of(one.debits_posted) for one in balances)
-        credits = sum(number_of(one.credits_posted) for one in balances)
+        debits = sum(unsigned(one.debits_posted) for one in balances)
+        credits = sum(unsigned(one.credits_posted) for one in balances)
         balance = PostedBalance(
             debits_posted=uint128(debits), credits_posted=uint128(credits), balance=int128(credits - debits)
         )
@@ -200,7 +200,7 @@ class SplitReading:
         state = read_token(request.page_token, _as_at_home(request))
         part = _part(request, _Cursor(request.page_token, 0, 0, False), 1)
         page: ListEntriesResponse = await ask("ListEntries", self._home(request), part, ListEntriesResponse)
-        balance = sum(_signed(one.running_balance) - _amount_of(one) for one in page.entries)
+        balance = sum(signed(one.running_balance) - _amount_of(one) for one in page.entries)
         token = make_token(_as_at_home(_bounded(request, until_ns)), tuple(state))
         others = dict.fromkeys(self._groups(), _END) if request.basis == Basis.BASIS_VALUE else {}
         return others | {self._home(request): _Cursor(token, 0, balance, False)}
@@ -224,7 +224,7 @@ class SplitReading:
         part = GetBalanceAtRequest(
             account=request.account, basis=request.basis, time=before_ns, consistency=request.consistency
         )
-        balances = {group: _signed(one.balance.balance) for group, one in await self._balances_at(part, until_ns, ask)}
+        balances = {group: signed(one.balance.balance) for group, one in await self._balances_at(part, until_ns, ask)}
         return {group: _Cursor("", 0, balances[group], False) if group in balances else _END for group in groups}
 
 
@@ -324,7 +324,7 @@ def _merged(lines: dict[int, _Lines], cursors: dict[int, _Cursor], basis: int, s
 
 
 def _amount_of(line: Entry) -> int:
-    return number_of(line.amount) * (1 if line.side == EntrySide.ENTRY_SIDE_CREDIT else -1)
+    return unsigned(line.amount) * (1 if line.side == EntrySide.ENTRY_SIDE_CREDIT else -1)
 
 
 def _time(line: Entry, basis: int) -> int:
@@ -357,15 +357,15 @@ def _cursors_of(request: ListEntriesRequest, arguments: tuple[object, ...]) -> d
 
 def _sum_of(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> Balances:
     """Return what callers have posted to heads together; balance and what is available also with moves."""
-    sums = Counters(*(sum(number_of(getattr(one, name)) for one in heads) for name in Counters._fields))
-    moved = sum(_signed(one.balance) for one in moves)
+    sums = Counters(*(sum(unsigned(getattr(one, name)) for one in heads) for name in Counters._fields))
+    moved = sum(signed(one.balance) for one in moves)
     return Balances(
         debits_posted=uint128(sums.debits_posted),
         credits_posted=uint128(sums.credits_posted),
         debits_reserved=uint128(sums.debits_reserved),
         credits_reserved=uint128(sums.credits_reserved),
         balance=int128(sums.credits_posted - sums.debits_posted + moved),
-        available=int128(sum(_signed(one.available) for one in (*heads, *moves))),
+        available=int128(sum(signed(one.available) for one in (*heads, *moves))),
     )
 
 
@@ -444,8 +444,3 @@ async def _of_one_moment(
 
 def _times(answers: Iterable[AccountAnswer | GetBalanceAtResponse]) -> set[int]:
     return {one.read_at.as_of for one in answers}
-
-
-def _signed(value: Int128) -> int:
-    joined = int(value.low | value.high << 64)
-    return joined - (1 << 128) if joined >> 127 else joined

@@ -18,7 +18,8 @@ from engine.core.split.buckets import Presence, is_internal_id
 from engine.core.split.pools import Side, balance_of, drains_to, held_of, limited_side, pool_of
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, unavailable
-from engine.rpc.typed import ID_BYTES, number_of, uint128
+from engine.rpc.typed import ID_BYTES
+from postingengine.amounts import uint128, unsigned
 from postingengine.v1.account_pb2 import AccountResult, AccountUpdate
 from postingengine.v1.admin_service_pb2 import (
     MergeAccountRequest,
@@ -261,7 +262,7 @@ class SplitUpdates:
         """Bring home as much as an overdraft is lowered by, unless the whole account has less."""
         side, home = limited_side(held.bucket.flags), held.bucket.group
         while side is not None and held.version <= update.expected_version:
-            lowered = held.bucket.overdraft - number_of(update.overdraft_limit)
+            lowered = held.bucket.overdraft - unsigned(update.overdraft_limit)
             if lowered <= max(0, pool_of(held.bucket, side)):
                 break
             need = Need(update.account, side, home, (Want(lowered),), ticket)

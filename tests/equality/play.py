@@ -13,8 +13,9 @@ from engine.core.allowances import NO_LIMIT
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.records import AccountFlag, Flag
 from engine.rpc.faults import Fault, fault_of, fault_of_error
-from engine.rpc.typed import LIMIT_FIELDS, uint128
+from engine.rpc.typed import LIMIT_FIELDS
 from postingengine import wire
+from postingengine.amounts import uint128
 from postingengine.v1 import (
     account_pb2,
     admin_service_pb2,

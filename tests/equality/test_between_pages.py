@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from engine.rpc.faults import fault_of
-from engine.rpc.typed import uint128
+from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse
 from postingengine.v1.finding_pb2 import (

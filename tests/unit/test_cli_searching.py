@@ -6,7 +6,8 @@ from typing import Any, cast
 from google.rpc.status_pb2 import Status
 
 from cli.books.transfers import search
-from cli.server import STALE, Server, to_uint128
+from cli.server import STALE, Server
+from postingengine.amounts import uint128
 from postingengine.v1.admin_service_pb2 import ListOpenResponse, OpenChain, OpenLeg, UnreachableGroup
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.statement_pb2 import EntrySide
@@ -25,7 +26,7 @@ def server(opened: ListOpenResponse) -> Server:
 
 
 def payment(kind: TransferKind = TransferKind.TRANSFER_KIND_POST, **fields: Any) -> ListOpenResponse:
-    leg = OpenLeg(id=b"i" * 16, kind=kind, debit_account=PAYER, credit_account=PAYEE, ledger=1, amount=to_uint128(5))
+    leg = OpenLeg(id=b"i" * 16, kind=kind, debit_account=PAYER, credit_account=PAYEE, ledger=1, amount=uint128(5))
     return ListOpenResponse(chains=[OpenChain(id=leg.id, legs=[leg], timestamp=7, waits_for=[1], **fields)])
 
 
@@ -52,7 +53,7 @@ def test_filters_hold_for_what_is_on_its_way() -> None:
     def count(kind: TransferKind = TransferKind.TRANSFER_KIND_POST, **asked: Any) -> int:
         return len(search(server(payment(kind)), ListTransfersRequest(consistency=STALE, **asked), 5).transfers)
 
-    assert count(account=PAYER, side=debit, ledger=1, amount_min=to_uint128(5), amount_max=to_uint128(5)) == 1
+    assert count(account=PAYER, side=debit, ledger=1, amount_min=uint128(5), amount_max=uint128(5)) == 1
     assert count(TransferKind.TRANSFER_KIND_REVERSE, account=PAYER, side=credit) == 1
     for asked in (
         {"account": b"x" * 16},
@@ -61,8 +62,8 @@ def test_filters_hold_for_what_is_on_its_way() -> None:
         {"ledger": 2},
         {"codes": [9]},
         {"kinds": [TransferKind.TRANSFER_KIND_RESERVE]},
-        {"amount_min": to_uint128(6)},
-        {"amount_max": to_uint128(4)},
+        {"amount_min": uint128(6)},
+        {"amount_max": uint128(4)},
         {"from_time": 8},
         {"to_time": 7},
     ):

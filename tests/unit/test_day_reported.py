@@ -15,12 +15,12 @@ import pytest
 from cli.day.report import report_csv, report_json, report_of
 from cli.values import id_text
 from engine.core.days import DAY_NS
-from engine.rpc.typed import int128
 from engine.service.reading import day_report
 from engine.service.replica import Replica
 from engine.storage.sums import day_books, day_holds
 from engine.storage.sums.day_books import Accounts
 from engine.storage.sums.day_holds import by_age
+from postingengine.amounts import int128
 from postingengine.v1.day_report_pb2 import DayCount, DayLine, GroupDay, LateTransfer, LedgerCount
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind

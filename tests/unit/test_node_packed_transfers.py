@@ -11,8 +11,9 @@ from engine.core.known import Ended
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.records import Flag, Kind, as_words
 from engine.core.unpacked import NO_ID, Event, pack
-from engine.rpc.typed import id_if_any, uint128
+from engine.rpc.typed import id_if_any
 from engine.service.reading.packed_transfers import BYTES_MAX, Columns, stored_transfers
+from postingengine.amounts import uint128
 from postingengine.v1.transfer_pb2 import ChainState, ReservationState, StoredTransfer, Transfer, TransferFlag
 
 HERE = 3

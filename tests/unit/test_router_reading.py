@@ -11,7 +11,7 @@ from engine.core.settings import Settings, SlotRange
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.page_tokens import make_token
-from engine.rpc.typed import int128, uint128
+from postingengine.amounts import int128, uint128
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, Account, AccountAnswer, AccountState, Balances
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,

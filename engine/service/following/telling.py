@@ -24,6 +24,7 @@ from engine.service.following.feed import Feed
 from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
 from engine.storage.events import KINDS, Events, Filter, Place, Reader
+from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Limits
 from postingengine.v1.event_pb2 import (
     EventLimits,
@@ -293,7 +294,7 @@ class Teller:
 
 
 def _limits_named(at: int, command: Event) -> EventLimits:
-    named = [None if one is None else Uint128(low=one % 2**64, high=one >> 64) for one in limits_in(command)]
+    named = [None if one is None else uint128(one) for one in limits_in(command)]
     debit, credit = (
         None if payment is day is month is None else Limits(payment_max=payment, day_max=day, month_max=month)
         for payment, day, month in (named[:3], named[3:])

@@ -20,11 +20,12 @@ from engine.core.split.buckets import is_share_id
 from engine.core.unpacked import unpack
 from engine.rpc.batch import require_count
 from engine.rpc.faults import FAILED_PRECONDITION, NOT_FOUND, CallFailed, Fault, Reason, at_item, invalid, status_of
-from engine.rpc.typed import ID_BYTES, LIMIT_FIELDS, id_if_any, int128, uint128, words_of_ids
+from engine.rpc.typed import ID_BYTES, LIMIT_FIELDS, id_if_any, words_of_ids
 from engine.service.beside import tell_beside
 from engine.service.reading.whole_reads import AS_IT_IS, read_whole, tell_texts
 from engine.service.replica import Replica
 from engine.storage.state_machine import StateMachine
+from postingengine.amounts import int128, uint128
 from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState, Allowance, Balances, Limits
 from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse

@@ -11,11 +11,11 @@ from engine.core.book import Book
 from engine.core.chains.needs import OwnLeg, own_legs, secured_by_ledger
 from engine.core.log_record import RULES_3
 from engine.core.records import TURN, Kind, Words, kinds_of, signed
-from engine.rpc.typed import int128, uint128
 from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.replica import Replica
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.audit import TrialBalance, reserved_totals, trial_balances
+from postingengine.amounts import int128, uint128
 from postingengine.v1.admin_service_pb2 import (
     AuditRequest,
     AuditResponse,

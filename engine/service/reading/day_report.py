@@ -14,7 +14,6 @@ from engine.core.records import Kind, Words
 from engine.core.settings import Ledger, Settings
 from engine.core.unpacked import unpack
 from engine.rpc.faults import CallFailed, Reason, refused, unavailable
-from engine.rpc.typed import int128, uint128
 from engine.service.reading.statements import Statements
 from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
@@ -38,6 +37,7 @@ from engine.storage.sums.day_books import (
 from engine.storage.sums.day_holds import AGES, HOLDS_AT_ONCE, Followed, ages_at, followed_after, still_open
 from engine.storage.sums.settings_changes import settings_behind
 from engine.storage.views.views import Views
+from postingengine.amounts import int128, uint128
 from postingengine.v1.day_report_pb2 import (
     DayCount,
     DayLine,

@@ -15,7 +15,6 @@ from engine.core.records import Words
 from engine.core.settings import Settings
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid, refused
 from engine.rpc.page_tokens import arguments_of, make_token, read_token
-from engine.rpc.typed import int128
 from engine.service.reading.day_report import closed_day, until_decided
 from engine.service.reading.statements import Statements
 from engine.service.reading.whole_reads import AS_IT_IS
@@ -36,6 +35,7 @@ from engine.storage.sums.kept_accounts import Asked, KeptAccounts
 from engine.storage.sums.kept_sums import KeptSums, add_kept
 from engine.storage.sums.settings_changes import first_closed_by
 from engine.storage.views.views import Views
+from postingengine.amounts import int128
 from postingengine.v1.entry_sums_pb2 import DatedSum, SumEntriesRequest, SumEntriesResponse
 from postingengine.v1.types_pb2 import Consistency
 

@@ -16,7 +16,7 @@ from engine.core.records import ID, LAST, LEDGER, REFERENCE, TIMESTAMP, Kind, Wo
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.page_tokens import arguments_of, make_token, not_ours, page_size_of, read_token
 from engine.rpc.texts import settle_reference
-from engine.rpc.typed import ID_BYTES, number_of, words_of_ids
+from engine.rpc.typed import ID_BYTES, words_of_ids
 from engine.service.reading.accounts import get_accounts
 from engine.service.reading.statements import Statements
 from engine.service.reading.transfers import RELEASE, Known, read_transfers
@@ -26,6 +26,7 @@ from engine.storage.journal.step_rows import steps_of_rows
 from engine.storage.views.answers import TIME_MAX
 from engine.storage.views.finding import AMOUNT_MAX, TRANSFER_KINDS, Found, Stretch, Wanted, is_any
 from engine.storage.views.views import StillListing, Views
+from postingengine.amounts import unsigned
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,
     ListAccountsResponse,
@@ -83,8 +84,8 @@ def wanted_of(request: ListTransfersRequest) -> Wanted:
         frozenset(request.codes),
         request.from_time,
         min(request.to_time or TIME_MAX, TIME_MAX),
-        number_of(request.amount_min),
-        number_of(request.amount_max) if request.HasField("amount_max") else AMOUNT_MAX,
+        unsigned(request.amount_min),
+        unsigned(request.amount_max) if request.HasField("amount_max") else AMOUNT_MAX,
         request.with_refusals,
         request.open_holds,
         frozenset(request.in_place_of),
@@ -161,7 +162,7 @@ async def _stored(replica: Replica, listed: Found, wanted: Wanted, deadline_s: f
             continue
         if wanted.open_holds and one.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
             continue
-        if one.transfer.kind == RELEASE and not wanted.amount_min <= number_of(one.moved) <= wanted.amount_max:
+        if one.transfer.kind == RELEASE and not wanted.amount_min <= unsigned(one.moved) <= wanted.amount_max:
             continue
         one.timestamp = booked_ns
         if not wanted.in_place_of or one.coordinator in tells:

@@ -15,7 +15,7 @@ from engine.core.outcomes import Outcome, took_effect
 from engine.core.records import ID, LAST, LEG_SHIFT, TIMESTAMP, Kind, outcomes_of
 from engine.core.unpacked import NO_ID, Event, unpack
 from engine.rpc.faults import CallFailed, Reason, fault_of, invalid
-from engine.rpc.typed import ID_BYTES, int128, uint128, words_of_ids
+from engine.rpc.typed import ID_BYTES, words_of_ids
 from engine.service.reading.finding import still_listing
 from engine.service.reading.statements import Statements
 from engine.service.reading.transfers import get_transfers, given_back
@@ -28,6 +28,7 @@ from engine.storage.journal.step_rows import LATER_STEPS, booked_times, sides_of
 from engine.storage.state_machine import StateMachine
 from engine.storage.views.answers import TIME_MAX, Basis
 from engine.storage.views.views import StillListing, Views
+from postingengine.amounts import int128, uint128
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import (
     GetTransferHistoryRequest,

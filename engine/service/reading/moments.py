@@ -15,7 +15,7 @@ from engine.core.records import CREDIT, DEBIT, TIMESTAMP, AccountFlag, Flag, Kin
 from engine.core.split.pools import Counters
 from engine.core.unpacked import Event, unpack
 from engine.rpc.faults import CallFailed, deadline_passed
-from engine.rpc.typed import int128, number_of, uint128, words_of_ids
+from engine.rpc.typed import words_of_ids
 from engine.service.reading.accounts import get_accounts
 from engine.service.reading.transfers import joined
 from engine.service.reading.whole_reads import AS_IT_IS
@@ -23,6 +23,7 @@ from engine.service.replica import Replica
 from engine.shown import NS_PER_S
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.day_holds import COMMITS_COUNTED
+from postingengine.amounts import int128, uint128, unsigned
 from postingengine.v1.account_pb2 import AccountState
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from postingengine.v1.statement_pb2 import PostedBalance
@@ -91,8 +92,8 @@ async def accounts_at(
 def leave_out(later: Collection[Change], until_ns: int, balance: PostedBalance, point: ReadPoint) -> None:
     """Take what was booked after a moment out of a balance by value date, which is true at a point."""
     told = [one.by for one in later if one.by and one.stored_ns <= point.as_of and one.value_ns <= until_ns]
-    debits = number_of(balance.debits_posted) - sum(one.debits_posted for one in told)
-    credits = number_of(balance.credits_posted) - sum(one.credits_posted for one in told)
+    debits = unsigned(balance.debits_posted) - sum(one.debits_posted for one in told)
+    credits = unsigned(balance.credits_posted) - sum(one.credits_posted for one in told)
     balance.CopyFrom(
         PostedBalance(debits_posted=uint128(debits), credits_posted=uint128(credits), balance=int128(credits - debits))
     )
@@ -168,11 +169,11 @@ def _effects(
 def _take_back(state: AccountState, by: Counters) -> None:
     """Take changes out of an account's balances."""
     balances, flags = state.balances, sum(state.account.flags)
-    then = Counters(*(number_of(getattr(balances, name)) - one for name, one in by._asdict().items()))
+    then = Counters(*(unsigned(getattr(balances, name)) - one for name, one in by._asdict().items()))
     for name, value in then._asdict().items():
         getattr(balances, name).CopyFrom(uint128(value))
     balance = then.credits_posted - then.debits_posted
     is_turned = flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
     free = -balance - then.credits_reserved if is_turned else balance - then.debits_reserved
     balances.balance.CopyFrom(int128(balance))
-    balances.available.CopyFrom(int128(free + number_of(state.account.overdraft_limit)))
+    balances.available.CopyFrom(int128(free + unsigned(state.account.overdraft_limit)))

@@ -14,11 +14,12 @@ from engine.core.kernel.arrays import RESERVATION_HIGH
 from engine.core.records import RECORD_WORDS, Words
 from engine.core.unpacked import Event, unpack
 from engine.rpc.page_tokens import PAGE_SIZE_MAX, make_token, not_ours, page_size_of, read_token
-from engine.rpc.typed import id_if_any, uint128
+from engine.rpc.typed import id_if_any
 from engine.service.reading.accounts import IDS_PER_JOB_MAX
 from engine.service.reading.whole_reads import tell_texts
 from engine.service.replica import Replica
 from engine.storage.chains.open_chains import OpenChain, holds_behind
+from postingengine.amounts import uint128
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse, OpenLeg, OpenReservation
 from postingengine.v1.admin_service_pb2 import OpenChain as OpenChainMessage
 from postingengine.v1.transfer_pb2 import TransferKind

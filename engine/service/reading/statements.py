@@ -31,7 +31,7 @@ from engine.rpc.faults import (
     unavailable,
 )
 from engine.rpc.page_tokens import make_token, not_ours, page_size_of, read_token
-from engine.rpc.typed import ID_BYTES, id_if_any, int128, uint128, words_of_ids
+from engine.rpc.typed import ID_BYTES, id_if_any, words_of_ids
 from engine.service.reading.accounts import not_here
 from engine.service.reading.moments import advance, booked_after, leave_out
 from engine.service.reading.whole_reads import AS_IT_IS, tell_texts
@@ -43,6 +43,7 @@ from engine.storage.journal.block import decode_header
 from engine.storage.store import Store
 from engine.storage.views.statements import TIME_MAX, Basis, Covered, Page, Posted, Resume
 from engine.storage.views.views import Views
+from postingengine.amounts import int128, uint128
 from postingengine.v1.posting_service_pb2 import (
     GetBalanceAtRequest,
     GetBalanceAtResponse,

@@ -14,7 +14,7 @@ from engine.core.known import Ended
 from engine.core.outcomes import took_effect
 from engine.core.records import CALLER_TRANSFER_KINDS, LAST, LEG_SHIFT, RECORD, TIMESTAMP, Kind, Words, kinds_of
 from engine.rpc.faults import NOT_FOUND, Fault, Reason, at_item, status_of
-from engine.rpc.typed import number_of, uint128, words_of_ids
+from engine.rpc.typed import words_of_ids
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
 from engine.service.reading.packed_transfers import Columns, stored_transfers
 from engine.service.reading.whole_reads import AS_IT_IS, tell_texts
@@ -26,6 +26,7 @@ from engine.storage.journal.rows import StoredRows
 from engine.storage.journal.step_rows import LEG_MASK, StepRows
 from engine.storage.loading import Loader
 from engine.storage.sums.day_holds import COMMITS_COUNTED
+from postingengine.amounts import uint128, unsigned
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
 from postingengine.v1.types_pb2 import Consistency, ReadPoint, Uint128
@@ -252,7 +253,7 @@ def _tell_hold(told: StoredTransfer, hold: Hold, *, is_open: bool) -> None:
     if hold.committed is not None:
         told.committed.CopyFrom(uint128(hold.committed))
         if not is_open:
-            told.given_back.CopyFrom(uint128(number_of(told.moved) - hold.committed))
+            told.given_back.CopyFrom(uint128(unsigned(told.moved) - hold.committed))
 
 
 _IS_TRANSFER: Final = np.isin(np.arange(256), list(CALLER_TRANSFER_KINDS))

@@ -5,9 +5,9 @@ from typing import Final, NamedTuple
 
 from engine.core.outcomes import took_effect
 from engine.peer.v1.peer_service_pb2 import ComparedIds, ReadReusedIdsResponse
+from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import ReusedId
 from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, TransferKind
-from postingengine.v1.types_pb2 import Uint128
 
 KEPT_MAX: Final = 256
 """Pairs listed; the others are only counted."""
@@ -70,12 +70,8 @@ def stands(one: StoredTransfer) -> bool:
     nothing."""
     if one.group != one.coordinator or not took_effect(one.outcome) or one.transfer.kind == RELEASE:
         return False
-    return one.reservation_state not in _GIVEN_BACK and _number(one.reversed) < _number(one.moved)
+    return one.reservation_state not in _GIVEN_BACK and unsigned(one.reversed) < unsigned(one.moved)
 
 
 def _key(pair: ReusedId) -> tuple[bytes, int]:
     return pair.own.transfer.id, pair.other.group
-
-
-def _number(amount: Uint128) -> int:
-    return int(amount.low | amount.high << 64)

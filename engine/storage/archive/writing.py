@@ -9,7 +9,6 @@ import mmap
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import IO, Final
 
 import msgspec
@@ -334,9 +333,7 @@ class ArchiveWriter:
         """Open already; to be closed behind the block."""
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         """Let another process have it; what was not committed does not count."""
         for one in self._groups.values():
             one.close()
