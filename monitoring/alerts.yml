@@ -84,11 +84,14 @@ groups:
           description: Nothing of that is logged, and clients ask again; `posting-engine hot` tells whether one account does it.
 
       - alert: PostingEngineReplicaBehind
-        expr: posting_engine_commit_index - posting_engine_applied_index > 10000
+        # Who is cut off from its peers knows of nothing that it lacks, and of no leader.
+        expr: |
+          posting_engine_commit_index - posting_engine_applied_index > 10000
+          or (posting_engine_leader_known{standby=""} == 0 and on (cluster, group) posting_engine_is_leader == 1)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.replica }} of group {{ $labels.group }} cannot keep up
+          summary: Replica {{ $labels.replica }} of group {{ $labels.group }} cannot keep up, or hears no leader
 
       - alert: PostingEngineSlowDisk
         expr: |

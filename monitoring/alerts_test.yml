@@ -100,6 +100,19 @@ tests:
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[13m])', eval_time: 13m, exp_samples: []}
 
+  - name: a replica is cut off from its peers, and not from Prometheus
+    interval: 15s
+    input_series:
+      - {series: 'posting_engine_is_leader{cluster="c", group="0", replica="a"}', values: 1x40}
+      - {series: 'posting_engine_leader_known{cluster="c", group="0", replica="a"}', values: 1x40}
+      - {series: 'posting_engine_leader_known{cluster="c", group="0", replica="b"}', values: 1x4 0x36}
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: PostingEngineReplicaBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, group: "0", replica: b}
+            exp_annotations: {summary: "Replica b of group 0 cannot keep up, or hears no leader"}
+
   - name: a standby follows a cluster that is well, or is watched by a Prometheus of its own
     interval: 15s
     input_series:

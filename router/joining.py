@@ -146,6 +146,9 @@ def _joined_group(group: GroupDescription, own: Sequence[Answered]) -> GroupDesc
         joined.accounts, joined.open_reservations = said[0][0].accounts, said[0][0].open_reservations
         joined.subscriptions.extend(said[0][0].subscriptions)
         joined.leader = next((found.leader for found, _ in said if found.leader), "")
+    committed = max((one.commit_index for one in joined.replicas), default=0)  # who is cut off knows of less
+    for replica in (one for one in joined.replicas if one.version and not one.HasField("standby")):
+        replica.lag_records = max(replica.lag_records, committed - replica.applied_index)
     return joined
 
 

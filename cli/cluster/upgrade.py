@@ -3,8 +3,10 @@
 import asyncio
 import shlex
 import subprocess
+import threading
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -15,7 +17,7 @@ from cli.cluster.obstacles import left_out, obstacles
 from cli.cluster.running import loads_anew, running_of, supervisor_of
 from cli.cluster.up import LOGS_FOLDER, reload_cluster
 from cli.cluster_reader import cluster_reader
-from cli.operating.describe import voters_of
+from cli.operating.describe import left_behind, voters_of
 from cli.operating.replicas import hand_over
 from cli.options import Target, server_options
 from cli.output import say
@@ -157,10 +159,13 @@ def _deciding(group: GroupDescription) -> list[str]:
 def _in_the_way(group: GroupDescription) -> Iterator[str]:
     name, deciding = f"group {group.group}", _deciding(group)
     silent = [one for one in deciding if not any(each.version for each in group.replicas if each.replica == one)]
+    behind = [said for one, said in left_behind(group).items() if one in deciding]
     if silent and 2 * (len(deciding) - len(silent) - 1) <= len(deciding):
         who = f"{' and '.join(silent)} {'is' if len(silent) == 1 else 'are'} silent"
         stops = "would stop with one more replica down" if 2 * len(silent) < len(deciding) else "has no majority"
         yield f"{name} {stops}, as {who}: start that first"
+    elif behind and 2 * (len(deciding) - len(silent) - len(behind) - 1) <= len(deciding):
+        yield f"{name} would stop with one more replica down, as {behind[0]}"
     elif not group.leader and not any(one.HasField("standby") for one in group.replicas):
         yield f"nobody leads {name}: see `posting-engine describe`"
     for one in group.replicas:
@@ -192,17 +197,33 @@ def _restart_all(server: Server, target: Target, config: ClusterConfig, command:
             replica = next(one for one in section.replicas if one.id == name)
             began_s = time.monotonic()
             _run([*command, "node", str(section.group), name, split_address(replica.grpc)[0]])
-            started = _until_restarted(server, section.group, name, began_s)
-            # A standby's is as far as its archive, which may stand still.
-            _until_there(replica.grpc, target, CAUGHT_UP if config.standby is None else "")
+            whose = f"replica {name} of group {section.group}"
+            with _said_if_long(f"{whose} to run anew, as --restart has ended", target.deadline):
+                started = _until_restarted(server, section.group, name, began_s)
+            with _said_if_long(f"{whose} to get what it has missed: `describe` tells how far it is", target.deadline):
+                # A standby's is as far as its archive, which may stand still.
+                _until_there(replica.grpc, target, CAUGHT_UP if config.standby is None else "")
             require_version(started, section.group, installed)
             restarted.append(name)
-            say(f"replica {name} of group {section.group} is restarted")
+            say(f"{whose} is restarted")
     for number, router in enumerate(config.routers):
         _run([*command, "router", str(number), split_address(router.grpc)[0]])
-        _until_there(router.grpc, target, "")
+        with _said_if_long(f"router {number} to serve", target.deadline):
+            _until_there(router.grpc, target, "")
         require_router_version(router.grpc, target, installed)
         say(f"router {number} is restarted")
+
+
+@contextmanager
+def _said_if_long(what: str, after_s: float) -> Iterator[None]:
+    """Say what is waited for, if that takes so long."""
+    words = f"Waiting, for up to an hour, for {what}. Ctrl-C restarts no other one."
+    timer = threading.Timer(after_s, click.echo, [words], {"err": True})
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 def heir_of(group: GroupDescription, restarted: list[str]) -> str:

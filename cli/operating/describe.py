@@ -53,6 +53,7 @@ COLUMNS: Final = (
 OUT_OF_REACH: Final = "unreachable"
 STARTING: Final = "starting"
 STANDBY: Final = "standby"
+BEHIND_MS_MAX: Final = 10_000
 FIGURES: Final = (
     "term",
     "first_log_index",
@@ -65,6 +66,7 @@ FIGURES: Final = (
     "next_position",
     "read_model_lag",
     "uptime_ms",
+    "stale_ms",
 )
 
 
@@ -157,7 +159,19 @@ def _warnings(group: GroupDescription) -> list[str]:
         whose = f"replica {replica.replica} of group {group.group}"
         found += [replica.clock_warning] if replica.clock_warning else []
         found += [f"{whose}: {one}" for one in (replica.shortage, replica.damage, replica.copying) if one]
-    return found + _without_vote(group) + _vote_without_replica(group)
+    return found + list(left_behind(group).values()) + _without_vote(group) + _vote_without_replica(group)
+
+
+def left_behind(group: GroupDescription) -> dict[str, str]:
+    """Say, by their names, of those that answer here and have long not been level with a leader that answers, too."""
+    if not any(one.role == ReplicaRole.REPLICA_ROLE_LEADER for one in group.replicas):
+        return {}
+    return {
+        one.replica: f"replica {one.replica} of group {group.group} has been behind its leader for "
+        f"{one.stale_ms // 1000} s: if it gets no further, see to the line between their `peer` addresses"
+        for one in group.replicas
+        if one.stale_ms > BEHIND_MS_MAX and one.role != ReplicaRole.REPLICA_ROLE_LEADER
+    }
 
 
 def _without_vote(group: GroupDescription) -> list[str]:

@@ -2,20 +2,22 @@
 
 import json
 import os
+import queue
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import pytest
 from click.testing import CliRunner
 
+from cli.cluster import upgrade
 from cli.cluster.running import Reloaded, note_reloaded, only_supervisor
 from cli.cluster.up import PROCESSES_FILE, _require_named
 from cli.cluster.upgrade import heir_of, look_over, not_restarted, require_router_version, require_version
 from cli.main import posting_engine
 from cli.options import Target
 from engine.config import GroupConfig, ReplicaConfig
-from engine.exit_codes import EngineStopped
+from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process import process
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, ReplicaDescription
 from tests.ports import free_address
@@ -33,6 +35,8 @@ def group(*replicas: dict[str, Any], leader: str = "a") -> DescribeClusterRespon
 
 
 SILENT: dict[str, Any] = {"version": ""}
+LEADS: dict[str, Any] = {"role": "REPLICA_ROLE_LEADER"}
+BEHIND: dict[str, Any] = {"stale_ms": 60_000}
 
 
 @pytest.mark.parametrize(
@@ -44,6 +48,8 @@ SILENT: dict[str, Any] = {"version": ""}
         (group({}, {}, {}, {}, SILENT), ""),
         (group({}, {}, SILENT), "would stop with one more replica down, as c is silent: start that first"),
         (group({}, SILENT, SILENT, leader=""), "has no majority, as b and c are silent"),
+        (group(LEADS, {}, BEHIND), "would stop with one more replica down, as replica c of group 0 has been behind"),
+        (group(LEADS, {}, {}, {}, BEHIND), ""),
         (group({}, {}, {}, leader=""), "nobody leads group 0"),
         (group({}, {"damage": "a block is damaged"}, {}), "`posting-engine replace --group 0 --replica b`"),
         (group(*[{"standby": {}}] * 3, leader=""), ""),
@@ -94,6 +100,20 @@ def test_a_file_that_lacks_a_voter_is_not_gone_by(tmp_path: Path, voters: str, i
         else:
             assert checked is None
             _require_named(config, tmp_path / "logs")
+
+
+def test_an_upgrade_says_what_it_waits_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    said = queue.Queue[str]()
+
+    def never_restarted(*_: object) -> None:
+        raise EngineStopped(ExitCode.REFUSED, said.get(timeout=20))
+
+    monkeypatch.setattr(upgrade.click, "echo", lambda words, err: said.put(words))
+    monkeypatch.setattr(upgrade, "_group", lambda *_: GroupDescription())
+    monkeypatch.setattr(upgrade, "_until_restarted", never_restarted)
+    target = Target(None, tmp_path, 0.0, None, None, None, None)
+    with pytest.raises(EngineStopped, match="for replica a of group 0 to run anew"):
+        upgrade._restart_all(cast(Any, None), target, cluster(tmp_path), ["true"], "1.3")
 
 
 def test_an_upgrade_asks_for_no_leader_that_would_be_refused() -> None:

@@ -54,6 +54,13 @@ def test_a_replica_that_does_not_answer_is_named_by_its_peers() -> None:
     assert not described.unreachable, "a leader answers for either group"
 
 
+def test_a_replica_that_is_cut_off_from_its_peers_lags_by_what_its_leader_has_committed() -> None:
+    leader = said(0, replica("a", role=LEADER, version="1", commit_index=90, applied_index=90))
+    cut_off = said(0, replica("b", role=FOLLOWER, version="1", commit_index=30, applied_index=30))
+    described = joined(Answered(0, "a:1", leader), Answered(0, "b:1", cut_off))
+    assert [one.lag_records for one in described.groups[0].replicas] == [0, 60]
+
+
 def test_a_silent_replica_that_only_its_own_file_names_is_none_of_the_group() -> None:
     own = Heard(0.0, said(0, replica("a"), replica("d")))
     described = joined(Answered(0, "a:1", said(0, replica("a", role=LEADER))), Answered(0, "d:1", None, own))

@@ -329,7 +329,7 @@ class AdminServicer:
     def _own(self) -> ReplicaDescription:
         replica = self._replica
         status, machine = replica.log.status(), replica.machine
-        applied_index = replica.applier.applied_through(status.handed_index)
+        applied_index, stale_s = replica.applier.applied_through(status.handed_index), replica.log.staleness_s()
         return ReplicaDescription(
             replica=status.replica,
             address=replica.place.replica.grpc,
@@ -356,6 +356,7 @@ class AdminServicer:
             copying=replica.log.copying if isinstance(replica.log, BehindCopy) else "",
             standby=_standby_place(replica.log) if isinstance(replica.log, ArchiveLog) else None,
             served_at=_served_at(replica.place.replica),
+            stale_ms=replica.uptime_ms() if stale_s is None else min(replica.uptime_ms(), ceil(stale_s * 1000)),
         )
 
     def _peer(self, other: ReplicaConfig, peer: ReplicaStatus | None) -> ReplicaDescription:
