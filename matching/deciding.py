@@ -704,7 +704,7 @@ class _Deciding:
         repairs = [(amounts[one], self._days[self._repairs[one]]) for one in matched if one in self._repairs]
         entries = _Dated([*((amounts[one], days[one]) for one in matched), *repairs])
         left = Component([], [])
-        for place in rest.lines:
+        for place in self._without_taken_back(rest.lines, lines):
             amount = self._lines[place].amount
             if lines.has_near(amount, self._days[place]):
                 self._line_states[place] = State.DUPLICATE
@@ -720,7 +720,30 @@ class _Deciding:
                 self._open.append(Item(State.DUPLICATE, (), (place,), -amounts[place]))
             else:
                 left.entries.append(place)
-        self._tell(self._grouped(left))
+        left = self._grouped(left)
+        if matched and left.lines:  # under a reference that recurs, what is dated well behind is the next payment
+            last, tied = (
+                max(self._days[one] for one in left.lines) + NEAR_DAYS,
+                (self._said, self._repairs, self._named),
+            )
+            left.entries[:] = [one for one in left.entries if days[one] <= last or any(one in some for some in tied)]
+            left = self._grouped(left)
+        self._tell(left)
+
+    def _without_taken_back(self, places: Sequence[int], matched: _Dated) -> list[int]:
+        """Return lines without those that the bank told once more, and what took these back."""
+        by_amount: dict[int, list[int]] = defaultdict(list)
+        for place in places:
+            by_amount[self._lines[place].amount].append(place)
+        gone = set[int]()
+        for amount, same in by_amount.items():
+            again = [one for one in same if one not in gone and matched.has_near(amount, self._days[one])]
+            back = [one for one in by_amount.get(-amount, ()) if one not in gone]
+            for pair in pairs(again, back, (self._days, self._days), (NEAR_DAYS, None)):
+                gone.update(pair)
+        for place in gone:
+            self._line_states[place] = State.GROUPED
+        return [one for one in places if one not in gone]
 
     def _is_matched(self, one: int) -> bool:
         """Whether a line, or an entry by its place's complement, has its counterpart."""
@@ -750,10 +773,18 @@ class _Deciding:
         for place in loose:
             if found.has_line(place):
                 self._entry_states[place] = State.AMBIGUOUS
-            elif days[place] < first:
+            elif days[place] < first or (place == 0 and self._is_opening()):
                 self._entry_states[place] = State.EARLIER
             elif days[place] <= last or place in self._entries.repairs:
                 self._entry_states[place] = State.AMBIGUOUS if place in self._parts else State.MISSING_THERE
+
+    def _is_opening(self) -> bool:
+        """Whether the account's first entry is the opening balance, posted without a date: no payment's number."""
+        key = self._entries.keys[0]
+        is_numbered = bool(key) if isinstance(key, bytes) else any(map(str.isdigit, key))
+        if is_numbered or min(self._entries.days) < min(self._told):
+            return False
+        return any(one.kind == Kind.OPENING and one.amount == self._entries.amounts[0] for one in self._lines)
 
 
 # What one line has is no other line's: an entry counts once.

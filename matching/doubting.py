@@ -16,6 +16,9 @@ PARTS_MAX: Final = 8
 SHARE_PERCENT_MIN: Final = 20
 ROUND_SHARES: Final = (3, 20)
 """What is paid in parts is paid in thirds, or by fives of a hundred."""
+CHARGE_STEP, CHARGE_PERCENT_MAX = 50, 15
+"""Banks on the way keep round amounts, minor units, which are much of a small payment."""
+_AMOUNT: Final = re.compile(r"(?<![0-9.,])[0-9][0-9.,]{0,20}[.,][0-9]{2}(?![.,]?[0-9])")
 _PART: Final = re.compile(r"\b(?:part(?:ial)?\b|instal|teil(?:zahl|betr)|anzahl|rate\b|acompte|acconto|parcial)", re.I)
 _DIGIT: Final = re.compile(r"[0-9]")
 
@@ -33,16 +36,20 @@ def doubts(found: Decision, lines: Sequence[Stored], entries: Entries, item: Ite
     """Yield what speaks against posting what an item lacks."""
     free = [place for place, state in enumerate(found.entries) if state in FREE and place not in entries.repairs]
     yield from _turned(found, lines, entries, item, free)
-    if item.lines and not item.entries:
-        line = lines[item.lines[0]]
-        yield from _told_twice(found, lines, line)
-        day, amount = line.day.toordinal(), line.amount
-        wholes = [one for one in free if entries.amounts[one] * amount > amount * amount]
-        if line.kind not in (Kind.FEE, Kind.PAYOUT) and wholes:
-            yield from _last_part(found, lines, entries, line, wholes)
-            yield from _first_part(
-                entries, line, (one for one in wholes if 0 <= day - entries.days[one] <= WITHIN_DAYS)
-            )
+    if not item.lines:
+        return
+    line = lines[item.lines[0]]
+    day, amount = line.day.toordinal(), line.amount
+    free = [one for one in free if entries.amounts[one] * amount > 0]
+    near = [one for one in free if abs(day - entries.days[one]) <= WITHIN_DAYS]
+    if item.entries:
+        yield from _misnamed(entries, line, near)
+        return
+    yield from _told_twice(found, lines, line)
+    if line.kind not in (Kind.FEE, Kind.PAYOUT):
+        wholes = [one for one in free if abs(entries.amounts[one]) > abs(amount)]
+        yield from _last_part(found, lines, entries, line, wholes)
+        yield from _in_part(entries, line, (one for one in near if entries.days[one] <= day))
 
 
 def turned_of(found: Decision, entries: Entries) -> list[Item]:
@@ -112,17 +119,32 @@ def _last_part(
             yield Doubt(f"{words}: if it is that, reverse the repairs, and `match accept` each line", is_likely=True)
 
 
-def _first_part(entries: Entries, line: Stored, wholes: Iterable[int]) -> Iterator[Doubt]:
-    """A line whose rest the bank may still tell: it says that it is a part, or is a round share of an open entry."""
+def _misnamed(entries: Entries, line: Stored, near: Iterable[int]) -> Iterator[Doubt]:
+    """A line that is linked with another amount while an entry of its own is open: a postcode is a number too."""
+    for place in near:
+        if entries.amounts[place] == line.amount:
+            words = f"the open entry {IdBytes(entries.id(place))} has just its amount, whatever its text names"
+            yield Doubt(f"{words}: if it is that, `match accept` says so", is_likely=True)
+
+
+def _in_part(entries: Entries, line: Stored, near: Iterable[int]) -> Iterator[Doubt]:
+    """A line that is an open entry less charges, or a part whose rest the bank may still tell: it says so, or the
+    amounts are too round for chance."""
     says_so, shape = _PART.search(line.text), _shape(line.reference)
-    for whole in wholes:
-        amount, key = abs(entries.amounts[whole]), entries.keys[whole]
+    named = {int(re.sub("[.,]", "", one)) for one in _AMOUNT.findall(line.text)}
+    for place in near:
+        whole, part, key = abs(entries.amounts[place]), abs(line.amount), entries.keys[place]
+        words = f"the open entry {IdBytes(entries.id(place))}"
+        if whole in named:
+            yield Doubt(f"its text has the amount of {words}: if it is that, `match accept` says so", is_likely=True)
         if isinstance(key, str) and len(shape) >= WORD_CHARACTERS_MIN and shape == _shape(key):  # of another invoice
             continue
-        is_round = any(min(rest := abs(line.amount) * one % amount, amount - rest) < one for one in ROUND_SHARES)
-        if says_so or (is_round and 100 * abs(line.amount) >= SHARE_PERCENT_MIN * amount):
-            words = f"it may be a part of the open entry {IdBytes(entries.id(whole))}"
-            yield Doubt(f"{words}: if so, `match accept` each part as it comes", is_likely=False)
+        kept = entries.amounts[place] - line.amount
+        if kept > 0 and not kept % CHARGE_STEP and 100 * kept <= CHARGE_PERCENT_MAX * whole:
+            yield Doubt(f"it may be {words} with charges: if so, `match accept` says so", is_likely=False)
+        is_round = any(min(rest := part * one % whole, whole - rest) < one for one in ROUND_SHARES)
+        if part < whole and (says_so or (is_round and 100 * part >= SHARE_PERCENT_MIN * whole)):
+            yield Doubt(f"it may be a part of {words}: if so, `match accept` each part as it comes", is_likely=False)
 
 
 def _shape(reference: str) -> str:

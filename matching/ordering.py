@@ -116,17 +116,27 @@ def next_of(statements: Sequence[Statement], known: Collection[Numbered]) -> Seq
     return statements[place:] if len(numbers_of(statements[:place]) & set(known)) == place else ()
 
 
-def gaps(known: Iterable[Numbered]) -> list[Gap]:
+def gaps(known: Iterable[Numbered], retold: Collection[tuple[date, date]] = ()) -> list[Gap]:
     """Return where statements are missing, if the bank counts them one by one.
 
-    Numbers that fall begin anew, as each year, and equal ones are of pages.
+    Numbers that fall begin anew, as each year, and equal ones are of pages. retold: the first and last days of files
+    that repeat others. A month's statement beside those of its days has a number of another series.
     """
     ordered = sorted(known)
+    around = zip(ordered, ordered[1:], ordered[2:], strict=False)
+    others = {one for before, one, after in around if _is_of_other_series(before, one, after)}
+    ordered = [one for one in ordered if one not in others]
     pairs = [Gap(*pair) for pair in pairwise(ordered)]
     steps = [one.after.number - one.before.number for one in pairs]
     if (1 not in steps and sum(step > 1 for step in steps) > 1) or _are_days(ordered):
         return []
-    return [one for one, step in zip(pairs, steps, strict=True) if step > 1 and not _is_next_day(one)]
+    found = (one for one, step in zip(pairs, steps, strict=True) if step > 1 and not _is_next_day(one))
+    return [one for one in found if not any(first <= one.before.day < last for first, last in retold)]
+
+
+def _is_of_other_series(before: Numbered, one: Numbered, after: Numbered) -> bool:
+    is_between = before.number <= one.number <= after.number
+    return not is_between and before.number < after.number and before.day.year == after.day.year
 
 
 def _is_next_day(gap: Gap) -> bool:

@@ -107,7 +107,7 @@ def read_mapping(path: Path) -> Mapping:
         known = f"[columns] may have {KEYS}; beside it may be {', '.join(BESIDE)}"
         example = FOLDER / "adyen.toml"
         raise Refused(f"the mapping {path} has {min(unknown)!r}, which means nothing: {known}; see {example}")
-    lacking = NEEDED - set(columns) or ({"net"} if not {"net", "credit"} & set(columns) else set())
+    lacking = NEEDED - set(columns) or (set() if {"net", "credit", "gross"} & set(columns) else {"net"})
     if lacking:
         raise Refused(f"the mapping {path} does not name the column of {min(lacking)!r}")
     kinds = _told_table(told, "kinds", path)
@@ -149,6 +149,17 @@ CURRENCY_NAMED: Final = re.compile(
 SIDES: Final = dict.fromkeys(("c", "cr", "crdt", "credit", "crédit", "h", "haben", "bij", "in", "+"), 1)
 SIDES.update(dict.fromkeys(("d", "dr", "db", "dbit", "debit", "débit", "s", "soll", "af", "out", "-"), -1))
 """Cells of the column `side`, in small letters, and the sign that they give an amount."""
+_BALANCES: Final = """
+anfangssaldo, endsaldo, kontostand, alter kontostand, neuer kontostand, alter saldo, neuer saldo, opening balance,
+closing balance, beginning balance, ending balance, balance brought forward, balance carried forward, solde initial,
+solde final, ancien solde, nouveau solde, saldo iniziale, saldo finale, saldo inicial, saldo final, beginsaldo,
+eindsaldo
+"""
+BALANCES: Final = frozenset(map(str.strip, _BALANCES.split(",")))
+"""A cell of a bank's row that is no payment, if it is one of the first or last:"""
+END_ROWS: Final = 2
+PENDING: Final = frozenset({"umsatz vorgemerkt", "vorgemerkt", "pending", "en attente", "pendiente", "in afwachting"})
+"""Of one that is not booked yet, and will be with another day or text."""
 WITH_SIDE: Final = re.compile(r"(.*[0-9]) ?(CR|DR|S|H)")
 
 
@@ -189,7 +200,9 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
     """Yield the batches of a file, or all of it where it has none; raises `Refused`."""
     mapping, told = _table(text, mappings)
     is_paypal = mapping.name == paypal.NAME
-    rows = [row for row in told if is_paypal or not _is_skipped(row, mapping)]
+    ends = {row.place for row in (*told[:END_ROWS], *told[-END_ROWS:])}
+    unbooked = {row.place: row.word for row in told if row.word in PENDING or (row.word and row.place in ends)}
+    rows = [row for row in told if row.place not in unbooked and (is_paypal or not _is_skipped(row, mapping))]
     known = _known(rows, mapping, wanted, spelling)
     gap = ""
     if is_paypal:
@@ -218,6 +231,7 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
         raise other
     del others[wanted.currency.upper()]
     counts = {f"in {one}": count for one, count in others.items()}
+    counts |= {f"marked {word!r}": count for word, count in Counter(unbooked.values()).items()}
     titles = mapping.amounts
     if mapping.name not in READY and (empty := [row.place for row in rows if not any(map(row.cell, titles))]):
         counts[f"without an amount, first in line {empty[0]}"] = len(empty)
@@ -281,7 +295,8 @@ def _rows(text: str, found: Titles, titles: list[str], mapping: Mapping) -> list
     amounts = [one.lower() for one in mapping.amounts] if found.separator == "," and mapping.name not in READY else []
     commas = [Commas(titles, one, has_numbers=behind in amounts) for one, behind in pairwise(titles) if one in amounts]
     only = {*(one.lower() for one in read), *(one.behind for one in commas)}
-    rows = list(rows_below(text, found, titles, only=only, dated=mapping.column["date"].lower()))
+    words = BALANCES | PENDING if mapping.is_plain else frozenset()
+    rows = list(rows_below(text, found, titles, only=only, dated=mapping.column["date"].lower(), words=words))
     for one in commas:
         for row in rows:
             one.see(row)
@@ -400,10 +415,10 @@ def _money(row: Row, mapping: Mapping, known: _Known) -> _Money:
     if len(told) == 1 and {"gross", "net"} <= mapping.column.keys():  # else the rest would be told as a fee
         raise Refused(f"line {row.place} has an amount under {told[0]} alone: a cell was lost")
     net = units("net") + units("credit") - units("debit") * known.debit_sign
-    if "gross" in mapping.column:
+    if "gross" in mapping.column and not mapping.column.keys().isdisjoint(("net", "credit")):
         return _Money(units("gross"), units("gross") - net)
     fee = sum(_units(row, title, known) for title in mapping.columns.get("fees", ()))
-    return _Money(net + fee, fee)
+    return _Money(units("gross") if "gross" in mapping.column else net + fee, fee)
 
 
 def _units(row: Row, title: str, known: _Known) -> int:

@@ -43,6 +43,8 @@ class Row(NamedTuple):
     """Among these, by title, in small letters; the same for all rows."""
     length: int
     """How many cells it has, empty ones beyond the titles too."""
+    word: str = ""
+    """One of those that are looked for, which some cell of it is."""
 
     def cell(self, title: str) -> str:
         """Return what stands in a column; empty where there is none."""
@@ -69,9 +71,11 @@ def rows_below(
     may_lack: bool = False,
     only: Collection[str] | None = None,
     dated: str | None = None,
+    words: frozenset[str] = frozenset(),
 ) -> Iterator[Row]:
     """Yield the rows below the titles that have anything in them; raises `Refused`. may_lack: whether cells of the last
-    row may; else the file is torn. only: the titles whose cells are wanted. dated: that of each row's date."""
+    row may; else the file is torn. only: the titles whose cells are wanted. dated: that of each row's date.
+    words: are looked for in all cells, in small letters."""
     lines = (line for piece in pieces_of(text) for line in io.StringIO(piece, newline=""))
     reader = csv.reader(lines, delimiter=found.separator, strict=True)
     columns = {title: at for at, title in enumerate(titles) if only is None or title in only}
@@ -87,7 +91,8 @@ def rows_below(
         if dated in columns and "\n" in "".join(cells) and _has_rows(cells, found.separator, columns[dated]):
             raise Refused(f"line {place} ends a cell that has other rows in it: take out the quote that begins it")
         kept = [tidy(cells[at]) if at < len(cells) else "" for at in columns.values()]
-        yield Row(place, tuple(kept), places, len(cells))
+        word = min(words.intersection(one.strip(" :").lower() for one in cells), default="") if words else ""
+        yield Row(place, tuple(kept), places, len(cells), word)
     if not is_whole and len(cells) < len(titles):
         raise Refused(f"line {place} ends within a row: the file is torn")
 

@@ -2,17 +2,24 @@
 
 from collections.abc import Mapping
 from datetime import date
+from typing import Final
 
 import click
 
 from cli.books.accounts import CODE_MAX
 from cli.jobs.interest import CAPITALISE, accruals, accrued, closed_days, credits_of, job_of, noted, product_of
-from cli.jobs.paying import Chosen, Fixed, one_sentence, paying, run_list
+from cli.jobs.paying import Chosen, Fixed, one_sentence, paying, run_list, with_client
 from cli.options import DateType, with_router
 from cli.server import Server
-from engine.exit_codes import EngineStopped
+from cli.values import id_text
+from engine.exit_codes import EngineStopped, ExitCode
 from jobs.products import Begun, Done, Product
+from jobs.transfers import Ids, another_try, read_all
 from matching.lines import Refused
+from postingengine import AsyncClient
+from postingengine.v1.outcomes import Outcome
+
+CLOSED: Final = (Outcome.CREDIT_ACCOUNT_CLOSED, Outcome.DEBIT_ACCOUNT_CLOSED)
 
 
 @click.command(name="capitalise")
@@ -30,7 +37,8 @@ def command(server: Server, day: str, ledger: str, code: int, chosen: Chosen) ->
     much, as a payment was dated back, or was overdrawn, is debited, also beyond a limit. From the day after --day on,
     it earns interest itself. `job run interest` comes first.
 
-    Whom it could not serve is listed, and gets it the next time.
+    Whom it could not serve is listed, and gets it the next time. What is due to a closed account stays in the account
+    that owes it, and is no failure from the second time on.
     """
     with one_sentence(server):
         until, number = date.fromisoformat(day), server.ledger(ledger).number
@@ -61,11 +69,26 @@ def _credit(server: Server, product: Product, until: date, chosen: Chosen) -> No
     wanted = credits_of(server, product, until)._replace(told=told)
     try:
         run_list(server, job_of(product, CAPITALISE, until), wanted, chosen, Fixed("what each account earned", ()))
-    except EngineStopped:
-        if refused:  # some are told of once all were asked
-            _note_done(server, product, until)
-        raise
-    _note_done(server, product, until)
+    except EngineStopped as stopped:
+        if not refused:  # some are told of once all were asked
+            raise
+        _note_done(server, product, until)
+        left = wanted.accounts[refused]
+        if stopped.code != ExitCode.REFUSED or not with_client(server, lambda one: _were_closed(one, product, left)):
+            raise
+        owing = id_text(product.accrued)
+        click.echo(f"these were closed before: their interest stays in {owing} until you post it elsewhere", err=True)
+    else:
+        _note_done(server, product, until)
+
+
+async def _were_closed(client: AsyncClient, product: Product, accounts: Ids) -> bool:
+    """Whether a run before this one found all of these accounts closed, which is for ever."""
+    *earlier, now = (job_of(product, CAPITALISE, one.day) for one in product.notes if isinstance(one, Begun))
+    tries = [[another_try(id.tobytes()) for id in now.ids(accounts)]]
+    tries += ([id.tobytes() for id in job.ids(accounts)] for job in earlier[-1:])
+    stored = [await read_all(client.transfers, ids) for ids in tries]
+    return all(any(one and one.outcome in CLOSED for one in same) for same in zip(*stored, strict=True))
 
 
 def _note_done(server: Server, product: Product, until: date) -> None:

@@ -11,6 +11,7 @@ from cli.matching.following import OpenItems, Reporter, follow, listening, serve
 from cli.matching.session import (
     Chosen,
     Session,
+    balances_of,
     counts,
     faults_told,
     gap_json,
@@ -90,7 +91,8 @@ def account_options(command: Command) -> Command:
 @click.option(
     "--mapping",
     help=f"Of a CSV file: {', '.join(READY)}, or a TOML file of your own that says what its columns are, as"
-    f" {FOLDER / 'adyen.toml'} does: [columns] may have {KEYS}.  [default: found]",
+    f" {FOLDER / 'adyen.toml'} does: [columns] may have {KEYS}; [skip] has, by title, the cells of rows to leave out."
+    "  [default: found]",
 )
 @click.option("--decimal", type=click.Choice(SIGNS), help="What precedes decimals, where a CSV file is unclear.")
 @click.option("--dates", type=click.Choice(ORDERS), help="Whether day or month comes first, likewise.")
@@ -194,6 +196,7 @@ def files(
         if as_json:
             summary = {"states": counts(found), "batches": payouts(found.lines, session.batches), "open": len(items)}
             summary["missing_statements"] = [gap_json(one) for one in session.missing()]
+            summary["balances"] = balances_of(found)
             print_json(summary | {"items": [item_json(found, one) for one in shown]})
         else:
             print_matched(found, session.batches, shown)
@@ -203,7 +206,8 @@ def files(
         more = f", {len(shown)} of them shown" if len(shown) < len(items) else ""
         ours = f"--account {id_text(account)}"
         accept = f"`posting-engine match accept LINE ENTRY... {ours}` says what a line is (`perhaps`), and "
-        repair = f"`posting-engine match repair ITEM --to ACCOUNT {ours}` posts what one lacks"
+        grace = f" --grace-days {grace_days}" if grace_days != GRACE_DAYS else ""
+        repair = f"`posting-engine match repair ITEM --to ACCOUNT {ours}{grace}` posts what one lacks"
         known = accept if any(one.suggested or one.together for one in items) else ""
         click.echo(f"{number_of(len(items), 'open item')}{more}: {known}{repair}", err=True)
 

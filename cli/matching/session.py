@@ -79,15 +79,25 @@ def counts(found: Matched) -> dict[str, dict[str, int]]:
     }
 
 
-def before_first(found: Matched) -> str:
-    """Say where the opening balance is not what our entries from before it add up to: no item tells that."""
+def balances_of(found: Matched) -> dict[str, dict[str, int]]:
+    """Return what the bank and our account hold before the first statement, and now, minor units; nothing without
+    statements. No item tells where the first differ."""
+    banks = [one for one in found.lines if is_of_bank(one)]
     states = zip(found.entries.amounts, found.decision.entries, strict=True)
-    ours = [amount for amount, state in states if state is State.EARLIER]
-    opening = sum(one.amount for one in found.lines if one.kind == Kind.OPENING)
-    if not ours or sum(ours) == opening or not any(map(is_of_bank, found.lines)):
+    earlier = sum(amount for amount, state in states if state is State.EARLIER)
+    opening = {"bank": sum(one.amount for one in banks if one.kind == Kind.OPENING), "ours": earlier}
+    now = {"bank": sum(one.amount for one in banks), "ours": sum(found.entries.amounts)}
+    return {"opening": opening, "now": now} if banks else {}
+
+
+def before_first(found: Matched) -> str:
+    """Say where the opening balance is not what our entries from before it add up to."""
+    opening = balances_of(found).get("opening")
+    if opening is None or opening["bank"] == opening["ours"]:
         return ""
-    words = f"the first statement opens with {found.amount(opening)}"
-    return f"{words}, and our `earlier` entries add up to {found.amount(sum(ours))}: earlier statements may say why"
+    bank, ours = map(found.amount, opening.values())
+    words = f"the first statement opens with {bank}, and our `earlier` entries add up to {ours}"
+    return f"{words}: take earlier statements, or post the difference with an --effective date before it"
 
 
 def payouts(lines: Iterable[Stored], batches: Iterable[str]) -> dict[str, dict[str, int]]:
@@ -502,7 +512,13 @@ class Session:
 
     def missing(self) -> list[Gap]:
         """Return where the bank's numbers say that statements are missing."""
-        return gaps(self.numbers)
+        if not gaps(self.numbers):
+            return []
+        days = {one.id: one.day for one in self.lines}
+        told = Counter(chain(*self.files.values()))
+        repeating = (lines for lines in self.files.values() if any(told[id] > 1 for id in lines))
+        spans = ([days[id] for id in lines if id in days] for lines in repeating)
+        return gaps(self.numbers, [(min(one), max(one)) for one in spans if one])
 
     def matched(self) -> Matched:
         """Read what is new of our entries, and decide."""

@@ -47,3 +47,22 @@ async def test_what_a_limit_refused_is_booked_once_there_is_money(tmp_path: Path
         await cluster.command("job", "run", "capitalise", "--day", str(later), *OF_ALL)
         assert await cluster.balance(accrued) == 0
         assert await cluster.balance(earning) == 7_312_00
+
+
+@pytest.mark.long
+async def test_an_account_that_was_closed_with_interest_due_fails_one_run(tmp_path: Path) -> None:
+    days = [datetime.now(UTC).date() + timedelta(days=one) for one in range(2)]
+    async with running(two_groups(tmp_path)) as cluster:
+        (bank, expense), (earning, accrued) = cluster.accounts(0, 2), cluster.accounts(1, 2)
+        await cluster.node.make_accounts(bank, accrued, expense)
+        await cluster.node.make_accounts(earning, code=CODE)
+        for day, sides in zip(days, ((bank, earning), (earning, bank)), strict=True):
+            await cluster.post(cluster.pay(*sides, 36_500_00))
+            await close_now(cluster, time.time_ns(), day)
+        await cluster.command("accounts", "update", earning.hex(), "--close")
+        terms = ("--percent", "10", "--from", expense.hex(), "--to", accrued.hex(), "--since", str(days[0]))
+        await cluster.command("job", "run", "interest", "--day", str(days[1]), *OF_ALL, *terms)
+        with pytest.raises(AssertionError, match="1 of 1 could not be served"):
+            await cluster.command("job", "run", "capitalise", "--day", str(days[0]), *OF_ALL)
+        for day in days:
+            assert "ACCOUNT_CLOSED" in await cluster.command("job", "run", "capitalise", "--day", str(day), *OF_ALL)

@@ -120,6 +120,24 @@ def test_the_same_once_more_is_a_duplicate_and_next_months_rent_is_not() -> None
     assert states(bank, entry(28, 100, "rent")) == ([HERE, M], [M])
 
 
+def test_what_the_bank_told_twice_and_took_back_is_settled() -> None:
+    assert states(lines((2, 100, "A"), (2, 100, "A"), (3, -100, "A")), entry(2, 100, "A")) == ([M, G, G], [M])
+    assert states(lines((2, 100, "A"), (3, -100, "A")), entry(2, 100, "A")) == ([M, HERE], [M])
+
+
+def test_under_a_reference_that_recurs_next_week_s_entry_is_not_this_line() -> None:
+    bank = lines((1, -99, "C"), (8, -110, "C"))
+    assert states(bank, entry(1, -99, "C"), entry(15, -120, "C")) == ([M, HERE], [M, T])
+    assert states(bank, entry(1, -99, "C"), entry(9, -120, "C")) == ([M, DIFFERS], [M, DIFFERS])
+
+
+def test_the_opening_balance_may_be_posted_without_a_date() -> None:
+    told = Statement("S", "", 500, 497, [Line(date(2027, 1, 30), -3, (), "fee")], FIRST)
+    bank = new_lines(BANK, [told], [], EURO)
+    assert states(bank, entry(5, 500, "funding"))[1] == [State.EARLIER]
+    assert states(bank, entry(5, 500, "INV-1"))[1] == states(bank, entry(5, 501))[1] == [THERE]
+
+
 def test_entries_wait_for_the_bank_for_some_days() -> None:
     bank = lines((5, 1, "A"), (20, 1, "B"))
     assert states(bank, entry(18, 5), entry(17, 6), entry(4, 7)) == ([HERE, HERE], [T, THERE, State.EARLIER])

@@ -23,6 +23,7 @@ def counted(*numbers: int, first: date = FRIDAY, days: int = 1) -> list[Numbered
         ([41, 42, 45, 46], [(43, 44)]),
         ([250, 251, 1, 2], []),  # a new year
         ([0, 0, 0], []),  # as banks write that do not count
+        ([250, 12, 251, 253], [(252, 252)]),  # a month's among those of its days
         ([7, 7, 8], []),  # pages
         ([1004, 2377, 9120], []),  # whatever that is, it does not count one by one
     ],

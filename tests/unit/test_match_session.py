@@ -13,7 +13,7 @@ from grpc import StatusCode
 
 from cli.matching import session as match_session
 from cli.matching.following import Reporter, follow
-from cli.matching.session import Chosen, Session, before_first
+from cli.matching.session import Chosen, Session, balances_of, before_first
 from cli.server import Server
 from cli.values import id_text
 from engine.exit_codes import EngineStopped
@@ -849,7 +849,9 @@ def test_a_file_is_not_taken_again_with_day_and_month_turned(session: Session, t
 
 def test_an_opening_balance_that_is_not_ours_is_told(session: Session, client: ListedClient, tmp_path: Path) -> None:
     session.take_all([saved(tmp_path, "1.sta", of_a_day(1, 10000, day=9))])
+    assert "add up to 0.00" in before_first(session.matched())
     pay(client, 8000, "F-1")
+    assert balances_of(session.matched())["opening"] == {"bank": 10000, "ours": 8000}
     assert "opens with 100.00, and our `earlier` entries add up to 80.00" in before_first(session.matched())
     pay(client, 2000, "F-2")
     assert not before_first(session.matched())
@@ -905,6 +907,40 @@ def test_what_the_bank_tells_in_parts_is_not_repaired(
     assert not any(refusals(session, checked=True))
     session.take_all([saved(tmp_path, "2.sta", statement(2, 3, amount, 1000 - amount))])
     assert "it adds up to the open entry" in refusals(session, checked=True)[0]
+
+
+@pytest.mark.parametrize(
+    ("amount", "text", "why"),
+    [
+        (80, "Invalidenstr 5, 10115 Berlin", "has just its amount"),
+        (301, "ACME INC /OCMT/EUR500,00/ /CHGS/EUR199,00/", "its text has the amount of the open entry"),
+        (463, "ACME INC", "with charges"),
+    ],
+)
+def test_a_line_is_not_repaired_beside_an_open_entry_that_it_looks_like(
+    session: Session, client: ListedClient, tmp_path: Path, amount: int, text: str, why: str
+) -> None:
+    pay(client, 500_00, "10115")
+    pay(client, 80_00, "10116")
+    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, amount, text=text))])
+    assert why in refusals(session)[0]
+
+
+def test_a_month_s_statement_misses_none_of_its_days(session: Session, tmp_path: Path) -> None:
+    days = statement(1, 1, 0, 5) + statement(2, 2, 5, 6)
+    month = statement(12, 9, 0, 5, 6, 7).replace("270109C5", "270101C5").replace("270109C6", "270102C6")
+    for told in (days, month.replace("C270109EUR0", "C270101EUR0")):
+        assert session.take_all([saved(tmp_path, "1.sta", told)]) == {}
+    assert (len(session.lines), session.missing()) == (3, [])
+
+
+def test_balances_and_pending_rows_of_a_bank_s_csv_are_no_payments(
+    session: Session, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rows = ["2027-01-02,1.00,,a", "2027-01-03,2.00,,Umsatz vorgemerkt", "2027-01-02,3.00,,closing balance"]
+    assert not take_rows(session, tmp_path, "\n".join([*rows, "2027-01-01,9.00,Anfangssaldo,", "Kontostand:,13.00,,"]))
+    assert [one.amount for one in session.lines] == [100, 300]
+    assert "left out: 1 row marked 'umsatz vorgemerkt', 1 row marked 'anfangssaldo'" in capsys.readouterr().err
 
 
 def test_another_invoice_is_no_part(session: Session, client: ListedClient, tmp_path: Path) -> None:
