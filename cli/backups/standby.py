@@ -26,7 +26,7 @@ from cli.cluster.cluster_file import (
     new_cluster_text,
 )
 from cli.cluster.kernels import compile_in_sight
-from cli.cluster.running import only_supervisor, supervisor_of
+from cli.cluster.running import PROMOTING_FILE, only_supervisor, supervisor_of
 from cli.cluster.up import LOGS_FOLDER
 from cli.operating.groups import write_group
 from cli.options import (
@@ -137,7 +137,6 @@ def _tell(line: str) -> None:
 
 # `posting-engine promote`: make a standby a cluster of its own.
 
-BEGUN_FILE: Final = "promoting"
 STOP_SLACK_S: Final = 30.0
 LOOK_S: Final = 0.1
 LIVES_S: Final = 5.0
@@ -179,9 +178,7 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, plain: bool) -> None:
     first. What the other cluster acknowledged later than the moment that is told is missing: callers send it again,
     with the same ids.
     """
-    config = config_of(folder)
-    words = f"{folder / FILE_NAME} is no standby's: make one by `posting-engine standby ARCHIVE --to FOLDER`"
-    require(config.standby is not None, ExitCode.REFUSED, words)
+    config = _standby_of(folder)
     compile_in_sight()
     # What can be refused is so while the standby still answers reads.
     if is_alone:
@@ -192,11 +189,21 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, plain: bool) -> None:
     if not is_sure:
         (_require_gone if is_alone else _require_lost)(Path(config.standby or ""))
     _stop(folder / LOGS_FOLDER, config.limits.drain_ms_max / 1000 + STOP_SLACK_S)
-    with only_supervisor(folder / LOGS_FOLDER, "no address, as it is being promoted"):
-        made = (_promote_alone if is_alone else _promote)(folder, config, plain=plain)
+    with only_supervisor(folder / LOGS_FOLDER, None):
+        try:
+            made = (_promote_alone if is_alone else _promote)(folder, _standby_of(folder), plain=plain)
+        except KeyboardInterrupt:
+            raise EngineStopped(ExitCode.INCOMPLETE, "the promotion was interrupted: run this again") from None
     say(f"{folder} is a cluster of its own, with {restored_text(made.until_ns, beyond=made.beyond)}.")
     say("What was acknowledged later is missing: let callers send again, with the same ids, what they sent since then.")
     say_how_to_start(folder, secure=made.secure)
+
+
+def _standby_of(folder: Path) -> ClusterConfig:
+    config = config_of(folder)
+    words = f"{folder / FILE_NAME} is no standby's: make one by `posting-engine standby ARCHIVE --to FOLDER`"
+    require(config.standby is not None, ExitCode.REFUSED, words)
+    return config
 
 
 def _require_gone(kept: Path) -> None:
@@ -292,13 +299,13 @@ def _layout_of(config: ClusterConfig) -> dict[int, dict[str, Path]]:
 def _end(folder: Path, text: str) -> None:
     """The stores are the new cluster's: let its file say so."""
     write_durably(folder / FILE_NAME, text.encode())
-    (folder / BEGUN_FILE).unlink()
+    (folder / PROMOTING_FILE).unlink()
 
 
 def _begun(folder: Path, until_ns: int, stands: Mapping[int, "Standing"]) -> Begun:
     """Note that a promotion begins, or go on with one that was interrupted: once a group is the new cluster's, for the
     same moment. Until then the standby may have followed on meanwhile, and has more than was there at that one."""
-    path, cluster_id = folder / BEGUN_FILE, secrets.token_hex(16)
+    path, cluster_id = folder / PROMOTING_FILE, secrets.token_hex(16)
     if path.exists():
         before = msgspec.json.decode(path.read_bytes(), type=Begun)
         if any(one.settings.cluster_id == before.cluster_id for one in stands.values()):

@@ -1,16 +1,22 @@
 """What stands in the way of restarting a cluster by a cluster.yml: for its supervisor, and for `upgrade --check`."""
 
+import asyncio
 import contextlib
-from collections.abc import Iterable, Iterator
+import time
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+import grpc
+
 from cli.cluster.cluster_file import is_free
-from cli.cluster.running import Running
+from cli.cluster.running import LOOK_S, Running
 from cli.operating.describe import voters_of
+from cli.server import holds
 from engine.config import ClusterConfig, GroupConfig, PlainText, SecurityConfig, metrics_address, split_address
 from engine.exit_codes import EngineStopped
 from engine.rpc.security.certificates import node_name, router_name, security_of
+from engine.rpc.server import NEEDS
 from engine.service.kept_data import has_data
 from engine.storage.environment import disk_bytes_free
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
@@ -47,6 +53,19 @@ def left_out(config: ClusterConfig, described: DescribeClusterResponse) -> Itera
             kept = " ".join([one for one in named[group.group] if one in able] or named[group.group])
             words = f"cluster.yml lacks {' and '.join(lacking)} of group {group.group}, who can still vote"
             yield f"{words}: put that back, or first run `posting-engine replicas {kept} --group {group.group}`"
+
+
+async def why_needed(
+    group: int, replica: str, addresses: Collection[str], credentials: grpc.ChannelCredentials | None, within_s: float
+) -> str:
+    """Say so if a leader among these says, for so long, that its group would stop without a replica."""
+    until_s = time.monotonic() + within_s
+    while any(await asyncio.gather(*(holds(one, credentials, NEEDS + replica) for one in addresses))):
+        if time.monotonic() > until_s:
+            words = f"group {group} would stop without replica {replica}, as too few others keep up with its leader"
+            return f"{words}: see `posting-engine describe`"
+        await asyncio.sleep(LOOK_S)
+    return ""
 
 
 def router_addresses(config: ClusterConfig) -> set[str]:

@@ -17,16 +17,19 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.sockets import address_in_use
 
 LOCK_FILE: Final = "up.lock"
+_PROMOTED: Final = " under `promote`"
+PROMOTING_FILE: Final = "promoting"
+"""In a standby's folder, from the start of a promotion to its end."""
 FREE_S_MAX: Final = 5.0
 """What a killed supervisor has left ends sooner."""
 LOOK_S: Final = 0.1
 
 
 @contextlib.contextmanager
-def only_supervisor(logs: Path, address: str) -> Iterator[None]:
+def only_supervisor(logs: Path, address: str | None) -> Iterator[None]:
     """Hold the folder of a cluster's logs, made if missing; raises `EngineStopped` if another supervisor holds it.
 
-    address: where the cluster serves, for whoever finds it running.
+    address: where the cluster serves, for whoever finds it running; None of `promote`, which nobody is to signal.
     """
     try:
         logs.mkdir(parents=True, exist_ok=True)
@@ -40,10 +43,12 @@ def only_supervisor(logs: Path, address: str) -> Iterator[None]:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 file.seek(0)
-                words = f"the cluster of {logs.parent} is running already{file.read()}"
-                raise EngineStopped(ExitCode.FOLDER_IN_USE, f"{words}: use it, or stop it first") from error
+                words = f"the cluster of {logs.parent} is running already{file.read()}: use it, or stop it first"
+                if _PROMOTED in words:
+                    words = f"{logs.parent} is being promoted at this moment: wait until that has ended"
+                raise EngineStopped(ExitCode.FOLDER_IN_USE, words) from error
             file.truncate(0)
-            file.write(f" at {address}, by process {os.getpid()}")
+            file.write(_PROMOTED if address is None else f" at {address}, by process {os.getpid()}")
             file.flush()
         yield
 

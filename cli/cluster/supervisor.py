@@ -18,7 +18,7 @@ import msgspec
 
 from cli.cluster.children import Child, Launch, Mended
 from cli.cluster.fork_server.client import ForkServers, Host
-from cli.cluster.obstacles import left_out, obstacles, router_addresses, step_of
+from cli.cluster.obstacles import left_out, obstacles, router_addresses, step_of, why_needed
 from cli.cluster.running import HALT_FILE, Reloaded, Running, Runs, forget_halt, note_reloaded
 from cli.cluster_reader import ClusterReader
 from cli.security.credentials import own_credentials
@@ -188,6 +188,8 @@ RELOAD: Final = READ_AGAIN
 KNOWS_S_MAX: Final = 5.0
 """A process that does not know a new group by then is restarted, and reads of it so; one that does not answer
 is down."""
+SPARED_S_MAX: Final = 30.0
+"""So long a reload waits for a group to do without the replica that is next."""
 TELL_AGAIN_S: Final = 2.0
 STOP_SLACK_S: Final = 10
 """Beyond the time that a process may take to drain."""
@@ -198,10 +200,6 @@ LISTENS_S_MAX: Final = 1.0
 """To find out whether a process of this machine listens."""
 
 Announce = Callable[[str], None]
-
-
-class _Halted(Exception):
-    """Whoever asked for a reload wants no further restart; names who would have been next."""
 
 
 class Supervisor:
@@ -345,7 +343,8 @@ class Supervisor:
         try:
             while not caught_up.done() and time.monotonic() < min(led_s + LEADERLESS_S_MAX, begun_s + START_S_MAX):
                 await asyncio.wait({caught_up}, timeout=LOOK_S)
-                if child.gave_up is not None:  # its peers may refuse it only once it serves
+                # Its peers may refuse it only once it serves.
+                if child.gave_up is not None or (self._logs / HALT_FILE).exists():
                     return
                 if any(await asyncio.gather(*(self._holds(one, LEADS) for one in group))):
                     led_s = time.monotonic()
@@ -383,8 +382,8 @@ class Supervisor:
         """Go by a file; return what did not go as it should."""
         try:
             failed = await self._go_by(config)
-        except _Halted as before:
-            return f"interrupted before {before}: all not restarted yet run on as they were"
+        except EngineStopped as halted:
+            return str(halted)
         if failed is not None:
             words = f"{failed.name} does not serve by {self._config_path} as it is now"
             return f"{words}, so all not restarted yet run on as they were: see {failed.log}"
@@ -446,7 +445,7 @@ class Supervisor:
                 kept = [one for one in self.nodes if one not in new and any(one.name == each.name for each in nodes)]
                 if (lacking := await self._lacking_without(running[child.name], kept)) is not None:
                     return lacking
-                self._begin_restart(child)
+                await self._begin_restart(child)
                 known.remove(child)
                 before = running.pop(child.name)
                 has_served = before.pid is not None and before in self._serving
@@ -470,9 +469,15 @@ class Supervisor:
         self._changed()
         return None
 
-    def _begin_restart(self, child: Child) -> None:
-        if (self._logs / HALT_FILE).exists():
-            raise _Halted(child.name)
+    async def _begin_restart(self, child: Child) -> None:
+        """Raises `EngineStopped` where the reload is to end before it."""
+        if child.group is not None:
+            peers = [one for one in self.nodes if one.group == child.group and one.pid is not None]
+            addresses, replica = [one.address for one in peers if not one.is_frozen], self._replicas[child.name].id
+            needed = await why_needed(child.group, replica, addresses, self.credentials, SPARED_S_MAX)
+            require(not needed, ExitCode.REFUSED, f"{needed}; all not restarted yet run on as they were")
+        words = f"interrupted before {child.name}: all not restarted yet run on as they were"
+        require(not (self._logs / HALT_FILE).exists(), ExitCode.INCOMPLETE, words)
         self._note(doing=f"{child.name} is being restarted")
 
     async def _inform(self, config: ClusterConfig) -> set[str]:
@@ -484,15 +489,14 @@ class Supervisor:
         return {child.name for child, answer in zip(asked, answers, strict=True) if answer}
 
     async def _next_of(self, known: Sequence[Child], running: Mapping[str, Child]) -> Child:
-        """Return which process to restart next: one that is down or frozen, else one that leads no group. So each group
-        gets another leader once, and not with each of its replicas."""
+        """Return which process to restart next: one that is down or frozen, else one that leads no group, and of
+        those one that is behind. So each group gets another leader once, and not with each of its replicas."""
         answer = await asyncio.gather(*(self._holds(running[one.name]) for one in known))
         if not all(answer):
             return known[answer.index(False)]
-        for child in known:
-            if not await self._holds(running[child.name], LEADS):
-                return child
-        return known[0]
+        following = [one for one in known if not await self._holds(running[one.name], LEADS)]
+        behind = [one for one in following if not await self._holds(running[one.name], CAUGHT_UP)]
+        return (behind or following or known)[0]
 
     async def _lacking_without(self, child: Child, nodes: Iterable[Child]) -> Child | None:
         """Return a replica that is down, if for that its group has a majority only with this one. Groups of one or two

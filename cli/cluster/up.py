@@ -21,6 +21,7 @@ from cli.cluster.kernels import compile_once, end_with_parent
 from cli.cluster.obstacles import left_out
 from cli.cluster.running import (
     HALT_FILE,
+    PROMOTING_FILE,
     forget_halt,
     only_supervisor,
     supervisor_of,
@@ -135,6 +136,7 @@ def up(
 
     address = (config.routers or config.groups[0].replicas)[0].grpc
     with only_supervisor(logs, address), _there_while_serving(ready_file):
+        _require_not_half_promoted(folder, config)
         until_free(address)
         if (lost := lost_data(logs, config)) is not None:
             raise lost
@@ -145,6 +147,17 @@ def up(
         if not asyncio.run(run(supervisor, tell, greet)):
             raise EngineStopped(ExitCode.FAILED, f"not every process stopped clean: see {logs}")
     _say("Stopped clean.")
+
+
+def _require_not_half_promoted(folder: Path, config: ClusterConfig) -> None:
+    """Until a promotion has given a folder to the new cluster, the standby may follow on."""
+    if config.standby is not None and (folder / PROMOTING_FILE).exists():
+        from engine.storage.folder import read_identity  # here: `--help` must not wait for the compiled kernels
+
+        found = (read_identity(Path(one.folder)) for group in config.groups for one in group.replicas)
+        if any(one is not None and one.cluster_id != config.cluster_id for one in found):
+            words = f"a promotion of {folder} was interrupted: end it by `posting-engine promote --folder {folder}`"
+            raise EngineStopped(ExitCode.REFUSED, words)
 
 
 @contextlib.contextmanager

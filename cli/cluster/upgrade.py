@@ -13,17 +13,17 @@ from typing import Final, NamedTuple
 import click
 
 from cli.cluster.cluster_file import config_of
-from cli.cluster.obstacles import left_out, obstacles
+from cli.cluster.obstacles import left_out, obstacles, why_needed
 from cli.cluster.running import loads_anew, running_of, supervisor_of
 from cli.cluster.up import LOGS_FOLDER, reload_cluster
 from cli.cluster_reader import cluster_reader
-from cli.operating.describe import left_behind, voters_of
+from cli.operating.describe import voters_of
 from cli.operating.replicas import hand_over
 from cli.options import Target, server_options
 from cli.output import say
 from cli.server import Server, until_serving
 from engine.config import ClusterConfig, split_address
-from engine.exit_codes import EngineStopped, ExitCode
+from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.rpc.process.process import installed_version
 from engine.rpc.server import CAUGHT_UP
 from postingengine.v1.admin_service_pb2 import (
@@ -35,6 +35,8 @@ from postingengine.v1.admin_service_pb2 import (
 
 RESTART_S_MAX: Final = 3600.0
 """A store of a thousand million transfers takes minutes to load."""
+SPARED_S_MAX: Final = 2.0
+"""A leader that is new needs a moment to hear of all."""
 LOOK_S: Final = 0.2
 
 
@@ -66,6 +68,8 @@ def upgrade(target: Target, only_checks: bool, restart: str | None) -> None:
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         found = look_over(cluster.description, installed)
         found.refused.extend(left_out(config, cluster.description))
+        groups = () if found.refused else cluster.description.groups
+        found.refused.extend(filter(None, [_needed(one, one.leader, target, SPARED_S_MAX) for one in groups]))
     by_nobody = (
         f"no `posting-engine up` runs the cluster of {target.folder} here: say by --restart what restarts a process"
     )
@@ -159,13 +163,10 @@ def _deciding(group: GroupDescription) -> list[str]:
 def _in_the_way(group: GroupDescription) -> Iterator[str]:
     name, deciding = f"group {group.group}", _deciding(group)
     silent = [one for one in deciding if not any(each.version for each in group.replicas if each.replica == one)]
-    behind = [said for one, said in left_behind(group).items() if one in deciding]
     if silent and 2 * (len(deciding) - len(silent) - 1) <= len(deciding):
         who = f"{' and '.join(silent)} {'is' if len(silent) == 1 else 'are'} silent"
         stops = "would stop with one more replica down" if 2 * len(silent) < len(deciding) else "has no majority"
         yield f"{name} {stops}, as {who}: start that first"
-    elif behind and 2 * (len(deciding) - len(silent) - len(behind) - 1) <= len(deciding):
-        yield f"{name} would stop with one more replica down, as {behind[0]}"
     elif not group.leader and not any(one.HasField("standby") for one in group.replicas):
         yield f"nobody leads {name}: see `posting-engine describe`"
     for one in group.replicas:
@@ -192,6 +193,8 @@ def _restart_all(server: Server, target: Target, config: ClusterConfig, command:
         while left := [name for name in names if name not in restarted]:
             group = _group(server, section.group)
             name = next((one for one in left if one != group.leader), left[0])
+            needed = _needed(group, name, target, target.deadline)
+            require(not needed, ExitCode.REFUSED, f"{needed}; all not restarted yet run on as they were")
             if name == group.leader and (heir := heir_of(group, restarted)):
                 hand_over(server, heir, section.group)
             replica = next(one for one in section.replicas if one.id == name)
@@ -212,6 +215,11 @@ def _restart_all(server: Server, target: Target, config: ClusterConfig, command:
             _until_there(router.grpc, target, "")
         require_router_version(router.grpc, target, installed)
         say(f"router {number} is restarted")
+
+
+def _needed(group: GroupDescription, replica: str, target: Target, within_s: float) -> str:
+    leading = [one.address for one in group.replicas if one.replica == group.leader]
+    return asyncio.run(why_needed(group.group, replica, leading, target.credentials(), within_s))
 
 
 @contextmanager

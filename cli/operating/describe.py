@@ -159,19 +159,19 @@ def _warnings(group: GroupDescription) -> list[str]:
         whose = f"replica {replica.replica} of group {group.group}"
         found += [replica.clock_warning] if replica.clock_warning else []
         found += [f"{whose}: {one}" for one in (replica.shortage, replica.damage, replica.copying) if one]
-    return found + list(left_behind(group).values()) + _without_vote(group) + _vote_without_replica(group)
+    return found + _left_behind(group) + _without_vote(group) + _vote_without_replica(group)
 
 
-def left_behind(group: GroupDescription) -> dict[str, str]:
-    """Say, by their names, of those that answer here and have long not been level with a leader that answers, too."""
+def _left_behind(group: GroupDescription) -> list[str]:
+    """Name those that answer here and have long not been level with a leader that answers, too."""
     if not any(one.role == ReplicaRole.REPLICA_ROLE_LEADER for one in group.replicas):
-        return {}
-    return {
-        one.replica: f"replica {one.replica} of group {group.group} has been behind its leader for "
+        return []
+    return [
+        f"replica {one.replica} of group {group.group} has been behind its leader for "
         f"{one.stale_ms // 1000} s: if it gets no further, see to the line between their `peer` addresses"
         for one in group.replicas
         if one.stale_ms > BEHIND_MS_MAX and one.role != ReplicaRole.REPLICA_ROLE_LEADER
-    }
+    ]
 
 
 def _without_vote(group: GroupDescription) -> list[str]:

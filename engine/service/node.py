@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -11,7 +12,7 @@ from engine.config import ClusterConfig, group_config, metrics_address, replica_
 from engine.core.roles import Roles
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.peer.v1 import peer_service_pb2
-from engine.replication.interface import Role
+from engine.replication.interface import LogStatus, Role
 from engine.replication.raft.followers import Freshness
 from engine.rpc.faults import MILLISECOND_NS
 from engine.rpc.links.callers import ClientLinks, Handler
@@ -25,7 +26,7 @@ from engine.rpc.security.access import Access
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from engine.rpc.security.callers import make_server
 from engine.rpc.security.certificates import kept_fresh, node_name, security_of, unprotected
-from engine.rpc.server import CAUGHT_UP, LEADS, Calls, Server, Service, Wrap, behaviour_of, method_handlers
+from engine.rpc.server import CAUGHT_UP, LEADS, NEEDS, Calls, Server, Service, Wrap, behaviour_of, method_handlers
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
 from engine.service.api.admin import AdminServicer
@@ -54,6 +55,7 @@ from engine.service.replica import Replica
 from engine.service.reused_ids.worker import ReachedGroups, ReusedIds
 from engine.service.snapshots import StoreSnapshots
 from engine.service.standby import ArchiveLog, Standby
+from engine.service.watches import HEARD_S_MAX
 from engine.service.writing.clock import GroupClock, since_boot_ns
 from engine.storage.chains.open_chains import OpenChain as Found
 from engine.storage.folder import DataFolder, Identity, fatal_errors_noted, open_folder
@@ -104,6 +106,15 @@ BEHIND_S_MAX: Final = 3.0
 """A replica is behind if it has not applied what its leader had committed so long ago, or hears of none."""
 
 
+def needed_in(status: LogStatus, settled_index: int) -> set[str]:
+    """Return the voters without each of which a leader's group would stop: it goes by whom the leader hears, and who
+    has all up to an index, whoever else may answer callers. Groups of one or two never do without any."""
+    voters = [one for one in status.peers if one.replica in status.voters]
+    able = {one.replica for one in voters if one.heard_s <= HEARD_S_MAX and one.match_index >= settled_index}
+    is_short = len(voters) > 2 and 2 * (len(able) - 1) <= len(voters)
+    return able if status.role is Role.LEADER and is_short else set()
+
+
 class Standing:
     """One per replica. On the event loop's thread."""
 
@@ -111,6 +122,8 @@ class Standing:
         """Tell the checks of `server`."""
         self._replica, self._server = replica, server
         self._state = Freshness(asyncio.get_running_loop().time)
+        self._committed = deque([0], maxlen=round(BEHIND_S_MAX / LOOK_EVERY_S))
+        """At the last looks."""
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -124,7 +137,11 @@ class Standing:
     async def _run(self) -> None:
         told: dict[str, bool] = {}
         while True:
-            now = {CAUGHT_UP: self._has_caught_up(), LEADS: self._replica.log.status().role is Role.LEADER}
+            status = self._replica.log.status()
+            self._committed.append(status.commit_index)
+            needed = needed_in(status, self._committed[0])
+            now = {CAUGHT_UP: self._has_caught_up(), LEADS: status.role is Role.LEADER}
+            now |= {NEEDS + one.replica: one.replica in needed for one in status.peers}
             for name, holds in now.items():
                 if told.get(name) != holds:
                     await self._server.tell(name, holds=holds)

@@ -409,12 +409,14 @@ async def test_a_router_whose_successor_falls_serves_on(tmp_path: Path, monkeypa
     assert await before.stop(20)
 
 
-async def test_a_reload_restarts_who_leads_a_group_last(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_reload_restarts_who_is_behind_first_and_who_leads_a_group_last(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     config, did = two_groups_of_three(tmp_path), list[str]()
     leading = {config.groups[0].replicas[0].grpc, config.groups[1].replicas[1].grpc}
 
     async def holds(address: str, _: object, what: str) -> bool:
-        return address in leading if what == LEADS else True
+        return address in leading if what == LEADS else not (what and address == config.groups[0].replicas[2].grpc)
 
     async def nothing(*_: object) -> bool:
         return True
@@ -430,7 +432,7 @@ async def test_a_reload_restarts_who_leads_a_group_last(tmp_path: Path, monkeypa
         monkeypatch.setattr(supervising, name, nothing)
     monkeypatch.setattr(supervising, "holds", holds)
     await Supervisor(config, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)._go_by(config)
-    assert did[1:] == ["node-0-b", "node-0-c", "node-1-a", "node-1-c", "node-0-a", "node-1-b"]
+    assert did[1:] == ["node-0-c", "node-0-b", "node-1-a", "node-1-c", "node-0-a", "node-1-b"]
 
 
 async def test_a_file_by_which_a_node_does_not_start_takes_no_majority_down(
@@ -508,6 +510,18 @@ async def test_a_reload_restarts_a_frozen_replica_before_those_that_its_group_ne
     did, said = await reloaded(tmp_path, monkeypatch, frozen="c")
     assert (did[:4], len(did)) == (["router-0", "node-0-c", "node-0-a", "node-0-b"], 7)
     assert said.startswith("all processes go by")
+
+
+async def test_a_reload_restarts_nobody_whom_a_leader_needs_though_all_answer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def holds(_: str, __: object, what: str) -> bool:
+        return what == "needs/b"
+
+    monkeypatch.setattr(obstacles, "holds", holds)
+    monkeypatch.setattr(supervising, "SPARED_S_MAX", 0.0)
+    did, said = await reloaded(tmp_path, monkeypatch)
+    assert (did, said.split(",")[0]) == (["router-0", "node-0-a"], "group 0 would stop without replica b")
 
 
 async def test_a_reload_that_is_interrupted_restarts_no_further_process(

@@ -35,8 +35,6 @@ def group(*replicas: dict[str, Any], leader: str = "a") -> DescribeClusterRespon
 
 
 SILENT: dict[str, Any] = {"version": ""}
-LEADS: dict[str, Any] = {"role": "REPLICA_ROLE_LEADER"}
-BEHIND: dict[str, Any] = {"stale_ms": 60_000}
 
 
 @pytest.mark.parametrize(
@@ -48,8 +46,6 @@ BEHIND: dict[str, Any] = {"stale_ms": 60_000}
         (group({}, {}, {}, {}, SILENT), ""),
         (group({}, {}, SILENT), "would stop with one more replica down, as c is silent: start that first"),
         (group({}, SILENT, SILENT, leader=""), "has no majority, as b and c are silent"),
-        (group(LEADS, {}, BEHIND), "would stop with one more replica down, as replica c of group 0 has been behind"),
-        (group(LEADS, {}, {}, {}, BEHIND), ""),
         (group({}, {}, {}, leader=""), "nobody leads group 0"),
         (group({}, {"damage": "a block is damaged"}, {}), "`posting-engine replace --group 0 --replica b`"),
         (group(*[{"standby": {}}] * 3, leader=""), ""),
@@ -114,6 +110,24 @@ def test_an_upgrade_says_what_it_waits_for(tmp_path: Path, monkeypatch: pytest.M
     target = Target(None, tmp_path, 0.0, None, None, None, None)
     with pytest.raises(EngineStopped, match="for replica a of group 0 to run anew"):
         upgrade._restart_all(cast(Any, None), target, cluster(tmp_path), ["true"], "1.3")
+
+
+def test_an_upgrade_restarts_nobody_whom_the_leader_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def holds(*_: object) -> bool:
+        return True
+
+    monkeypatch.setattr("cli.cluster.obstacles.holds", holds)
+    monkeypatch.setattr(upgrade, "_group", lambda *_: group({}).groups[0])
+    monkeypatch.setattr(upgrade, "SPARED_S_MAX", 0.0)
+    write_cluster(cluster(tmp_path), tmp_path)
+    with serving({"DescribeCluster": group(*[{"version": "0"}] * 3)}) as address:
+        checked = CliRunner().invoke(
+            posting_engine, ["upgrade", "--check", "--server", address, "--folder", str(tmp_path)]
+        )
+    assert "nothing is restarted: group 0 would stop without replica a" in str(checked.exception)
+    target = Target(None, tmp_path, 0.0, None, None, None, None)
+    with pytest.raises(EngineStopped, match="would stop without replica a"):
+        upgrade._restart_all(cast(Any, None), target, cluster(tmp_path), ["false"], "1.3")
 
 
 def test_an_upgrade_asks_for_no_leader_that_would_be_refused() -> None:

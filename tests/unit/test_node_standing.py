@@ -5,9 +5,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import grpc
+import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from engine.replication.interface import Role
+from cli.cluster.obstacles import why_needed
+from engine.replication.interface import ReplicaStatus, Role
 from engine.rpc.server import CAUGHT_UP, LEADS, Server
 from engine.service import node as standing
 from engine.service import replica as replica_module
@@ -21,6 +23,8 @@ class Behind:
     def __init__(self) -> None:
         self.log, self.seconds, self.role = self, float("inf"), Role.FOLLOWER
         self.applier, self.commit_index, self.handed_index, self.applied = self, 9, 9, 9
+        self.voters = tuple("abc")
+        self.peers = [ReplicaStatus(one, Role.FOLLOWER, 9, 9.0 if one == "c" else 0.0) for one in self.voters]
 
     def status(self) -> "Behind":
         return self
@@ -53,6 +57,10 @@ async def test_a_replica_is_ready_once_it_has_all_that_its_leader_has(monkeypatc
             replica.seconds, replica.applied = seconds, applied
             await asyncio.sleep(0.3)
             assert health_pb2.HealthCheckResponse.ServingStatus.Name((await check(request)).status) == expected
+        replica.role = Role.LEADER
+        await asyncio.sleep(0.2)
+        assert not await why_needed(0, "c", [address], None, 0.0)
+        assert "group 0 would stop without replica b" in await why_needed(0, "b", [address], None, 0.0)
         request = health_pb2.HealthCheckRequest(service=LEADS)
         for role, expected in ((Role.LEADER, "SERVING"), (Role.CANDIDATE, "NOT_SERVING")):
             replica.role = role
@@ -60,6 +68,25 @@ async def test_a_replica_is_ready_once_it_has_all_that_its_leader_has(monkeypatc
             assert health_pb2.HealthCheckResponse.ServingStatus.Name((await check(request)).status) == expected
     await telling.stop()
     await server.stop(0)
+
+
+@pytest.mark.parametrize(
+    ("voters", "unheard", "behind", "needed"),
+    [
+        ("abc", "de", "", ""),
+        ("abc", "c", "", "ab"),
+        ("abc", "", "b", "ac"),
+        ("abcde", "e", "", ""),
+        ("abcde", "e", "d", "abc"),
+        ("ab", "", "", ""),
+    ],
+)
+def test_a_leader_says_whom_its_group_cannot_do_without(voters: str, unheard: str, behind: str, needed: str) -> None:
+    peers = [ReplicaStatus(one, Role.FOLLOWER, 3 if one in behind else 9, 2.0 * (one in unheard)) for one in "abcde"]
+    status: Any = SimpleNamespace(role=Role.LEADER, voters=tuple(voters), peers=peers)
+    assert standing.needed_in(status, 8) == set(needed)
+    status.role = Role.FOLLOWER
+    assert not standing.needed_in(status, 8)
 
 
 async def test_a_leader_waits_for_nobody_where_all_stop(monkeypatch: Any) -> None:

@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 
 from cli.backups import standby as promote_command
 from cli.backups.backup import note_certificates
-from cli.backups.standby import BEGUN_FILE
+from cli.cluster.running import PROMOTING_FILE
 from cli.main import posting_engine
 from cli.operating.groups import write_group
 from cli.security.credentials import own_credentials
@@ -102,7 +102,7 @@ def test_a_cluster_that_lives_is_not_replaced_unasked(
     grows = ends_ago_s < 60
     if grows:
         assert "the other cluster lives" in refused(tmp_path / "standby", ExitCode.REFUSED)
-        assert not (tmp_path / "standby" / BEGUN_FILE).exists()
+        assert not (tmp_path / "standby" / PROMOTING_FILE).exists()
         if ends_ago_s < 0:
             done = asked("promote", "--folder", tmp_path / "standby", "--yes")
             assert done.exit_code == 0, done.output
@@ -132,10 +132,30 @@ def test_a_promotion_that_was_given_up_does_not_settle_the_moment_of_a_later_one
     text = path.read_text()
     path.write_text(text.replace("cluster_id: ", "'cluster_id': "))
     assert "cannot be changed by itself" in refused(tmp_path / "standby", ExitCode.CONFIG_INVALID)
-    assert (tmp_path / "standby" / BEGUN_FILE).exists()
+    assert (tmp_path / "standby" / PROMOTING_FILE).exists()
     path.write_text(text)
     go_on(machine, tmp_path / "archive", len(RECORDS))
     assert promoted(tmp_path / "standby") == len(RECORDS)
+
+
+def test_a_promotion_is_ended_by_no_second_one_and_once_interrupted_all_say_how_to_go_on(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder, said = tmp_path / "standby", list[str]()
+
+    def meanwhile(*_: object) -> None:
+        said.append(refused(folder, ExitCode.FOLDER_IN_USE))
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr("os.kill", lambda *_: pytest.fail("no standby runs"))
+        patch.setattr(restoring, "_become", meanwhile)
+        assert "interrupted: run this again" in refused(folder, ExitCode.INCOMPLETE)
+        patch.setattr("cli.cluster.up.signal.signal", lambda *_: None)
+        patch.setattr("cli.cluster.up.Supervisor", None)
+        assert f"`posting-engine promote --folder {folder}`" in str(asked("up", "--folder", folder).exception)
+    assert "is being promoted at this moment" in said[0]
+    assert promoted(folder) == FIRST
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
