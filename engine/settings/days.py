@@ -125,10 +125,11 @@ def day_ends(calendar: Calendar, year: int) -> DayEnds:
     return DayEnds(tuple(shifts))
 
 
-def days_before(calendar: Calendar, first: ClosedDay) -> list[ClosedDay]:
+@lru_cache(maxsize=1)
+def days_before(calendar: Calendar, first: ClosedDay) -> Sequence[ClosedDay]:
     """Return the business days before the first one that was closed, as if they had been closed in their order."""
     days = (ending(calendar, day) for day in range(FIRST, first.day) if calendar.has_business(day))
-    return [one for one in days if one.cut_ns < first.cut_ns]
+    return tuple(one for one in days if one.cut_ns < first.cut_ns)
 
 
 def business_day_from(calendar: Calendar, day: int) -> int:

@@ -5,6 +5,7 @@
 """
 
 import argparse
+import gc
 import logging
 import multiprocessing
 import os
@@ -12,7 +13,7 @@ import sys
 from pathlib import Path
 
 from tests.equality.acts import read_lines
-from tests.equality.comparing import first_difference
+from tests.equality.comparing import Difference, first_difference
 from tests.equality.histories import Writer
 from tests.equality.play import play
 from tests.equality.scripts import places
@@ -43,21 +44,25 @@ def main() -> int:
     kind = "split" if options.split else "seen" if options.seen else ""
     seeds = range(options.seed, options.seed + options.seeds)
     work = [(seed, options.acts, kind, not options.whole) for seed in seeds]
+    gc.freeze()  # what is imported by now is not looked through for garbage again
     with multiprocessing.Pool(max(1, min(options.jobs, options.seeds))) as pool:
-        bad = sum(pool.imap(tell_seed, work))
-    print(f"{options.seeds} histories, {bad} end otherwise where accounts live apart")
+        bad, known = map(sum, zip(*pool.imap(tell_seed, work), strict=True))
+    print(f"{options.seeds} histories, {bad} end otherwise where accounts live apart, {known} as the open list says")
     return 1 if bad else 0
 
 
-def tell_seed(work: tuple[int, int, str, bool]) -> bool:
-    """Tell where a random history differs, if it does, and how to see it again."""
+def tell_seed(work: tuple[int, int, str, bool]) -> tuple[bool, bool]:
+    """Tell where a random history differs, and how to see it again; return whether it does, or only in known ways."""
     seed, acts, kind, is_small = work
-    found = first_difference(seed, acts, WRITERS[kind], is_small=is_small)
+    known = list[Difference]()
+    found = first_difference(seed, acts, WRITERS[kind], is_small=is_small, known=known)
+    for one in dict.fromkeys(one.kind for one in known):
+        print(f"seed {seed}, known: {one}", flush=True)
     if found is not None:
         print(f"seed {seed}: {found.kind}" + f"\n{found}" * is_small)
         option = f" --{kind}" if kind else ""
         print(f"replay: python -m tests.equality --seeds 1 --seed {seed} --acts {acts}{option}\n", flush=True)
-    return found is not None
+    return found is not None, found is None and bool(known)
 
 
 def tell_script(path: Path) -> int:

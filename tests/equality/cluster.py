@@ -16,7 +16,9 @@ from engine.core.limits import SLOTS
 from engine.core.placement import slot_of
 from engine.core.settings import NEWEST_HASH, Ledger
 from engine.exit_codes import EngineStopped
+from engine.service.cutting.making import AGAIN_S
 from engine.service.reading.statements import Statements
+from engine.service.recovery.worker import SCAN_EVERY_S
 from engine.storage.verify.outcomes import Outcomes
 from engine.storage.views.views import Views
 from tests.simulation.groups.node import Node, RouterNode
@@ -31,6 +33,7 @@ HASH_SEED = 7
 ROUTER = "router"
 OTHER_ROUTER = "other"
 GROWS_S_MAX = 10.0
+DOZE_S = 1.0
 LEDGERS = (Ledger(1, "EUR", 2), Ledger(2, "USD", 2))
 
 
@@ -46,6 +49,22 @@ class Layout(NamedTuple):
     def __str__(self) -> str:
         at = [" ".join(name for name, home in self.homes if home == group) or "-" for group in range(self.groups)]
         return " | ".join(at) + "".join(f", and one that splits {one}" for one in self.grows)
+
+
+class DozingLoop(VirtualLoop):
+    """Nodes look for work forty times a second, which is most of what a long wait costs. While none has any, and nobody
+    asks, they look once a second."""
+
+    LOOKS_S = frozenset({LimitsConfig().tick_ms / 1000, SCAN_EVERY_S, AGAIN_S})
+    dozes_until_s = 0.0
+
+    def is_idle(self) -> bool:
+        """Whether there is nothing to find; its cluster knows."""
+        return False
+
+    def call_later(self, delay: float, callback: Any, *arguments: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
+        is_dozing = self.virtual_s + DOZE_S < self.dozes_until_s and delay in self.LOOKS_S and self.is_idle()
+        return super().call_later(DOZE_S if is_dozing else delay, callback, *arguments, context=context)
 
 
 class StepwiseViews(Views):
@@ -81,7 +100,7 @@ class Replica(Node):
 class Cluster:
     """On a virtual loop."""
 
-    def __init__(self, seed: int, loop: VirtualLoop, folder: Path, layout: Layout) -> None:
+    def __init__(self, seed: int, loop: DozingLoop, folder: Path, layout: Layout) -> None:
         """Nothing runs yet."""
         self.rng, self.loop = random.Random(seed), loop
         config = config_of(layout)
@@ -101,11 +120,21 @@ class Cluster:
         for node in self.nodes:
             node.failed, node.on_end = self._stopped, self._ended
         loop.set_exception_handler(self._callback_raised)
+        loop.is_idle = self._is_idle  # type: ignore[method-assign]
 
     @property
     def begun(self) -> list[Node]:
         """The nodes of the groups that have accounts."""
         return [node for node in self.nodes if node not in self.new]
+
+    async def wait_until(self, until_s: float) -> None:
+        """Let time pass."""
+        self.loop.dozes_until_s = until_s
+        await asyncio.sleep(until_s - self.loop.time())
+
+    def _is_idle(self) -> bool:
+        books = [node.replica.machine.book for node in self.begun if node.replica]
+        return not any(len(book.open_chains()) or book.next_deadline_ns() is not None for book in books)
 
     def be_late(self, group: int, by_s: float) -> None:
         """Let all that a group says take so long; for ever if that is infinite."""
@@ -218,7 +247,7 @@ def config_of(layout: Layout) -> ClusterConfig:
 @contextmanager
 def cluster(seed: int, layout: Layout) -> Iterator[Cluster]:
     """Open a cluster that does not run yet, on a virtual loop of its own."""
-    loop = VirtualLoop()
+    loop = DozingLoop()
     loop.set_task_factory(own_tasks)  # type: ignore[arg-type]
     asyncio.set_event_loop(loop)
     with _folder(loop) as folder:

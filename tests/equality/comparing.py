@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import fields, replace
-from functools import partial
+from functools import lru_cache, partial
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -57,12 +57,18 @@ def plain(told: str) -> str:
 
 def differ(lines: Sequence[Line], together: Layout, apart: Layout, seed: int) -> Difference | None:
     """The first difference between two layouts, if there is one; but for words that are known to differ still."""
-    one, other = play(lines, together, seed), play(lines, apart, seed)
+    one, other = _played(tuple(lines), together, seed), play(lines, apart, seed)
     linked, astray = linked_ids(lines), astray_ids(lines)
     for at, (expected, found) in enumerate(zip(one, other, strict=True)):
         if not is_alike(lines[at].act, expected, re.sub(WORDS, "", found), linked, astray):
             return Difference(tuple(lines), at, expected, found, apart)
     return None
+
+
+@lru_cache(maxsize=1)
+def _played(lines: tuple[Line, ...], together: Layout, seed: int) -> list[str]:
+    """Once for all layouts that are held to it."""
+    return play(lines, together, seed)
 
 
 def linked_ids(lines: Sequence[Line]) -> set[str]:
@@ -192,11 +198,11 @@ def _defaults(act: Any, names: Sequence[str]) -> Iterator[Any]:
 
 
 def first_difference(
-    seed: int, acts: int, writer: type[Writer] = Writer, *, is_small: bool = True
+    seed: int, acts: int, writer: type[Writer] = Writer, *, is_small: bool = True, known: list[Difference] | None = None
 ) -> Difference | None:
     """Play a random history everywhere; return the first difference that is not known, made small if asked for. Every
     third history has several callers at once, whose answers need not be the same everywhere, but right in some
-    order."""
+    order. known: gets those that are."""
     at_once = seed % 3 == 0 and writer is not SeenWriter
     lines = writer(seed, CALLERS_MAX if at_once else 1).history(acts)
     together, *others = layouts(lines, seed)
@@ -207,4 +213,6 @@ def first_difference(
         found = look(lines)
         if found is not None and not found.is_known:
             return shrink(found, look) if is_small else found
+        if found is not None and known is not None:
+            known.append(found)
     return None

@@ -130,11 +130,11 @@ class Player:
         loop = self.cluster.loop
         if isinstance(act, Wait):
             self._clock_s += act.seconds
-            await asyncio.sleep(self._clock_s - loop.time())
+            await self.cluster.wait_until(self._clock_s)
             return ""
         if isinstance(act, Close):
             self._clock_s = max(self._clock_s, CLOSES_S)
-            await asyncio.sleep(self._clock_s - loop.time())
+            await self.cluster.wait_until(self._clock_s)
         began_s = loop.time() - self._changing_s
         try:
             answer = await self._answer(act)
