@@ -118,6 +118,8 @@ class Reason(StrEnum):
     """Reservations are still open in other buckets: the rest was moved home, ask again later."""
     BUCKETS_CONTENDED = "BUCKETS_CONTENDED"
     """Other callers drew on the buckets of a split account meanwhile: nothing was refused, try again shortly."""
+    BALANCING_OUT_OF_REACH = "BALANCING_OUT_OF_REACH"
+    """The overdraft of a split account cannot be balanced there: nothing was logged, post the amount itself."""
     NOT_A_MEMBER = "NOT_A_MEMBER"
     """Only nodes and routers of a secure cluster may ask this of a node."""
     CERTIFICATE_REVOKED = "CERTIFICATE_REVOKED"

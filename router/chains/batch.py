@@ -13,7 +13,7 @@ import numpy.typing as npt
 from engine.core.chains.plan import chain_starts
 from engine.core.records import Flag, Words
 
-_BALANCING_CREDIT: Final = np.uint64(Flag.BALANCING_CREDIT << 24)
+_BALANCING_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24
 _INTERNAL_ID: Final = (1 << 64) - 1
 """The first word of the ids of the engine's own accounts."""
 _INTERNAL: Final = np.uint64(_INTERNAL_ID)
@@ -77,17 +77,11 @@ def without(found: Sorted, rows: Rows) -> Sorted:
     )
 
 
-def balancing_apart(words: Words, sides: npt.NDArray[np.uint16]) -> Rows:
-    """Return the single transfers over two groups that move as much as their credit account takes."""
-    if len(words) == 1 and not words.item(0, 15) & Flag.BALANCING_CREDIT << 24:
+def balancing(words: Words) -> Rows:
+    """Return the transfers that move as much as one of their accounts has, or takes."""
+    if len(words) == 1 and not words.item(0, 15) & _BALANCING_BITS:
         return _NO_ROWS
-    wanted = (words[:, 15] & _BALANCING_CREDIT) != 0
-    if not wanted.any():
-        return np.empty(0, np.int64)
-    starts = chain_starts(words)
-    alone = starts[np.diff(starts, append=len(words)) == 1]
-    apart: Rows = alone[wanted[alone] & (sides[alone, 0] != sides[alone, 1])]
-    return apart
+    return np.flatnonzero(words[:, 15] & np.uint64(_BALANCING_BITS))
 
 
 def whole_chains(words: Words, rows: Rows) -> Rows:

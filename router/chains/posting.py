@@ -19,7 +19,7 @@ from engine.core.records import LINKED_BIT, Words
 from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
 from engine.rpc.steps import SentAs
 from router.chains.answers import BatchAnswers
-from router.chains.batch import BatchedPart, Rows, Sorted, balancing_apart, sort_chains, whole_chains, without
+from router.chains.batch import BatchedPart, Rows, Sorted, balancing, sort_chains, whole_chains, without
 from router.chains.batched import BatchedRun, Ways
 from router.chains.claims import Claim, Claims, find_taken
 from router.chains.individual import (
@@ -37,7 +37,7 @@ from router.chains.network import SOON_S, TOGETHER_S, Network, errand
 from router.chains.unfinished import GOES_ON_S, ROWS_MAX, Left, Part, Unfinished, Work, begin, outlasting
 from router.split.funds import Verdict, contended
 from router.split.map import SplitMap
-from router.split.short import PULLS_MAX, ChainRelief, Unit
+from router.split.short import PULLS_MAX, ChainRelief, Unit, owing_units
 
 BATCHED_RUN_ROWS_MAX: Final = 5000
 """A larger part is cut into equal ones, so that its first rows are decided while the last ones are being reserved. What
@@ -87,20 +87,21 @@ class BatchRun:
         self._unfinished, self._is_apart = unfinished or Unfinished(lambda _: False), False
         self._errand = posted = errand(words, network, sent_as, deadline_s, self._deadline_ns)
         self._sides, self._answers = posted.sides, BatchAnswers(len(words))
+        self._balancing = balancing(words)
         self._local = LocalPosts(posted, self._answers, self._redirect, self._relieve_local)
 
     async def run(self) -> BatchAnswers:
         """Give every row an outcome, or a fault, or call it stale."""
         if earlier := self._unfinished.again(self._words, self._sent_as.attempt):
             return await self._run_parts(earlier, None, self._deadline_s)
-        found, balancing = sort_chains(self._words, self._sides), balancing_apart(self._words, self._sides)
+        found = sort_chains(self._words, self._sides)
         claim, asked, late = self._begin(_NO_ROWS)
         try:
-            await self._post(without(found, late), _but(balancing, late))
+            await self._post(without(found, late))
         finally:
             claim.end(None, self._doubts())
         if len(late):  # perhaps for this very batch
-            await self._post_late(found, balancing, late, asked)
+            await self._post_late(found, late, asked)
         return self._answers
 
     async def run_shared(self, unfinished: Unfinished, tell: TellRows | None = None) -> BatchAnswers:
@@ -113,18 +114,13 @@ class BatchRun:
         """Do so side by side with what earlier calls have begun; the last three arguments: see `Unfinished.settle`."""
         known = np.array(list(earlier), np.int64)
         found = without(sort_chains(self._words, self._sides), known)
-        balancing = _but(balancing_apart(self._words, self._sides), known)
         claim, asked, late = self._begin(known)
-        apart = _but(balancing, late)
-        works = self._works(without(without(found, late), apart))
-        if len(apart):  # groups are asked something first, and may be away
-            works.append(Work(apart, {*self._sides[apart].flat}, self._post(self._only(found, apart), apart)))
-        parts = begin(works)
+        parts = begin(self._works(without(found, late)))
         for part in parts:
             part.task.add_done_callback(partial(self._end_part, claim, part.rows))
         if len(late):
             groups = {*self._sides[late].flat}.union(*asked.values())
-            parts += begin([Work(late, groups, self._post_late(found, balancing, late, asked))])
+            parts += begin([Work(late, groups, self._post_late(found, late, asked))])
         told = None if tell is None else partial(tell, self._answers)
         return await self._unfinished.settle(self._words, self._answers, parts, earlier, told, until_s=until_s)
 
@@ -166,10 +162,7 @@ class BatchRun:
                 unfinished.leave(words, apart._answers, Part(np.array(alike), {*apart._sides[alike].flat}, left, why))
             self._answers.fail(rows[alike], why())
 
-    async def _post(self, found: Sorted, balancing: Rows) -> None:
-        """Post chains, of which some balance."""
-        if len(balancing):
-            found = without(found, await self._split_since(balancing))
+    async def _post(self, found: Sorted) -> None:
         await _all([work.run for work in self._works(found)])
 
     def _only(self, found: Sorted, rows: Rows) -> Sorted:
@@ -193,7 +186,7 @@ class BatchRun:
         claim.end(late)
         return claim, asked, late
 
-    async def _post_late(self, found: Sorted, balancing: Rows, late: Rows, asked: Asked) -> None:
+    async def _post_late(self, found: Sorted, late: Rows, asked: Asked) -> None:
         """Post chains with ids that other groups may have: these are asked first, and again while such a transfer is on
         its way."""
         loop, pause_s = asyncio.get_running_loop(), RIVAL_PAUSE_S_MIN
@@ -212,7 +205,7 @@ class BatchRun:
                 if self._recent and len(new := np.setdiff1d(free, known)):
                     self._recent.move(self._words[new], self._sides[new])
                 if len(free):
-                    await self._post(self._only(found, free), np.intersect1d(balancing, free))
+                    await self._post(self._only(found, free))
             finally:
                 claim.end(None, self._doubts(late))
             late = np.setdiff1d(late[waiting], done)
@@ -238,7 +231,8 @@ class BatchRun:
 
     def _works(self, found: Sorted) -> list[Work]:
         """Return what is to be done for each part of a batch."""
-        works = [Work(rows, {group}, self._local.post(group, rows)) for group, rows in found.local.items()]
+        post = self._post_balancing if len(self._balancing) else self._local.post
+        works = [Work(rows, {group}, post(group, rows)) for group, rows in found.local.items()]
         for whole in found.batched:
             groups = {whole.other, whole.decider}
             works += [Work(part.rows, groups, self._post_batched(part)) for part in _cut(whole)]
@@ -264,19 +258,33 @@ class BatchRun:
             return rows, rows
         return np.concatenate([_NO_ROWS, *(one.rows for one in taken)]), np.array(sorted(known), np.int64)
 
-    async def _split_since(self, balancing: Rows) -> Rows:
-        """Return those of some transfers over two groups that run in one, as an account of theirs was split since the
-        map was read: once a group has reserved them, none can move what all buckets have together."""
-        words = self._words[balancing]
+    async def _post_balancing(self, group: int, rows: Rows) -> None:
+        """Post rows that lie in one group, of which some may balance: those that it cannot judge by itself last."""
+        rows, splits = await self._not_split_since(rows), self._network.splits
+        asked, units = np.intersect1d(rows, self._balancing), list[Unit]()
         try:
-            newest = await self._newest_map(words)
+            units = await owing_units(self._words, asked, group, splits, self._deadline_s)
         except CallFailed as failed:
-            self._answers.fail(balancing, failed.fault)
-            return balancing
-        by_map = newest.routed(words, self._sides[balancing]).by_map
-        stale: Rows = balancing[:0] if by_map is None else balancing[by_map]
-        self._answers.stale += stale.tolist()
-        return stale
+            self._answers.fail(asked, failed.fault)
+            rows = _but(rows, asked)
+        if len(rows := _but(rows, np.concatenate([_NO_ROWS, *(unit.rows for unit in units)]))):
+            await self._local.post(group, rows)
+        if units:
+            await self._relieve_local(group, units)
+
+    async def _not_split_since(self, rows: Rows) -> Rows:
+        """Return rows but for those that balance, and have an account that was split since the map was read, or of
+        which that cannot be told: by this map they would move what one bucket has. Those are stale, or have a fault."""
+        asked = np.intersect1d(rows, self._balancing)
+        try:
+            newest, own = await self._newest_map(self._words[asked]), self._network.splits.map
+        except CallFailed as failed:
+            self._answers.fail(asked, failed.fault)
+            return _but(rows, asked)
+        new = {one.account for one in newest.splits[len(own) :]}
+        stale = [row for row in asked.tolist() if any(self._words[row, at : at + 2].tobytes() in new for at in (2, 4))]
+        self._answers.stale += stale
+        return _but(rows, np.array(stale, np.int64))
 
     async def _newest_map(self, words: Words) -> SplitMap:
         """Return a map that has the accounts of these rows that are split by now; raises `CallFailed`."""
@@ -289,7 +297,9 @@ class BatchRun:
     # ---- batched chains ----
 
     async def _post_batched(self, part: BatchedPart) -> None:
-        rows = part.rows
+        rows = await self._not_split_since(part.rows) if len(self._balancing) else part.rows
+        if not len(rows):
+            return
         try:
             ways = Ways(self._network.sender_of(part.other), self._network.sender_of(part.decider))
         except CallFailed as failed:
@@ -353,7 +363,7 @@ class BatchRun:
             ruling = await relief.relieve(short, self._deadline_s)
             if ruling.verdict is Verdict.REFUSE:
                 await driven.refuse(Outcome(short.reason), short.leg, self._deadline_s)
-            elif ruling.verdict is Verdict.MOVE:
+            elif ruling.verdict is not Verdict.ASK_AGAIN:
                 await self._lay_out_again(driven)
         raise CallFailed(contended())
 

@@ -16,9 +16,9 @@ from engine.core.chains.plan import Side as Groups
 from engine.core.chains.states import took_effect
 from engine.core.known import RESULT
 from engine.core.outcomes import Outcome
-from engine.core.records import Kind
+from engine.core.records import Flag, Kind
 from engine.core.split.buckets import Presence, bucket_row, bucket_states
-from engine.core.split.pools import Bucket, Counters, Pull, Side, sum_of
+from engine.core.split.pools import Bucket, Counters, Pull, Side, limited_side, sum_of
 from engine.core.unpacked import Event, pack
 from engine.peer.v1.peer_service_pb2 import (
     MakeBucketsRequest,
@@ -41,7 +41,7 @@ from router.chains.sending import StepSenders
 from router.directory import Directory
 from router.split.funds import Funds, Late, SplitState, Whole
 from router.split.map import Split, SplitMap
-from router.split.short_units import Draw, Rests, Source
+from router.split.short_units import BALANCES, Draw, Rests, Source
 
 GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
 READ_BUCKETS: Final = "/engine.peer.v1.PeerService/ReadBuckets"
@@ -149,7 +149,7 @@ class Buckets:
         try:
             while from_epoch:
                 answer = await self._read(DIRECTORY_GROUP, (), deadline_s, from_epoch)
-                found += [Split(one["id"].tobytes(), int(one["epoch"])) for one in bucket_states(answer.buckets)]
+                found += map(_split, bucket_states(answer.buckets))
                 from_epoch = answer.next_epoch
         except CallFailed as failed:
             logger.info("the directory of split accounts was not read: %s", failed)
@@ -311,13 +311,17 @@ class Buckets:
     # ---- moving ----
 
     async def move(self, state: SplitState, side: Side, pulls: Sequence[Pull], deadline_s: float) -> int:
-        """Move money between buckets; return how many moves were posted. Raises nothing: it is tried again."""
-        nonce = secrets.token_bytes(NONCE_BYTES)
-        return sum(await asyncio.gather(*(self.moved(state, side, pull, nonce, deadline_s) for pull in pulls)))
+        """Move money between buckets; return how many moves were posted. Raises nothing: it is tried again.
 
-    async def moved(self, state: SplitState, side: Side, pull: Pull, nonce: bytes, deadline_s: float) -> bool:
+        Where no limit sees to it, they balance their givers: else two routers would both take what is there once."""
+        nonce, flags = secrets.token_bytes(NONCE_BYTES), Flag.NONE if state.is_limited(side) else BALANCES[side]
+        return sum(await asyncio.gather(*(self.moved(state, side, pull, nonce, deadline_s, flags) for pull in pulls)))
+
+    async def moved(
+        self, state: SplitState, side: Side, pull: Pull, nonce: bytes, deadline_s: float, flags: Flag = Flag.NONE
+    ) -> bool:
         """Post one move under an id derived from what it moves and the nonce: equal ones are posted once."""
-        row, groups = move_row(state, side, pull, nonce)
+        row, groups = move_row(state, side, pull, nonce, flags)
         chain = lay_out(row, [groups])
         if isinstance(chain, ChainFault):
             return False
@@ -346,7 +350,7 @@ def row_of(account: bytes, held: Held) -> bytes:
     return bucket_row(account, ledger=held.ledger, code=held.code, flags=held.bucket.flags, version=held.version)
 
 
-def move_row(state: SplitState, side: Side, pull: Pull, nonce: bytes) -> tuple[bytes, Groups]:
+def move_row(state: SplitState, side: Side, pull: Pull, nonce: bytes, flags: Flag = Flag.NONE) -> tuple[bytes, Groups]:
     """Return the record of a move, 128 bytes, and the groups of its two sides."""
     named = state.account + pull.giver.to_bytes(2, "little") + pull.taker.to_bytes(2, "little") + nonce
     move_id = hashlib.blake2b(named, digest_size=16, person=MOVE_ID_PERSON).digest()
@@ -359,6 +363,7 @@ def move_row(state: SplitState, side: Side, pull: Pull, nonce: bytes) -> tuple[b
         amount=pull.amount,
         ledger=state.ledger,
         code=state.code,
+        flags=flags,
     )
     return pack(event), Groups(debit, credit)
 
@@ -367,6 +372,10 @@ def _rest_of(one: StoredTransfer) -> int:
     if one.transfer.kind == TransferKind.TRANSFER_KIND_RESERVE:
         return unsigned(one.remaining)
     return unsigned(one.moved) - unsigned(one.reversed)
+
+
+def _split(one: np.void) -> Split:
+    return Split(one["id"].tobytes(), int(one["epoch"]), limited_side(int(one["flags"])))
 
 
 def _held(one: np.void) -> Held:

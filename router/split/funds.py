@@ -6,6 +6,9 @@ cannot pay is proven by a second collection, while rounds go on: "contended" is 
 
 A group that is slow or away keeps nobody from what the others have. But what was asked goes on: its answer counts in
 the next round, however late it comes, and nothing is proven without it.
+
+On a side without a limit buckets may owe, and one may have more than the account. So what balances that side is served
+only once all groups have answered and no bucket owes: then the bucket's own book keeps two from taking the same.
 """
 
 import asyncio
@@ -15,7 +18,19 @@ from enum import Enum
 from itertools import count
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from engine.core.split.pools import Bucket, Pull, Side, agree, bound_of, limited_side, next_pulls, pool_of, sum_of
+from engine.core.split.pools import (
+    Bucket,
+    Pull,
+    Side,
+    agree,
+    bound_of,
+    can_gather,
+    debts_paid,
+    limited_side,
+    next_pulls,
+    pool_of,
+    sum_of,
+)
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, fate_unknown, unavailable
 from router.ask_groups import answers_of
 
@@ -53,6 +68,14 @@ class SplitState(NamedTuple):
     """By group: what its bucket is true at."""
     silent: Fault | None = None
     """What to tell of a group that is left out, as it did not answer; None: all are here."""
+
+    def is_limited(self, side: Side) -> bool:
+        """Whether that side of the account has a limit."""
+        return any(limited_side(one.flags) is side for one in self.buckets)
+
+    def owes(self, side: Side) -> bool:
+        """Whether a bucket is below zero on a side without a limit."""
+        return not self.is_limited(side) and any(pool_of(one, side) < 0 for one in self.buckets)
 
 
 class Late:
@@ -129,6 +152,7 @@ class Verdict(Enum):
     ASK_AGAIN = "the bucket should have it now"
     REFUSE = "the account could not pay it at one moment since it was asked for"
     MOVE = "a balancing transfer moves what there is"
+    OUT_OF_REACH = "what there is to balance cannot be brought to that bucket"
     LATER = "other transfers were served first: ask again"
 
 
@@ -410,7 +434,7 @@ class Funds:
                 else:
                     proofs = {side: _Short(first, second.result(), side) for side in Side}
                     for each in waiting:
-                        each.tell([proofs[each.need.side].verdict(want) for want in each.need.wants])
+                        each.tell([proofs[each.need.side].verdict(each.need.group, want) for want in each.need.wants])
                     return
             finally:
                 second.cancel()
@@ -423,7 +447,8 @@ class _Plan:
     """Who is served by one collection."""
 
     def __init__(self, state: SplitState, side: Side, granted: dict[int, tuple[int, int]]) -> None:
-        self._is_limited = any(limited_side(one.flags) is side for one in state.buckets)
+        self._state, self._side, self._is_limited, self._owes = state, side, state.is_limited(side), state.owes(side)
+        self._pays_debts = False
         self._pools = {one.group: pool_of(one, side) for one in state.buckets}
         self._sum, self._granted = sum_of(state.buckets, side), granted
         self._wanted: dict[int, int] = {}
@@ -443,8 +468,17 @@ class _Plan:
         return rulings
 
     def _one(self, group: int, want: Want) -> Ruling | None:
-        if not self._is_limited and not want.is_balancing:
+        if self._is_limited:
+            return self._grant(group, want)
+        if not want.is_balancing:
             return _ASK_AGAIN  # nothing is short there
+        amount = min(want.amount, self._sum)
+        if self._state.silent or amount <= 0 or not can_gather(self._state.buckets, self._side, group, amount):
+            return None
+        self._pays_debts = self._owes
+        return LATER if self._owes else self._grant(group, want)
+
+    def _grant(self, group: int, want: Want) -> Ruling | None:
         if want.amount <= self._free:
             self._free -= want.amount
             self._wanted[group] = self._wanted.get(group, 0) + want.amount
@@ -458,7 +492,11 @@ class _Plan:
 
     def pulls(self) -> list[Pull]:
         """Return the moves of this round."""
-        return next_pulls(self._pools, self._wanted)
+        if not self._pays_debts:
+            return next_pulls(self._pools, self._wanted)
+        if any(map(self._state.is_limited, Side)):  # its limit lets a bucket take no more than it owes
+            return debts_paid(self._pools)
+        return next_pulls(self._pools, dict.fromkeys(self._pools, 0) | self._wanted)
 
 
 class _Short:
@@ -467,16 +505,22 @@ class _Short:
     def __init__(self, first: SplitState, second: SplitState, side: Side) -> None:
         self._bound = bound_of(first.buckets, second.buckets, side)
         """At least what the account could spend at one moment between them."""
-        self._agree = agree(first.buckets, second.buckets)
+        self._agree, self._second, self._side = agree(first.buckets, second.buckets), second, side
         self._there = max(0, sum_of(first.buckets, side), sum_of(second.buckets, side))
         """Less than that while money is on its way between buckets: nothing could take it yet."""
 
-    def verdict(self, want: Want) -> Ruling:
+    def verdict(self, group: int, want: Want) -> Ruling:
         """Judge one unit of which the first collection did not have enough."""
-        if want.is_balancing:
-            amount = max(0, min(want.amount, self._bound))
-            return Ruling(Verdict.MOVE, amount) if self._agree and amount <= self._there else LATER
-        return _REFUSE if want.is_exact and self._bound < want.amount else LATER
+        if not want.is_balancing:
+            return _REFUSE if want.is_exact and self._bound < want.amount else LATER
+        amount = min(want.amount, self._bound)
+        if amount <= 0:
+            return Ruling(Verdict.MOVE, 0)
+        if not self._agree or amount > self._there:
+            return LATER
+        if not can_gather(self._second.buckets, self._side, group, amount):
+            return Ruling(Verdict.OUT_OF_REACH)
+        return LATER if self._second.owes(self._side) else Ruling(Verdict.MOVE, amount)
 
 
 _ASK_AGAIN: Final = Ruling(Verdict.ASK_AGAIN)

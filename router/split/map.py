@@ -14,6 +14,7 @@ import numpy.typing as npt
 from engine.core.id_tables import hashes_of
 from engine.core.records import LINKED_BIT, Words
 from engine.core.split.buckets import Placed
+from engine.core.split.pools import Side
 
 _FILTER_BITS: Final = 16
 _FILTER_SHIFT: Final = np.uint64(64 - _FILTER_BITS)
@@ -31,6 +32,8 @@ class Split(NamedTuple):
     """16 bytes."""
     epoch: int
     """The position of its bucket's row in group 0's journal."""
+    limited: Side | None = None
+    """The side that has a limit: that never changes."""
 
 
 class Routed(NamedTuple):
@@ -50,6 +53,7 @@ class SplitMap:
         self.epoch = self.splits[-1].epoch if self.splits else 0
         """The newest; 0 if no account was ever split."""
         self._epoch_of = {one.account: one.epoch for one in self.splits}
+        self._limited = {one.account: one.limited for one in self.splits}
         self._index()
 
     def __len__(self) -> int:
@@ -59,6 +63,10 @@ class SplitMap:
     def __contains__(self, account: object) -> bool:
         """Whether an account was ever split."""
         return account in self._epoch_of
+
+    def may_owe(self, account: bytes, side: Side) -> bool:
+        """Whether an account was split, and no limit keeps its buckets from falling below zero on that side."""
+        return self._limited.get(account, side) is not side
 
     def placed(self, account: bytes, home: int) -> Placed:
         """Return what `engine.core.split.buckets.side_of` asks of an account."""

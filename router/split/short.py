@@ -16,14 +16,14 @@ from engine.core.chains.states import REFUSALS, Step
 from engine.core.chains.step_answers import ON_RECORD, OTHER_CHAIN, SHORT
 from engine.core.chains.step_record import batched_steps
 from engine.core.known import RESULT
-from engine.core.outcomes import ResultFlag
+from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import AMOUNT_ALL, Kind, Words
 from engine.core.split.pools import Side
-from engine.rpc.faults import CallFailed
+from engine.rpc.faults import CallFailed, Reason, refused
 from engine.rpc.steps import SentAs
 from router.chains.batch import Rows
 from router.chains.individual import IndividualChain, ShortAt
-from router.chains.network import ReadRests
+from router.chains.network import ReadRests, Splits
 from router.chains.sending import Sender
 from router.chains.unfinished import GOES_ON_S, outlasting
 from router.split.funds import LATER, Funds, Need, Ruling, Verdict, Want, contended
@@ -34,6 +34,7 @@ from router.split.short_units import (
     Rests,
     Source,
     as_secured,
+    balanced,
     draw_of,
     legs_of,
     single_wants,
@@ -45,6 +46,12 @@ PULLS_MAX: Final = 16
 """How often one unit is asked for again after a pull."""
 LATER_PAUSE_S: Final = 0.002
 """Before a unit that waits for others joins the next round."""
+_REASONS: Final = {Side.DEBIT: Outcome.INSUFFICIENT_FUNDS, Side.CREDIT: Outcome.CREDIT_LIMIT_EXCEEDED}
+_OUT_OF_REACH: Final = refused(
+    Reason.BALANCING_OUT_OF_REACH,
+    "what this split account has overdrawn cannot be brought to the group of the other account, so nothing was "
+    "posted: read its balance, and post that amount without the flag",
+)
 
 
 class Unit:
@@ -64,6 +71,13 @@ class Unit:
         """Take in what is left of what says how much it moves."""
         if self.sources:
             self.want = want_of(self._legs, self.leg, self.draw, rests)
+
+    def within(self, rests: Rests, ruling: Ruling) -> Ruling:
+        """Let what balances both its accounts move no more than the other one has, whatever its bucket here has."""
+        most = min((rests[one] for one in self.sources if isinstance(one, Draw)), default=None)
+        if most is None or not self.want.is_balancing or most >= self._legs[0].amount:
+            return ruling
+        return Ruling(Verdict.MOVE, most) if ruling.verdict is Verdict.ASK_AGAIN or not most else ruling
 
 
 def unit_of(words: Words, rows: Rows, leg: int, reason: int, tries: int = 0) -> Unit:
@@ -85,6 +99,42 @@ def units_of(words: Words, chains: Sequence[Rows], results: npt.NDArray[np.void]
         unit_of(words, chain, leg, reason) if want is None or len(chain) > 1 else Unit(chain, leg, reason, *want)
         for chain, leg, reason, want in zip(chains, legs, reasons, known, strict=True)
     ]
+
+
+async def owing_units(words: Words, rows: Rows, group: int, splits: Splits, deadline_s: float) -> list[Unit]:
+    """Return the units of those balancing transfers of a group that it must not judge by its bucket alone, as other
+    buckets may owe what that one has. What it has on record is not among them. Raises `CallFailed`."""
+    legs = dict(zip(rows.tolist(), legs_of(words[rows].tobytes()), strict=True))
+    draws = {row: [one for one in balanced(leg) if splits.map.may_owe(*one)] for row, leg in legs.items()}
+    legs = {row: leg for row, leg in legs.items() if draws[row]}
+    if not legs:
+        return []
+    split = {one for leg in legs.values() for one in (leg.debit, leg.credit) if one in splits.map}
+    await splits.complete(group, sorted(split), deadline_s)
+    known = await splits.read_rests(group, [*{leg.id for leg in legs.values()}], deadline_s)
+    units = []
+    for row in (row for row, leg in legs.items() if leg.id not in known):
+        draw, *others = draws[row]
+        if others and not await _gathered(splits.funds, others[0], group, legs[row].amount, deadline_s):
+            draw = others[0]
+        units.append(unit_of(words, np.array([row]), 0, _REASONS[draw.side]))
+    return units
+
+
+async def _gathered(funds: Funds, draw: Draw, group: int, amount: int, deadline_s: float) -> bool:
+    """Have brought to a group what there is to balance; return whether it can be. Raises `CallFailed`."""
+    need = Need(draw.account, draw.side, group, (Want(amount, is_exact=False, is_balancing=True),), funds.ticket())
+    try:
+        return (await _ruling(funds, need, deadline_s)).verdict is not Verdict.OUT_OF_REACH
+    finally:
+        funds.done(draw.account, need.ticket)
+
+
+async def _ruling(funds: Funds, need: Need, deadline_s: float) -> Ruling:
+    """Return what becomes of a single unit, never LATER; raises `CallFailed`."""
+    while (ruling := (await funds.relieve(need, deadline_s))[0]).verdict is Verdict.LATER:
+        await asyncio.sleep(LATER_PAUSE_S)
+    return ruling
 
 
 PostAgain = Callable[[int, Sequence[Unit], float], Awaitable[list[Unit]]]
@@ -139,15 +189,17 @@ class ShortUnits:
             unit.look(rests)
         need = Need(draw.account, draw.side, self._group, tuple(unit.want for unit in units), self._ticket)
         verdicts = await self._funds.relieve(need, deadline_s)
-        refused = [
+        proven = [
             one
             for unit, ruling in zip(units, verdicts, strict=True)
             for one in unit.sources
             if ruling.verdict is Verdict.REFUSE
         ]
-        changed = await self._rests.changed(refused, rests, deadline_s)
+        changed = await self._rests.changed(proven, rests, deadline_s)
         return [
-            LATER if ruling.verdict is Verdict.REFUSE and not changed.isdisjoint(unit.sources) else ruling
+            LATER
+            if ruling.verdict is Verdict.REFUSE and not changed.isdisjoint(unit.sources)
+            else unit.within(rests, ruling)
             for unit, ruling in zip(units, verdicts, strict=True)
         ]
 
@@ -156,6 +208,8 @@ class ShortUnits:
         again = [unit for unit, ruling in paired if ruling.verdict is Verdict.ASK_AGAIN]
         later = [unit for unit, ruling in paired if ruling.verdict is Verdict.LATER]
         ends = [(unit, ruling) for unit, ruling in paired if ruling.verdict in (Verdict.REFUSE, Verdict.MOVE)]
+        for unit in (unit for unit, ruling in paired if ruling.verdict is Verdict.OUT_OF_REACH):
+            self._fail(unit.rows, CallFailed(_OUT_OF_REACH))
         asked, ended = await asyncio.gather(self._asked_again(again, deadline_s), self._ended(ends))
         if not again and not ends:
             await asyncio.sleep(LATER_PAUSE_S)
@@ -223,8 +277,7 @@ class ChainRelief:
         if rests.get(leg.followed):
             self._pulled_to[draw.account] = group
             need = Need(draw.account, draw.side, group, (want_of([leg], 0, draw, rests),), self._ticket)
-            while (await self._funds.relieve(need, deadline_s))[0].verdict is Verdict.LATER:
-                await asyncio.sleep(LATER_PAUSE_S)
+            await _ruling(self._funds, need, deadline_s)
 
     def done(self) -> None:
         """Free what was pulled for it, if it has not been spent."""

@@ -11,7 +11,7 @@ from engine.core.records import AMOUNT_ALL, RECORD_BYTES, Flag, Kind, Words, fla
 from engine.core.split.pools import Side
 from router.split.funds import Want
 
-_BALANCES: Final = {
+BALANCES: Final = {
     Side.DEBIT: Flag.BALANCING_DEBIT,
     Side.CREDIT: Flag.BALANCING_CREDIT,
 }
@@ -74,7 +74,7 @@ def draw_of(leg: Leg, reason: int) -> Draw:
 def sources_for(legs: Sequence[Leg], draw: Draw) -> list[Source]:
     """Return what must be looked at to know how much these legs need of an account."""
     if len(legs) == 1 and legs[0].flags & _ANY_BALANCING:
-        return [one for one in _balanced(legs[0]) if one != draw and one.account]
+        return [one for one in balanced(legs[0]) if one != draw and one.account]
     own = {leg.id for leg in legs}
     depends = (leg for leg in legs if draw.account in (leg.debit, leg.credit) and _depends_on_rest(leg))
     return [*{leg.followed: None for leg in depends if leg.followed not in own}]
@@ -95,7 +95,7 @@ def want_of(legs: Sequence[Leg], failing: int, draw: Draw, rests: Rests = NO_RES
     need. Where a leg moves what nobody here knows, nothing is proven. rests: of `sources_for`.
     """
     needed = list(_needed(legs, draw, rests))
-    is_balancing = bool(legs[failing].flags & _BALANCES[draw.side])
+    is_balancing = bool(legs[failing].flags & BALANCES[draw.side])
     knows_all = all(is_known for _, is_known in needed[: failing + 1])
     amount = max(net for net, _ in (needed[: failing + 1] if knows_all else needed))
     return Want(max(amount, 1), knows_all and not is_balancing, is_balancing)
@@ -146,7 +146,7 @@ def _moved(leg: Leg, draw: Draw, left: dict[Source, int]) -> tuple[int | None, i
     What balances the drawn account asks it for all that it may take.
     """
     if leg.kind in (Kind.POST, Kind.RESERVE):
-        rests = [left.get(one) for one in _balanced(leg) if one != draw]
+        rests = [left.get(one) for one in balanced(leg) if one != draw]
         known = [one for one in rests if one is not None]
         left[leg.id] = amount = min([leg.amount, *known])
         return (amount if len(known) == len(rests) else None), 0
@@ -166,7 +166,7 @@ def _depends_on_rest(leg: Leg) -> bool:
     return leg.kind in _ENDS_HOLD or (leg.kind is Kind.REVERSE and leg.amount == AMOUNT_ALL)
 
 
-def _balanced(leg: Leg) -> Iterator[Draw]:
+def balanced(leg: Leg) -> Iterator[Draw]:
     """Yield the sides of which a leg moves no more than they have."""
     if leg.flags & Flag.BALANCING_DEBIT:
         yield Draw(leg.debit, Side.DEBIT)

@@ -330,7 +330,7 @@ class Slowly(Buckets):
         await asyncio.sleep(self.answers_s[group])
         return [Held(Presence.BUCKET, 1, 0, 1, 1, b"", Bucket(group, DEBITS, Counters(0, self.money[group], 0, 0)))], 1
 
-    async def moved(self, state: SplitState, side: Side, pull: Pull, nonce: bytes, deadline_s: float) -> bool:
+    async def moved(self, state: SplitState, side: Side, pull: Pull, *_: object) -> bool:
         await asyncio.sleep(self.answers_s[pull.giver] + self.answers_s[pull.taker])
         self.money[pull.giver] -= pull.amount
         self.money[pull.taker] += pull.amount

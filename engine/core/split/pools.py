@@ -72,6 +72,17 @@ def sum_of(collection: Collection, side: Side) -> int:
     return sum(pool_of(one, side) for one in collection)
 
 
+def can_gather(collection: Collection, side: Side, group: int, amount: int) -> bool:
+    """Whether moves can leave no bucket below zero on that side, and one with so much. What an account with a limit has
+    on its other side is a debt, which needs an overdraft: only its home has one."""
+
+    def most(one: Bucket) -> int:
+        return max(pool_of(one, side), one.overdraft - one.head.debits_reserved - one.head.credits_reserved)
+
+    bounded = (one for one in collection if limited_side(one.flags) not in (None, side))
+    return all(most(one) >= (amount if one.group == group else 0) for one in bounded)
+
+
 def bound_of(first: Collection, second: Collection, side: Side) -> int:
     """Return at least what the whole account could spend at one moment between two collections.
 
