@@ -32,7 +32,7 @@ class Administration:
     def __init__(self, directory: Directory, limits: LimitsConfig) -> None:
         """Ask the groups of `directory`."""
         self._directory, self._limits = directory, limits
-        self._survey = Survey(directory.clients, directory.replicas, self._client_of)
+        self._survey = Survey(directory.clients, directory.replicas, self._client_of, directory.source_of)
 
     def handlers(self) -> dict[str, Handler]:
         """Return the handlers by rpc name."""

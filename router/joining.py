@@ -1,13 +1,15 @@
 """The answers of groups and replicas joined to one of the cluster; what is missing is named, with its last figures."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from engine.core.chains.states import State
 from engine.core.chains.told import Ending, Word, told
+from engine.core.records import TURN
 from engine.core.roles import Roles
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
+from engine.rpc.typed import number_of
 from postingengine.v1.admin_service_pb2 import (
     AuditResponse,
     DescribeClusterResponse,
@@ -18,6 +20,7 @@ from postingengine.v1.admin_service_pb2 import (
     ReportHeatResponse,
     UnreachableGroup,
 )
+from postingengine.v1.day_report_pb2 import GroupDay
 from postingengine.v1.history_pb2 import GetTransferHistoryResponse, TransferStep
 from postingengine.v1.posting_service_pb2 import TransferAnswer
 from postingengine.v1.transfer_pb2 import (
@@ -274,6 +277,29 @@ def _state_by_decider(chain: OpenChain, answer: TransferAnswer) -> ChainState:
     return ChainState.CHAIN_STATE_POSTED if is_same and word.is_posted else ChainState.CHAIN_STATE_REFUSED
 
 
+def as_closed(days: Sequence[GroupDay], source_of: Callable[[int], int | None]) -> None:
+    """Give the lines of groups that were added after a day was closed back to those that they came out of. Each works
+    its lines out from today's balances, and those of accounts that moved went with them. days: ascending by group."""
+    by_group = {one.group: one for one in days}
+    for day in reversed(days):
+        source = source_of(day.group)
+        if day.log_index or source is None:
+            continue
+        lines, sums = by_group.get(source, GroupDay()).lines, dict[tuple[int, bool, int], list[int]]()
+        for line in (*lines, *day.lines):
+            key, own = (line.ledger, line.in_transit, line.code), [number_of(getattr(line, one)) for one in _SUMS]
+            sums[key] = [(one + other) % TURN for one, other in zip(sums.get(key, [0] * len(own)), own, strict=True)]
+        del lines[:], day.lines[:]
+        for (ledger, in_transit, code), own in sorted(sums.items()):
+            if any(own):
+                line = lines.add(ledger=ledger, in_transit=in_transit, code=code)
+                for name, number in zip(_SUMS, own, strict=True):
+                    getattr(line, name).high, getattr(line, name).low = divmod(number, 1 << 64)
+
+
+_SUMS: Final = ("opening", "debits", "credits", "closing", "later")
+
+
 def told_transfer(
     stored: Sequence[StoredTransfer], placement: "Placement", silent: Collection[int] = ()
 ) -> tuple[TransferAnswer, int | None]:
@@ -282,7 +308,7 @@ def told_transfer(
     if len(words) > 1:
         words = [word._replace(body=body_of(one)) for word, one in zip(words, stored, strict=True)]
     for at, word in enumerate(words):
-        if word.hold is State.EXPIRED:
+        if word.hold is State.EXPIRED and not stored[at].expired_everywhere:  # as on a bucket, far from its home
             accounts = stored[at].transfer.debit_account, stored[at].transfer.credit_account
             words[at] = word._replace(homes=tuple(placement.groups_of_ids(accounts).tolist()))
     found = told(words, silent)

@@ -34,6 +34,7 @@ from router.ask_groups import (
 from router.joining import (
     Answered,
     add_decision,
+    as_closed,
     ids_to_ask,
     joined_audits,
     joined_description,
@@ -54,9 +55,11 @@ class Survey:
         clients: Mapping[int, GroupClient],
         replicas: Replicas,
         client_of: Callable[[int], GroupClient] | None = None,
+        source_of: Callable[[int], int | None] = lambda _: None,
     ) -> None:
-        """Ask these groups. replicas: remembers their answers; client_of: raises `CallFailed` for an unknown group."""
-        self._clients, self._replicas = clients, replicas
+        """Ask these groups. replicas: remembers their answers; client_of: raises `CallFailed` for an unknown group;
+        source_of: tells which group one came out of."""
+        self._clients, self._replicas, self._source_of = clients, replicas, source_of
         self.groups = AskGroups(client_of or self._client_in_file, replicas)
 
     @property
@@ -136,12 +139,17 @@ class Survey:
             asked = ReportDayRequest(date=request.date, known_at=request.known_at, groups=[group])
             return asked.SerializeToString()
 
-        found = await self._each("ReportDay", request.groups, part, caller, WHILE_LED)
+        asked = [*request.groups]
+        for group in self._groups:  # ascending: who came out of one that is asked for may have some of its lines
+            asked += [group] * (self._source_of(group) in asked)
+        found = await self._each("ReportDay", asked, part, caller, WHILE_LED)
         failed = {group: one for group, one in found.items() if isinstance(one, Fault)}
         if failed:  # who is silent, rather than who waits for that one
             raise CallFailed(min(failed.items(), key=lambda one: one[1].group != one[0])[1])
         parts = [one for _, one in sorted(found.items()) if isinstance(one, bytes)]
-        return ReportDayResponse(groups=[day for one in parts for day in ReportDayResponse.FromString(one).groups])
+        days = [day for one in parts for day in ReportDayResponse.FromString(one).groups]
+        as_closed(days, self._source_of)
+        return ReportDayResponse(groups=[one for one in days if not request.groups or one.group in request.groups])
 
     async def sum_entries(self, request: SumEntriesRequest, caller: Caller) -> SumEntriesResponse:
         """Ask group after group, as `list_open` does; raises `CallFailed` if one does not answer, or if accounts have

@@ -6,7 +6,7 @@ import numpy as np
 
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
-from tests.equality.play import Player, id_of
+from tests.equality.play import Player, id_of, play
 
 GOES = "h"
 """Of group 0's accounts, the one that goes to the new group."""
@@ -49,3 +49,21 @@ def test_a_hold_on_a_bucket_is_paid_though_a_third_group_missed_the_split():
 
         answers = one.loop.run_until_complete(live())
     assert answers == [line.right for line in read_lines(AFTER)]
+
+
+def test_a_hold_that_expired_on_a_bucket_is_told_while_the_home_is_away():
+    """But not one from before the split, of which the home may still hold the money."""
+    lines = read_lines("""
+    account shop
+    account payer
+    reserve shop payer 3 id=old timeout=1
+    split shop
+    reserve shop payer 4 id=out timeout=1
+    reserve payer shop 5 id=in timeout=1
+    wait 4
+    away 1
+    transfer out => POSTED, moved 4, expired
+    transfer in => POSTED, moved 5, expired
+    transfer old => no answer: a group is silent
+    """)
+    assert play(lines, Layout(2, (("payer", 0), ("shop", 1))))[-3:] == [line.right for line in lines[-3:]]

@@ -6,9 +6,10 @@ from engine.core.days import NEVER, ClosedDay
 from engine.storage.sums.day_books import Window, accounts_of, day_books
 from postingengine import wire
 from postingengine.v1 import posting_service_pb2
+from postingengine.v1.day_report_pb2 import DayLine, ReportDayRequest, ReportDayResponse
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster, Layout, cluster
-from tests.equality.play import CALL_S, Player, id_of, signed
+from tests.equality.play import CALL_S, DATE, Player, id_of, signed
 
 Told: TypeAlias = tuple[list[tuple[int, int]], int]
 ACCOUNTS = "abcd"
@@ -45,6 +46,23 @@ def test_what_came_again_before_a_cut_is_counted_by_one_group():
             window, first = Window(NEVER, day, day), book.first_own_position
             counted.append(day_books(journal, book, accounts_of(book), window, [1], first).duplicates.transfers)
     assert sum(one or 0 for one in counted) == 1
+
+
+def test_a_closed_day_has_the_same_lines_by_group_once_accounts_have_moved():
+    async def lines(*groups: int) -> dict[int, list[DayLine]]:
+        told = await one.call("ReportDay", ReportDayRequest(date=DATE, groups=groups), ReportDayResponse, CALL_S)
+        return {day.group: list(day.lines) for day in told.groups if day.lines}
+
+    async def live() -> None:
+        player = Player(one)
+        await player.play(read_lines(f"{HISTORY}close 1\npost d a 7 id=t4"))
+        before = await lines()
+        for grown in range(2):
+            await player.play_on(read_lines(f"grow 0\npost b c 2 id=g{grown}"))
+            assert before and await lines() == await lines(0) == before and not await lines(1)
+
+    with cluster(1, Layout(1, grows=(0, 1))) as one:
+        one.loop.run_until_complete(live())
 
 
 async def _before_and_behind(one: Cluster) -> tuple[list[Told], list[Told]]:

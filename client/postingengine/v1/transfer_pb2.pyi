@@ -129,7 +129,7 @@ class TransferResult(_message.Message):
     def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replayed: _Optional[bool] = ..., in_flight: _Optional[bool] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ...) -> None: ...
 
 class StoredTransfer(_message.Message):
-    __slots__ = ("transfer", "moved", "outcome", "timestamp", "group", "position", "leg", "chain_state", "reservation_state", "reversed", "remaining", "committed", "coordinator", "given_back")
+    __slots__ = ("transfer", "moved", "outcome", "timestamp", "group", "position", "leg", "chain_state", "reservation_state", "reversed", "remaining", "committed", "coordinator", "given_back", "expired_everywhere")
     TRANSFER_FIELD_NUMBER: _ClassVar[int]
     MOVED_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
@@ -144,6 +144,7 @@ class StoredTransfer(_message.Message):
     COMMITTED_FIELD_NUMBER: _ClassVar[int]
     COORDINATOR_FIELD_NUMBER: _ClassVar[int]
     GIVEN_BACK_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_EVERYWHERE_FIELD_NUMBER: _ClassVar[int]
     transfer: Transfer
     moved: _types_pb2.Uint128
     outcome: _outcome_pb2.Outcome
@@ -158,4 +159,5 @@ class StoredTransfer(_message.Message):
     committed: _types_pb2.Uint128
     coordinator: int
     given_back: _types_pb2.Uint128
-    def __init__(self, transfer: _Optional[_Union[Transfer, _Mapping]] = ..., moved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., leg: _Optional[int] = ..., chain_state: _Optional[_Union[ChainState, str]] = ..., reservation_state: _Optional[_Union[ReservationState, str]] = ..., reversed: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., committed: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., coordinator: _Optional[int] = ..., given_back: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ...) -> None: ...
+    expired_everywhere: bool
+    def __init__(self, transfer: _Optional[_Union[Transfer, _Mapping]] = ..., moved: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., leg: _Optional[int] = ..., chain_state: _Optional[_Union[ChainState, str]] = ..., reservation_state: _Optional[_Union[ReservationState, str]] = ..., reversed: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., remaining: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., committed: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., coordinator: _Optional[int] = ..., given_back: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., expired_everywhere: _Optional[bool] = ...) -> None: ...

@@ -241,6 +241,7 @@ def _answers(read: _Read, group: int) -> list[StoredTransfer | None]:
     for one, row in zip(told, which.tolist(), strict=True) if read.holds else ():
         if row in read.holds:
             _tell_hold(one, read.holds[row], is_open=read.columns.ended[row] == Ended.OPEN)
+            one.expired_everywhere = bool(read.columns.ended[row] == Ended.EXPIRED and not read.columns.states[row])
     answers: list[StoredTransfer | None] = [None] * len(read.found)
     for number, one in zip(asked.tolist(), told, strict=True):
         answers[number] = one
