@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,15 +13,17 @@ import pytest
 
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig
 from engine.core.limits import SLOTS
+from engine.core.outcomes import Outcome
 from engine.rpc import group_client
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import event_pb2 as events
 from postingengine.v1 import posting_service_pb2 as posting
+from postingengine.v1.account_pb2 import ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
 from postingengine.v1.day_report_pb2 import ReportDayRequest
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest
-from postingengine.v1.transfer_pb2 import TransferKind
+from postingengine.v1.transfer_pb2 import RESERVATION_STATE_EXPIRED, TransferKind
 from tests.ports import free_address
 from tests.running_cluster import Running, routing, two_groups
 from tests.running_node import running_node
@@ -29,6 +32,7 @@ from tests.unit.test_day_closed import SOME_DAY, closed_at
 
 GROUPS, LATE = 3, 2
 DELAYS_S = (0.3, 0.8, 1.4)
+ROUNDS = 1 + len(DELAYS_S)
 USUAL_S = 1.0
 """So long callers wait for a group that is well, at least."""
 REFERENCE = b"invoice-00000042"
@@ -79,6 +83,14 @@ async def questions(cluster: Running) -> dict[str, Ask]:
     assert await cluster.post(hold, kept, *paid) == [1] * 5
     await cluster.node.admin.SplitAccount(admin.SplitAccountRequest(account=bank, buckets=GROUPS))
     assert await cluster.post(*(cluster.pay(one, bank, 4) for one in (here, shop, there))) == [1] * 3
+    purses, (payee,) = cluster.accounts(0, 2 + ROUNDS)[2:], cluster.accounts(1, 2)[1:]
+    (poor,) = cluster.accounts(1, 3)[2:]
+    await cluster.node.make_accounts(payee)
+    await cluster.node.make_accounts(poor, *purses, flags=[ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS])
+    for purse in (poor, *purses):
+        await cluster.node.admin.SplitAccount(admin.SplitAccountRequest(account=purse, buckets=GROUPS))
+        funds = (cluster.pay(one, purse, amount) for one, amount in ((here, 10), (shop, 10), (other, 1000)))
+        assert await cluster.post(*funds) == [1] * 3
     cut_ns = time.time_ns()
     for group in range(GROUPS):
         while await closed_at(cluster, group, cut_ns) != cut_ns:
@@ -91,8 +103,15 @@ async def questions(cluster: Running) -> dict[str, Ask]:
 
         return ask
 
+    async def pay(payer: bytes, amount: int, timeout_s: float) -> int:
+        """Out of 1,020, of which the late group has 1,000."""
+        (result,) = await cluster.node.post(cluster.pay(payer, payee, amount), timeout=timeout_s)
+        return int(result.outcome)
+
     async def follow(timeout_s: float) -> list[int]:
-        """The groups whose first events came."""
+        """The groups whose first events came, once the name was taken."""
+        take = events.KeepPlaceRequest(subscription="books", action=events.SUBSCRIPTION_ACTION_TAKE, instance=REFERENCE)
+        await api.KeepPlace(take, timeout=timeout_s)
         call, groups = api.Subscribe(events.SubscribeRequest(from_time=0), timeout=timeout_s), set[int]()
         while len(groups) < GROUPS:
             answer = await call.read()
@@ -107,7 +126,7 @@ async def questions(cluster: Running) -> dict[str, Ask]:
         return listed(answer.transfers)
 
     def balances(answer: Any) -> Any:
-        return [(one.state.account.id, one.state.balances) for one in answer.accounts]
+        return [(one.state.account.id, one.state.balances) for one in answer.accounts if one.state.account.code == 7]
 
     api, ask_admin, day = cluster.node.posting, cluster.node.admin, str(SOME_DAY)
     sums = SumEntriesRequest(date=day, ledger=1, code=7, first_date="2025-12-01", groups=[LATE])
@@ -138,6 +157,8 @@ async def questions(cluster: Running) -> dict[str, Ask]:
         "accounts": of(api, "ListAccounts", ListAccountsRequest(), balances),
         "split": of(api, "GetAccounts", posting.GetAccountsRequest(ids=[bank]), balances),
         "subscription": follow,
+        "payment": lambda timeout_s: pay(purses.pop(), 500, timeout_s),
+        "refusal": partial(pay, poor, 1021),
     }
 
 
@@ -147,6 +168,8 @@ async def test_whoever_waits_three_times_as_long_is_answered(tmp_path: Path, mon
         asked = await questions(cluster)
         right = {name: await ask(60.0) for name, ask in asked.items()}
         assert right["balance"] and right["find"] and right["sums"] and right["open"] and right["day"]
+        assert (right["payment"], right["refusal"]) == (Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS)
+        assert RESERVATION_STATE_EXPIRED in [state for _, _, state in right["list"]]
 
         async def timed(ask: Ask, late_s: float) -> tuple[Any, float]:
             began_s = time.monotonic()
