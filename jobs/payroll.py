@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import accumulate, islice
+from itertools import accumulate, chain, islice
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -10,7 +10,7 @@ import numpy as np
 from engine.core.records import ID, Words
 from jobs.transfers import Ids, Job, as_amounts, as_ids, transfers
 from matching.decoding import lines_of_text
-from matching.lines import Refused, Wanted
+from matching.lines import Packed, Refused, Wanted
 from matching.numbers import DIGITS, SHORTENED, SYMBOLS, THOUSAND_DIGITS, Amounts
 from matching.tables import Commas, Titles, possible_titles, rows_below
 from postingengine.amounts import whole_units
@@ -58,6 +58,15 @@ UNSEEN: Final = "\u200b\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2060\ufeff \t
 """What comes along with an account or an amount that is copied from a page."""
 NARROW: Final = {code + 0xFEE0: code for code in range(0x21, 0x7F)}
 """Letters, digits and signs as East Asian keyboards write them, and what they are."""
+NET: Final = frozenset({"net", "net pay", "net amount", "netto", "auszahlungsbetrag", "net à payer"})
+"""Beside such a column, the amount may be the gross."""
+HELD: Final = frozenset(
+    {"on hold", "do not pay", "cancelled", "canceled", "rejected", "blocked", "gesperrt", "storniert", "annulé"}
+)
+"""What a column that is not read may say of a line that is not to be paid."""
+SIDE: Final = re.compile(r"s ?/ ?h|soll ?/ ?haben|d ?/ ?c|c ?/ ?d|dr ?/ ?cr|cr ?/ ?dr|debit ?/ ?credit")
+"""The title of a column that gives amounts their signs."""
+DECIMALS: Final = re.compile(r"[.,]([0-9]{1,2})$")
 WRITTEN: Final = ("reason",)
 """Of a column that only our own files have."""
 MARKED: Final = re.compile(r"'\s*[=+\-@＝＋－＠]")
@@ -82,7 +91,7 @@ class Line(NamedTuple):
 class Payroll(NamedTuple):
     """Whom to pay."""
 
-    lines: list[Line]
+    lines: Sequence[Line]
     accounts: Ids
     amounts: list[int]
     """Minor units."""
@@ -134,20 +143,20 @@ def read_payroll(
     repeated: whether lines may say the same as others.
     """
     found, titles = _titles(text, wanted)
-    lines = list(_lines(text, found, titles))
+    lines = Packed(_lines(text, found, titles))
     total = lines.pop() if lines and _is_total(lines) else None
     if not lines:
         raise Refused("it has no lines below its titles")
-    accounts = [_id(line, "account", parse_id) for line in lines]
-    named = _named(lines, told)
+    if not total and [*filter(None, titles)][-1] == "amount" and text[-1].isdigit():
+        _require_whole(lines)
+    accounts = as_ids(_id(line, "account", parse_id) for line in lines)
+    references, texts = _named(lines, told)
     refused = None
     if any(TRANSFER in line.cells for line in lines):
         refused = as_ids(_id(line, TRANSFER, parse_id) for line in lines)
         if len(np.unique(refused, axis=0)) < len(lines):
             raise Refused("it has a transfer twice that was refused once: take one of the two lines out")
-    texts = {name: text for name, text in named if text}
-    references = as_ids(name for name, _ in named)
-    reading = _reading([*lines, total] if total else lines, wanted, decimal)
+    reading = _reading(lines, [total] if total else [], wanted, decimal)
     amounts = [_amount(line, reading) for line in lines]
     if total and _amount(total, reading) != sum(amounts):
         words = f"line {total.number} has the total {total.cells['amount']}, and the lines above it add up to"
@@ -155,10 +164,10 @@ def read_payroll(
     if refused is None:
         _require_no_sum(lines, amounts)
     if not repeated and refused is None:
-        _require_single(lines, zip(accounts, amounts, map(_as_read, lines), strict=True))
+        _require_single(lines, accounts, amounts)
     unread = [one for one in titles if one and one not in TITLES and one not in WRITTEN]
     summed = total.number if total else None
-    return Payroll(lines, as_ids(accounts), amounts, references, texts, refused, reading.decimal, unread, summed)
+    return Payroll(lines, accounts, amounts, references, texts, refused, reading.decimal, unread, summed)
 
 
 def _titles(text: str, wanted: Wanted) -> tuple[Titles, list[str]]:
@@ -172,6 +181,9 @@ def _titles(text: str, wanted: Wanted) -> tuple[Titles, list[str]]:
                 both = " and ".join(cell for cell, title in zip(one.cells, titles, strict=True) if title == twice)
                 raise Refused(f"it has two columns {twice!r}, {both}: rename one")
             title = one.cells[titles.index("amount")]
+            net = next((cell for cell in one.cells if _word(cell.lower()) in NET), title)
+            if net != title and _word(title.lower()) not in NET:
+                raise Refused(f"it has the columns {title} and {net}: take out the one that is not to be paid")
             if (unit := _meaning(title.lower())[1]) and not _is_currency(unit, wanted):
                 raise Refused(f"its column {title!r} is in {unit.upper()}, and the accounts in {wanted.currency}")
             heading = "\n".join(islice(lines_of_text(text), one.number if CURRENCY not in titles and not unit else 0))
@@ -211,6 +223,11 @@ def _meaning(title: str) -> tuple[str, str]:
     return OTHER_TITLES.get(parts["word"], parts["word"]), unit
 
 
+def _word(title: str) -> str:
+    parts = TITLE.fullmatch(title[:TITLE_CHARACTERS_MAX])
+    return title if title in NET or parts is None or not _meaning(title)[1] else parts["word"]
+
+
 def _is_currency(told: str, wanted: Wanted) -> bool:
     """Whether a code, a sign or the euro's name is that of the accounts' currency."""
     code = wanted.currency.upper()
@@ -223,6 +240,8 @@ def _lines(text: str, found: Titles, titles: Sequence[str]) -> Iterator[Line]:
     commas = (
         Commas(keys, "amount") if found.separator == "," and titles[-1] != "amount" and TRANSFER not in titles else None
     )
+    unread = {key: title for key, title in zip(keys, titles, strict=True) if title not in (*TITLES, *WRITTEN)}
+    sides = {key: "" for key, title in unread.items() if SIDE.fullmatch(title)}
     for row in rows_below(text, found, keys, str.strip, may_lack=True):
         if row.place > LINES_MAX:
             raise Refused(f"it has more than {LINES_MAX} lines: divide it, and give each part a --name")
@@ -230,6 +249,13 @@ def _lines(text: str, found: Titles, titles: Sequence[str]) -> Iterator[Line]:
         if any(cells.get(need) != found.cells[titles.index(need)] for need in NEEDED):
             if commas:
                 commas.see(row)
+            for key, title in unread.items():
+                cell = row.cell(key)
+                if key in sides:
+                    sides[key] = sides[key] or cell
+                if cell.lower() in HELD or cell not in ("", sides.get(key, cell)):
+                    words = f"line {row.place} has {cell!r} under {title!r}, which is not read"
+                    raise Refused(f"{words}: take the line out, or that column if all are to be paid")
             says_sum = cells.get("account", "").isdecimal() and any(map(SUMMING.match, row.cells))
             yield Line(row.place, cells if "account" in cells else _with_label(cells, row.cells), says_sum)
     if commas:
@@ -272,19 +298,35 @@ def _require_no_sum(lines: Sequence[Line], amounts: Sequence[int]) -> None:
                 raise Refused(f"{words}: {how}")
 
 
+def _require_whole(lines: Sequence[Line]) -> None:
+    """Refuse a file that ends within its last amount, which has fewer decimals than all others: one that is still being
+    copied."""
+    others = {_decimals(line) for line in islice(lines, len(lines) - 1)}
+    is_alike = len({len(one) for one in others}) == 1 and any(one.endswith("0") for one in others)
+    if is_alike and len(_decimals(lines[-1])) < len(min(others)):
+        words = f"it ends within line {lines[-1].number}, whose amount has fewer decimals than all others"
+        raise Refused(f"{words}: wait until it is written, or if it is whole, end that line")
+
+
+def _decimals(line: Line) -> str:
+    found = DECIMALS.search(line.cells.get("amount", ""))
+    return found[1] if found else ""
+
+
 def _as_read(line: Line) -> str:
     """Return a reference as people read it: neither capitals nor blanks make it another one."""
     return "".join(line.cells.get("reference", "").casefold().split())
 
 
-def _require_single(lines: Sequence[Line], told: Iterable[tuple[bytes, int, str]]) -> None:
+def _require_single(lines: Sequence[Line], accounts: Ids, amounts: Sequence[int]) -> None:
     """Refuse lines that say what another one does: a row that was copied would be paid twice."""
-    first = dict[tuple[bytes, int, str], int]()
-    again = [
-        (line.number, before)
-        for line, one in zip(lines, told, strict=True)
-        if (before := first.setdefault(one, line.number)) != line.number
-    ]
+    _, which, counts = np.unique(accounts, axis=0, return_inverse=True, return_counts=True)
+    first, again = dict[tuple[bytes, int, str], int](), list[tuple[int, int]]()
+    for place in np.flatnonzero(counts[which] > 1).tolist():
+        line = lines[place]
+        before = first.setdefault((accounts[place].tobytes(), amounts[place], _as_read(line)), line.number)
+        if before != line.number:
+            again.append((line.number, before))
     if again:
         named = ", ".join(f"line {number} as line {before}" for number, before in again[:SHOWN_MAX])
         more = f", and {len(again) - SHOWN_MAX} more" if len(again) > SHOWN_MAX else ""
@@ -302,14 +344,14 @@ def _id(line: Line, title: str, parse_id: ParseId) -> bytes:
         raise Refused(f"line {line.number}, {title}: {error}") from error
 
 
-def _reading(lines: Sequence[Line], wanted: Wanted, decimal: str | None) -> Amounts:
-    for line in lines:
+def _reading(lines: Sequence[Line], total: Sequence[Line], wanted: Wanted, decimal: str | None) -> Amounts:
+    for line in chain(lines, total):
         if "amount" not in line.cells:
             raise Refused(f"line {line.number} has no amount")
         if CURRENCY in line.cells and not _is_currency(line.cells[CURRENCY], wanted):
             raise Refused(f"line {line.number} is in {line.cells[CURRENCY]}, and the accounts in {wanted.currency}")
     try:
-        amounts = ((line.number, line.cells["amount"]) for line in lines)
+        amounts = ((line.number, line.cells["amount"]) for line in chain(lines, total))
         return Amounts(amounts, wanted.currency.upper(), wanted.scale, decimal)
     except ValueError as error:
         raise Refused(str(error)) from error
@@ -326,16 +368,18 @@ def _amount(line: Line, reading: Amounts) -> int:
     return units
 
 
-def _named(lines: Sequence[Line], told: str) -> list[tuple[bytes, bytes]]:
+def _named(lines: Iterable[Line], told: str) -> tuple[Ids, dict[bytes, bytes]]:
     """Return what stands for the texts of each line, and these; many lines have the same."""
-    known = dict[tuple[str, str], tuple[bytes, bytes]]()
-    found = []
+    names, found = bytearray(), dict[bytes, bytes]()
+    before, name = None, b""
     for line in lines:
         texts = line.cells.get("reference", ""), line.cells.get("description", "")
-        if texts not in known:
-            known[texts] = _texts(line.number, texts, told)
-        found.append(known[texts])
-    return found
+        if texts != before:
+            before, (name, text) = texts, _texts(line.number, texts, told)
+            if text:
+                found[name] = text
+        names += name
+    return as_ids([bytes(names)]), found
 
 
 def _texts(number: int, texts: tuple[str, str], told: str) -> tuple[bytes, bytes]:

@@ -516,7 +516,7 @@ class _Deciding:
             found |= dict.fromkeys(left, _places(far.of(total, self._days[left[-1]])))
         left = [place for place in left if not found[place]]
         ours = self._outstanding(ours)
-        for place, certain in self._tried([lacking[one] for one in left], items, ours) if ours else ():
+        for place, certain in self._tried([lacking[one] for one in left], items, ours, offered) if ours else ():
             found[place] = certain or ()
             unsure.update([] if certain else [place])
         self._among = max(len(ours), 1) if any(not found[place] for place in unsure) else 0
@@ -531,7 +531,7 @@ class _Deciding:
         return [one for one in ours if one.day >= first] if is_told else ours
 
     def _tried(
-        self, left: Sequence[Item], items: Sequence[Item], ours: Sequence[Part]
+        self, left: Sequence[Item], items: Sequence[Item], ours: Sequence[Part], offered: Suggestions
     ) -> Iterator[tuple[int, tuple[int, ...] | None]]:
         """Yield those lines of `left` of which it is not certain that they are no sum of open entries, and no part of
         one: with the entries, or None where these are not known."""
@@ -539,7 +539,7 @@ class _Deciding:
             return
         entries = EverySum(ours)
         lines = EverySum(Part(0, one.difference, one.lines[:1]) for one in items if one.lines)
-        amounts = sorted({one.amount for one in ours})
+        amounts = sorted({one.amount for one in ours if not offered.is_first(one.places[0])})
         wholes = [one for one in amounts if lines.of(one) != ()]
         """The amounts of entries that lines may add up to."""
         is_few = len(lines.parts) <= SEARCHED_MAX and len(wholes) <= SEARCHED_MAX
@@ -578,6 +578,8 @@ class _Deciding:
         if len(whole.lines) == 1 and len(whole.entries) == 1 and not self._difference(whole):  # most are
             self._match(whole.lines[0], whole.entries[0])
             return Component([], [])
+        if len(whole.lines) == 1 and not whole.entries:
+            return whole
         by_amount: dict[int, Component] = defaultdict(lambda: Component([], []))
         rest = Component([], [])
         for place in self._without_undone(whole.entries):

@@ -6,11 +6,10 @@ import re
 import sys
 import zlib
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import date
 from enum import IntEnum
-from itertools import islice
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from postingengine.amounts import whole_units
 from postingengine.ids import custom
@@ -63,43 +62,63 @@ class Line(NamedTuple):
 
 
 PIECE_LINES: Final = 1000
+T = TypeVar("T", bound=tuple[Any, ...])
 
 
-class Lines:
-    """Lines in their order. All but the last few are kept packed, a piece at a time, in a tenth of the memory."""
+class Packed(Sequence[T]):
+    """Named tuples of one kind in their order. All but the last few are kept packed, a piece at a time, in a tenth of
+    the memory."""
 
-    def __init__(self, lines: Iterable[Line] = ()) -> None:
+    def __init__(self, some: Iterable[T] = ()) -> None:
         self._pieces: list[bytes] = []
-        self._last: list[Line] = []
-        self.extend(lines)
+        self._last: list[T] = []
+        self._kind: type[T]
+        self._open: tuple[int, list[T]] = (-1, [])
+        """The piece that was last asked for by a place."""
+        self.extend(some)
 
-    def extend(self, lines: Iterable[Line]) -> None:
+    def extend(self, some: Iterable[T]) -> None:
         """Add some at the end."""
-        for line in lines:
+        for one in some:
             if len(self._last) == PIECE_LINES:
                 self._pieces.append(zlib.compress(pickle.dumps(list(map(tuple, self._last))), 1))
-                self._last = []
-            self._last.append(line)
+                self._kind, self._last = type(one), []
+            self._last.append(one)
 
-    def __iter__(self) -> Iterator[Line]:
+    def pop(self) -> T:
+        """Take out the one that was just added."""
+        return self._last.pop()
+
+    def _unpacked(self, piece: bytes) -> list[T]:
+        return [tuple.__new__(self._kind, one) for one in pickle.loads(zlib.decompress(piece))]
+
+    def __iter__(self) -> Iterator[T]:
         """Yield all of them."""
         for piece in self._pieces:
-            yield from map(Line._make, pickle.loads(zlib.decompress(piece)))
+            yield from self._unpacked(piece)
         yield from self._last
 
     def __len__(self) -> int:
         """Return how many there are."""
         return len(self._pieces) * PIECE_LINES + len(self._last)
 
-    def __getitem__(self, place: int) -> Line:
-        """Return one; that takes as long as to go through those before it."""
-        return next(islice(self, range(len(self))[place], None))
+    def __getitem__(self, place: int) -> T:  # type: ignore[override]
+        """Return one; that is quick near the one that was asked for before."""
+        piece, at = divmod(range(len(self))[place], PIECE_LINES)
+        if piece == len(self._pieces):
+            return self._last[at]
+        if self._open[0] != piece:
+            self._open = piece, self._unpacked(self._pieces[piece])
+        return self._open[1][at]
 
     def __eq__(self, other: object) -> bool:
         """Whether they say the same."""
-        return isinstance(other, Lines | list) and list(self) == list(other)
+        return isinstance(other, Packed | list) and list(self) == list(other)
 
     __hash__ = None  # type: ignore[assignment]
+
+
+Lines = Packed[Line]
 
 
 class Statement(NamedTuple):

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from matching import paypal
 from matching.days import day_of, day_order
 from matching.given import NotRead, read_given, require_short
-from matching.lines import FEE_OF, Kind, Line, Lines, Refused, Statement, Wanted
+from matching.lines import FEE_OF, Kind, Line, Lines, Packed, Refused, Statement, Wanted
 from matching.numbers import SHORTENED, SYMBOLS, Amounts
 from matching.tables import Commas, Row, Titles, possible_titles, rows_below
 
@@ -200,17 +200,20 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
     """Yield the batches of a file, or all of it where it has none; raises `Refused`."""
     mapping, told = _table(text, mappings)
     is_paypal = mapping.name == paypal.NAME
-    ends = {row.place for row in (*told[:END_ROWS], *told[-END_ROWS:])}
-    unbooked = {row.place: row.word for row in told if row.word in PENDING or (row.word and row.place in ends)}
-    rows = [row for row in told if row.place not in unbooked and (is_paypal or not _is_skipped(row, mapping))]
+    ends = {told[at].place for at in range(-END_ROWS, END_ROWS) if -len(told) <= at < len(told)}
+    worded = (row for row in told if row.word) if mapping.is_plain else ()
+    unbooked = {row.place: row.word for row in worded if row.word in PENDING or row.place in ends}
+    rows = told
+    if unbooked or (mapping.skipped and not is_paypal):
+        rows = Packed(row for row in told if row.place not in unbooked and not _is_skipped(row, mapping))
     known = _known(rows, mapping, wanted, spelling)
     gap = ""
     if is_paypal:
         still, gap = _unmoved(told, mapping, known, wanted)
-        rows = [row for row in rows if row.place not in still]
+        rows = Packed(row for row in rows if row.place not in still)
     if not rows:
         raise Refused("none of its rows moved money" if told else "it has no rows below its titles")
-    batches: dict[str, list[Row]] = {}
+    batches: dict[str, Packed[Row]] = defaultdict(Packed)
     other: Refused | None = None
     others = Counter[str]()
     ours = _currency_of(mapping) or wanted.currency
@@ -222,7 +225,7 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
         if currency.upper() == wanted.currency.upper():
             batch = _number(row.cell(mapping.column.get("batch", "")))
             _require_whole(row, "batch", batch)
-            batches.setdefault(batch, []).append(row)
+            batches[batch].extend([row])
         elif not currency:
             raise Refused(f"line {row.place} has no currency: the file is torn, or a total stands below its rows")
         elif other is None:
@@ -244,7 +247,7 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
         yield Statement(name, "", None, None, lines, left_out=left_out, gap=gap, is_plain=mapping.is_plain)
 
 
-def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, list[Row]]:
+def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, Packed[Row]]:
     """Return the rows below the titles, and the mapping whose titles those are."""
     nearest = _Near(sys.maxsize, "", [])
     possible = list(possible_titles(text))
@@ -275,7 +278,7 @@ def _with_currency(mapping: Mapping, titles: Sequence[str], rows: Sequence[Seque
     return mapping
 
 
-def _paypal(text: str, possible: Iterable[Titles]) -> tuple[Mapping, list[Row]] | None:
+def _paypal(text: str, possible: Iterable[Titles]) -> tuple[Mapping, Packed[Row]] | None:
     """Return PayPal's rows where its titles are in another language than English."""
     for one in possible:
         width = next((place for place in range(len(one.cells), 0, -1) if one.cells[place - 1]), 0)
@@ -286,7 +289,7 @@ def _paypal(text: str, possible: Iterable[Titles]) -> tuple[Mapping, list[Row]] 
     return None
 
 
-def _rows(text: str, found: Titles, titles: list[str], mapping: Mapping) -> list[Row]:
+def _rows(text: str, found: Titles, titles: list[str], mapping: Mapping) -> Packed[Row]:
     """Return the rows of a file, with those of their cells that say something here."""
     read = {*mapping.column.values(), *chain(*mapping.columns.values()), *mapping.skipped}
     if mapping.name == paypal.NAME:
@@ -296,7 +299,7 @@ def _rows(text: str, found: Titles, titles: list[str], mapping: Mapping) -> list
     commas = [Commas(titles, one, has_numbers=behind in amounts) for one, behind in pairwise(titles) if one in amounts]
     only = {*(one.lower() for one in read), *(one.behind for one in commas)}
     words = BALANCES | PENDING if mapping.is_plain else frozenset()
-    rows = list(rows_below(text, found, titles, only=only, dated=mapping.column["date"].lower(), words=words))
+    rows = Packed(rows_below(text, found, titles, only=only, dated=mapping.column["date"].lower(), words=words))
     for one in commas:
         for row in rows:
             one.see(row)
@@ -313,14 +316,13 @@ def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known, wanted: Wante
         except ValueError:
             return None
 
-    by_currency: dict[str, list[Row]] = defaultdict(list)
+    by_currency: dict[str, tuple[list[int], list[paypal.Row]]] = defaultdict(lambda: ([], []))
     code = ""
     for row in rows:
         code = code or next((title for title in row.places if paypal.EVENT_CODE.fullmatch(row.cell(title))), "-")
-        by_currency[row.cell(mapping.column["currency"])].append(row)
-    found, gap = set[int](), ""
-    for currency, some in by_currency.items():
-        told = [
+        places, told = by_currency[row.cell(mapping.column["currency"])]
+        places.append(row.place)
+        told.append(
             paypal.Row(
                 row.cell(paypal.ID),
                 row.cell(paypal.FOLLOWS),
@@ -331,12 +333,13 @@ def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known, wanted: Wante
                 _is_skipped(row, mapping),
                 paypal.is_hold(row.cell(paypal.TYPE), row.cell(code)),
             )
-            for row in some
-        ]
-        found |= {some[place].place for place in paypal.unmoved(told)}
+        )
+    found, gap = set[int](), ""
+    for currency, (places, told) in by_currency.items():
+        found |= {places[at] for at in paypal.unmoved(told)}
         if currency.upper() == wanted.currency.upper() and (gaps := paypal.behind_gaps(told)):
             more = f" and {len(gaps) - 1} more" if len(gaps) > 1 else ""
-            words = f"rows are missing, for none leads to the balance of line {some[gaps[0]].place}{more}"
+            words = f"rows are missing, for none leads to the balance of line {places[gaps[0]]}{more}"
             gap = f"{words}: download all transactions of these days, and take that file too"
     return found, gap
 
@@ -355,7 +358,7 @@ def _is_skipped(row: Row, mapping: Mapping) -> bool:
 def _known(rows: Sequence[Row], mapping: Mapping, wanted: Wanted, given: Spelling) -> _Known:
     """Return how the file writes amounts and dates; raises `Refused` where it leaves that open."""
     titles = mapping.amounts
-    amounts = ((row.place, row.cell(title)) for title in titles for row in rows)
+    amounts = ((row.place, row.cell(title)) for row in rows for title in titles)
     date_of = mapping.column["date"]
     try:
         found = Amounts(amounts, wanted.currency.upper(), wanted.scale, given.decimal)

@@ -148,9 +148,10 @@ def files(
 ) -> None:
     """Take the statements in FILES, oldest first, and show what is open; without FILES only that.
 
-    Reads camt.053, MT940, BAI2, and settlement files of payment providers. Each line is taken once, however files
-    overlap, in another format or language too; a file that does not add up, whose balances say that one lacks before
-    it, or that may only repeat another one, is refused whole. `--forget` takes back a wrong one.
+    Reads camt.053, MT940, BAI2, Adyen's settlement details, Stripe's itemized payout reconciliation and PayPal's
+    activity. Each line is taken once, however files overlap, in another format or language too; a file that does not
+    add up or may only repeat another one, and a statement whose balances say that one lacks before it, is refused
+    whole. `--forget` takes back a wrong one.
 
     References decide: a line's own, or one within its text that has a digit and 5 characters or more, is the reference
     or the id of one of our transfers. An amount alone only suggests (`perhaps`), as does one that several open entries

@@ -38,6 +38,8 @@ from postingengine import Client, Fault, Flag, Side, Transfer
 
 COLUMNS: Final = ("state", "date", "amount", "difference", "item", "reference", "text", "perhaps")
 NUMBERS: Final = ("amount", "difference")
+BATCH_DIGITS_MAX, SKIPPED_MAX = 5, 10
+"""Longer numbers of batches, and those further apart, count nothing."""
 
 
 class Matched(NamedTuple):
@@ -124,8 +126,17 @@ def print_matched(found: Matched, batches: Iterable[str], items: Sequence[Item])
         say(f"batch {batch}: {sums}, {found.amount(parts['fee'])} fees{other}: {total}")
     if items:
         print_table(COLUMNS, [_row(found, one) for one in items], numbers=NUMBERS)
-    if differs := before_first(found):
-        click.echo(differs, err=True)
+    for told in filter(None, (before_first(found), skipped_batches(found.lines))):
+        click.echo(told, err=True)
+
+
+def skipped_batches(lines: Iterable[Stored]) -> str:
+    """Say which batches lack between those that were taken, where a provider counts them one by one."""
+    batches = {one.batch for one in lines if one.kind == Kind.PAYOUT}
+    numbers = sorted(int(one) for one in batches if one.isdecimal() and len(one) <= BATCH_DIGITS_MAX)
+    steps = [range(before + 1, after) for before, after in pairwise(numbers)]
+    lacking = [str(one) for step in steps if len(step) <= SKIPPED_MAX for one in step]
+    return f"no file had the batch {', '.join(lacking[-SKIPPED_MAX:])}: take its report" if lacking else ""
 
 
 def item_json(found: Matched, item: Item) -> dict[str, object]:

@@ -43,6 +43,7 @@ def read(text: str, decimal: str | None = None, told: str = "") -> Payroll:
         ("account,amount（ＥＵＲ）,currency\nname:a,１２．５０,ＥＵＲ\nname:b,７,\n", [1250, 700]),
         ("account,amount,reference\nname:a,100,9\nname:b,200,10\n", [10000, 20000]),
         ("account,amount,reference\nname:a,100,101\nname:b,200,102\n", [10000, 20000]),
+        ("account,amount\nname:a,100.55\nname:b,23", [10055, 2300]),
         ("compte;montant\nname:a;5\nname:b;6\nTotal général :;11\n", [500, 600]),
         ("account,amount,tax\nname:a,900,120.50\nname:b,950.25,130.10\n", [90000, 95025]),
         ('account,amount,description\nname:a,"1,234.50","two\nlines, it seems"\nname:b,1.00,\n', None),
@@ -90,6 +91,10 @@ def test_somebody_who_is_called_total_is_paid() -> None:
         ("account,amount,Currency Code\nname:a,5,US Dollar\n", "line 2 is in US Dollar, and the accounts in EUR"),
         ("account,amount,Měna\nname:a,5,EUR\nname:b,5,CZK\n", "line 3 is in CZK, and the accounts in EUR"),
         pytest.param(f"account,amount\nname:a,1{' ' * 100_000}x\n", "is not an amount", id="blanks"),
+        ("Account,Amount,Net pay (EUR)\nname:a,30,21\n", "it has the columns Amount and Net pay"),
+        ("account,amount,status\nname:a,5,ok\nname:b,6,On hold\n", "line 3 has 'On hold' under 'status'"),
+        ("account,amount,S/H\nname:a,5,H\nname:b,6,S\n", "line 3 has 'S' under 's/h'"),
+        ("account,amount\nname:a,100.00\nname:b,23", "it ends within line 3"),
         ("account,amount\nname:a,5\nname:b,-5\n", "line 3: the amount -5 is not above zero"),
         ("account,amount\nname:a,5\nname:b,0.00\n", "line 3: the amount 0.00 is not above zero"),
         ("account,amount\nname:a,5\nname:b,5.0015\n", "line 3, amount: .*2 decimal places"),
@@ -122,6 +127,15 @@ def test_a_line_may_stand_twice_if_somebody_says_so() -> None:
     text = "account,amount,reference\nname:a,5,S\nname:a,5,S\n"
     assert read_payroll(text, EURO, parse_id, repeated=True).amounts == [500, 500]
     assert read("account,amount,reference\nname:a,5,S\nname:a,5,T\nname:a,6,S\n").amounts == [500, 500, 600]
+
+
+def test_a_long_list_is_kept_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("matching.lines.PIECE_LINES", 2)
+    text = "account,amount\n" + "".join(f"name:{one},{one}\n" for one in range(1, 7))
+    found = read(f"{text}Total,21\n")
+    assert [found.told(place)["account"] for place in (5, 0, 3, 1)] == ["name:6", "name:1", "name:4", "name:2"]
+    with pytest.raises(Refused, match="line 8 as line 3"):
+        read(f"{text}name:2,2\n")
 
 
 def test_a_heading_is_skipped_and_columns_that_are_not_read_are_named() -> None:

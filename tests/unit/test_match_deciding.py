@@ -368,6 +368,10 @@ def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
             assert after.lines[line.lines[0]] in (M, G, DIFFERS), name
 
 
+def test_lines_that_cancel_each_other_are_no_part_of_an_entry_that_another_line_is() -> None:
+    assert states(lines((2, -97, ""), (2, 700, ""), (2, -700, "")), entry(2, -97))[0] == [MAYBE, HERE, HERE]
+
+
 def test_what_the_opening_balance_has_is_no_line() -> None:
     told = Statement("S", "", -450, -900, [Line(date(2027, 1, 30), -450, (), "fee")], date(2027, 1, 28))
     assert states(new_lines(BANK, [told], [], EURO), entry(1, -450))[0] == [State.EARLIER, HERE]

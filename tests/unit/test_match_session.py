@@ -13,7 +13,7 @@ from grpc import StatusCode
 
 from cli.matching import session as match_session
 from cli.matching.following import Reporter, follow
-from cli.matching.session import Chosen, Session, balances_of, before_first
+from cli.matching.session import Chosen, Session, balances_of, before_first, skipped_batches
 from cli.server import Server
 from cli.values import id_text
 from engine.exit_codes import EngineStopped
@@ -941,6 +941,12 @@ def test_balances_and_pending_rows_of_a_bank_s_csv_are_no_payments(
     assert not take_rows(session, tmp_path, "\n".join([*rows, "2027-01-01,9.00,Anfangssaldo,", "Kontostand:,13.00,,"]))
     assert [one.amount for one in session.lines] == [100, 300]
     assert "left out: 1 row marked 'umsatz vorgemerkt', 1 row marked 'anfangssaldo'" in capsys.readouterr().err
+
+
+def test_a_batch_that_the_numbers_skip_is_named(session: Session, tmp_path: Path) -> None:
+    for number in (7, 9, 500):
+        assert session.take_all([saved(tmp_path, "a.csv", ADYEN.replace(",7,2027", f",{number},2027"))]) == {}
+    assert skipped_batches(session.lines) == "no file had the batch 8: take its report"
 
 
 def test_another_invoice_is_no_part(session: Session, client: ListedClient, tmp_path: Path) -> None:
