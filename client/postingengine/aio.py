@@ -22,7 +22,7 @@ from postingengine.accounts import (
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.certificates import Pem, Shown, chosen
 from postingengine.events import Event, EventBatch
-from postingengine.faults import Fault, NotFound, Told, each
+from postingengine.faults import Fault, NotFound, Told, each, invalid, wrong_type
 from postingengine.finding import AccountSearch, Search, TransferPage, accounts_request, transfers_request
 from postingengine.following import Begin, Following, Wanted
 from postingengine.history import TransferHistory, history_of
@@ -85,6 +85,19 @@ TIMEOUT_S_MAX: Final = 1e6
 """For who gives infinity, which locks and timers do not take."""
 
 
+def limit_of(timeout_s: float) -> float:
+    """Return how long a call may take. Raises `InvalidItem` for what is no number: a timer set by NaN would upset
+    those of all other calls."""
+    try:
+        if timeout_s <= TIMEOUT_S_MAX:
+            return timeout_s
+        if timeout_s > TIMEOUT_S_MAX:
+            return TIMEOUT_S_MAX
+    except TypeError:
+        raise wrong_type(f"timeout_s is {timeout_s!r}; it must be a number of seconds", "timeout_s") from None
+    raise invalid(f"timeout_s is {timeout_s!r}; it must be a number of seconds", "timeout_s")
+
+
 class AsyncClient(Posting):
     """Posts transfers and reads what became of them; belongs to the event loop that first uses it.
 
@@ -114,7 +127,7 @@ class AsyncClient(Posting):
         within a sampled span belongs to its trace.
         """
         self._traces = None if tracer is None else Traces(tracer)
-        self._addresses, self._timeout_s = addresses_of(addresses), timeout_s
+        self._addresses, self._timeout_s = addresses_of(addresses), limit_of(timeout_s)
         self._shown = chosen(credentials, ca, cert, key)
         self._calls_max, self._queue_max = calls_in_flight_max, queue_transfers_max
         self._running: _Running | None = None
@@ -520,7 +533,7 @@ class AsyncClient(Posting):
             running.coalescer.saw(settling.log_indexes.items())
 
     def _deadline_s(self, timeout_s: float | None) -> float:
-        return self._run().loop.time() + min(self._timeout_s if timeout_s is None else timeout_s, TIMEOUT_S_MAX)
+        return self._run().loop.time() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
 
     def _run(self) -> "_Running":
         running = self._running

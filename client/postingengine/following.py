@@ -1,6 +1,7 @@
 """Following the engine: events as they happen, from one server after another, without a gap."""
 
 import asyncio
+import itertools
 import logging
 import math
 from collections.abc import AsyncGenerator, Iterable, Mapping
@@ -21,7 +22,7 @@ from postingengine.sending.endpoints import Endpoint, Endpoints
 from postingengine.sending.retry import pause_s
 from postingengine.sending.stream import NotAnswered
 from postingengine.statements import Basis
-from postingengine.subscriptions import TAKEN, Subscription
+from postingengine.subscriptions import TAKEN, UNTOLD, Subscription
 from postingengine.transfers import Time, time_ns
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
 
@@ -103,9 +104,9 @@ class Following:
                         await self._add_balances(part, wanted)
                         yield part
             return
-        while True:
+        for turn in itertools.count():
             try:
-                async with aclosing(self._kept_batches(name, begin, wanted)) as batches:
+                async with aclosing(self._kept_batches(name, begin, wanted, was_answered=turn > 0)) as batches:
                     async for batch in batches:
                         yield batch
             except Fault as fault:
@@ -113,14 +114,23 @@ class Following:
                     raise
                 # This process stood still, or was cut off, for so long that another one took over: it is the next.
 
-    async def _kept_batches(self, name: str, begin: Begin, wanted: Wanted) -> AsyncGenerator[EventBatch, None]:
+    async def _kept_batches(
+        self, name: str, begin: Begin, wanted: Wanted, *, was_answered: bool
+    ) -> AsyncGenerator[EventBatch, None]:
         """Yield batches under a name, once no other instance has it; raises `Fault` (`TAKEN`) where one took over."""
-        wait_s = wanted.get("wait_s", math.inf)
-        async with Subscription(self._endpoints, name, cast(list[int], wanted.get("ledgers", [])), wait_s) as kept:
+        wait_s, ledgers = wanted.get("wait_s", math.inf), cast(list[int], wanted.get("ledgers", []))
+        async with Subscription(
+            self._endpoints,
+            name,
+            ledgers,
+            wait_s,
+            is_closed=lambda: self._coalescer.is_closed,
+            was_answered=was_answered,
+        ) as kept:
             self._kept.add(kept)
             try:
                 request = request_of(await self._behind(kept.places, begin, wanted) if kept.places else begin, wanted)
-                async with aclosing(self._batches(request, wait_s)) as batches:
+                async with aclosing(self._batches(request, wait_s, was_answered=True)) as batches:
                     async for batch in batches:
                         await kept.begin(batch.places)
                         for part in _parts(batch, wanted):
@@ -138,17 +148,17 @@ class Following:
         the others have reached. What came since would be missed."""
         request = request_of(None, wanted)
         _add_places(request, {group: place for group, place in kept.items() if group in (request.groups or kept)})
-        places = await self._first_places(request)
+        places = await self._first_places(request, wanted)
         lacking = {group for group, place in places.items() if group not in kept and any(place)}  # else it was added
         if lacking:
             since = max(place.time for place in kept.values()) if begin is None else begin
-            begun = await self._first_places(request_of(since, wanted))
+            begun = await self._first_places(request_of(since, wanted), wanted)
             places = {**places, **{group: begun[group] for group in lacking & begun.keys()}}
         return cursor_of({**places, **kept})
 
-    async def _first_places(self, request: SubscribeRequest) -> Mapping[int, Place]:
+    async def _first_places(self, request: SubscribeRequest, wanted: Wanted) -> Mapping[int, Place]:
         """Return where events would begin."""
-        async with aclosing(self._batches(request)) as batches:
+        async with aclosing(self._batches(request, wanted.get("wait_s", math.inf), was_answered=True)) as batches:
             return (await anext(batches)).places
 
     async def _add_balances(self, batch: EventBatch, wanted: Wanted) -> None:
@@ -192,9 +202,12 @@ class Following:
                     raise
                 await asyncio.sleep(pause)
 
-    async def _batches(self, request: SubscribeRequest, wait_s: float = math.inf) -> AsyncGenerator[EventBatch, None]:
+    async def _batches(
+        self, request: SubscribeRequest, wait_s: float, *, was_answered: bool = False
+    ) -> AsyncGenerator[EventBatch, None]:
+        """`was_answered`: whether a server is known to be there, so that its absence is waited out from the first."""
         places: Mapping[int, Place] = {}
-        failures, until_s = 0, self._now_s() + self._timeout_s
+        failures, until_s = 0, self._now_s() + max(self._timeout_s, wait_s if was_answered else 0.0)
         heard_s, has_warned, silences = self._now_s(), False, _Silences()
         while True:
             endpoint = self._endpoints.current
@@ -225,7 +238,7 @@ class Following:
                 raise fault_of(told, outcome_unknown=False, attempts=failures)
             if not has_warned and self._now_s() - heard_s >= UNTOLD_S:
                 has_warned = True
-                LOG.warning("no events are told, and this asks on: %s", told.message)
+                LOG.warning(UNTOLD, told.message)
             if places:
                 request.ClearField("from_time")
                 del request.groups[:], request.begin[:]

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -11,8 +11,9 @@ import grpc
 
 from postingengine import wire
 from postingengine.events import Event, EventBatch, Place, places_of
-from postingengine.faults import Fault
+from postingengine.faults import Fault, Unavailable
 from postingengine.ids import new_id_bytes
+from postingengine.sending.coalescer import CLOSED
 from postingengine.sending.endpoints import Endpoints
 from postingengine.sending.retry import Attempts
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscriptionAction
@@ -26,6 +27,8 @@ CALL_S: Final = 8.0
 WAIT_S: Final = 1.0
 """Between two attempts to take what another instance has."""
 TAKEN: Final = "SUBSCRIPTION_TAKEN"
+UNTOLD: Final = "no events are told, and this asks on: %s"
+_STANDS_BY: Final = "another instance follows under %s: this one waits until that ends"
 _TAKE: Final = SubscriptionAction.SUBSCRIPTION_ACTION_TAKE
 _KEEP: Final = SubscriptionAction.SUBSCRIPTION_ACTION_KEEP
 _LEAVE: Final = SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE
@@ -34,8 +37,19 @@ _LEAVE: Final = SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE
 class Subscription:
     """One instance of a named subscription: waits until it has it, then keeps its place while it is followed."""
 
-    def __init__(self, endpoints: Endpoints, name: str, ledgers: Iterable[int] = (), wait_s: float = math.inf) -> None:
-        """Nothing is asked before `__aenter__`, which waits for another instance for `wait_s`."""
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        name: str,
+        ledgers: Iterable[int] = (),
+        wait_s: float = math.inf,
+        *,
+        is_closed: Callable[[], bool] = lambda: False,
+        was_answered: bool = False,
+    ) -> None:
+        """Nothing is asked before `__aenter__`, which waits for another instance for `wait_s`; as long for a server,
+        once one has answered, but not once the client `is_closed`."""
+        self._is_closed, self._was_answered = is_closed, was_answered
         self._endpoints, self._name, self._ledgers, self._wait_s = endpoints, name, tuple(ledgers), wait_s
         self._instance = new_id_bytes()
         self._done: Event | EventBatch | None = None
@@ -45,21 +59,9 @@ class Subscription:
 
     async def __aenter__(self) -> "Subscription":
         """Return once no other instance has it; raises `Fault` where it cannot be had."""
-        has_waited, now_s = False, asyncio.get_running_loop().time
-        until_s = now_s() + self._wait_s
-        while True:
-            try:
-                self.places = await self._ask(_TAKE, {})
-            except Fault as fault:
-                if fault.reason != TAKEN or now_s() >= until_s:
-                    raise
-                if not has_waited:
-                    has_waited = True
-                    LOG.warning("another instance follows under %s: this one waits until that ends", self._name)
-                await asyncio.sleep(WAIT_S)
-                continue
-            self._keeping = asyncio.create_task(self._keep_on())
-            return self
+        self.places = await self._insist(_TAKE, {})
+        self._keeping = asyncio.create_task(self._keep_on())
+        return self
 
     async def __aexit__(self, *_: object) -> None:
         """Keep the last place, and let the next instance have it."""
@@ -78,7 +80,7 @@ class Subscription:
     async def begin(self, places: Mapping[int, Place]) -> None:
         """Keep where a new subscription begins, before anything is worked on; raises `Fault`."""
         if not places.keys() <= self.places.keys():
-            self.places = {**self.places, **await self._ask(_KEEP, places)}
+            self.places = {**self.places, **await self._insist(_KEEP, places)}
 
     def require_held(self) -> None:
         """Raise `Fault` if another instance has taken over."""
@@ -114,6 +116,29 @@ class Subscription:
             return {}
         places = places_of(done.cursor)
         return {group: place for group, place in places.items() if self.places.get(group) != place}
+
+    async def _insist(self, action: SubscriptionAction, places: Mapping[int, Place]) -> dict[int, Place]:
+        """Ask until it is granted, and say once what that waits for; raises `Fault` where the wait ends."""
+        now_s, said = asyncio.get_running_loop().time, set[bool]()
+        until_s = now_s() + self._wait_s
+        while True:
+            try:
+                kept = await self._ask(action, places)
+            except Fault as fault:
+                is_taken = fault.reason == TAKEN
+                self._was_answered |= is_taken
+                may_pass = action == _TAKE if is_taken else self._was_answered and fault.told.is_transient
+                if not may_pass or now_s() >= until_s:
+                    raise
+                if is_taken not in said:
+                    said.add(is_taken)
+                    LOG.warning(*((_STANDS_BY, self._name) if is_taken else (UNTOLD, fault.told.message)))
+            else:
+                self._was_answered = True
+                return kept
+            await asyncio.sleep(WAIT_S)
+            if self._is_closed():
+                raise Unavailable(CLOSED, outcome_unknown=False)
 
     async def _ask(self, action: SubscriptionAction, places: Mapping[int, Place]) -> dict[int, Place]:
         request = KeepPlaceRequest(

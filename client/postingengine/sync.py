@@ -14,12 +14,12 @@ from concurrent.futures import CancelledError, Future
 from contextlib import closing, suppress
 from contextvars import copy_context
 from functools import partial, wraps
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Unpack, cast
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Unpack
 
 import grpc
 
 from postingengine.accounts import Ledgers, by_name, measured, no_ledger
-from postingengine.aio import TIMEOUT_S, TIMEOUT_S_MAX, AsyncClient
+from postingengine.aio import TIMEOUT_S, AsyncClient, limit_of
 from postingengine.amounts import Amount, LedgerName
 from postingengine.certificates import Pem, Shown, chosen
 from postingengine.events import Event, EventBatch
@@ -73,7 +73,8 @@ def by_loop(
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
-        return self._call(method(self._client, *args, **kwargs), cast("float | None", kwargs.get("timeout_s")))
+        limit_s = self._limit_s(kwargs)
+        return self._call(method(self._client, *args, **kwargs), limit_s)
 
     return call
 
@@ -85,8 +86,8 @@ def one_by_one(
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Generator[Value, None, None]:
-        coming, timeout_s = method(self._client, *args, **kwargs), cast("float | None", kwargs.get("timeout_s"))
-        while (one := self._call(_next(coming), timeout_s)) is not None:
+        limit_s, coming = self._limit_s(kwargs), method(self._client, *args, **kwargs)
+        while (one := self._call(_next(coming), limit_s)) is not None:
             yield one
 
     return call
@@ -157,7 +158,7 @@ class Client:
             queue_transfers_max=queue_transfers_max - one,
             tracer=tracer,
         )
-        self._timeout_s, self._traces = timeout_s, None if tracer is None else Traces(tracer)
+        self._timeout_s, self._traces = limit_of(timeout_s), None if tracer is None else Traces(tracer)
         self._ledgers: Ledgers = {}
         self._is_closed = False
         self._begin()
@@ -349,7 +350,7 @@ class Client:
         return found
 
     def _until_s(self, timeout_s: float | None) -> float:
-        return time.monotonic() + min(self._timeout_s if timeout_s is None else timeout_s, TIMEOUT_S_MAX)
+        return time.monotonic() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
 
     def _answers(self, records: Sequence[bytes], until_s: float) -> list[Result]:
         """Submit records, one chain, and wait: the loop's sweep answers at the latest at the deadline."""
@@ -414,18 +415,22 @@ class Client:
         except Exception as error:
             one.fail(error)
 
-    def _call(self, coroutine: Coroutine[Any, Any, Value], timeout_s: float | None) -> Value:
+    def _limit_s(self, arguments: dict[str, Any]) -> float:
+        timeout_s = arguments.get("timeout_s")
+        return self._timeout_s if timeout_s is None else limit_of(timeout_s)
+
+    def _call(self, coroutine: Coroutine[Any, Any, Value], limit_s: float) -> Value:
         """Run a coroutine on the loop's thread and wait for it; it keeps its own deadline."""
         if self._is_closed:
             coroutine.close()
             raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
         if seen := self._direct.log_indexes:  # a read of one's own writes must include these too
             self._loop.call_soon_threadsafe(self._client.saw, dict(seen))
-        return self._run(coroutine, self._timeout_s if timeout_s is None else timeout_s)
+        return self._run(coroutine, limit_s)
 
     def _run(self, coroutine: Coroutine[Any, Any, Value], limit_s: float) -> Value:
         try:
-            return self._begun(coroutine).result(min(limit_s, TIMEOUT_S_MAX) + STOP_S_MAX)
+            return self._begun(coroutine).result(limit_s + STOP_S_MAX)
         except TimeoutError:
             raise DeadlineExceeded(_STUCK, outcome_unknown=True) from None
         except CancelledError:

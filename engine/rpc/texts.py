@@ -200,7 +200,11 @@ class GroupTexts:
         try:
             await self._client_of(group).call(KEEP_TEXTS, request, deadline_s)
         except CallFailed as failed:  # of the rows that refer to them nothing was logged
-            raise CallFailed(failed.fault._replace(logged=Logged.NO)) from failed
+            fault = failed.fault._replace(logged=Logged.NO)
+            if fault.reason == Reason.FATE_UNKNOWN:
+                words = f"group {group} did not answer within the deadline; try again shortly"
+                fault = fault._replace(reason=Reason.GROUP_UNREACHABLE, message=words)
+            raise CallFailed(fault) from failed
         known = self._known.setdefault(group, OrderedDict())
         known.update(dict.fromkeys(texts))
         while len(known) > KNOWN_MAX:

@@ -380,3 +380,19 @@ async def test_what_a_caller_made_too_large_for_a_proxy_is_sent_once_and_told_so
         with pytest.raises(ClientFault, match="send smaller batches, or raise its limit; the outcome is unknown"):
             await getattr(client, method)([Transfer(A, B, 5, ledger=1) for _ in range(4)])
     assert fake.attempts == [1]
+
+
+@pytest.mark.parametrize("timeout_s", [float("nan"), "5"])
+async def test_a_time_that_is_no_number_is_refused_before_anything_is_sent(timeout_s: Any) -> None:
+    fake = FakePosting()
+    async with serving(fake) as address, AsyncClient(address) as client:
+        with Client(address) as blocking:
+            for call in (
+                lambda: client.post(A, B, 5, ledger=1, timeout_s=timeout_s),
+                lambda: asyncio.to_thread(blocking.post, A, B, 5, ledger=1, timeout_s=timeout_s),
+                lambda: asyncio.to_thread(blocking.ledgers, timeout_s=timeout_s),
+                lambda: asyncio.to_thread(Client, address, timeout_s=timeout_s),
+            ):
+                with pytest.raises(InvalidItem, match="it must be a number of seconds"):
+                    await asyncio.wait_for(call(), 20)
+    assert (fake.batches, fake.ledger_calls) == ([], 0)

@@ -3,7 +3,7 @@
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -27,16 +27,18 @@ from engine.service.replica import Replica
 from engine.storage.folder import open_folder
 from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.verify.verify import verify
-from postingengine import AsyncClient, Client, EventKind, Fault, subscriptions
+from postingengine import AsyncClient, Client, EventKind, Fault, following, subscriptions
 from postingengine.events import Place as EventPlace
 from postingengine.events import cursor_of
+from postingengine.faults import Told
+from postingengine.sending.stream import NotAnswered
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,
     ListOpenRequest,
     SubscriptionPlace,
 )
-from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse
+from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscribeResponse
 from router.following import KeptPlaces, kept_place
 from tests.running_cluster import Running, running, two_groups
 from tests.running_node import identity
@@ -460,3 +462,62 @@ async def test_a_blocking_client_leaves_the_subscription_to_the_next(cluster: Ru
 
     first, second = await asyncio.to_thread(follow, 3), await asyncio.to_thread(follow, 4)
     assert sorted([*first[:2], *second]) == sorted(sent)
+
+
+class Outages:
+    """A server that answers question after question by a script, and grants all behind it. `away` lasts a minute."""
+
+    def __init__(self, script: str, kept: list[GroupPosition]) -> None:
+        self.script, self.kept, self.back_s = script.split(), kept, 0.0
+        self.current, self.is_closed = self, False
+
+    def __len__(self) -> int:
+        return 1
+
+    def leave(self, _: object) -> None:
+        pass
+
+    async def call(self, *_: object) -> bytes:
+        now_s = asyncio.get_running_loop().time()
+        step = self.script.pop(0) if self.script and now_s >= self.back_s else "granted"
+        self.back_s, self.is_closed = now_s + 60 if step == "away" else self.back_s, self.is_closed or step == "closed"
+        if now_s < self.back_s:
+            raise NotAnswered(Told(grpc.StatusCode.UNAVAILABLE, "group 0 has no leader"))
+        if step in ("taken", "closed"):
+            raise NotAnswered(Told(grpc.StatusCode.FAILED_PRECONDITION, "taken", subscriptions.TAKEN))
+        return KeepPlaceResponse(places=self.kept).SerializeToString()
+
+    async def answers(self, _: object) -> AsyncIterator[tuple[SubscribeResponse, bytes]]:
+        await self.call()
+        yield SubscribeResponse(next=[GroupPosition(position=7, time=70)]), b""
+
+
+@pytest.mark.parametrize(
+    ("script", "is_new", "wanted", "ends"),
+    [
+        ("taken away", False, {}, ""),
+        ("taken away", False, {"wait_s": 100}, ""),
+        ("taken granted away", False, {}, ""),
+        ("taken granted granted away", False, {}, ""),
+        ("granted granted away", True, {}, ""),
+        ("granted granted taken away", True, {}, ""),
+        ("away", False, {}, "has no leader"),
+        ("taken away", False, {"wait_s": 30}, "has no leader"),
+        ("taken closed", False, {}, "the client is closed"),
+    ],
+)
+def test_whoever_was_answered_once_waits_for_a_server_that_is_away_at_each_step_of_a_subscription(
+    script: str, is_new: bool, wanted: Any, ends: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(subscriptions, "KEPT_S", 3600.0)
+    monkeypatch.setattr(following, "_answers", Outages.answers)
+    server: Any = Outages(script, [] if is_new else [GroupPosition(position=7, time=70)])
+
+    async def first() -> str:
+        told = following.Following(server, server, server, 10.0).batches(None, {"subscription": "books", **wanted})
+        async with aclosing(told):
+            return (await anext(told)).cursor
+
+    with pytest.raises(Fault, match=ends) if ends else nullcontext():
+        assert virtually(first()) == "0:7:70"
+    assert not server.script

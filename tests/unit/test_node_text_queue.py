@@ -1,5 +1,7 @@
 """Texts go into the log ahead of the rows that refer to them, once, and with them or not at all."""
 
+from unittest.mock import AsyncMock, Mock
+
 import numpy as np
 import pytest
 
@@ -8,8 +10,8 @@ from engine.core.log_record import RecordKind
 from engine.core.records import Words
 from engine.core.texts import decode_texts, reference_value
 from engine.replication.interface import NotProposed
-from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.rpc.texts import Texts
+from engine.rpc.faults import CallFailed, Logged, Reason, fate_unknown, unavailable
+from engine.rpc.texts import GroupTexts, Texts
 from engine.service.writing import text_queue
 from engine.service.writing.submission import Answer, Caller
 from postingengine.texts import reference_of
@@ -124,3 +126,10 @@ async def test_texts_of_rows_that_nobody_waits_for_any_more_leave_room_for_other
     await bench.settle()
     assert bench.logged() == [{"a", "b", "c", "d"}]  # and then the others, in their turn
     assert not bench.tasks[2].done()
+
+
+async def test_where_the_fate_of_texts_is_unknown_that_of_their_rows_is_not() -> None:
+    silent = Mock(call=AsyncMock(side_effect=CallFailed(fate_unknown("no answer"))))
+    with pytest.raises(CallFailed) as failed:
+        await GroupTexts("cluster", lambda _: silent).keep(1, texts("a"), 0.0)
+    assert (failed.value.fault.reason, failed.value.fault.logged) == (Reason.GROUP_UNREACHABLE, Logged.NO)

@@ -1,6 +1,7 @@
 // Posts transfers and reads balances. Outcomes are values, refusals too; only faults are thrown.
 
 import { readFileSync } from "node:fs";
+import { inspect } from "node:util";
 
 import { ChannelCredentials, credentials, status } from "@grpc/grpc-js";
 
@@ -33,6 +34,7 @@ import { bytesOf, idOf, newId } from "./ids.js";
 import { type EntriesPage, type Entry, entryOf, type Period, statementMessage } from "./statements.js";
 import { type Followed, type Follower, following, type Result, resultOf, type Transfer, transferMessage } from "./transfers.js";
 
+const ITEMS_MAX = 8190;
 const NO_ANSWER = { code: status.UNKNOWN, message: "the server left it out of its answer", details: [] };
 const LEFT_OUT: Answer = { outcome: 0, fault: null, replayed: false };
 /** Protobuf lets an older engine pass over what it does not know. */
@@ -87,7 +89,11 @@ export class PostingClient {
 
   /** `address`: host:port. */
   constructor(address: string, options: Options = {}) {
-    this.#connection = new Connection(address, shownOf(options), options.timeoutMs ?? 10_000);
+    const timeoutMs = options.timeoutMs ?? 10_000;
+    if (typeof timeoutMs !== "number" || Number.isNaN(timeoutMs)) {
+      throw new TypeError(`timeoutMs is ${inspect(timeoutMs)}; it must be a number of milliseconds`);
+    }
+    this.#connection = new Connection(address, shownOf(options), timeoutMs);
   }
 
   close(): void {
@@ -121,7 +127,7 @@ export class PostingClient {
 
   /** Posts up to 8190 transfers in one call: one `Result` or `Fault` for each, in order. */
   async postAll(transfers: readonly Transfer[]): Promise<(Result | Fault)[]> {
-    const whole = transfers.map((transfer) => ({ ...transfer, id: transfer.id ?? newId() }));
+    const whole = few(transfers).map((transfer) => ({ ...transfer, id: transfer.id ?? newId() }));
     const request = { transfers: whole.map(transferMessage) };
     const holds = whole.map(({ kind }) => kind === "RESERVE");
     return this.#settle("PostTransfers", request, whole.map(({ id }) => id), { holds });
@@ -134,7 +140,7 @@ export class PostingClient {
 
   /** Creates up to 8190 accounts: one `Result` or `Fault` for each, in order. */
   async createAccounts(accounts: readonly Account[]): Promise<(Result | Fault)[]> {
-    const request = { accounts: accounts.map(accountMessage) };
+    const request = { accounts: few(accounts).map(accountMessage) };
     return this.#settle("CreateAccounts", request, accounts.map(({ id }) => id), { limited: accounts.map(namesLimits) });
   }
 
@@ -173,7 +179,7 @@ export class PostingClient {
 
   /** Reads what accounts hold, in the order of the ids; undefined where there is no such account. */
   async balances(ids: readonly string[]): Promise<(Balance | undefined)[]> {
-    const request = { ids: ids.map((id) => bytesOf(id, "id")) };
+    const request = { ids: few(ids).map((id) => bytesOf(id, "id")) };
     return this.#connection.ask("GetAccounts", request, [], (response: { accounts: AccountAnswer[] }) => {
       const faults = response.accounts.filter((one) => one.answer !== "state").map((one) => toldBy(one.fault));
       const serious = faults.find((told) => told.code !== status.NOT_FOUND);
@@ -269,6 +275,16 @@ export class PostingClient {
       return ids.map((id, at) => told[at] ?? new Fault(error.told, error.outcomeUnknown || doubted.has(at), [id]));
     }
   }
+}
+
+/** Returns the items of a call; throws the engine's own `Fault` for more than it takes, before any is sent. */
+function few<Item>(items: readonly Item[]): readonly Item[] {
+  if (items.length > ITEMS_MAX) {
+    const message = `${items.length} items in one call are more than ${ITEMS_MAX}; send several calls`;
+    const told = toldBy({ code: status.INVALID_ARGUMENT, message, details: [] });
+    throw new Fault({ ...told, reason: "BATCH_TOO_LARGE", mayBeLogged: false, isTransient: false }, false, []);
+  }
+  return items;
 }
 
 /** Returns the result of a call for one item; throws its fault. */

@@ -28,9 +28,9 @@ export async function* follow(connection: Connection, following: Following): Eve
     }
     return; // never: events have no end
   }
-  for (;;) {
+  for (let wasAnswered = false; ; wasAnswered = true) {
     try {
-      yield* keptEvents(connection, following, request);
+      yield* keptEvents(connection, following, request, wasAnswered);
     } catch (error) {
       if (!(error instanceof Fault) || error.reason !== TAKEN || waitMs !== undefined) {
         throw error;
@@ -40,13 +40,13 @@ export async function* follow(connection: Connection, following: Following): Eve
 }
 
 /** Yields events under a name, once no other instance has it; throws a `Fault` (`TAKEN`) where one took over. */
-async function* keptEvents(connection: Connection, following: Following, request: object): Events {
+async function* keptEvents(connection: Connection, following: Following, request: object, wasAnswered: boolean): Events {
   const { subscription, ledgers, waitMs } = following;
-  const kept = new Subscription(connection, subscription!, ledgers ?? []);
+  const kept = new Subscription(connection, subscription!, ledgers ?? [], waitMs, wasAnswered);
   try {
-    await kept.take(waitMs);
+    await kept.take();
     const goesOn = kept.places.size > 0 ? await behind(connection, kept.places, following, request) : request;
-    for await (const batch of batchesOf(connection, goesOn, waitMs)) {
+    for await (const batch of batchesOf(connection, goesOn, waitMs, true)) {
       await kept.begin(batch.places);
       for await (const event of eventsIn(batch, connection, following)) {
         kept.requireHeld();
@@ -74,31 +74,34 @@ function eventsIn({ answer, before }: Batch, connection: Connection, following: 
 async function behind(connection: Connection, kept: Places, following: Following, request: object): Promise<object> {
   const { from, ...others } = following;
   const now = followingMessage(others);
-  const places = new Map(await firstPlaces(connection, { ...goingOn(now, kept), groups: [] }));
+  const places = new Map(await firstPlaces(connection, { ...goingOn(now, kept), groups: [] }, following.waitMs));
   const wasAdded = ([position, time]: readonly string[]): boolean => position === "0" && time === "0";
   const lacking = [...places].filter(([group, place]) => !kept.has(group) && !wasAdded(place));
   if (lacking.length > 0) {
     const reached = new Date(Math.max(...[...kept.values()].map(([, time]) => Number(BigInt(time) / 1_000_000n))));
-    const begun = await firstPlaces(connection, from === undefined ? followingMessage({ ...others, from: reached }) : request);
+    const since = from === undefined ? followingMessage({ ...others, from: reached }) : request;
+    const begun = await firstPlaces(connection, since, following.waitMs);
     lacking.forEach(([group, place]) => places.set(group, begun.get(group) ?? place));
   }
   return goingOn(now, new Map([...places, ...kept]));
 }
 
 /** Returns where events would begin. */
-async function firstPlaces(connection: Connection, request: object): Promise<Places> {
-  for await (const { places } of batchesOf(connection, request)) {
+async function firstPlaces(connection: Connection, request: object, waitMs?: number): Promise<Places> {
+  for await (const { places } of batchesOf(connection, request, waitMs, true)) {
     return places;
   }
   throw new Error("events have no end");
 }
 
+/** `wasAnswered`: whether a server is known to be there, so that its absence is waited out from the first. */
 async function* batchesOf(
   connection: Connection,
   request: object,
   waitMs = Infinity,
+  wasAnswered = false,
 ): AsyncGenerator<Batch, never, undefined> {
-  let untilMs = performance.now() + connection.timeoutMs;
+  let untilMs = performance.now() + Math.max(connection.timeoutMs, wasAnswered ? waitMs : 0);
   let places: Places = new Map();
   for (let failures = 0; ; failures++) {
     try {

@@ -27,14 +27,18 @@ export class Subscription {
   readonly #ledgers: readonly number[];
   readonly #instance = bytesOf(newId(), "instance");
   readonly #letClose: () => void;
+  readonly #waitMs: number;
+  #wasAnswered: boolean;
   #workedOn = "";
   #keeping: Promise<void> | undefined;
   #timer: NodeJS.Timeout | undefined;
   #isOver = false;
   #lost: unknown;
 
-  /** Whoever makes one calls `end`. */
-  constructor(connection: Connection, name: string, ledgers: readonly number[]) {
+  /** Whoever makes one calls `end`. `waitMs`: for another instance; as long for a server, once one has answered. */
+  constructor(connection: Connection, name: string, ledgers: readonly number[], waitMs = Infinity, wasAnswered = false) {
+    this.#waitMs = waitMs;
+    this.#wasAnswered = wasAnswered;
     this.#connection = connection;
     this.#name = name;
     this.#ledgers = ledgers;
@@ -42,26 +46,16 @@ export class Subscription {
   }
 
   /** Returns once no other instance has it; throws a `Fault` where it cannot be had, or not for so long. */
-  async take(waitMs = Infinity): Promise<void> {
-    const untilMs = performance.now() + waitMs;
-    while (this.#keeping === undefined) {
-      try {
-        this.places = await this.#ask("TAKE", new Map());
-        this.#keeping = Promise.resolve();
-        this.#keepLater();
-      } catch (error) {
-        if (!(error instanceof Fault) || error.reason !== TAKEN || performance.now() >= untilMs) {
-          throw error;
-        }
-        await pause(WAIT_MS);
-      }
-    }
+  async take(): Promise<void> {
+    this.places = await this.#insist("TAKE", new Map());
+    this.#keeping = Promise.resolve();
+    this.#keepLater();
   }
 
   /** Keeps where a new subscription begins, before anything is worked on; throws a `Fault`. */
   async begin(places: Places): Promise<void> {
     if ([...places.keys()].some((group) => !this.places.has(group))) {
-      const kept = await this.#ask("KEEP", places);
+      const kept = await this.#insist("KEEP", places);
       this.places = new Map([...this.places, ...kept]);
     }
   }
@@ -136,6 +130,27 @@ export class Subscription {
   #moved(): Places {
     const done = this.#workedOn === "" ? [] : [...placesOf(this.#workedOn)];
     return new Map(done.filter(([group, place]) => String(this.places.get(group)) !== String(place)));
+  }
+
+  /** Asks until it is granted; throws a `Fault` where the wait ends. */
+  async #insist(action: "TAKE" | "KEEP", places: Places): Promise<Places> {
+    const untilMs = performance.now() + this.#waitMs;
+    for (;;) {
+      try {
+        const kept = await this.#ask(action, places);
+        this.#wasAnswered = true;
+        return kept;
+      } catch (error) {
+        const isTaken = error instanceof Fault && error.reason === TAKEN;
+        this.#wasAnswered ||= isTaken;
+        const mayPass = isTaken ? action === "TAKE" : this.#wasAnswered && error instanceof Fault && error.told.isTransient;
+        if (!mayPass || performance.now() >= untilMs) {
+          throw error;
+        }
+      }
+      this.#connection.requireOpen();
+      await pause(WAIT_MS);
+    }
   }
 
   async #ask(action: "TAKE" | "KEEP" | "LEAVE", places: Places): Promise<Places> {

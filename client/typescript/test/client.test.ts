@@ -519,3 +519,15 @@ test("what is too large for a proxy is sent once, and told so", async (context) 
   await assert.rejects(caller.post({ debit: newId(), credit: newId(), amount: 1n, ledger: 1 }), /send smaller batches/);
   assert.equal(asked, 1);
 });
+
+test("more items than a call takes, and a time that is no number, are refused before anything is sent", async () => {
+  for (const timeoutMs of [NaN, "5000" as never]) {
+    assert.throws(() => new PostingClient("127.0.0.1:1", { timeoutMs }), /timeoutMs is (NaN|'5000'); it must be a number/);
+  }
+  const closed = new PostingClient("127.0.0.1:1");
+  closed.close();
+  const many = Array.from({ length: 8191 }) as never[];
+  for (const call of [() => closed.postAll(many), () => closed.createAccounts(many), () => closed.balances(many)]) {
+    await assert.rejects(call, { reason: "BATCH_TOO_LARGE", retryable: false });
+  }
+});

@@ -214,6 +214,38 @@ test("a group that a subscription has no place in tells what came since the othe
   assert.deepEqual(asked.at(-1)!.begin, [kept, then]);
 });
 
+test("whoever was answered once waits for a server that is away, at each step of a subscription", async (context) => {
+  const now = performance.now.bind(performance);
+  let passedMs = 0;
+  context.mock.method(performance, "now", () => now() + passedMs);
+  const value = encode("google.rpc.ErrorInfo", { reason: "SUBSCRIPTION_TAKEN", domain: "postingengine" });
+  const metadata = new Metadata();
+  const details = [{ type_url: "type.googleapis.com/google.rpc.ErrorInfo", value }];
+  metadata.set("grpc-status-details-bin", encode("google.rpc.Status", { code: 9, message: "taken", details }));
+  const away = (): Parameters<Answer>[0] => {
+    passedMs += 60_000;
+    return { code: 14, details: "away", metadata: new Metadata() };
+  };
+  const script = [() => ({ code: 9, details: "taken", metadata }), away, () => null, away];
+  let streams = 0;
+  const port = await serve(
+    "Subscribe",
+    (call) => {
+      if (streams++ === 0) {
+        return void call.emit("error", away());
+      }
+      const next = [{ group: 3, position: "7", time: "5" }];
+      [{ next }, eventAt(7n)].forEach((answer) => call.write(encode("postingengine.v1.SubscribeResponse", answer)));
+    },
+    { KeepPlace: (_, answer) => answer!(script.shift()?.() ?? null, Buffer.alloc(0)) },
+  );
+  const caller = new PostingClient(`127.0.0.1:${port}`);
+  context.after(() => caller.close());
+  const events = caller.events({ subscription: "books" });
+  assert.equal((await events.next()).value!.position, 7n);
+  await events.return();
+});
+
 test("transfers come with what both accounts held after each, if that is asked for", { timeout: 30_000 }, async () => {
   const { alice, pay } = await paid(70); // more than wait for each other
   const back = { debit: alice, credit: newId(), amount: 1n, ledger: 1 };
