@@ -9,7 +9,7 @@ from engine.core.records import TURN
 from engine.core.roles import Roles
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
-from engine.rpc.typed import number_of
+from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import (
     AuditResponse,
     DescribeClusterResponse,
@@ -287,7 +287,7 @@ def as_closed(days: Sequence[GroupDay], source_of: Callable[[int], int | None]) 
             continue
         lines, sums = by_group.get(source, GroupDay()).lines, dict[tuple[int, bool, int], list[int]]()
         for line in (*lines, *day.lines):
-            key, own = (line.ledger, line.in_transit, line.code), [number_of(getattr(line, one)) for one in _SUMS]
+            key, own = (line.ledger, line.in_transit, line.code), [unsigned(getattr(line, one)) for one in _SUMS]
             sums[key] = [(one + other) % TURN for one, other in zip(sums.get(key, [0] * len(own)), own, strict=True)]
         del lines[:], day.lines[:]
         for (ledger, in_transit, code), own in sorted(sums.items()):
