@@ -26,7 +26,7 @@ AGREED: Final = "interest of "
 LIST: Final = "list"
 AGAIN: Final = "again"
 ENDED: Final = "ended"
-"""What the notes of a job are about: its first start, a second one, and that a payroll has served everybody."""
+"""What the notes of a job are about: its first start, a second one, and that a payroll has ended."""
 
 AWAY_DAYS_MAX: Final = 31
 """So long before its day, or after it, a job begins without a question."""
@@ -60,7 +60,7 @@ async def is_begun(client: AsyncClient, job: Job) -> bool:
 
 
 async def end(client: AsyncClient, job: Job) -> None:
-    """Keep that a job has served everybody."""
+    """Keep that a job has served everybody, or was given up."""
     await _note(client, job, ENDED, f"{job} has ended")
 
 

@@ -10,7 +10,7 @@ from itertools import count
 from typing import Final, NamedTuple
 
 from engine.core.records import ID, Words
-from jobs.fixing import ENDED, LIST, REFERENCE, end
+from jobs.fixing import ENDED, LIST, REFERENCE, end, is_begun
 from jobs.transfers import READ_AT_ONCE, Job, another_try, as_ids, read_all
 from postingengine import AsyncClient, Side, StoredTransfer, as_id
 from postingengine.accounts import AccountState
@@ -83,6 +83,23 @@ async def unfinished(
                 await end(client, other.job)
         elif _has_paid(other, record, lines):
             yield other, record
+
+
+async def has_posted(client: AsyncClient, job: Job, lines: Sequence[Payment]) -> bool:
+    """Whether a payroll was begun, and one of these lines is on record for it."""
+    ids = job.ids(as_ids(account for account, _ in lines)) if await is_begun(client, job) else ()
+    for start in range(0, len(ids), READ_AT_ONCE):
+        if any(await client.transfers([id.tobytes() for id in ids[start : start + READ_AT_ONCE]])):
+            return True
+    return False
+
+
+async def give_up(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> None:
+    """Keep that the payrolls have ended in whose place a list is paid: else they would stop each later one. A far
+    shorter list replaces none."""
+    async for other, _ in unfinished(client, job, payer, lines):
+        if 2 * len(lines) > other.payments:
+            await end(client, other.job)
 
 
 async def _not_ended(client: AsyncClient, job: Job) -> list[Begun]:

@@ -29,10 +29,10 @@ from cli.texts import description_option
 from cli.values import amount_text, id_text, parse_id
 from engine.settings.days import FIRST, LAST
 from engine.shown import as_text
-from jobs.fixing import LIST, end, is_begun, require_refused
+from jobs.fixing import LIST, end, require_refused
 from jobs.payroll import Payroll, read_payroll
 from jobs.transfers import Job
-from jobs.unfinished import Payment, Record, begun_as, continued, record_of, told_of, unfinished
+from jobs.unfinished import Payment, Record, begun_as, continued, give_up, has_posted, record_of, told_of, unfinished
 from matching.decoding import text_of
 from matching.given import NotRead, read_given, require_short
 from matching.lines import Refused, Wanted
@@ -126,11 +126,13 @@ def command(
             click.echo(as_text(f"{paid}, which no line says now: reverse that, or post the difference"), err=True)
     else:
         fixed = Fixed(told_of(len(lines), total, payer), [wanted.rows.tobytes(), *found.texts])
+        is_told = late and not day_fault(server, job)
         if not anyway:
-            is_told = late and not day_fault(server, job)
             with_client(server, lambda client: _require_finished(client, job, payer, lines, but_earlier=is_told))
     if not late:
         require_day(server, job)
+    if anyway and fixed:
+        with_client(server, lambda client: give_up(client, job, payer, lines))
     run_list(server, job, wanted, chosen, fixed)
     if refused is None:
         with_client(server, lambda client: end(client, job))
@@ -143,7 +145,7 @@ async def _require_finished(
 
     but_earlier: not for one of its name and an earlier day, which --late says where the day needs none.
     """
-    if await is_begun(client, job):
+    if await has_posted(client, job, lines):
         return
     async with aclosing(unfinished(client, job, payer, lines)) as found:
         async for other, record in found:
@@ -153,7 +155,8 @@ async def _require_finished(
             words = f"the {other.job} has lines of this list, and {ended} when {len(record.paid)} were posted"
             named = f" --name {shlex.quote(other.job.name)}" if other.job.name else " without --name" * bool(job.name)
             how = f"go on with it by --day {other.job.day}{named} (and --corrected, if the file was changed)"
-            raise Refused(f"{words}; nothing was posted: {how}, or add --anyway if they are to be paid again")
+            anyway = "if its rest was paid otherwise, or these lines are to be paid once more, add --anyway"
+            raise Refused(f"{words}; nothing was posted: {how}; {anyway}")
 
 
 async def _record(client: AsyncClient, job: Job, payer: bytes, lines: int) -> Record:

@@ -188,6 +188,21 @@ async def test_a_payroll_is_not_finished_before_it_said_so_nor_while_some_wait_f
 
 
 @pytest.mark.long
+async def test_a_payroll_that_posted_nothing_waits_for_a_stopped_one_until_that_is_given_up(
+    payer: Payer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as dying:
+        dying.delattr(paying, "pay")
+        with pytest.raises(NameError):
+            await payer.pay("0:5 1:6", 0)
+    await payer.die(1, "0:5 1:6", 1)
+    with pytest.raises(EngineStopped, match="was stopped when 1 were posted"):
+        await payer.pay("0:5 1:6", 0)
+    assert "2 paid" in await payer.pay("0:5 1:6", 2, "--anyway")
+    assert "2 paid" in await payer.pay("0:5 1:6", 3)
+
+
+@pytest.mark.long
 async def test_a_corrected_list_pays_whom_the_stopped_one_has_not_paid(payer: Payer) -> None:
     payer.people.pop()
     await payer.die(2, "0:100 1:6 0:1 2:7 0:2", 0)
