@@ -14,7 +14,7 @@ from cli.extras import import_extra
 from cli.options import TIME, Command, with_router
 from cli.output import json_option, print_json, print_table, say
 from cli.relay.envelope import named_in
-from cli.relay.running import PAUSE_S_MIN, Relay, Sink, SinkAway, say_on_stderr, stopped_by_sigterm
+from cli.relay.running import PAUSE_S_MIN, Relay, Sink, SinkAway, SinkRefuses, say_on_stderr, stopped_by_sigterm
 from cli.relay.state import dead_letters, letters_in
 from cli.server import Server
 from cli.values import NS_PER_S, id_text, time_text
@@ -249,7 +249,7 @@ def retry(url: str, state: Path, secret: Path) -> None:
         for letter in letters_in(database):
             try:
                 receiver.send(letter.id, letter.body)
-            except module.Refused:
+            except SinkRefuses:
                 refused += 1
                 continue
             except SinkAway as away:

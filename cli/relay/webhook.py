@@ -34,15 +34,6 @@ AWAY: Final = frozenset({408, 429, 502, 503, 504})
 """Answers that say nothing of the event: it is sent again until there is another one."""
 
 
-class Refused(Exception):
-    """The receiver answered, and did not take the event; the text says how."""
-
-    def __init__(self, words: str, retry_after_s: float = 0.0) -> None:
-        """`retry_after_s`: how long it wants to be left alone."""
-        super().__init__(words)
-        self.retry_after_s = retry_after_s
-
-
 class Receiver:
     """One address that the operator gave. No redirect is followed, no proxy used."""
 
@@ -64,7 +55,7 @@ class Receiver:
         self._pool = urllib3.PoolManager(retries=False, timeout=urllib3.Timeout(total=ANSWER_S_MAX))
 
     def send(self, id: str, body: bytes) -> None:
-        """Return once the receiver took it; raises `SinkAway` if it is away, `Refused` if it does not want it."""
+        """Return once the receiver took it; raises `SinkAway` if it is away, `SinkRefuses` if it does not want it."""
         now = datetime.now(UTC)
         headers = {
             "content-type": CONTENT_TYPE,
@@ -94,9 +85,9 @@ class Receiver:
             raise SinkAway(f"{self.url} is away or busy: it answered {status}", retry_after_s)
         if status == TOO_LARGE:  # an event cannot be cut
             advice = f"raise its limit, or its proxy's, above {len(body)} bytes"
-            raise Refused(f"{self.url} answered {status} ({advice})", retry_after_s)
+            raise SinkRefuses(f"{self.url} answered {status} ({advice})", retry_after_s)
         if not 200 <= status < 300:
-            raise Refused(f"{self.url} answered {status}", retry_after_s)
+            raise SinkRefuses(f"{self.url} answered {status}", retry_after_s)
 
     def close(self) -> None:
         """Let go of the connections."""
@@ -147,7 +138,7 @@ class WebhookSink(Sink):
             id, body, letter = name_of(event, self.cluster), envelope(event, self.cluster), None
             try:
                 self._receiver.send(id, body)
-            except Refused as refused:
+            except SinkRefuses as refused:
                 self._refused[id] = self._refused.get(id, 0) + 1
                 if self._refused[id] < self._attempts:
                     raise SinkRefuses(f"{refused} to event {id}", refused.retry_after_s) from refused

@@ -26,8 +26,6 @@ class Process(NamedTuple):
     """What a replica said last of itself; None: nothing yet, or it is a router."""
     figures: Figures | None
     """The metrics that it told now; None: it did not, or has no address for them."""
-    last_figures: Figures | None
-    """Those that it told last."""
 
     @property
     def role(self) -> str:

@@ -63,7 +63,6 @@ class Memory:
         self._said: dict[str, ReplicaDescription] = {}
         self._heard_s: dict[str, float] = {}
         self._silent_since_s: dict[str, float] = {}
-        self._figures: dict[str, Figures] = {}
         self._counted: dict[int, Counted] = {}
 
     def take_over(self, told: DescribeClusterResponse) -> None:
@@ -104,7 +103,6 @@ class Memory:
         """Return a process as it is now. fault: why it gave no answer; empty if it did."""
         now_s, told = time.monotonic(), figures.get(metrics or "")
         if told is not None:
-            self._figures[address] = told
             fault = ""  # who tells its metrics is there, whatever became of the other question
         if fault:
             since_s = self._silent_since_s.setdefault(address, self._heard_s.get(address, now_s))
@@ -120,7 +118,6 @@ class Memory:
             None if heard_s is None else now_s - heard_s,
             self._said.get(address),
             told,
-            self._figures.get(address),
         )
 
     def _replica(self, group: int, one: ReplicaDescription, figures: Mapping[str, Figures]) -> Process:

@@ -97,12 +97,13 @@ def check_pages(folder: Path) -> None:
     try:
         problems: list[str] = verify(str(folder), subdir=True)  # type: ignore[no-untyped-call]
     except VerifyError as error:
-        raise _damaged(f"{path} is no LMDB file ({error})") from error
+        raise damaged(f"{path} is no LMDB file ({error})") from error
     if problems:
-        raise _damaged(f"{path} is damaged ({problems[0]}; {len(problems) - 1} more)")
+        raise damaged(f"{path} is damaged ({problems[0]}; {len(problems) - 1} more)")
 
 
-def _damaged(what: str) -> EngineStopped:
+def damaged(what: str) -> EngineStopped:
+    """Bytes are not what they were."""
     return EngineStopped(ExitCode.DATA_DAMAGED, f"{what}: restore or replace this replica")
 
 

@@ -9,9 +9,9 @@ import numpy as np
 
 from engine.core.book import Book
 from engine.core.log_record import LogRecordDamaged, kind_of
-from engine.exit_codes import DerivedDamaged, EngineStopped, ExitCode, require
+from engine.exit_codes import DerivedDamaged, EngineStopped, ExitCode
 from engine.storage.checkpoint import JOURNAL_BYTES, Checkpoints, Manifest, forget_checkpoint
-from engine.storage.environment import check_pages, explained, writing
+from engine.storage.environment import check_pages, damaged, explained, writing
 from engine.storage.folder import DataFolder
 from engine.storage.ids.index import IdempotencyIndex, IdLimits
 from engine.storage.journal.block import Block, BlockDamaged, check_block, decode_block
@@ -50,8 +50,6 @@ class Recovered(NamedTuple):
     checkpoint_position: int
     blocks_replayed: int
     rows_replayed: int
-    ids_replayed_from: int
-    """The idempotency index of rows from here on was read from the journal; that of the ones before from runs."""
     elapsed_s: float
 
     def sentence(self) -> str:
@@ -117,8 +115,9 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
     blocks, journal_bytes = roll_forward(book, store.journal, saved, head)
     checkpoints.note(journal_bytes)
     ids = _or_anew(store, list_ids, store.runs.forget)
-    covered = ids.covered_position
-    ids.add_blocks(store.journal.sound_from(covered))  # an id that the disk has altered would be posted again
+    ids.add_blocks(
+        store.journal.sound_from(ids.covered_position)
+    )  # an id that the disk has altered would be posted again
     store.resident.give_back()  # all ids were read
     store.journal.recent = RecentBlocks(head.next_position, head.log_index, limits.recent_rows)
     return StoredState(store, book, ids, checkpoints, head), Recovered(
@@ -130,7 +129,6 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
         checkpoint_position=saved.next_position,
         blocks_replayed=blocks,
         rows_replayed=head.next_position - saved.next_position,
-        ids_replayed_from=covered,
         elapsed_s=0,
     )
 
@@ -143,8 +141,8 @@ def _head_of(store: Store) -> Head:
     if ends == head:
         return head
     words = f"the journal ends at log index {ends.log_index}, the store says {head.log_index}"
-    means_last = ends.hash == head.hash or ends.log_index == head.log_index
-    require(means_last, ExitCode.DATA_DAMAGED, f"{words}: restore or replace this replica")
+    if ends.hash != head.hash and ends.log_index != head.log_index:
+        raise damaged(words)
     store.journal.check_at(np.array([ends.next_position], np.uint64))
     LOG.warning("the head in %s is damaged, and is made anew of the journal's last block", store.folder)
     with writing(store.environment, store.folder) as transaction:
@@ -156,8 +154,8 @@ def _or_anew(store: Store, read: Callable[[], T], forget: Callable[[], None]) ->
     """Read what was made of the journal; where it is damaged, forget it, so that it is made of the journal again."""
     try:
         return read()
-    except DerivedDamaged as damaged:
-        LOG.warning("%s, and is made anew of the whole journal, which may take minutes", damaged.what)
+    except DerivedDamaged as error:
+        LOG.warning("%s, and is made anew of the whole journal, which may take minutes", error.what)
     check_pages(store.folder)
     forget()
     return read()
@@ -172,12 +170,8 @@ def roll_forward(book: Book, journal: Journal, since: Manifest, head: Head) -> t
         replay_block(book, block)
         previous = block.header.hash
         blocks, journal_bytes = blocks + 1, journal_bytes + len(data)
-    require(
-        (previous, book.next_position) == (head.hash, head.next_position),
-        ExitCode.DATA_DAMAGED,
-        f"the journal ends at position {book.next_position}, the store says {head.next_position}: restore or replace "
-        "this replica",
-    )
+    if (previous, book.next_position) != (head.hash, head.next_position):
+        raise damaged(f"the journal ends at position {book.next_position}, the store says {head.next_position}")
     return blocks, journal_bytes
 
 
@@ -187,8 +181,5 @@ def _checked(data: memoryview, previous: bytes, number: int) -> Block:
         block = decode_block(data)
         kind_of(block.preamble)  # names what only a later engine knows
     except (BlockDamaged, LogRecordDamaged) as error:
-        raise EngineStopped(
-            ExitCode.DATA_DAMAGED,
-            f"journal block {number + 1} behind the checkpoint is damaged ({error}): restore or replace this replica",
-        ) from error
+        raise damaged(f"journal block {number + 1} behind the checkpoint is damaged ({error})") from error
     return block

@@ -21,7 +21,7 @@ from cli.relay import command as relay_command
 from cli.relay import running, webhook
 from cli.relay.running import SinkRefuses
 from cli.relay.state import State, dead_letters, given_up, letters_in
-from cli.relay.webhook import Refused, WebhookSink
+from cli.relay.webhook import WebhookSink
 from cli.server import Server
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, Client, EventBatch, EventKind, new_id
@@ -134,7 +134,7 @@ def test_what_is_refused_is_put_aside_and_sent_again_when_asked(hook: Hook, rece
 def test_what_is_refused_of_two_groups_in_turns_is_put_aside(tmp_path: Path) -> None:
     class Refuses:
         def send(self, id: str, body: bytes) -> None:
-            raise Refused("no")
+            raise SinkRefuses("no")
 
         def close(self) -> None:
             pass
@@ -414,5 +414,5 @@ def test_a_receiver_that_takes_no_event_of_a_size_is_said_to_need_a_higher_limit
 ) -> None:
     receiver.answer = lambda event: 413
     sender = webhook.Receiver(receiver.url, webhook.secret_in(receiver.secret)[0])
-    with closing(sender), pytest.raises(Refused, match=r"413 \(raise its limit, or its proxy's, above 12 bytes"):
+    with closing(sender), pytest.raises(SinkRefuses, match=r"413 \(raise its limit, or its proxy's, above 12 bytes"):
         sender.send("id", b'{"id": "id"}')

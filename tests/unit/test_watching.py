@@ -63,7 +63,7 @@ async def test_a_group_that_goes_away_keeps_its_last_figures_and_the_other_is_se
     assert silent.fault.startswith("group 1 does not answer")
     assert (silent.leader, silent.accounts) == ("", whole.groups[1].accounts)
     assert (silent.heard_s or 0) > (living.heard_s or 0)
-    assert silent.replicas[0].last_figures is whole.groups[1].figures
+    assert silent.replicas[0].figures is None
     assert per_s(whole.groups[0].figures, living.figures, "journal_rows_total") is not None
     assert per_s(whole.groups[1].figures, silent.figures, "journal_rows_total") is None, "a gap"
     assert part.opened is not None

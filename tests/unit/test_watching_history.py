@@ -12,7 +12,7 @@ def seen(at_s: float, posted: int, unknown: int) -> Snapshot:
     if unknown:
         text += f'posting_engine_router_transfers_unanswered_total{{reason="fate_unknown"}} {unknown}\n'
     figures = Figures(at_s, text)
-    router = Process("router 0", "h:1", "", 0, 0, None, figures, figures)
+    router = Process("router 0", "h:1", "", 0, 0, None, figures)
     return Snapshot(at_s, DescribeClusterResponse(), (), (router,))
 
 

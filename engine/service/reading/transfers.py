@@ -35,7 +35,6 @@ from postingengine.v1.types_pb2 import Consistency, ReadPoint, Uint128
 
 REMAINING: Final = slice(6, 8)
 """Of an open reservation's row (`engine.core.book`)."""
-_COMMITTED: Final = np.array([State.COMMITTED, State.HELD], np.uint8)
 
 
 class Hold(NamedTuple):

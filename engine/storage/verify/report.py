@@ -47,11 +47,6 @@ class Report(NamedTuple):
         )
 
 
-def damaged(what: str) -> EngineStopped:
-    """Bytes are not what they were."""
-    return EngineStopped(ExitCode.DATA_DAMAGED, f"{what}: restore or replace this replica")
-
-
 def differs(what: str) -> EngineStopped:
     """Bytes are whole, but do not say what the rules or the journal say."""
     return EngineStopped(ExitCode.CHECK_FAILED, f"{what}: keep this folder for the inquiry and replace the replica")

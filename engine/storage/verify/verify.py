@@ -12,7 +12,7 @@ from engine.storage.beside import Values, note_change
 from engine.storage.chains.chain_states import StateReader
 from engine.storage.chains.open_chains import OpenChain, open_chains
 from engine.storage.checkpoint import Checkpoints
-from engine.storage.environment import DATA_FILE, check_pages
+from engine.storage.environment import DATA_FILE, check_pages, damaged
 from engine.storage.folder import DataFolder, open_existing
 from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.block import GENESIS_HASH, Block, BlockDamaged, check_block, decode_block
@@ -22,7 +22,7 @@ from engine.storage.store import MAP_BYTES_MAX, Store
 from engine.storage.sums.audit import reserved_totals, secured_totals, transit_balances, trial_balances
 from engine.storage.verify.derived import IdCheck, check_checkpoint, check_views
 from engine.storage.verify.outcomes import Outcomes
-from engine.storage.verify.report import Noted, Report, damaged, expect
+from engine.storage.verify.report import Noted, Report, expect
 from engine.storage.views.run_store import ViewStore
 
 # The audit chain: every block whole, behind the right one, numbered without gaps.
