@@ -18,10 +18,10 @@ from tests.equality.histories import Writer
 from tests.equality.play import play
 from tests.equality.scripts import places
 from tests.equality.seen_histories import SeenWriter
-from tests.equality.split_histories import SplitWriter
+from tests.equality.split_histories import BalancingWriter, SplitWriter
 
 ACTS = 14
-WRITERS = {"": Writer, "split": SplitWriter, "seen": SeenWriter}
+WRITERS = {"": Writer, "split": SplitWriter, "seen": SeenWriter, "balancing": BalancingWriter}
 
 
 def main() -> int:
@@ -34,6 +34,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="the first")
     parser.add_argument("--acts", type=int, default=ACTS, help="how long each history is")
     parser.add_argument("--split", action="store_true", help="of split accounts with limits")
+    parser.add_argument("--balancing", action="store_true", help="of split accounts that are balanced")
     parser.add_argument("--seen", action="store_true", help="with everything that callers see, in any weather")
     parser.add_argument("--whole", action="store_true", help="do not look for a smaller history: count only")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes")
@@ -41,7 +42,7 @@ def main() -> int:
     logging.disable(logging.CRITICAL)
     if options.files:
         return 1 if sum(map(tell_script, options.files)) else 0
-    kind = "split" if options.split else "seen" if options.seen else ""
+    kind = next((one for one in WRITERS if one and getattr(options, one)), "")
     seeds = range(options.seed, options.seed + options.seeds)
     work = [(seed, options.acts, kind, not options.whole) for seed in seeds]
     gc.freeze()  # what is imported by now is not looked through for garbage again

@@ -30,6 +30,7 @@ OPEN = (
     ),
     Open("a-refusal-is-listed-where-it-follows"),
     Open("an-overdraft-is-balanced-from-another-group", (r"post: .* \| no answer: BALANCING_OUT_OF_REACH",)),
+    Open("a-chain-spends-what-it-frees-in-another-bucket"),
     Open("each-bucket-overflows-by-itself"),
     Open("a-split-account-is-frozen-before-it-is-closed", (r"update: \w+ \| no answer: ACCOUNT_NOT_FROZEN",)),
     Open("a-batch-is-booked-in-its-order"),

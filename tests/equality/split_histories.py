@@ -76,3 +76,19 @@ class SplitWriter(Writer):
 
     def _amount(self) -> int:
         return self.rng.randint(1, self.rng.choice((5, 12, 40)))
+
+
+class BalancingWriter(SplitWriter):
+    """Writes one history in which split accounts may have no limit, and every other payment balances."""
+
+    def _open(self, name: str) -> None:
+        limit = self.rng.choice(("", "", "debits", "credits")) if self._accounts else ""
+        self._accounts[name] = Opening(name, limit=limit)
+        self._say(self._accounts[name])
+
+    def _chain(self) -> Chain:
+        kind, (debit, credit) = self.rng.choice((Kind.POST,) * 5 + (Kind.RESERVE,)), self._pair()
+        sides = (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT, *[BALANCING] * (self._callers == 1))
+        flags = self.rng.choice(sides) if kind is Kind.POST and self.rng.random() < 0.5 else Flag.NONE
+        self._legs.append(Leg(kind, debit, credit, self._amount(), self._name("t"), flags=flags))
+        return (self._legs[-1],)

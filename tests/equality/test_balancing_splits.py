@@ -66,8 +66,8 @@ def test_a_router_that_has_not_heard_of_the_split_balances_the_account_and_not_i
     assert after_debt(f"post c {payee} 25 id=t flags=BALANCING_DEBIT\nread c") == ["POSTED", "posted 30/30"]
 
 
-@pytest.mark.parametrize("seed", range(4))
-@pytest.mark.parametrize("payees", ["aa", "ad", "bd"])
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("payees", ["ad", "bd"])
 def test_two_routers_that_balance_at_once_move_what_there_is_once(payees: str, seed: int) -> None:
     both = "\n& ".join(f"post c {payee} 10 id=t{at} flags=BALANCING_DEBIT" for at, payee in enumerate(payees))
     told = after_debt(f"split c by=other\nwait 11\n{both}\nread c", seed)

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.equality.comparing import first_difference
-from tests.equality.split_histories import SplitWriter
+from tests.equality.split_histories import BalancingWriter, SplitWriter
 from tests.seeds import seeds
 
 ACTS = 14
@@ -16,3 +16,9 @@ def test_what_a_split_account_has_is_found_wherever_it_lies(seed):
     seed, acts = seed if isinstance(seed, tuple) else (seed, ACTS)
     found = first_difference(seed, acts, SplitWriter)
     assert found is None, f"{found}\npython -m tests.equality --split --seeds 1 --seed {seed} --acts {acts}"
+
+
+@pytest.mark.parametrize("seed", seeds(1, 30, first=1))
+def test_what_balances_moves_what_the_account_has_whatever_its_buckets_owe(seed):
+    found = first_difference(seed, ACTS, BalancingWriter)
+    assert found is None, f"{found}\npython -m tests.equality --balancing --seeds 1 --seed {seed} --acts {ACTS}"
