@@ -141,6 +141,8 @@ STOP_SLACK_S: Final = 30.0
 LOOK_S: Final = 0.1
 LIVES_S: Final = 5.0
 """An archive that `backup --follow` writes ends later than this ago, and grows within it."""
+LIVES_IN_PART_S: Final = 60.0
+"""The same while a group is silent, for which each round of the backup waits."""
 
 
 class Begun(msgspec.Struct, frozen=True):
@@ -216,21 +218,30 @@ def _require_gone(kept: Path) -> None:
 
 def _require_lost(kept: Path) -> None:
     """Refuse while the other cluster lives: its archive gets moments that are new by this machine's clock. How young
-    the files are says nothing, as they may be copies. Only an archive that ends seconds ago is watched, for as long."""
+    the files are says nothing, as they may be copies. Only an archive that ends shortly ago is watched, for as long."""
     from engine.storage.archive.manifest import (
         is_archive,
         newest_archive,
         read_manifest,
     )
+    from engine.storage.archive.tail import read_tail
+    from engine.storage.archive.writing import is_written
 
-    first_ns, until_s = 0, time.monotonic() + LIVES_S
+    first_ns, began_s, is_said = 0, time.monotonic(), False
     while is_archive(archive := newest_archive(kept)):
-        last_ns = max((one.last_ns for one in read_manifest(archive).groups), default=0)
+        manifest = read_manifest(archive)
+        last_ns = max((one.last_ns for one in manifest.groups), default=0)
         first_ns = first_ns or last_ns
         words = f"the other cluster lives, as {archive} grows: it has what was logged at {time_text(last_ns)}"
         require(last_ns == first_ns, ExitCode.REFUSED, f"{words}; stop that cluster first, or add --yes for two")
-        if time.time_ns() - last_ns > LIVES_S * NS_PER_S or time.monotonic() > until_s:
-            return
+        still_s = max((time.time_ns() - last_ns) / NS_PER_S, time.monotonic() - began_s)
+        if still_s > LIVES_S:
+            is_followed = len(manifest.groups) > 1 and still_s <= LIVES_IN_PART_S and is_written(archive)
+            if not is_followed or all(read_tail(archive, one, manifest) is not None for one in manifest.groups):
+                return  # the latter: its backup has found no group led
+            if not is_said:
+                is_said = True
+                click.echo("Waiting, for up to a minute, for the backup to say whether any group lives.", err=True)
         time.sleep(LOOK_S)
 
 

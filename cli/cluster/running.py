@@ -122,6 +122,8 @@ class Reloaded(msgspec.Struct, frozen=True):
     """By the machine's monotonic clock; 0: none yet."""
     fault: str = ""
     """What did not go as it should."""
+    is_refused: bool = False
+    """Whether that was seen before anything was done."""
     doing: str = ""
     """What a later one, which has not ended, is at."""
     loads_anew: bool = False
@@ -184,7 +186,7 @@ def until_reloaded(
             raise EngineStopped(ExitCode.UNREACHABLE, f"process {process} still restarts the others: see its terminal")
         time.sleep(LOOK_S)
     if noted.fault:
-        raise EngineStopped(ExitCode.INCOMPLETE, noted.fault)
+        raise EngineStopped(ExitCode.REFUSED if noted.is_refused else ExitCode.INCOMPLETE, noted.fault)
 
 
 def _noted(logs: Path) -> Reloaded | None:

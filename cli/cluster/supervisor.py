@@ -330,7 +330,7 @@ class Supervisor:
             raise self._failure
 
     async def _catch_up(self, child: Child) -> None:
-        """Wait until a replica that serves has what its group has, as long as somebody leads that."""
+        """Wait until a replica that serves has what its group has, as long as it runs and somebody leads that."""
         if child.group is None or child not in self._serving:
             return
         group = [one for one in self.nodes if one.group == child.group]
@@ -346,7 +346,7 @@ class Supervisor:
                 # Its peers may refuse it only once it serves.
                 if child.gave_up is not None or (self._logs / HALT_FILE).exists():
                     return
-                if any(await asyncio.gather(*(self._holds(one, LEADS) for one in group))):
+                if not child.is_frozen and any(await asyncio.gather(*(self._holds(one, LEADS) for one in group))):
                     led_s = time.monotonic()
         finally:
             caught_up.cancel()
@@ -363,20 +363,21 @@ class Supervisor:
 
     async def _reload(self) -> None:
         while self._reload_again:
-            self._reload_again, begun_ns = False, time.monotonic_ns()
+            self._reload_again, begun_ns, is_refused = False, time.monotonic_ns(), False
             try:
                 config = load_config(self._config_path)
                 await self._require_fit(config)
                 self.credentials = own_credentials(config)
             except EngineStopped as wrong:
                 said = fault = f"the cluster runs on as it was: {wrong}"
+                is_refused = True
             else:
                 fault = await self._fault_going_by(config)
                 said = fault or f"all processes go by {self._config_path} as it is now"
             if not self._reload_again:
                 forget_halt(self._logs)
             self._announce(said)
-            self._note(begun_ns=begun_ns, fault=fault, doing="")
+            self._note(begun_ns=begun_ns, fault=fault, is_refused=is_refused, doing="")
 
     async def _fault_going_by(self, config: ClusterConfig) -> str:
         """Go by a file; return what did not go as it should."""

@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 import signal
+import threading
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -199,7 +200,8 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
     _say(f"{processes} processes take up the file one after the other; for new groups alone none is restarted.")
     wait = partial(until_reloaded, logs, process, asked_ns, RELOAD_S_MAX * (processes + 1), partial(_say, err=True))
     try:
-        wait()
+        with _interrupted_by_sigterm():
+            wait()
     except KeyboardInterrupt:  # which reaches this command, and not who restarts
         with contextlib.suppress(OSError):
             (logs / HALT_FILE).touch()
@@ -207,6 +209,18 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
         wait()
         forget_halt(logs)
     _say(f"All go by {folder / FILE_NAME}.")
+
+
+@contextlib.contextmanager
+def _interrupted_by_sigterm() -> Iterator[None]:
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
 
 
 def _require_named(config: ClusterConfig, logs: Path) -> None:

@@ -537,9 +537,15 @@ async def test_a_reload_that_is_interrupted_restarts_no_further_process(
     assert not (tmp_path / "logs" / sole.HALT_FILE).exists()
 
 
-def test_ctrl_c_halts_a_reload_and_waits_for_how_that_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_ctrl_c_halts_a_reload_and_waits_for_how_that_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
     def wait(logs: Path, *_: object) -> None:
-        raise EngineStopped(ExitCode.INCOMPLETE, "halted") if (logs / sole.HALT_FILE).exists() else KeyboardInterrupt
+        if (logs / sole.HALT_FILE).exists():
+            raise EngineStopped(ExitCode.INCOMPLETE, "halted")
+        if number == signal.SIGINT or signal.getsignal(number) is signal.default_int_handler:
+            raise KeyboardInterrupt
 
     write_cluster(cluster(tmp_path), tmp_path)
     monkeypatch.setattr(os, "kill", lambda *_: None)
@@ -592,6 +598,10 @@ async def test_a_reload_moves_no_replicas_that_would_not_find_each_other(
     did, said = await reloaded(tmp_path, monkeypatch, moved=moved)
     assert len(did) == started
     assert ("change one replica's with each reload" in said) == (not started)
+    if not started:
+        with pytest.raises(EngineStopped) as refused:
+            until_reloaded(tmp_path / "logs", os.getpid(), 0, 20)
+        assert refused.value.code is ExitCode.REFUSED
 
 
 @pytest.mark.parametrize(
@@ -656,8 +666,9 @@ async def test_a_reload_stops_nobody_for_an_empty_folder_or_an_address_that_is_t
                 assert why in str(CliRunner().invoke(posting_engine, words).exception)
 
 
-async def test_a_reload_does_not_wait_for_a_replica_that_stays_down(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("why", ["stays down", "is frozen", "is halted"])
+async def test_a_reload_does_not_wait_in_vain_for_a_replica_to_catch_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
     async def leads(*_: object) -> bool:
         return True
@@ -665,7 +676,11 @@ async def test_a_reload_does_not_wait_for_a_replica_that_stays_down(
     one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", print)
     monkeypatch.setattr(one, "_holds", leads)
     one._serving.update(one.children)
-    one.nodes[1].gave_up = ExitCode.DATA_MISSING
+    one.nodes[1].gave_up = ExitCode.DATA_MISSING if why == "stays down" else None
+    monkeypatch.setattr(Child, "is_frozen", why == "is frozen")
+    monkeypatch.setattr(supervising, "LEADERLESS_S_MAX", 0.01 if why == "is frozen" else 60)
+    if why == "is halted":
+        (tmp_path / "logs" / sole.HALT_FILE).touch()
     await asyncio.wait_for(one._catch_up(one.nodes[1]), 20)
 
 

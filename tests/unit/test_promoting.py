@@ -4,6 +4,7 @@ import asyncio
 import errno
 import shutil
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
@@ -112,6 +113,39 @@ def test_a_cluster_that_lives_is_not_replaced_unasked(
     promoted(tmp_path / "standby")
     assert slept[0] - before_s < promote_command.LIVES_S + 1
     assert ends_ago_s < 60 or not slept[0]
+
+
+@pytest.mark.parametrize(
+    ("is_followed", "is_led", "grows_at_s", "waits_s"),
+    [(True, True, 20, None), (True, True, 99, 50), (True, False, 20, 0), (False, True, 20, 0)],
+)
+def test_a_backup_that_waits_for_a_silent_group_is_not_taken_for_the_end_of_all(
+    machine: StateMachine,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    is_followed: bool,
+    is_led: bool,
+    grows_at_s: int,
+    waits_s: int | None,
+) -> None:
+    slept = [0.0]
+
+    def manifest(_: Path) -> SimpleNamespace:
+        return SimpleNamespace(
+            groups=[SimpleNamespace(last_ns=1 + (slept[0] > grows_at_s)), SimpleNamespace(last_ns=1)]
+        )
+
+    clock = {"time_ns": lambda: int((10 + slept[0]) * 1e9), "monotonic": lambda: slept[0]}
+    monkeypatch.setattr(
+        promote_command, "time", SimpleNamespace(sleep=lambda _: slept.append(slept.pop() + 1), **clock)
+    )
+    with open_archive(tmp_path / "archive", CLUSTER) if is_followed else nullcontext():
+        monkeypatch.setattr("engine.storage.archive.manifest.read_manifest", manifest)
+        monkeypatch.setattr("engine.storage.archive.tail.read_tail", lambda *_: None if is_led else ())
+        with pytest.raises(EngineStopped, match="lives") if waits_s is None else nullcontext():
+            promote_command._require_lost(tmp_path / "archive")
+    assert waits_s is None or slept[0] == pytest.approx(waits_s, abs=1)
 
 
 def test_a_damaged_archive_leaves_a_standby_that_another_copy_promotes(machine: StateMachine, tmp_path: Path) -> None:

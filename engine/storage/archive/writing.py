@@ -389,6 +389,16 @@ def _manifest_for(folder: Path, cluster_id: str) -> Manifest:
     return manifest
 
 
+def is_written(folder: Path) -> bool:
+    """Whether a backup has an archive open at this moment."""
+    with contextlib.suppress(OSError), (folder / LOCK_FILE).open("rb") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
 def _locked(folder: Path) -> IO[bytes]:
     lock = (folder / LOCK_FILE).open("ab")
     try:
