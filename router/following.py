@@ -38,8 +38,6 @@ from router.replicas import now_s
 # back. Its callers are told a place that stands for that, with position 0 and a time soon after 1970, made of the name.
 # Whoever does not know this begins there with the first event, and misses none.
 
-READING = (SubscriptionAction.SUBSCRIPTION_ACTION_TAKE, SubscriptionAction.SUBSCRIPTION_ACTION_FORGET)
-"""These concern every group, with or without a place."""
 NAMED_NS: Final = 1 << 40
 """Nothing was booked so early, 18 minutes after 1970."""
 
@@ -72,14 +70,21 @@ class KeptPlaces:
             answer: KeepPlaceResponse = await ask("KeepPlace", group, part, KeepPlaceResponse)
             return answer
 
+        if whole.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET:
+            # The first group last: who follows learns it there, and then keeps the places of all anew.
+            for one in (await answers_of({group: of_group(group) for group in groups[1:]}, None)).values():
+                if isinstance(one, Fault):
+                    raise CallFailed(one)
+            return (await of_group(groups[0])).SerializeToString()
         first = await of_group(groups[0])
-        others = {group: of_group(group) for group in groups[1:] if group in places or whole.action in READING}
-        is_begun = whole.action == SubscriptionAction.SUBSCRIPTION_ACTION_TAKE and bool(first.places)
+        takes = whole.action == SubscriptionAction.SUBSCRIPTION_ACTION_TAKE
+        others = {group: of_group(group) for group in groups[1:] if group in places or takes}
+        is_begun = takes and bool(first.places)
         told: list[GroupPosition] = list(first.places)
         for group, one in (await answers_of(others, (lambda _: True) if is_begun else None)).items():
             if not isinstance(one, Fault):
                 told += one.places
-            elif one.code not in AWAY or whole.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET:
+            elif one.code not in AWAY:
                 raise CallFailed(one)
             elif is_begun:
                 told.append(GroupPosition(group=group, time=_stands_for(whole.subscription)))

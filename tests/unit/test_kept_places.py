@@ -40,7 +40,7 @@ from postingengine.v1.admin_service_pb2 import (
 )
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscribeResponse
 from router.following import KeptPlaces, kept_place
-from tests.running_cluster import Running, running, two_groups
+from tests.running_cluster import Running, running, two_groups, until
 from tests.running_node import identity
 from tests.simulation.virtual_loop import virtually
 from tests.storage_histories import IDENTITY, TINY, History, apply_all, change_record, opened
@@ -113,6 +113,21 @@ def test_a_subscription_begins_while_a_group_is_away_and_goes_on_there_once_it_i
     said = DescribeClusterResponse(groups=[GroupDescription(group=2, subscriptions=own)])
     assert kept_place(away, said) == GroupPosition(group=2, position=1, time=9)
     assert kept_place(there[0], said) == there[0]
+
+
+def test_the_first_group_is_the_last_to_forget() -> None:
+    """Whoever follows learns it there, and then keeps all places anew: none of these may be forgotten after that."""
+    asked = list[int]()
+
+    async def ask(_: str, group: int, *__: object) -> KeepPlaceResponse:
+        await asyncio.sleep(group)
+        asked.append(group)
+        return KeepPlaceResponse()
+
+    groups: Any = SimpleNamespace(groups=[0, 1, 2], asker=lambda _: ask)
+    request = KeepPlaceRequest(subscription="books", action=places.FORGET, instance=bytes(16))
+    virtually(KeptPlaces(groups, groups).keep(request.SerializeToString(), cast(Any, None)))
+    assert asked == [1, 2, 0]
 
 
 @pytest.fixture
@@ -222,7 +237,20 @@ async def test_subscriptions_are_listed_with_how_far_they_are_and_forgotten(clus
 async def test_one_instance_is_told_while_the_others_say_that_they_wait_until_it_is_silent(
     cluster: Running, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(places, "HELD_S", 2.0)
+    hold = places.Places._hold
+
+    def held(self: places.Places, request: KeepPlaceRequest) -> None:
+        try:
+            hold(self, request)
+        except CallFailed:  # its time is up once the other one was refused thrice
+            refused.append(request)
+            if len(refused) == 3:
+                self._holders["books"] = self._holders["books"]._replace(until_s=0.0)
+            raise
+
+    refused = list[KeepPlaceRequest]()
+    monkeypatch.setattr(places, "HELD_S", 3600.0)
+    monkeypatch.setattr(places.Places, "_hold", held)
     monkeypatch.setattr(subscriptions, "WAIT_S", 0.1)
     monkeypatch.setattr(subscriptions, "KEPT_S", 3600.0)  # the first one is never heard of again
     sent = await paid(cluster, 6)
@@ -239,13 +267,20 @@ async def test_one_instance_is_told_while_the_others_say_that_they_wait_until_it
 async def test_an_instance_learns_that_another_one_took_over(cluster: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(places, "HELD_S", 0.0)
     monkeypatch.setattr(subscriptions, "KEPT_S", 0.05)
+    hold = places.Places._hold
     async with AsyncClient(cluster.node.address) as client:
         endpoints = client._run().endpoints
         async with subscriptions.Subscription(endpoints, "books") as first:
-            monkeypatch.setattr(places, "HELD_S", 10.0)
+
+            def held(self: places.Places, request: KeepPlaceRequest) -> None:
+                if request.instance != first._instance:  # no sooner: the first one would hold on for ever
+                    monkeypatch.setattr(places, "HELD_S", 3600.0)
+                hold(self, request)
+
+            monkeypatch.setattr(places.Places, "_hold", held)
             async with subscriptions.Subscription(endpoints, "books"):
                 with pytest.raises(Fault, match="another instance has the subscription books"):
-                    for _ in range(200):
+                    for _ in range(400):
                         first.require_held()
                         await asyncio.sleep(0.05)
 
@@ -334,7 +369,18 @@ async def test_whoever_keeps_often_is_logged_now_and_then(cluster: Running, monk
         logged.append(change.place)
         await self._replica.batcher.change(encode_change(change), identity)
 
+    async def moved(self: places.Places, name: str, to: GroupPosition, *more: Any, **options: Any) -> None:
+        came.append(to.position)
+        await move(self, name, to, *more, **options)
+
+    async def until_due(_: float) -> None:
+        await until(lambda: len(came) == 31, "all have come")
+
+    came, move = list[int](), places.Places._move
     monkeypatch.setattr(places.Places, "_log", log)
+    monkeypatch.setattr(places.Places, "_move", moved)
+    monkeypatch.setattr(places, "LOGGED_S_MIN", 3600.0)
+    monkeypatch.setattr(places, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": until_due}))
 
     async def keep(position: int) -> int:
         place = GroupPosition(group=0, position=position)
@@ -343,9 +389,9 @@ async def test_whoever_keeps_often_is_logged_now_and_then(cluster: Running, monk
         return int(answer.places[0].position)
 
     assert await keep(1) == 1
-    answers = await asyncio.gather(*(keep(1 + number % 3) for number in range(30)))
-    assert len(logged) == 2, "the first at once, then the newest of thirty"
-    assert set(answers) <= {1, logged[-1].position}
+    answers = await asyncio.gather(*(keep(2 + number % 2) for number in range(30)))
+    assert [one.position for one in logged] == [1, came[-1]], "the first at once, then the newest of thirty"
+    assert set(answers) == {came[-1]}
 
 
 async def test_a_place_that_the_leader_has_yet_to_apply_is_waited_for(
