@@ -91,6 +91,12 @@ RETRY_PAUSE_S: Final = 0.1
 ASK_AGAIN: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED, grpc.StatusCode.RESOURCE_EXHAUSTED})
 """Every request of ours gives the same outcome when it is asked again: ids make it so."""
 NOT_ANSWERED: Final = frozenset({UNAVAILABLE, DEADLINE_EXCEEDED})
+NOT_YET: Final[dict[str, ExitCode]] = {
+    Reason.MERGE_UNFINISHED: ExitCode.REFUSED,
+    Reason.BUCKETS_CONTENDED: ExitCode.UNREACHABLE,
+    Reason.LEDGER_NOT_IN_USE: ExitCode.UNREACHABLE,
+}
+"""Said as UNAVAILABLE by a cluster that is up. What passes within moments ends with the code that scripts retry."""
 PASSING: Final = frozenset({*NOT_ANSWERED, ABORTED, RESOURCE_EXHAUSTED})
 """Codes of faults that end without an operator."""
 STALE: Final = Consistency(stale=Consistency.Stale())
@@ -246,6 +252,8 @@ class Server:
     def _failure(self, fault: Status) -> EngineStopped:
         if names_missing_group(fault):
             return EngineStopped(self.without_group, f"{self.address} could not tell: {fault.message}")
+        if (known := fault_of(fault)) is not None and known.reason in NOT_YET:
+            return EngineStopped(NOT_YET[known.reason], f"{self.address} answered: {fault.message}")
         if fault.code in NOT_ANSWERED and self.credentials is None and speaks_tls(self.address):
             words = "speaks TLS, to callers with a certificate alone: name yours by --ca, --cert and --key"
             return EngineStopped(ExitCode.UNREACHABLE, f"{self.address} {words}")
@@ -256,10 +264,10 @@ class Server:
                 f"{self.address} gave no answer within {self.deadline_s:g} s ({fault.message}); is the cluster up?"
             )
             return EngineStopped(ExitCode.UNREACHABLE, sentence)
+        words = f"refused: {fault_sentence(fault)}"
         if fault.code == grpc.StatusCode.UNIMPLEMENTED.value[0]:
             words = "does not know this: upgrade it, or, if that is a node, name a router"
-            return EngineStopped(ExitCode.REFUSED, f"{self.address} {words}")
-        return EngineStopped(ExitCode.REFUSED, f"{self.address} refused: {fault_sentence(fault)}")
+        return EngineStopped(ExitCode.REFUSED, f"{self.address} {words}")
 
 
 def worth_telling(fault: Status, before: Status) -> Status:

@@ -202,7 +202,7 @@ class Console:
     async def _statement(self, request: Request) -> Response:
         wanted, _, found = await self._account_asked(request)
         if not found.answer or not found.are_lines_told:  # a file without lines would say that there are none
-            raise EngineStopped(ExitCode.INCOMPLETE, "the group of this account does not answer")
+            raise EngineStopped(ExitCode.INCOMPLETE, "the group of this account did not answer in time: try again")
         number = found.answer.state.account.ledger
         ledger = self._renderer.ledgers.get(number, Ledger(ledger=number, code=str(number)))
         name = f'attachment; filename="statement-{id_text(wanted)}.csv"'

@@ -14,12 +14,13 @@ from cli.extras import import_extra
 from cli.options import TIME, Command, with_router
 from cli.output import json_option, print_json, print_table, say
 from cli.relay.envelope import named_in
+from cli.relay.rows import names_of
 from cli.relay.running import PAUSE_S_MIN, Relay, Sink, SinkAway, SinkRefuses, say_on_stderr, stopped_by_sigterm
 from cli.relay.state import dead_letters, letters_in
 from cli.server import Server
 from cli.values import NS_PER_S, id_text, time_text
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import Client, Fault
+from postingengine import AccountFlag, Client, Fault
 from postingengine.following import Begin, Wanted
 from postingengine.v1.admin_service_pb2 import BusinessDay, DescribeClusterRequest, ReadDaysRequest
 
@@ -96,10 +97,10 @@ def postgres(server: Server, url: str, schema: str, refusals: bool, once: bool) 
 @json_option
 @with_router
 def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool) -> None:
-    """Compare all that `relay postgres` keeps in the database at URL with the engine, as of the copy's place.
+    """Compare what `relay postgres` keeps in the database at URL with the engine, as of the copy's place.
 
-    Ledgers, accounts with their names, limits, balances and what is reserved on them, each transfer, and each entry
-    with its number and running balance; no refusals.
+    Ledgers, accounts with their texts, limits, balances and what is reserved on them, each transfer, and each entry
+    with its number and running balance; neither refusals nor closed days.
 
     The relay, and those who post, may go on meanwhile. Reads all events again, some ten thousand
     a second, or with --since the newer ones. Ends with CHECK_FAILED if anything differs, and with REFUSED if some
@@ -149,10 +150,14 @@ def _differing(one: Any) -> list[tuple[str, str, str, str]]:
         copied, engine = ("missing" if side is None else "there" for side in (one.copy, one.engine))
         return [(id_text(one.account), "account", copied, engine)]
     return [
-        (id_text(one.account), name.replace("_", " "), str(copied), str(engine))
+        (id_text(one.account), name.replace("_", " "), _shown(copied), _shown(engine))
         for name, copied, engine in zip(one.copy._fields, one.copy, one.engine, strict=True)
         if copied not in (engine, None)
     ]
+
+
+def _shown(value: object) -> str:
+    return ",".join(names_of(value)) or "none" if isinstance(value, AccountFlag) else str(value)
 
 
 choosing_option = choosing("Where a first start begins.  [default: now]")

@@ -48,6 +48,7 @@ MISSING: Final = "missing"
 THERE: Final = "there"
 COLUMNS: Final = tuple(name for name in TRANSFERS if name != "remaining")
 """What a reservation still holds is compared in sum, by account."""
+FOR_EVER: Final = ("reference", "reference_text", "description", "created_at")
 GROUP, PAYER = COLUMNS.index("group_number"), COLUMNS.index("debit_account")
 ENTRIES_AMISS: Final = """
     WITH reused AS (
@@ -163,12 +164,14 @@ def compare_rows(
     told = amiss = expired = 0
     shown = list[RowAmiss]()
     end = {group: place.position for group, place in places.items()}
-    kinds = [*TRANSFER_KINDS, EventKind.EXPIRE]
+    kinds = [*TRANSFER_KINDS, EventKind.EXPIRE, EventKind.CREATE_ACCOUNT]
     with closing(client.event_batches(since_ns, kinds=kinds, wait_s=patience_s)) as batches:
         for batch in until(batches, end, patience_s, "not all was compared"):
-            events = [event for event in batch if event.position < end.get(batch.group, 0)]
+            carried = [event for event in batch if event.position < end.get(batch.group, 0)]
+            events = [event for event in carried if event.kind is not EventKind.CREATE_ACCOUNT]
+            created = [event for event in carried if event.kind is EventKind.CREATE_ACCOUNT]
             transfers = [event for event in events if event.kind is not EventKind.EXPIRE]
-            for one in _differing(connection, events):
+            for one in (*_differing(connection, events), *_made_otherwise(connection, created)):
                 amiss += 1
                 shown += [one] if len(shown) < SHOWN_MAX else []
             told, expired = told + len(transfers), expired + len(events) - len(transfers)
@@ -205,6 +208,17 @@ def _differing(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -
             names = COLUMNS if len(due) > 1 else ("expired_at",)
             at = next(at for at, (copied, told) in enumerate(zip(row, due, strict=False)) if copied != told)
             yield RowAmiss(event.id, names[at].replace("_", " "), str(row[at]), str(due[at]))
+
+
+def _made_otherwise(connection: "psycopg.Connection[Any]", created: list[Event]) -> Iterable[RowAmiss]:
+    """Yield what is not the same of what accounts have for ever. One that is missing is found with the balances."""
+    copied, told = accounts_in(connection, (one.id for one in created)) if created else {}, Rows({}, {})
+    for event in created:
+        told.take(event)
+        for name in FOR_EVER if event.id in copied else ():
+            here, due = getattr(copied[event.id], name), getattr(told.accounts[event.id], name)
+            if here != due:
+                yield RowAmiss(event.id, name.replace("_", " "), str(here), str(due))
 
 
 def _row_of(event: Event, rows: Iterable[tuple[Any, ...]]) -> tuple[Any, ...] | None:

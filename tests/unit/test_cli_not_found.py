@@ -6,7 +6,7 @@ from google.rpc.status_pb2 import Status
 from cli.cluster_reader import ReadingServer
 from cli.server import Server
 from engine.exit_codes import ExitCode
-from engine.rpc.faults import NOT_FOUND
+from engine.rpc.faults import NOT_FOUND, Reason, status_of, unavailable
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
 
 MISSING = UnreachableGroup(group=0, fault=Status(message="group 0 has no leader"))
@@ -25,3 +25,9 @@ def test_not_found_proves_nothing_while_a_group_is_away(away: tuple[UnreachableG
 def test_a_server_that_waits_for_all_groups_refuses_what_is_not_there() -> None:
     with Server("127.0.0.1:1", 1.0) as server:
         assert server.not_told("transfer 1", FAULT).code is ExitCode.REFUSED
+
+
+def test_a_merge_that_reservations_hold_up_was_answered() -> None:
+    with Server("127.0.0.1:1", 1.0) as server:
+        stopped = server._failure(status_of(unavailable(Reason.MERGE_UNFINISHED, "reservations are open")))
+    assert (stopped.code, str(stopped)) == (ExitCode.REFUSED, "127.0.0.1:1 answered: reservations are open")

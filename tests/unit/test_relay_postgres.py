@@ -430,6 +430,19 @@ def test_names_and_limits_of_the_copy_are_compared(posting_engine: Engine, datab
     }
 
 
+def test_what_accounts_have_for_ever_is_compared(posting_engine: Engine, database: PostgresServer) -> None:
+    client, account = posting_engine.client(), new_id()
+    client.create_account(Account(account, 1, reference="K-1", description="Zoe's"))
+    relay_once(posting_engine, database.url, "--schema", "made")
+    changes = "description = 'x', reference_text = NULL, reference = NULL, created_at = now(), flags = '{FROZEN}'"
+    with database.connect() as connection:
+        connection.execute(f"UPDATE made.accounts SET {changes} WHERE id = '{account}'")
+    found, _ = compared(posting_engine, database.url, "made")
+    what = [one["what"] for one in found["row_differences"]]
+    assert what == ["reference", "reference text", "description", "created at"]
+    assert [(one["copy"], one["engine"]) for one in found["differences"]] == [("FROZEN", "none")]
+
+
 def test_a_copy_of_another_history_is_not_compared(posting_engine: Engine, database: PostgresServer) -> None:
     relay_once(posting_engine, database.url, "--schema", "restored")
     for cursor, words in (("0:1:12345", "another history"), ("0:999999999:12345", "restored from a backup")):
