@@ -608,6 +608,8 @@ class Supervisor:
             self._announce(f"{child.name} {ended}{words}; it is started again")
             return
         until = "that is mended" if child.group is not None and child.gave_up in WAYS else "you act and start again"
+        if child.group is not None and WAYS.get(child.gave_up) is _REPLACED:
+            until += ": it starts once it is replaced, or, with its folder back, by `posting-engine up --reload`"
         self._announce(f"{child.name} {ended}{words}; it stays down until {until}")
         alike = [other for other in self.children if other.group == child.group]
         if self._tell is not None and child.group is not None:  # one group is away, and the others serve on

@@ -159,7 +159,9 @@ def _warnings(group: GroupDescription) -> list[str]:
         whose = f"replica {replica.replica} of group {group.group}"
         found += [replica.clock_warning] if replica.clock_warning else []
         found += [f"{whose}: {one}" for one in (replica.shortage, replica.damage, replica.copying) if one]
-    return found + _left_behind(group) + _without_vote(group) + _vote_without_replica(group)
+    versions = sorted({one.version for one in group.replicas} - {""})
+    mixed = [f"group {group.group} runs versions {' and '.join(versions)}: end its upgrade"] * (len(versions) > 1)
+    return found + _left_behind(group) + mixed + _without_vote(group) + _vote_without_replica(group)
 
 
 def _left_behind(group: GroupDescription) -> list[str]:

@@ -1,7 +1,9 @@
 """Making the certificates of a whole cluster: an authority, one for each process, and some for callers."""
 
 import contextlib
+import fcntl
 import os
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
@@ -43,6 +45,10 @@ LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 COMMON_NAME_CHARACTERS_MAX: Final = 64
 EARLIER: Final = ".earlier"
 """Ends the name of the file with the certificates that newer ones took the place of, and that count still."""
+REVOKED: Final = ".revoked"
+"""Likewise of the one that was revoked last."""
+OTHERS_S_MAX: Final = 60.0
+LOOK_S: Final = 0.02
 SECRET_MODE: Final = 0o600
 PUBLIC_MODE: Final = 0o644
 
@@ -87,15 +93,39 @@ def make(folder: Path, cluster_id: str, wanted: Iterable[Wanted], days: int, *, 
 
     Return the files of the certificates made; raises `EngineStopped`.
     """
-    missing = [one for one in wanted if renew or _lacks(folder, cluster_id, one)]
-    if not missing:
-        return []
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        authority = authority_in(folder, cluster_id)
-        return [_make_one(folder, cluster_id, one, authority, days) for one in missing]
+        with _alone_in(folder):
+            missing = [one for one in wanted if renew or _lacks(folder, cluster_id, one)]
+            if not missing:
+                return []
+            authority = authority_in(folder, cluster_id)
+            return [_make_one(folder, cluster_id, one, authority, days) for one in missing]
     except OSError as error:
         raise EngineStopped(ExitCode.FAILED, f"{error.filename} cannot be written ({error.strerror})") from error
+
+
+@contextlib.contextmanager
+def _alone_in(folder: Path) -> Iterator[None]:
+    """Wait for other commands that change these files: each reads what it writes anew. Raises `EngineStopped`."""
+    until_s = time.monotonic() + OTHERS_S_MAX
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):  # a file system may have no locks
+            descriptor = os.open(folder, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            while not _is_locked_now(descriptor):
+                words = f"another command changes the certificates in {folder}: end that, then run this again"
+                require(time.monotonic() < until_s, ExitCode.FOLDER_IN_USE, words)
+                time.sleep(LOOK_S)
+        yield
+
+
+def _is_locked_now(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 def clients_in(folder: Path) -> list[str]:
@@ -344,9 +374,15 @@ def revoke(folder: Path, cluster_id: str, names: Iterable[str]) -> Path:
     """Add certificates, by their names, to the list of those that count no longer, and set them aside, so that new ones
     can be made; return the list. Raises `EngineStopped`."""
     require(folder.is_dir(), ExitCode.USAGE, f"there are no certificates in {folder}: name the --folder that has them")
+    with _alone_in(folder):
+        return _revoke(folder, cluster_id, [files_of(folder, name)[0] for name in dict.fromkeys(names)])
+
+
+def _revoke(folder: Path, cluster_id: str, files: Sequence[Path]) -> Path:
     path, authority = folder / REVOKED_FILE, authority_in(folder, cluster_id)
     now = datetime.now(UTC)
-    files = [files_of(folder, name)[0] for name in names]
+    # What was set aside is meant by who says it again, as where the list was lost.
+    files = [aside if not one.exists() and (aside := one.with_suffix(REVOKED)).exists() else one for one in files]
     try:
         listed = list(x509.load_pem_x509_crl(path.read_bytes())) if path.exists() else []
         serials = {x509.load_pem_x509_certificate(one.read_bytes()).serial_number for one in files}
@@ -365,7 +401,7 @@ def revoke(folder: Path, cluster_id: str, names: Iterable[str]) -> Path:
             building = building.add_revoked_certificate(one)
         write(path, building.sign(authority.key, SHA256()).public_bytes(Encoding.PEM))
         for file in files:
-            file.replace(file.with_suffix(".revoked"))
+            file.replace(file.with_suffix(REVOKED))
             file.with_suffix(EARLIER).unlink(missing_ok=True)
     except OSError as error:
         words = f"{error.filename} cannot be read or written ({error.strerror})"

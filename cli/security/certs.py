@@ -135,6 +135,10 @@ def certs(
 
         listed = revoke(place, config.cluster_id, revoked)
         click.echo(f"{', '.join(revoked)} counts no longer where {listed} is: copy it to every machine.")
+        if shut_out := [one.name for one in (*processes_of(config), *callers([OPERATOR])) if one.name in revoked]:
+            click.echo(
+                f"The cluster refuses its own {', '.join(shut_out)} until `posting-engine certs` has made it anew."
+            )
         return
     wanted = [*processes_of(config, hosts), *callers([OPERATOR, *clients])]
     others = [one for one in callers(clients_in(place)) if one not in wanted]  # of callers made earlier

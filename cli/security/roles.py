@@ -1,6 +1,7 @@
 """`posting-engine roles`: who may do what in a secure cluster."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 import click
@@ -109,6 +110,14 @@ def revoke(cluster: ClusterReader, name: str, role: tuple[str, ...], ledgers: tu
             how = f"repeat this with --ledger {one.ledger}" if one.ledger else "repeat this without --ledger"
             where = f"in ledger {one.ledger}" if one.ledger else "in all ledgers"
             raise EngineStopped(ExitCode.REFUSED, f"{name} still has the role {one.role}, granted {where}: {how}")
+    if name != ME and named.isdisjoint(one.name for one in answer.grants):
+        with suppress(EngineStopped):  # what was asked for is done
+            changed = {one.name for one in cluster.ask("ReadSettings", ReadSettingsRequest()).history}
+            if changed.isdisjoint(_OF + one for one in named):
+                words = (
+                    f"nothing was taken, as no role of {name} is on record: `posting-engine roles list` has the names"
+                )
+                click.echo(f"warning: {words}", err=True)
 
 
 @roles.command()

@@ -1,6 +1,9 @@
 """`posting-engine certs` makes what a whole cluster needs, and nodes say what is wrong with what they are given."""
 
+import contextlib
 import datetime
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -11,6 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from cli.cluster.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, write_new_cluster
 from cli.main import posting_engine
+from cli.security import certificates
 from cli.security.certs import secure_cluster
 from cli.security.credentials import shown_to
 from engine.config import ClusterConfig, SecurityConfig
@@ -124,6 +128,26 @@ def test_a_revoked_certificate_is_listed_and_can_be_made_anew(tmp_path: Path, co
         CliRunner().invoke(
             posting_engine, ["certs", "--folder", str(tmp_path), "--revoke", "nobody"], catch_exceptions=False
         )
+
+
+def test_of_revocations_at_once_none_is_lost_and_each_can_be_repeated(
+    tmp_path: Path, config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certs(tmp_path, "--client", "shop")
+    folder, write, both = tmp_path / "certificates", certificates.write, threading.Barrier(2)
+
+    def once_both_have_read(path: Path, data: bytes) -> Path:
+        with contextlib.suppress(threading.BrokenBarrierError):
+            both.wait(0.1)
+        return write(path, data)
+
+    monkeypatch.setattr(certificates, "write", once_both_have_read)
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda name: certificates.revoke(folder, config.cluster_id, [name]), ("client/shop", "router/0")))
+    assert len(x509.load_pem_x509_crl((folder / "revoked.pem").read_bytes())) == 2
+    (folder / "revoked.pem").unlink()
+    assert "refuses its own router/0 until `posting-engine certs`" in certs(tmp_path, "--revoke", "router/0").output
+    assert len(x509.load_pem_x509_crl((folder / "revoked.pem").read_bytes())) == 1
 
 
 def test_who_is_revoked_has_no_earlier_certificate_left(tmp_path: Path, config: ClusterConfig) -> None:

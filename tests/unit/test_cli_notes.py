@@ -25,9 +25,12 @@ def test_ledgers_that_were_added_are_no_news_in_each_description() -> None:
 def test_a_replica_that_answers_and_hears_no_leader_is_named() -> None:
     cluster = described(leader(0))
     for name, stale_ms in (("b", 200), ("c", 180_000)):
-        cluster.groups[0].replicas.add(replica=name, version="1", role="REPLICA_ROLE_FOLLOWER", stale_ms=stale_ms)
-    (note,) = (line for line in run("describe", {"DescribeCluster": cluster})[0].splitlines() if "note: " in line)
+        cluster.groups[0].replicas.add(replica=name, version="0.0", role="REPLICA_ROLE_FOLLOWER", stale_ms=stale_ms)
+    note, versions = (
+        line for line in run("describe", {"DescribeCluster": cluster})[0].splitlines() if "note: " in line
+    )
     assert note.startswith("note: replica c of group 0 has been behind its leader for 180 s")
+    assert versions.startswith("note: group 0 runs versions 0.0 and ")
 
 
 def test_a_standby_refuses_a_ledger_in_one_sentence_that_promises_nothing() -> None:

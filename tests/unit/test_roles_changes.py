@@ -126,9 +126,11 @@ async def test_what_is_asked_for_of_roles_is_what_happens_or_an_error(config: Cl
         await command("grant", "client/shop", "post", "--ledger", "EUR", "--ledger", "USD")
         told = json.loads((await command("list", "--json")).output)
         assert told["roles"]["client/shop"] == "post in ledger 1, post in ledger 2"
+        assert "nothing was taken" in (await command("revoke", "shop", "post")).output
         left = await command("revoke", "client/shop", "post")
         assert "still has the role post, granted in ledger 1" in str(left.exception)
         done = await command("revoke", "client/shop", "post", "--ledger", "EUR", "--ledger", "USD")
+        assert "nothing was taken" not in done.output
         assert done.exit_code == ExitCode.OK
         assert "name a caller" in str((await command("grant", "", "post")).exception)
 
