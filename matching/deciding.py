@@ -508,7 +508,8 @@ class _Deciding:
                 late = since.of_any_day(item.difference)
             found[place] = together or part_of.get(place) or _places(late or far.of_many(item.difference, day))
             if not (found[place] or own):
-                short = _short((far, totals, far.few_of(item.difference, day)), item.difference, day)
+                told = _places(far.told_in(line.text, item.difference, day))
+                short = told or _short((far, totals, far.few_of(item.difference, day)), item.difference, day)
                 found[place] = short or ()
                 unsure.update([place] if short is None else [])
         left = [place for place, together in found.items() if not together]

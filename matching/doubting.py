@@ -18,7 +18,6 @@ ROUND_SHARES: Final = (3, 20)
 """What is paid in parts is paid in thirds, or by fives of a hundred."""
 CHARGE_STEP, CHARGE_PERCENT_MAX = 50, 15
 """Banks on the way keep round amounts, minor units, which are much of a small payment."""
-_AMOUNT: Final = re.compile(r"(?<![0-9.,])[0-9][0-9.,]{0,20}[.,][0-9]{2}(?![.,]?[0-9])")
 _PART: Final = re.compile(r"\b(?:part(?:ial)?\b|instal|teil(?:zahl|betr)|anzahl|rate\b|acompte|acconto|parcial)", re.I)
 _DIGIT: Final = re.compile(r"[0-9]")
 
@@ -131,12 +130,9 @@ def _in_part(entries: Entries, line: Stored, near: Iterable[int]) -> Iterator[Do
     """A line that is an open entry less charges, or a part whose rest the bank may still tell: it says so, or the
     amounts are too round for chance."""
     says_so, shape = _PART.search(line.text), _shape(line.reference)
-    named = {int(re.sub("[.,]", "", one)) for one in _AMOUNT.findall(line.text)}
     for place in near:
         whole, part, key = abs(entries.amounts[place]), abs(line.amount), entries.keys[place]
         words = f"the open entry {IdBytes(entries.id(place))}"
-        if whole in named:
-            yield Doubt(f"its text has the amount of {words}: if it is that, `match accept` says so", is_likely=True)
         if isinstance(key, str) and len(shape) >= WORD_CHARACTERS_MIN and shape == _shape(key):  # of another invoice
             continue
         kept = entries.amounts[place] - line.amount

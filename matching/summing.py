@@ -44,6 +44,7 @@ SLOT: Final = (1 << 20) - 1
 NAMING_WORDS_MAX: Final = 8
 _PIECE: Final = re.compile(r"[^\W\d_]+|[0-9]+")
 _DIGIT: Final = re.compile(r"[0-9]")
+_AMOUNT: Final = re.compile(r"(?<![0-9.,])[0-9][0-9.,]{0,20}[.,][0-9]{2}(?![.,]?[0-9])")
 _SERIAL: Final = re.compile(r"(?<![0-9])(?!20[0-9]{2}(?![0-9]))[0-9]{4,}")
 """A number by which a payer may name an invoice, and no year."""
 
@@ -104,6 +105,13 @@ class Sums:
         start, end = self._about(day)
         found = self._among(start, end).above(amount)
         return (found,) if found and (found.amount - amount) * 100 <= abs(found.amount) * KEPT_PERCENT_MAX else ()
+
+    def told_in(self, text: str, amount: int, day: int) -> tuple[Part, ...]:
+        """Return one from about a day that went the way of an amount, and that its text tells: what was sent, before
+        charges."""
+        told = (int(re.sub("[.,]", "", one)) * (1 if amount > 0 else -1) for one in _AMOUNT.findall(text))
+        found = (self._among(*self._about(day)).of(one, several=False) for one in told)
+        return next((one for one in found if len(one) == 1), ())
 
     def totals(self) -> "Sums":
         """Return what came in on each day as one amount, and what went out: a payout may be that, less a fee."""

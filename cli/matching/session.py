@@ -99,7 +99,7 @@ def before_first(found: Matched) -> str:
         return ""
     bank, ours = map(found.amount, opening.values())
     words = f"the first statement opens with {bank}, and our `earlier` entries add up to {ours}"
-    return f"{words}: take earlier statements, or post the difference with an --effective date before it"
+    return f"{words}: payments that were under way then, or earlier statements, may say why"
 
 
 def payouts(lines: Iterable[Stored], batches: Iterable[str]) -> dict[str, dict[str, int]]:

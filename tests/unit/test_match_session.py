@@ -913,7 +913,7 @@ def test_what_the_bank_tells_in_parts_is_not_repaired(
     ("amount", "text", "why"),
     [
         (80, "Invalidenstr 5, 10115 Berlin", "has just its amount"),
-        (301, "ACME INC /OCMT/EUR500,00/ /CHGS/EUR199,00/", "its text has the amount of the open entry"),
+        (301, "ACME INC /OCMT/EUR500,00/ /CHGS/EUR199,00/", "which leaves a difference of -199.00"),
         (463, "ACME INC", "with charges"),
     ],
 )
