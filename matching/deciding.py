@@ -492,7 +492,7 @@ class _Deciding:
         parts = Sums(Part(self._days[place], one.difference, (place,)) for place, one in lacking.items())
         part_of = dict[int, tuple[int, ...]]()
         for one in ours if len(lacking) > 1 else ():
-            for part in parts.of(one.amount, one.day):
+            for part in parts.of_whole(one.amount, one.day, len(ours)):
                 part_of.setdefault(part.places[0], one.places)
         found, unsure, totals = dict[int, tuple[int, ...]](), set[int](), far.totals()
         for place, item in lacking.items():
@@ -512,6 +512,9 @@ class _Deciding:
                 short = told or _short((far, totals, far.few_of(item.difference, day)), item.difference, day)
                 found[place] = short or ()
                 unsure.update([place] if short is None else [])
+        in_parts = {place for place, whole in part_of.items() if found[place] is whole}
+        summed = {entry for place, together in found.items() if place not in in_parts for entry in together}
+        found |= {place: () for place in in_parts if not summed.isdisjoint(found[place])}  # another line's, as it is
         left = [place for place, together in found.items() if not together]
         if len(left) > 1 and (total := sum(lacking[place].difference for place in left)):  # several for several
             found |= dict.fromkeys(left, _places(far.of(total, self._days[left[-1]])))

@@ -23,6 +23,8 @@ RUN_DAYS_MAX: Final = 31
 """Of how many days in a row all amounts may be booked as one sum: a provider's fees of a month."""
 KEPT_PERCENT_MAX: Final = 3
 """What a payer takes off for paying early, or banks on the way."""
+CHANCE_IN: Final = 100
+"""What fits more often than once in so many says nothing."""
 FEW_MAX: Final = 4
 """Among more amounts, some choice is nearly any other one by chance."""
 SEARCHED_MAX: Final = 28
@@ -75,6 +77,13 @@ class Sums:
         if start == end:
             return ()
         return self._among(start, end).of(amount, several=several) or self._run(amount, day)
+
+    def of_whole(self, amount: int, day: int, tries: int) -> tuple[Part, ...]:
+        """Likewise several, for one of so many amounts that are tried; none of both ways where some fit by chance."""
+        start, end = self._about(day)
+        found = self.of(amount, day)
+        is_chance = comb(end - start, len(found)) * tries * CHANCE_IN > abs(amount)
+        return self._run(amount, day) if is_chance and any(one.amount * amount < 0 for one in found) else found
 
     def of_any_day(self, amount: int) -> tuple[Part, ...]:
         """Likewise, one or several, however late the other side is."""

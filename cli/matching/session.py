@@ -481,6 +481,9 @@ class Session:
             which = f"lines {' and '.join(map(id_text, told.lines))} together"
         words = f"{which} may be {' and '.join(map(id_text, entries))}"
         words += ", which no other line has" if told.is_free else ", which other lines have in part"
+        if told.lines[1:]:
+            amounts = [found.amount(one.amount) for one in found.lines if one.id in told.lines]
+            words += f" (the lines are {', '.join(amounts)}, and may add up by chance)"
         if told.rest and not told.is_free:
             return f"{words}; settle those first"
         rest = f"{' '.join(map(id_text, entries))} --account {id_text(self._chosen.account)}"

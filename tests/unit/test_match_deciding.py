@@ -372,6 +372,15 @@ def test_lines_that_cancel_each_other_are_no_part_of_an_entry_that_another_line_
     assert states(lines((2, -97, ""), (2, 700, ""), (2, -700, "")), entry(2, -97))[0] == [MAYBE, HERE, HERE]
 
 
+def test_lines_are_no_parts_of_an_entry_by_chance_nor_of_one_that_another_line_sums_up() -> None:
+    batch = [entry(2, -50_00), entry(2, -71_00)]
+    found = decide(lines((2, -20_00, ""), (2, -30_00, ""), (2, -121_00, "")), Entries(batch))
+    assert [(one.state, one.together) for one in found.linked] == [(MAYBE, ()), (MAYBE, ()), (MAYBE, (1, 0))]
+    others = [(1 + one % 3, 900_001 + 7 * one**3, "") for one in range(20)]
+    found = decide(lines((2, -34_566, ""), (2, 123_586, ""), (2, -94_020, ""), *others), Entries(batch[:1]))
+    assert [(one.state, one.together) for one in found.linked[:3]] == [(MAYBE, ())] * 3
+
+
 def test_what_the_opening_balance_has_is_no_line() -> None:
     told = Statement("S", "", -450, -900, [Line(date(2027, 1, 30), -450, (), "fee")], date(2027, 1, 28))
     assert states(new_lines(BANK, [told], [], EURO), entry(1, -450))[0] == [State.EARLIER, HERE]

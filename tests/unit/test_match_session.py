@@ -985,6 +985,7 @@ def test_the_accept_that_is_printed_adds_up_or_says_what_is_left(
     lines = [id_text(one.id) for one in session.lines]
     told = refusals(session)[0]
     assert f"lines {lines[0]} and {lines[1]} together may be" in told
+    assert "the lines are 21.00, 59.00" in told
     assert all(f"match accept {one} {' '.join(map(id_text, ours))}" in told for one in lines)
     session.forget([both])
     session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 79))])
