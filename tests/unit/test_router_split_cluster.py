@@ -25,6 +25,7 @@ from engine.core.split.pools import Pull, Side, pool_of
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, MakeBucketsResponse
 from engine.rpc.faults import CallFailed, Reason, refused
 from engine.rpc.steps import SentAs
+from postingengine import AsyncClient
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import SplitAccountResponse
 from postingengine.v1.transfer_pb2 import TransferFlag
@@ -50,6 +51,19 @@ async def funded(cluster: Running, home: int = 0) -> tuple[bytes, list[bytes]]:
     await cluster.node.make_accounts(account, flags=[LIMITED])
     assert await cluster.post(cluster.pay(bank, account, MONEY)) == [POSTED]
     return account, customers
+
+
+async def test_what_reservations_gave_back_is_available_in_buckets_once(tmp_path: Path) -> None:
+    async with running(two_groups(tmp_path)) as cluster:
+        account, customers = await funded(cluster)
+        await cluster.split(account)
+        async with AsyncClient(cluster.node.address, timeout_s=CALL_S) as client:
+            for one in customers:
+                hold = await client.reserve(account, one, 100, ledger=1)
+                assert (await client.release(hold.id, account, one, ledger=1)).posted
+        (told,) = json.loads(await cluster.command("balance", account.hex(), "--buckets", "--json"))
+    assert [one["available"] for one in told["buckets"]] == [one["balance"] for one in told["buckets"]]
+    assert sum(one["available"] for one in told["buckets"]) == told["available"] == MONEY
 
 
 # ---- the rebalancer ----

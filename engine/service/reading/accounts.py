@@ -89,7 +89,8 @@ def _balances_of(row: npt.NDArray[np.void], under_way: Words | None) -> Balances
     debits, credits, debits_held, credits_held = (_amount(row, name) for name in _COUNTERS)
     debits_low, debits_high, credits_low, credits_high = (0, 0, 0, 0) if under_way is None else under_way.tolist()
     debits_secured, credits_secured = debits_low | debits_high << 64, credits_low | credits_high << 64
-    limit = _amount(row, "overdraft")
+    # A share account has no overdraft: it counts in these words what reservations gave back.
+    limit = 0 if int(row["flags"]) & AccountFlag.SHARE else _amount(row, "overdraft")
     available = credits - debits - debits_held - debits_secured + limit
     if int(row["flags"]) & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
         available = debits - credits - credits_held - credits_secured + limit
