@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from matching.deciding import FREE, NEAR_DAYS, SETTLED, Decision, Item, State
 from matching.entries import WORD_CHARACTERS_MIN, Entries
 from matching.lines import FEE_OF, Kind, Stored, is_named, is_of_bank
-from matching.summing import RUN_DAYS_MAX, WITHIN_DAYS, EverySum, Part
+from matching.summing import FEW_MAX, RUN_DAYS_MAX, WITHIN_DAYS, EverySum, Part
 from postingengine.ids import IdBytes
 
 PARTS_MAX: Final = 8
@@ -48,7 +48,9 @@ def doubts(found: Decision, lines: Sequence[Stored], entries: Entries, item: Ite
     if line.kind not in (Kind.FEE, Kind.PAYOUT):
         wholes = [one for one in free if abs(entries.amounts[one]) > abs(amount)]
         yield from _last_part(found, lines, entries, line, wholes)
-        yield from _in_part(entries, line, (one for one in near if entries.days[one] <= day))
+        before = [one for one in near if entries.days[one] <= day]
+        yield from _in_part(entries, line, before)
+        yield from _collective(line, [abs(entries.amounts[one]) for one in before])
 
 
 def turned_of(found: Decision, entries: Entries) -> list[Item]:
@@ -141,6 +143,14 @@ def _in_part(entries: Entries, line: Stored, near: Iterable[int]) -> Iterator[Do
         is_round = any(min(rest := part * one % whole, whole - rest) < one for one in ROUND_SHARES)
         if part < whole and (says_so or (is_round and 100 * part >= SHARE_PERCENT_MIN * whole)):
             yield Doubt(f"it may be a part of {words}: if so, `match accept` each part as it comes", is_likely=False)
+
+
+def _collective(line: Stored, amounts: Sequence[int]) -> Iterator[Doubt]:
+    """A line that is more than most open entries of its days, and less than all: with a charge, no sum of them fits."""
+    smaller = [one for one in amounts if one < abs(line.amount)]
+    if len(smaller) > FEW_MAX and sum(smaller) >= abs(line.amount):
+        words = f"it may be some of {len(smaller)} open entries of its days, with a charge"
+        yield Doubt(f"{words}: if so, `match accept` those", is_likely=False)
 
 
 def _shape(reference: str) -> str:

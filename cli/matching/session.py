@@ -446,10 +446,8 @@ class Session:
             words = f"nothing was posted: it may be what {' and '.join(map(id_text, held))} reserved"
             raise Refused(f"{words}; a commit would book it once more: commit first, or --anyway posts all the same")
         against = [] if anyway else list(doubts(found.decision, found.lines, found.entries, item))
-        if doubt := next((one for one in against if one.is_likely), None if checked else next(iter(against), None)):
-            raise Refused(
-                f"nothing was posted: {doubt.words}; else say {'--anyway' if doubt.is_likely else '--checked'}"
-            )
+        if likely := next((one for one in against if one.is_likely), None):
+            raise Refused(f"nothing was posted: {likely.words}; else say --anyway")
         if (item.among or held is None) and not (anyway or checked):
             which = f"open entries ({item.among})" if item.among else "open reservations"
             words = f"nothing was posted: nothing in particular looks like it, but sums of {which} and lines"
@@ -457,6 +455,8 @@ class Session:
                 f"{words} cannot be ruled out; settle those first, or look whether it is booked, and if not say"
                 " --checked, which unlike --anyway still stops at what looks like it"
             )
+        if against and not checked:
+            raise Refused(f"nothing was posted: {against[0].words}; else say --checked")
         accounts = (self._chosen.account, other)
         transfer = repair_of(item, found.lines, found.entries, accounts, self.ledger, self.comes_in)
         if dated:

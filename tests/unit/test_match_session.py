@@ -949,6 +949,16 @@ def test_a_batch_that_the_numbers_skip_is_named(session: Session, tmp_path: Path
     assert skipped_batches(session.lines) == "no file had the batch 8: take its report"
 
 
+def test_most_of_a_batch_with_a_charge_is_not_repaired_and_a_fee_beside_it_is(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    for amount in (1000_00, 2100_00, 3300_00, 4700_00, 5900_00):
+        pay(client, amount, "sale")
+    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 13693, 9))])
+    batch, fee = refusals(session)
+    assert ("some of 5 open entries" in batch, fee) == (True, "")
+
+
 def test_another_invoice_is_no_part(session: Session, client: ListedClient, tmp_path: Path) -> None:
     pay(client, 100_00, "INV-70001")
     session.take_all([one_line(tmp_path, 50, "INV-70002")])
