@@ -4,12 +4,14 @@ import ast
 import re
 import shlex
 from collections.abc import Iterator
+from pathlib import Path
 
 import click
 import pytest
 
-from cli.main import posting_engine
+from cli.main import COMMANDS, posting_engine
 from tests.night import COMMAND, ROOT, alarms_told
+from tests.unit import test_cli_states as states
 
 FOLDERS = ("cli", "engine", "router", "matching", "jobs", "chaos")
 VALUE = "111"
@@ -67,6 +69,32 @@ def test_a_command_that_is_named_can_be_given(words: str) -> None:
         assert left[-1] == error.option_name, f"{NAMED[words]}: {error.format_message()}"
     except click.UsageError as error:
         pytest.fail(f"{NAMED[words]}: {error.format_message()}")
+
+
+OF_OPERATORS = ("cli.operating.", "cli.cluster.", "cli.backups.", "cli.security.", "cli.day.day", "cli.watching.")
+ASK_NO_CLUSTER = {"init", "node", "router", "warm-up", "errors"}
+
+
+def test_each_command_of_operators_is_offered_in_each_state_in_words_that_it_takes(tmp_path: Path) -> None:
+    """A mistake in them would pass there for a refusal that says why."""
+    for name in ("none", "nowhere"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "cluster.yml").touch()
+    context, reached = click.Context(posting_engine), set[click.Command]()
+    for words in states.COMMANDS:
+        command, left = posting_engine, states.arguments_of(words, tmp_path)
+        while isinstance(command, click.Group) and not left[0].startswith("-"):
+            command = command.get_command(context, left.pop(0))
+        command.make_context(words, left)
+        reached.add(command)
+    for name in {name for name, (module, _) in COMMANDS.items() if module.startswith(OF_OPERATORS)} - ASK_NO_CLUSTER:
+        command = posting_engine.get_command(context, name)
+        assert {*getattr(command, "commands", {name: command}).values()} <= reached, name
+
+
+def test_each_row_of_the_page_for_the_night_is_played_by_a_test() -> None:
+    calls = (re.findall(r"advised\(([^)]*)\)", one.read_text()) for one in (ROOT / "tests").glob("*/test_*.py"))
+    assert set(alarms_told()) == {name for found in calls for name in re.findall(r'"(\w+)"', " ".join(found))}
 
 
 def test_the_page_for_the_night_has_what_to_do_about_each_alarm() -> None:

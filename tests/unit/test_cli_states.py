@@ -41,7 +41,9 @@ from tests.unit.test_router_silent_group import without
 pytestmark = pytest.mark.long
 
 COMMANDS = (
-    *("describe", "settings", "roles list", "groups list", "groups advise", "ledgers", "day list", "subscriptions"),
+    *("describe", "settings", "roles list", "groups list", "groups advise", "ledgers", "day list"),
+    *("subscriptions list", "subscriptions forget nobody", "day report 2026-01-01", "day calendar", "day close"),
+    *("split 7", "merge 7", "ledgers rename USD USX", "roles revoke client/nobody post"),
     *("audit", "reconcile", "open", "hot", "top --once", "targets FOLDER/targets.json", "certs --revoke client/nobody"),
     *("lead a", "lead b", "replicas a b", "replicas a", "ledgers add GBP:2", "roles grant me admin"),
     *("upgrade --check", "upgrade", "up --reload", "promote", "backup FOLDER/archive"),
@@ -209,11 +211,15 @@ async def in_state(state: str, folder: Path) -> AsyncIterator[ClusterConfig | No
                 await group.pay()
 
 
-def offered(words: str, folder: Path, deadline_s: float = 1) -> Result:
+def arguments_of(words: str, folder: Path, deadline_s: float = 1) -> list[str]:
     name, *more = words.replace("FOLDER", str(folder)).split()
     more += [] if name in WITHOUT_FOLDER else ["--folder", str(folder)]
     more += [] if name in WITHOUT_DEADLINE else ["--deadline", str(deadline_s)]
-    return CliRunner().invoke(posting_engine, [name, *more], standalone_mode=False)
+    return [name, *more]
+
+
+def offered(words: str, folder: Path, deadline_s: float = 1) -> Result:
+    return CliRunner().invoke(posting_engine, arguments_of(words, folder, deadline_s), standalone_mode=False)
 
 
 @pytest.mark.parametrize("state", STATES)
