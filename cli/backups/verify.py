@@ -12,7 +12,7 @@ import click
 
 from cli.cluster.kernels import compile_in_sight
 from cli.output import json_option, print_json
-from engine.exit_codes import EngineStopped, ExitCode
+from engine.exit_codes import EngineStopped, ExitCode, require
 
 if TYPE_CHECKING:
     from engine.storage.verify.report import Noted, Report
@@ -121,6 +121,7 @@ def _verify_archive(archive: Path, outcomes: bool, as_json: bool) -> None:
     from engine.storage.archive.verifying import verify_archive
 
     reports = verify_archive(archive, outcomes=outcomes)
+    require(bool(reports), ExitCode.DATA_MISSING, f"{archive} is empty: its first backup did not end, run it again")
     if as_json:
         print_json([one._asdict() for one in reports])
         return

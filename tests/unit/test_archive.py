@@ -370,3 +370,9 @@ def test_a_damaged_tail_is_found_offline_and_replaced_by_the_next_backup(archive
     with open_archive(archive, CLUSTER, PART_BYTES) as writer:
         writer.commit({0: []})
     assert read_tail(archive, read_manifest(archive).groups[0]) == ()
+
+
+def test_an_archive_whose_first_backup_did_not_end_is_not_passed(tmp_path: Path) -> None:
+    with open_archive(tmp_path / "archive", CLUSTER):
+        pass
+    refused(CliRunner().invoke(posting_engine, ["verify", str(tmp_path / "archive")]), ExitCode.DATA_MISSING)
