@@ -727,11 +727,9 @@ class _Deciding:
             else:
                 left.entries.append(place)
         left = self._grouped(left)
-        if matched and left.lines:  # under a reference that recurs, what is dated well behind is the next payment
-            last, tied = (
-                max(self._days[one] for one in left.lines) + NEAR_DAYS,
-                (self._said, self._repairs, self._named),
-            )
+        if left.lines:  # under a reference that recurs, what is dated well behind is the next payment
+            last = max(self._days[one] for one in left.lines) + (NEAR_DAYS if matched else EARLY_DAYS)
+            tied = (self._said, self._repairs, self._named)
             left.entries[:] = [one for one in left.entries if days[one] <= last or any(one in some for some in tied)]
             left = self._grouped(left)
         self._tell(left)

@@ -128,6 +128,7 @@ def test_what_the_bank_told_twice_and_took_back_is_settled() -> None:
 def test_under_a_reference_that_recurs_next_week_s_entry_is_not_this_line() -> None:
     bank = lines((1, -99, "C"), (8, -110, "C"))
     assert states(bank, entry(1, -99, "C"), entry(15, -120, "C")) == ([M, HERE], [M, T])
+    assert states(bank[:1], entry(30, -120, "C")) == ([HERE], [T]), "next month's, where none matched yet"
     assert states(bank, entry(1, -99, "C"), entry(9, -120, "C")) == ([M, DIFFERS], [M, DIFFERS])
 
 
