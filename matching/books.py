@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from matching.deciding import Decision, Item
 from matching.entries import PAGE_ENTRIES, REPAIR, WORDS_MAX, Columns, Entries, ReadPage, keys_of, keys_within, pages_of
-from matching.lines import Refused, Stored, unspent, with_earlier
+from matching.lines import Refused, Stated, Stored, unspent, with_earlier
 from matching.ordering import Numbered
 from matching.placing import Files, lines_in_spans, spans_of
 from matching.summing import EverySum, Part, Sums
@@ -35,6 +35,8 @@ _BANKS_ACCOUNT: Final = "account "
 """Before its number, where the numbers of statements are kept."""
 _EMPTY: Final = "nothing before "
 """Likewise, before the day of an opening balance of zero, which no line can tell."""
+_STATED: Final = "balances "
+"""Likewise, before what a file states of a day."""
 _CODES: Final = {Side.DEBIT: 0, Side.CREDIT: 1}
 """Of accounts of statements, by the side of ours on which money comes in."""
 
@@ -199,15 +201,29 @@ class Books:
         """Keep which number the account has at its bank."""
         self._keep_told([_BANKS_ACCOUNT + number], ledger)
 
-    def _keep_told(self, notes: Iterable[str], ledger: int) -> None:
+    def stated(self) -> list[tuple[bytes, Stated]]:
+        """Return the balances that files stated, with the ids of these, as they were taken."""
+        notes = self._notes(self._numbered)[0]
+        return [(bytes(one.reference), told) for one in notes if (told := _stated_in(one.description))]
+
+    def keep_stated(self, file: bytes, stated: Iterable[Stated], ledger: int) -> None:
+        """Keep them."""
+        notes = (" ".join([f"{_STATED}{one.day}", *(f"{number:d}" for number in one[1:])]) for one in stated)
+        self._keep_told(notes, ledger, file)
+
+    def forget_stated(self, file: bytes, ledger: int) -> None:
+        """Keep them no more."""
+        self._forget_told((one.transfer_id for one in self._notes(self._numbered)[0] if one.reference == file), ledger)
+
+    def _keep_told(self, notes: Iterable[str], ledger: int, file: bytes = b"") -> None:
         account = Account(
             self._numbered, ledger, reference=self.account, description="which statements were taken", kept_by=KEPT_BY
         )
         _require_posted(self._client.create_accounts([account]).results())
         gone = self._notes(self._numbered)[1]
         for told in notes:
-            id = unspent(custom(hashlib.sha256(_NUMBERED + self.account + told.encode()).digest()), gone)
-            kept = Transfer(_banks(ledger), self._numbered, 1, ledger, id=id, description=told)
+            id = unspent(custom(hashlib.sha256(_NUMBERED + self.account + file + told.encode()).digest()), gone)
+            kept = Transfer(_banks(ledger), self._numbered, 1, ledger, id=id, reference=file or NO_ID, description=told)
             _require_posted([self._client.post_transfer(kept)])
 
     def forget_numbers(self, numbers: Collection[Numbered], ledger: int) -> None:
@@ -351,6 +367,15 @@ def _number_of(description: str) -> Numbered | None:
     day, _, number = description.partition(" ")
     try:
         return Numbered(date.fromisoformat(day), int(number))
+    except ValueError:
+        return None
+
+
+def _stated_in(description: str) -> Stated | None:
+    """Return the balances that are kept so; None where something else is."""
+    try:
+        day, opening, closing, of_bank, is_whole = description.removeprefix(_STATED).split()
+        return Stated(date.fromisoformat(day), int(opening), int(closing), of_bank == "1", is_whole == "1")
     except ValueError:
         return None
 

@@ -121,6 +121,18 @@ class Packed(Sequence[T]):
 Lines = Packed[Line]
 
 
+class Stated(NamedTuple):
+    """The balances before and after what a file has of one day, minor units."""
+
+    day: date
+    opening: int
+    closing: int
+    of_bank: bool = True
+    """Else they are those at a provider."""
+    is_whole: bool = True
+    """Whether nothing but lines moved the balance."""
+
+
 class Statement(NamedTuple):
     """A run of lines with what was there before and after, where the file says so."""
 
@@ -147,6 +159,8 @@ class Statement(NamedTuple):
     """Where its own balances show that it lacks rows, for people."""
     is_plain: bool = False
     """Whether it is a CSV that knows neither fees nor payouts, as a bank's: then it explains no line of a statement."""
+    stated: tuple[Stated, ...] = ()
+    """What a column of balances says."""
 
 
 def of_another(name: str, number: str, why: OtherCurrency) -> Statement:

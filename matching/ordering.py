@@ -71,6 +71,7 @@ def _rank(run: Run) -> tuple[bool, int, date, tuple[int, int] | None]:
 
 PLACES: Final = 100
 YEAR: Final = 1000
+LEAP_A_DAY: Final = 3
 DAYS_MIN: Final = 5
 """Of fewer statements, the numbers may be those of the days by chance."""
 
@@ -131,7 +132,16 @@ def gaps(known: Iterable[Numbered], retold: Collection[tuple[date, date]] = ()) 
     if (1 not in steps and sum(step > 1 for step in steps) > 1) or _are_days(ordered):
         return []
     found = (one for one, step in zip(pairs, steps, strict=True) if step > 1 and not _is_next_day(one))
+    found = (one for one in found if not _is_leap(one, ordered))
     return [one for one in found if not any(first <= one.before.day < last for first, last in retold)]
+
+
+def _is_leap(gap: Gap, known: Sequence[Numbered]) -> bool:
+    """Whether a bank that wrote no more than one statement a day skips far more numbers than days: it counts another
+    series then, as with another format."""
+    skipped, days = gap.after.number - gap.before.number - 1, (gap.after.day - gap.before.day).days
+    before = [one.day for one in known if one <= gap.before]
+    return skipped > LEAP_A_DAY * days > 0 and len(set(before)) == len(before) > 1
 
 
 def _is_of_other_series(before: Numbered, one: Numbered, after: Numbered) -> bool:

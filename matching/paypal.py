@@ -207,6 +207,14 @@ def unmoved(rows: Sequence[Row]) -> set[int]:
     return found | _held(rows, found)
 
 
+def held_aside(rows: Sequence[Row], still: set[int]) -> set[int]:
+    """Return the places of those rows that are no lines, and changed the balance all the same."""
+    steps = _steps(rows)
+    first = {place for place in still if steps.get(place) is None and (rows[place].has_impact or rows[place].is_hold)}
+    found = first | {place for place in still if steps.get(place)}
+    return {place for place in found if rows[place].has_impact is not False}
+
+
 def behind_gaps(rows: Sequence[Row]) -> list[int]:
     """Return the places of rows to whose balance no other row leads, but the oldest. Rows of one second may stand in
     any order."""

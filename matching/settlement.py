@@ -6,14 +6,16 @@ import tomllib
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import date
+from heapq import merge
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from matching import paypal
+from matching.balances import Step, stated_by
 from matching.days import day_of, day_order
 from matching.given import NotRead, read_given, require_short
-from matching.lines import FEE_OF, Kind, Line, Lines, Packed, Refused, Statement, Wanted
+from matching.lines import FEE_OF, Kind, Line, Lines, Packed, Refused, Stated, Statement, Wanted
 from matching.numbers import SHORTENED, SYMBOLS, Amounts
 from matching.tables import Commas, Row, Titles, possible_titles, rows_below
 
@@ -158,6 +160,11 @@ eindsaldo
 BALANCES: Final = frozenset(map(str.strip, _BALANCES.split(",")))
 """A cell of a bank's row that is no payment, if it is one of the first or last:"""
 END_ROWS: Final = 2
+RUNNING: Final = re.compile(
+    r"(?:(?:running |account |ledger )?balance|running bal\.|saldo(?: nach buchung| na mutatie)?|kontostand|solde)"
+    r"(?: \(?[a-z]{3}\)?)?"
+)
+"""The title of a column with the balance after each row."""
 PENDING: Final = frozenset({"umsatz vorgemerkt", "vorgemerkt", "pending", "en attente", "pendiente", "in afwachting"})
 """Of one that is not booked yet, and will be with another day or text."""
 WITH_SIDE: Final = re.compile(r"(.*[0-9]) ?(CR|DR|S|H)")
@@ -207,9 +214,9 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
     if unbooked or (mapping.skipped and not is_paypal):
         rows = Packed(row for row in told if row.place not in unbooked and not _is_skipped(row, mapping))
     known = _known(rows, mapping, wanted, spelling)
-    gap = ""
+    gap, aside = "", list[Row]()
     if is_paypal:
-        still, gap = _unmoved(told, mapping, known, wanted)
+        still, aside, gap = _unmoved(told, mapping, known, wanted)
         rows = Packed(row for row in rows if row.place not in still)
     if not rows:
         raise Refused("none of its rows moved money" if told else "it has no rows below its titles")
@@ -244,7 +251,29 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
         name = f"batch {batch}" if batch else "the file"
         if batch and (rest := sum(one.amount for one in lines)):
             raise Refused(f"{name} does not add up to its payout: {wanted.shown(rest)} is left, so rows are missing")
-        yield Statement(name, "", None, None, lines, left_out=left_out, gap=gap, is_plain=mapping.is_plain)
+        stated = () if batch else _stated(members, aside, mapping, known)
+        plain = mapping.is_plain
+        yield Statement(name, "", None, None, lines, left_out=left_out, gap=gap, is_plain=plain, stated=stated)
+
+
+def _stated(rows: Sequence[Row], aside: Sequence[Row], mapping: Mapping, known: _Known) -> tuple[Stated, ...]:
+    """Return what a column of balances says, if each row has one; no file is refused for it. aside: further rows,
+    which are no lines."""
+    title = next(filter(RUNNING.fullmatch, rows[0].places), None)
+    if title is None:
+        return ()
+    steps, held = Packed[Step](), {row.place for row in aside}
+    try:
+        for row in merge(rows, aside, key=lambda row: row.place):
+            money = _money(row, mapping, known)
+            if row.cell(title):
+                day, balance = _day(row, mapping.column["date"], known), _units(row, title, known)
+                steps.extend([Step(day, money.gross - money.fee, balance, row.place not in held)])
+            elif money.gross != money.fee:
+                return ()
+    except Refused:
+        return ()
+    return stated_by(steps, of_bank=mapping.is_plain)
 
 
 def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, Packed[Row]]:
@@ -292,6 +321,7 @@ def _paypal(text: str, possible: Iterable[Titles]) -> tuple[Mapping, Packed[Row]
 def _rows(text: str, found: Titles, titles: list[str], mapping: Mapping) -> Packed[Row]:
     """Return the rows of a file, with those of their cells that say something here."""
     read = {*mapping.column.values(), *chain(*mapping.columns.values()), *mapping.skipped}
+    read.update(filter(RUNNING.fullmatch, titles))
     if mapping.name == paypal.NAME:
         first = zip(titles, found.below[0] if found.below else (), strict=False)
         read |= {*paypal.TITLES, *(title for title, cell in first if paypal.EVENT_CODE.fullmatch(cell))}
@@ -307,8 +337,9 @@ def _rows(text: str, found: Titles, titles: list[str], mapping: Mapping) -> Pack
     return rows
 
 
-def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known, wanted: Wanted) -> tuple[set[int], str]:
-    """Return the lines of a report of PayPal's that moved nothing, and where rows are missing, for people."""
+def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known, wanted: Wanted) -> tuple[set[int], list[Row], str]:
+    """Return the lines of a report of PayPal's that moved nothing, those of them that changed our balance, and where
+    rows are missing, for people."""
 
     def units(row: Row, title: str) -> int | None:
         try:
@@ -334,14 +365,18 @@ def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known, wanted: Wante
                 paypal.is_hold(row.cell(paypal.TYPE), row.cell(code)),
             )
         )
-    found, gap = set[int](), ""
+    found, aside, gap = set[int](), set[int](), ""
     for currency, (places, told) in by_currency.items():
-        found |= {places[at] for at in paypal.unmoved(told)}
-        if currency.upper() == wanted.currency.upper() and (gaps := paypal.behind_gaps(told)):
+        still = paypal.unmoved(told)
+        found |= {places[at] for at in still}
+        if currency.upper() != wanted.currency.upper():
+            continue
+        aside |= {places[at] for at in paypal.held_aside(told, still)}
+        if gaps := paypal.behind_gaps(told):
             more = f" and {len(gaps) - 1} more" if len(gaps) > 1 else ""
             words = f"rows are missing, for none leads to the balance of line {places[gaps[0]]}{more}"
             gap = f"{words}: download all transactions of these days, and take that file too"
-    return found, gap
+    return found, [row for row in rows if row.place in aside], gap
 
 
 def _currency_of(mapping: Mapping) -> str | None:

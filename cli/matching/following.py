@@ -15,13 +15,25 @@ import click
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 
 from cli.day.matching import AGES, OLDEST, age_of
-from cli.matching.session import Matched, Session, gap_json, item_json, item_line, number_of, perhaps_of, together_of
+from cli.matching.session import (
+    Matched,
+    Session,
+    gap_json,
+    hole_json,
+    hole_line,
+    item_json,
+    item_line,
+    number_of,
+    perhaps_of,
+    together_of,
+)
 from cli.output import say
 from cli.values import id_text
 from engine.config import LOOPBACK, split_address
 from engine.exit_codes import EngineStopped
 from engine.rpc.process.metrics import PREFIX, MetricsServer
 from engine.shown import as_text, plain_json
+from matching.balances import Hole
 from matching.deciding import Item
 from matching.ordering import Gap
 from postingengine import Fault
@@ -111,6 +123,7 @@ class Reporter:
         self._open: dict[str, _Told] = {}
         self._old: set[str] = set()
         self._missing: set[Gap] = set()
+        self._holes: set[Hole] = set()
 
     def tell(self, found: Matched) -> None:
         """Tell what has changed."""
@@ -139,6 +152,13 @@ class Reporter:
             if one not in self._missing:
                 self._say({"missing_statements": gap_json(one)}, f"missing: {one}")
         self._missing = set(missing)
+
+    def tell_holes(self, found: Matched, holes: Sequence[Hole]) -> None:
+        """Tell once of lines that are missing by stated balances."""
+        for one in holes:
+            if one not in self._holes:
+                self._say({"missing_lines": hole_json(one)}, f"missing: {hole_line(found, one)}")
+        self._holes = set(holes)
 
     def _say(self, document: dict[str, object], line: str) -> None:
         if self._as_json:
@@ -179,7 +199,9 @@ def follow(
             if now != version:
                 if now[:1] != version[:1]:  # an entry between groups may have been booked behind later ones
                     session.forget_entries()
-                reporter.tell(session.matched())
+                found = session.matched()
+                reporter.tell(found)
+                reporter.tell_holes(found, session.holes())
                 reporter.tell_missing(session.missing())
                 version = now
             holds()

@@ -15,6 +15,8 @@ from cli.matching.session import (
     counts,
     faults_told,
     gap_json,
+    hole_json,
+    hole_line,
     item_json,
     number_of,
     payouts,
@@ -151,7 +153,8 @@ def files(
     Reads camt.053, MT940, BAI2, Adyen's settlement details, Stripe's itemized payout reconciliation and PayPal's
     activity. Each line is taken once, however files overlap, in another format or language too; a file that does not
     add up or may only repeat another one, and a statement whose balances say that one lacks before it, is refused
-    whole. `--forget` takes back a wrong one.
+    whole. Where a CSV's running balance, or BAI2's closing one alone, says so, the file is taken, and the amount and
+    the days are `missing` until their lines come. `--forget` takes back a wrong file.
 
     References decide: a line's own, or one within its text that has a digit and 5 characters or more, is the reference
     or the id of one of our transfers. An amount alone only suggests (`perhaps`), as does one that several open entries
@@ -197,11 +200,12 @@ def files(
         if as_json:
             summary = {"states": counts(found), "batches": payouts(found.lines, session.batches), "open": len(items)}
             summary["missing_statements"] = [gap_json(one) for one in session.missing()]
+            summary["missing_lines"] = [hole_json(one) for one in session.holes()]
             summary["balances"] = balances_of(found)
             print_json(summary | {"items": [item_json(found, one) for one in shown]})
         else:
             print_matched(found, session.batches, shown)
-            for one in session.missing():
+            for one in (*session.missing(), *(hole_line(found, hole) for hole in session.holes())):
                 say(f"missing: {one}")
     if items:
         more = f", {len(shown)} of them shown" if len(shown) < len(items) else ""

@@ -23,6 +23,7 @@ from engine.core.outcomes import is_conflict
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.shown import as_text
+from matching.balances import Hole, holes, stated_in
 from matching.books import LEDGER_SUFFIX, Books, better_accepted, repair_of, reserved_for, settled_by, with_free_id
 from matching.deciding import FREE, Decision, Item, State, decide, taken
 from matching.doubting import doubts, turned_of
@@ -158,6 +159,18 @@ def gap_json(gap: Gap) -> dict[str, object]:
     return numbers | {"after": str(gap.before.day), "before": str(gap.after.day)}
 
 
+def hole_json(hole: Hole) -> dict[str, object]:
+    """Return which lines are missing by stated balances, for programs; minor units."""
+    return {"from": str(hole.first), "to": str(hole.last), "amount": hole.amount}
+
+
+def hole_line(found: Matched, hole: Hole) -> str:
+    """Return that in a sentence."""
+    days = f"of {hole.first}" if hole.first == hole.last else f"from {hole.first} to {hole.last}"
+    words = f"lines {days} that add up to {found.amount(hole.amount)}, as the files' balances say"
+    return f"{words}: take a file with all of that time"
+
+
 def item_line(found: Matched, item: Item) -> str:
     """Return what is open in one line."""
     return "  ".join(filter(None, _row(found, item)))
@@ -272,7 +285,7 @@ class Session:
         self.numbers = self.books.numbers()  # kept once their lines are: who reads these later has them
         self.lines = self.books.lines()
         self.files, self.banks_accounts = self.books.files(), self.books.banks_accounts()
-        self._since = self.books.empty_before()
+        self._since, self._stated = self.books.empty_before(), self.books.stated()
 
     def forget_entries(self) -> None:
         """Read all entries of ours again when they are next asked for."""
@@ -321,6 +334,9 @@ class Session:
             file = file_id(self.books.statements, read[path])
             if self.files.pop(file, None) is not None:
                 self.books.forget_file(file, self._statements_ledger())
+            if any(its == file for its, _ in self._stated):
+                self.books.forget_stated(file, self._statements_ledger())
+                self._stated = self.books.stated()
             if forgotten := (numbers_of(read[path]) - numbers_of(kept)) & self.numbers:
                 self.books.forget_numbers(forgotten, self._statements_ledger())
                 self.numbers -= forgotten
@@ -355,6 +371,7 @@ class Session:
             if lines - told:
                 self.books.keep_file(file, lines, self._statements_ledger())
                 self.files[file] = told | lines
+        self._keep_stated(file, statements)
         if numbers := numbers_of(statements) - self.numbers:
             self.books.keep_numbers(numbers, self._statements_ledger())
             self.numbers |= numbers
@@ -363,6 +380,14 @@ class Session:
             self.banks_accounts.add(number)
         self.batches |= dict.fromkeys(line.batch for one in statements for line in one.lines if line.batch)
         return new
+
+    def _keep_stated(self, file: bytes, statements: Sequence[Statement]) -> None:
+        """Keep the balances of a file's first and last days, and of those between that no other one has stated."""
+        stated, kept = stated_in(statements), set(self._stated)
+        known = {one for _, one in kept} - {*stated[:1], *stated[-1:]}
+        if new := [one for one in dict.fromkeys(stated) if one not in known and (file, one) not in kept]:
+            self.books.keep_stated(file, new, self._statements_ledger())
+            self._stated += [(file, one) for one in new]
 
     def _require_side(self, first: Sequence[Stored]) -> None:
         """Raise `Refused` where the first lines say that money comes in on the other side, which is kept with them."""
@@ -523,6 +548,10 @@ class Session:
 
     def _difference(self, balance: int) -> int:
         return (balance if self.comes_in is Side.CREDIT else -balance) - sum(self.entries.amounts)
+
+    def holes(self) -> list[Hole]:
+        """Return where the balances that files stated say that lines are missing."""
+        return holes(self._stated, self.lines, self.files, self._since)
 
     def missing(self) -> list[Gap]:
         """Return where the bank's numbers say that statements are missing."""

@@ -60,3 +60,8 @@ def test_numbers_are_read(tmp_path: Path) -> None:
     assert numbers_of(read(tmp_path, told)) == numbers_of(read(tmp_path, MT940)) == {Numbered(date(2027, 1, 2), 12)}
     assert numbers_of(read(tmp_path, MT940.replace("12/1", "0"))) == set()
     assert numbers_of(read(tmp_path, CAMT)) == set()
+
+
+def test_far_more_numbers_than_days_are_of_another_series() -> None:
+    assert gaps(counted(1, 2, 12, 13)) == []
+    assert len(gaps(counted(1, 2, 12, 13, days=10))) == len(gaps(counted(1, 2, 12, 13, days=0))) == 1
