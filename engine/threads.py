@@ -1,10 +1,34 @@
-"""Threads of a server: the system knows their names, which `top -H` and `bench.slow` show."""
+"""Threads of a server: the system knows their names, which `top -H` and `bench.slow` show. What nobody waits for
+they do in pieces."""
 
 import contextlib
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Final
+
+PIECE_S: Final = 0.0002
+REST_S: Final = 0.0003
+
+
+class Pieces:
+    """Cuts small work of one thread into pieces, with rests between them.
+
+    A post needs the interpreter a dozen times, and a processor in four processes; each time it would wait for a thread
+    that works on. Priorities, and yielding, count neither for the interpreter nor between processes' sessions.
+    """
+
+    def __init__(self) -> None:
+        """The first piece begins."""
+        self._since_s = time.perf_counter()
+
+    def rest(self) -> None:
+        """Rest, if a piece is done."""
+        if time.perf_counter() - self._since_s >= PIECE_S:
+            time.sleep(REST_S)
+            self._since_s = time.perf_counter()
 
 
 def thread(name: str, work: Callable[[], None]) -> threading.Thread:

@@ -6,9 +6,11 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 
+from engine import threads
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.writing import applier as applier_module
 from engine.service.writing import applier as delayed
@@ -427,6 +429,43 @@ async def test_a_follower_applies_at_once_what_a_read_or_leadership_waits_for_an
         bench.put(bytes(DELAYED_BYTES_MAX + 1))
         assert bench.applier._queued == 4
         await bench.told_all(3)
+
+
+@pytest.mark.parametrize(
+    ("leads", "lone", "behind", "rests_behind"),
+    [
+        (False, 3, None, [1, 2]),
+        (False, 6, None, [2, 3, 4, 5]),
+        (False, 3, bytes(applier_module.LONE_BYTES_MAX + 1), []),
+        (False, 3, "a read", []),
+        (True, 3, None, []),
+    ],
+)
+async def test_a_follower_rests_between_lone_posts_unless_anything_waits_or_it_falls_behind(
+    monkeypatch: pytest.MonkeyPatch, leads: bool, lone: int, behind: bytes | str | None, rests_behind: list[int]
+):
+    monkeypatch.setattr(applier_module, "LONE_BEHIND_MAX", 4)
+    rests = list[int]()
+    monkeypatch.setattr(threads.Pieces, "rest", lambda _: rests.append(bench.machine.applied_index))
+    async with running(leads=leads) as bench:
+        with bench.applier._turn_lock:  # until all is queued
+            bench.put(*[SMALL] * lone, *[behind] * isinstance(behind, bytes))
+            bench.applier.hurry(leads)
+            read = asyncio.ensure_future(bench.applier.run(list) if behind == "a read" else asyncio.sleep(0))
+            await asyncio.sleep(0)
+        await read
+        await bench.told_all(lone + isinstance(behind, bytes))
+    assert rests == rests_behind
+
+
+@pytest.mark.parametrize(("piece_s", "rests"), [(0.0, 2), (3600.0, 0)])
+def test_a_rest_comes_once_a_piece_is_done(monkeypatch: pytest.MonkeyPatch, piece_s: float, rests: int):
+    slept, pieces = list[float](), threads.Pieces()
+    monkeypatch.setattr(threads, "PIECE_S", piece_s)
+    monkeypatch.setattr(threads, "time", SimpleNamespace(perf_counter=time.perf_counter, sleep=slept.append))
+    pieces.rest()
+    pieces.rest()
+    assert slept == [threads.REST_S] * rests
 
 
 async def test_a_follower_applies_by_itself_soon_what_somebody_follows(monkeypatch: pytest.MonkeyPatch):

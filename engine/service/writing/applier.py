@@ -323,6 +323,10 @@ SAVE_S_MAX: Final = 0.25
 """the oldest of it is so old: a save would keep a core, and the disk, from the next answer."""
 SAVE_SOON_S: Final = 0.02
 """The same of everything where somebody waits for what is saved."""
+LONE_BYTES_MAX: Final = 400
+"""A record of one post. A follower applies these in pieces, or the next posts would wait for all of them,"""
+LONE_BEHIND_MAX: Final = 256
+"""unless more than so many are left."""
 IDLE_S: Final = 0.25
 """An idle thread lets the state machine do its background work so often."""
 _let_others_run: Final[Callable[[], None]] = getattr(os, "sched_yield", lambda: None)
@@ -366,6 +370,8 @@ class Applier:
         self._queue: SimpleQueue[Committed | Job | _Sign | None] = SimpleQueue()
         self._queued, self._done = 0, 0
         """Items put into the queue, counted on the loop; items done with, counted by the thread."""
+        self._urged = 0
+        """As `_queued`, up to the last one that is no lone record: no rest comes before that."""
         self._turn_lock = threading.Lock()
         """Held by whichever thread has the machine; by the loop until what it judged is packed."""
         self._small = SmallRecords(
@@ -476,6 +482,8 @@ class Applier:
     def _hand_over(self, item: "Committed | Job | None") -> None:
         self._small.pack()
         self._queued += 1
+        if not isinstance(item, Committed) or len(item.record) > LONE_BYTES_MAX:
+            self._urged = self._queued
         self._queue.put(item)
 
     def _note_small(self, committed: Committed) -> None:
@@ -500,7 +508,7 @@ class Applier:
             return self._work_on(item)
 
     def _work_on(self, item: "Committed | Job | _Sign | None") -> bool:
-        done = 0
+        done, pieces = 0, threads.Pieces()
         answers: list[Answer] = []
         hashes: list[tuple[int, bytes]] = []
         while isinstance(item, Committed):
@@ -508,7 +516,7 @@ class Applier:
             hashes.append((self._machine.applied_index, self._machine.state_hash))
             done += 1
             if not self._hurries:  # nobody waits for this, but mostly somebody for this replica to log the next record
-                _let_others_run()
+                self._give_way(pieces, self._done + done)
             if len(answers) >= ANSWERS_PER_GROUP_MAX or self._unsaved >= self._group_records_max:
                 break
             item = self._at_once()
@@ -530,6 +538,13 @@ class Applier:
             self._saves += self._machine.begin_save(lambda: self._queue.put(_WRITTEN))
         self._done += done
         return item is not None
+
+    def _give_way(self, pieces: threads.Pieces, done: int) -> None:
+        """Behind so many items. To rest after other records would cost a full machine a tenth of its rate."""
+        if done <= self._urged or self._queued - done > LONE_BEHIND_MAX:
+            _let_others_run()
+        elif done < self._queued:
+            pieces.rest()
 
     def _tell_saved(self) -> None:
         for tell in self.on_save:

@@ -17,9 +17,10 @@ from engine.core.chains.states import Step
 from engine.core.cuts import EVER
 from engine.core.kernel.tables import find_rows
 from engine.core.outcomes import took_effect
-from engine.core.records import Flag, Kind, Words
+from engine.core.records import RECORD_BYTES, Flag, Kind, Words, as_words
 from engine.core.unpacked import Event, unpack
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import booked_times, sides_of_block
 from engine.storage.store import MAP_BYTES_MAX, Store
 from engine.storage.views.answers import Asked, Basis, Covered, Page, Posted, Resume, Seen
@@ -85,8 +86,13 @@ RESTING_ROWS_MAX: Final = 1 << 17
 """But not with so many journal rows to index: what is older than twice that has to be read from the store."""
 BLOCKS_PER_STEP: Final = 256
 """Blocks indexed in one read transaction, which holds old pages while it lasts."""
+SMALL_ROWS: Final = 64
+"""A block with fewer costs mostly what any block does."""
+JOINED_ROWS_MAX: Final = 256
 ENTRIES_MAX: Final = 8190
 """Lines of one page."""
+_AS_ASKED: Final = np.empty(0, np.uint32), np.empty((0, 2), np.uint64)
+"""The views look at what moved."""
 _RETRIES_MAX: Final = 100
 RETRY_S_MIN: Final = 1.0
 """After a failure that may pass the views go on so much later, each time twice as late until a run is written,"""
@@ -342,7 +348,7 @@ class Views:
         """Index some blocks; return whether there may be more."""
         covered, number = self._covered, 0
         with contextlib.closing(self._journal.blocks_after(covered.position, covered.log_index)) as blocks:
-            for block in blocks:
+            for block in joined(self._paced(blocks), min(JOINED_ROWS_MAX, self._room(self._run_rows))):
                 relaid = self._book.relaid
                 if relaid and relaid.has_cut_within(self._tail.first_position, block.header.first_position):
                     self._make_run()  # whole runs are told, or not: see `Seen.told_from`
@@ -361,7 +367,20 @@ class Views:
 
     def _has(self, rows: int) -> bool:
         """Whether the tail has so many journal rows."""
-        return self._tail.end_position - self._tail.first_position >= rows
+        return self._room(rows) <= 0
+
+    def _room(self, rows: int) -> int:
+        """Return how many journal rows the tail lacks to have so many."""
+        return rows - (self._tail.end_position - self._tail.first_position)
+
+    def _paced(self, blocks: Iterable[Block]) -> Iterator[Block]:
+        """Yield blocks; small ones with rests between them, unless somebody waits or much is to do."""
+        pieces = threads.Pieces()
+        for block in blocks:
+            yield block
+            is_near = self._book.next_position - self._covered.position <= RESTING_ROWS_MAX
+            if block.header.rows < SMALL_ROWS and is_near and not (self._waiting or self._stopping):
+                pieces.rest()
 
     def _publish(self, covered: Covered) -> None:
         with self._changed:
@@ -431,6 +450,31 @@ class StillListing(Exception):
         super().__init__(
             f"what an earlier version stored is still being indexed ({100 * done // runs} % done); ask again later"
         )
+
+
+def joined(blocks: Iterable[Block], rows_max: int) -> Iterator[Block]:
+    """Yield blocks; small ones that have nothing but rows as one, which is yielded once it has so many. Its header is
+    that of the last, but for where its rows begin."""
+    rows, last = bytearray(), None
+
+    def as_one(last: Block) -> Block:
+        words = as_words(bytes(rows))
+        rows.clear()
+        header = last.header._replace(first_position=last.header.end_position - len(words), rows=len(words))
+        return Block(header, last.preamble, words, *_AS_ASKED, b"")
+
+    for block in blocks:
+        is_small = block.header.rows < SMALL_ROWS and not block.extra
+        if is_small:
+            rows += block.rows.tobytes()  # they are valid until the next block is asked for
+            last = block
+        if last is not None and (not is_small or len(rows) >= rows_max * RECORD_BYTES):
+            yield as_one(last)
+            last = None
+        if not is_small:
+            yield block
+    if last is not None:
+        yield as_one(last)
 
 
 def words_of(account_id: bytes) -> Words:
