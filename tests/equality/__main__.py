@@ -12,6 +12,7 @@ import os
 import sys
 from pathlib import Path
 
+from engine.exit_codes import EngineStopped
 from tests.equality.acts import read_lines
 from tests.equality.comparing import Difference, first_difference
 from tests.equality.histories import Writer
@@ -56,7 +57,11 @@ def tell_seed(work: tuple[int, int, str, bool]) -> tuple[bool, bool]:
     """Tell where a random history differs, and how to see it again; return whether it does, or only in known ways."""
     seed, acts, kind, is_small = work
     known = list[Difference]()
-    found = first_difference(seed, acts, WRITERS[kind], is_small=is_small, known=known)
+    try:
+        found = first_difference(seed, acts, WRITERS[kind], is_small=is_small, known=known)
+    except EngineStopped as stopped:  # the pool could not hand it over, and would wait for ever
+        print(f"seed {seed}: {stopped}", flush=True)
+        return True, False
     for one in dict.fromkeys(one.kind for one in known):
         print(f"seed {seed}, known: {one}", flush=True)
     if found is not None:

@@ -169,3 +169,20 @@ def test_only_what_names_limits_is_logged_so_that_earlier_engines_stop() -> None
         assert [version_of(block.preamble) for block in blocks] == [3, 4, 3]
 
     live(TOGETHER, story)
+
+
+@pytest.mark.parametrize("asked", [1000, 2**127, 2**128 - 1])
+def test_a_sweep_that_another_group_refused_is_verified_though_its_amount_is_in_no_journal(asked: int) -> None:
+    """It finds 30; what it asks for may fail by an earlier rule, as an overflow."""
+
+    async def story(_: Cluster, player: Player) -> None:
+        await right(
+            player,
+            f"""account card limit=debits
+            account shop limit=credits
+            account inn
+            post inn card 30 id=t1 => POSTED
+            post card shop {asked} id=t2 flags=BALANCING_DEBIT => CREDIT_LIMIT_EXCEEDED""",
+        )
+
+    live(APART, story)

@@ -239,7 +239,7 @@ class StepModel(Legs, Model):
             del self.accounts[name]
         if not isinstance(judged, Judged) or judged.reason in (0, Outcome.ACCOUNT_IN_ANOTHER_GROUP):
             return received  # not certain, or not for this group to tell
-        carried, own = (received.leg, _rank(received.reason)), (judged.leg, _rank(judged.reason))
+        carried, own = (received.leg, rank_of(received.reason)), (judged.leg, rank_of(judged.reason))
         finds = judged.leg == received.leg and received.reason == Outcome.FOLLOWED_MISSING
         if finds or not own[1] or own < carried:
             return received._replace(reason=judged.reason, leg=judged.leg)
@@ -514,7 +514,7 @@ class StepModel(Legs, Model):
         return None
 
 
-def _rank(reason: int) -> int:
+def rank_of(reason: int) -> int:
     """Return a reason's place in `PRECEDENCE`, from 1; 0 for what is told before all of these."""
     return PRECEDENCE.index(Outcome(reason)) + 1 if reason in PRECEDENCE else 0
 

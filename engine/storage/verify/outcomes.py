@@ -7,13 +7,14 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.book import Book
-from engine.core.chains.states import WHOLE, State, Step
+from engine.core.chains.states import WHOLE, Judged, State, Step
+from engine.core.chains.step_answers import AnsweredState
 from engine.core.chains.step_record import STEP_AMOUNT, StepRecord
 from engine.core.log_record import RecordKind, kind_of, version_of
 from engine.core.model.cutting import CutModel
 from engine.core.model.model import Answer
 from engine.core.model.state import Account
-from engine.core.model.steps import StepAnswer
+from engine.core.model.steps import Received, StepAnswer, rank_of
 from engine.core.outcomes import EFFECT_MAX, Outcome
 from engine.core.records import (
     ACCOUNT,
@@ -40,12 +41,39 @@ _SENT: Final = np.uint64(0xFFFFFFFF)
 """Of a row's last word: code, kind and flags."""
 
 
+class _Rules(CutModel):
+    """The journal does not keep how much another group found to balance where this one refused it, only what was asked
+    for. The refusal is right if some amount up to that gives it: the larger one is, the earlier the rule that fails."""
+
+    refusals: Mapping[bytes, int] = {}
+    """Of the block that is judged, by id."""
+
+    def _judge(self, received: Received) -> Judged | AnsweredState:
+        judge, leg = super()._judge, received.legs[0]
+        judged, stored = judge(received), self.refusals.get(leg.event.id, 0)
+        is_unknown = (
+            leg.event.kind == Kind.POST and leg.event.flags & Flag.BALANCING_DEBIT and leg.side[0] != self.group
+        )
+        if received.step is not Step.DECIDE or not is_unknown or not stored:
+            return judged
+
+        def comes_earlier(one: Judged | AnsweredState) -> bool:
+            return isinstance(one, Judged) and one.reason != 0 and rank_of(one.reason) < rank_of(stored)
+
+        least, most = 0, leg.amount if comes_earlier(judged) else 0
+        while most - least > 1:
+            middle = (least + most) // 2
+            tried = judge(received._replace(legs=[leg._replace(amount=middle)]))
+            least, most, judged = (least, middle, judged) if comes_earlier(tried) else (middle, most, tried)
+        return judged
+
+
 class Outcomes:
     """Judges block after block; at the end, compares all state with a book that was rolled forward."""
 
     def __init__(self, group: int, becomes: tuple[int, ...] = ()) -> None:
         """Begin before genesis. becomes: see `engine.core.book.Book`."""
-        self._model = CutModel(group, becomes=becomes)
+        self._model = _Rules(group, becomes=becomes)
 
     def judge(self, block: Block) -> None:
         """Judge one block again. Raises CHECK_FAILED, naming the first row that differs."""
@@ -95,6 +123,8 @@ class Outcomes:
             return self._model.pass_time(time_ns), block.extra
         steps = steps_of_block(block)
         if steps is not None:
+            refused = steps.rows[outcomes_of(steps.rows[:, 15]) > EFFECT_MAX]
+            self._model.refusals = {one.id: one.outcome for one in unpack(refused.tobytes())}
             judged = self._model.apply_steps(self._with_buckets(_as_sent(block, steps), block), time_ns)
             _check_digests(block, steps, judged)
             return judged, judged.extra
