@@ -207,11 +207,13 @@ def _flags(keep_rest: bool, force: bool, late: bool) -> list[TransferFlag]:
 def _tell(result: TransferResult, transfer_id: bytes, kind: TransferKind, *, as_json: bool) -> None:
     """Print the outcome."""
     name = name_of(Outcome, result.outcome)
+    is_hold = kind == TransferKind.TRANSFER_KIND_RESERVE and result.outcome == Outcome.OUTCOME_POSTED
     if as_json:
         print_json(
             {
                 "id": id_text(transfer_id),
                 "outcome": name,
+                "reserved": is_hold,
                 "replayed": result.replayed,
                 "in_flight": result.in_flight,
                 "timestamp": time_text(result.timestamp),
@@ -220,7 +222,6 @@ def _tell(result: TransferResult, transfer_id: bytes, kind: TransferKind, *, as_
             }
         )
     else:
-        is_hold = kind == TransferKind.TRANSFER_KIND_RESERVE and result.outcome == Outcome.OUTCOME_POSTED
         click.echo(
             f"{id_text(transfer_id)}: {'RESERVED' if is_hold else name}{' (replayed)' if result.replayed else ''}"
         )

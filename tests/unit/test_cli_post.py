@@ -112,8 +112,12 @@ async def test_a_transfer_can_be_looked_up(tmp_path: Path) -> None:
         for name in ("a", "b"):
             await cluster.node.make_accounts(id_of_name(name))
         options = ("--id", PAYMENT, "--effective", "2024-05-01")
-        await cluster.command("post", "name:a", "name:b", "12.50", "--reserve", *options)
-        await cluster.command("post", "name:a", "name:b", "2.50", "--commit", PAYMENT, "--keep-rest")
+        held = await cluster.command("post", "name:a", "name:b", "12.50", "--reserve", "--json", *options)
+        paid = await cluster.command("post", "name:a", "name:b", "2.50", "--commit", PAYMENT, "--keep-rest", "--json")
+        assert [(one["outcome"], one["reserved"]) for one in map(json.loads, (held, paid))] == [
+            ("POSTED", True),
+            ("POSTED", False),
+        ]
         found: dict[str, Any] = {"waits_for": [0]}
         async with asyncio.timeout(CALL_S):
             while found["waits_for"]:  # a group books what another one decided behind the answer
