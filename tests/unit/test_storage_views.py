@@ -13,6 +13,7 @@ import pytest
 
 from engine.core.records import RECORD, Kind, as_records
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.journal.block import Block, BlockHeader
 from engine.storage.state_machine import StateMachine
 from engine.storage.views import run_store
 from engine.storage.views import views as module
@@ -21,7 +22,7 @@ from engine.storage.views.run import Section, _by_time, build_run, entries_of
 from engine.storage.views.run_store import Manifest, RunInfo, ViewStore
 from engine.storage.views.statements import TIME_MAX, Basis, Page, Posted, Resume
 from engine.storage.views.tail import Movements
-from engine.storage.views.views import Views
+from engine.storage.views.views import Views, joined
 from tests.storage_histories import ROOMY, History, apply_all, opened, record_of
 
 RUN_ROWS = 100
@@ -366,3 +367,17 @@ def test_mentions_lie_by_name_then_by_time(late_by: int) -> None:
     expected = sorted(zip((names >> np.uint64(32)).tolist(), booked[rows].tolist(), rows.tolist(), strict=True))
     told = zip(found.words.tolist(), found.times.tolist(), strict=True)
     assert [(word >> 32, time_ns, (word & 0xFFFFFFFF) >> 1) for word, time_ns in told] == expected
+
+
+def test_small_blocks_are_joined_up_to_a_bound_and_never_over_others() -> None:
+    blocks, position = list[Block](), 7
+    for index, (count, extra) in enumerate([(1, b""), (0, b""), (2, b""), (1, b""), (1, b"x"), (1, b""), (64, b"")]):
+        rows = np.arange(position, position + count, dtype=np.uint64).repeat(16).reshape(-1, 16)
+        header = BlockHeader(0, index, 1, 0, position, count, 0, len(extra), b"", bytes([index]))
+        blocks.append(Block(header, b"", rows, np.empty(0, np.uint32), np.empty((0, 2), np.uint64), extra))
+        position += count
+    found = list(joined(blocks, 3))
+    told = [(one.header.first_position, one.header.rows, one.header.log_index, one.header.hash[0]) for one in found]
+    assert told == [(7, 3, 2, 2), (10, 1, 3, 3), (11, 1, 4, 4), (12, 1, 5, 5), (13, 64, 6, 6)]
+    assert np.concatenate([one.rows[:, 0] for one in found]).tolist() == list(range(7, position))
+    assert [one.header.log_index for one in joined(blocks[:2], 3)] == [1]
