@@ -175,3 +175,16 @@ def share_of(book: Book, share: bytes) -> tuple[int, int]:
     row = book.account(share)
     assert row is not None
     return int(row["debits_posted_low"][0]), int(row["credits_posted_low"][0])
+
+
+def test_blocks_that_are_joined_count_each_towards_the_bound_of_a_step(
+    lived: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("engine.storage.views.views.BLOCKS_PER_STEP", 1)
+    machine = lived.machines[0]
+    views = Views(tmp_path, machine.store, machine.book, map_bytes_max=1 << 26)
+    try:
+        covered = [views.covered.log_index for _ in iter(views._step, False)]
+    finally:
+        views.stop()
+    assert covered == [block.header.log_index for block in machine.store.journal.blocks_after(0, 0)]

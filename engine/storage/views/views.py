@@ -5,6 +5,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -346,24 +347,24 @@ class Views:
 
     def _step(self) -> bool:
         """Index some blocks; return whether there may be more."""
-        covered, number = self._covered, 0
+        covered = self._covered
         with contextlib.closing(self._journal.blocks_after(covered.position, covered.log_index)) as blocks:
-            for block in joined(self._paced(blocks), min(JOINED_ROWS_MAX, self._room(self._run_rows))):
+            some = self._paced(islice(blocks, BLOCKS_PER_STEP))
+            for block in joined(some, min(JOINED_ROWS_MAX, self._room(self._run_rows))):
                 relaid = self._book.relaid
                 if relaid and relaid.has_cut_within(self._tail.first_position, block.header.first_position):
                     self._make_run()  # whole runs are told, or not: see `Seen.told_from`
                 if not self._tail.append(self._texts.block_as_found(block), self._book):
                     self._retry(block.header.first_position)
                     return False
-                number += 1
                 last_ns = int(block.rows[-1, 13]) if len(block.rows) else self._covered.timestamp_ns
                 self._last_hash = block.header.hash
                 self._publish(Covered(block.header.log_index, block.header.end_position, last_ns))
-                if number >= BLOCKS_PER_STEP or self._has(self._run_rows) or self._stopping:
+                if self._has(self._run_rows) or self._stopping:
                     break
         if self._has(self._run_rows):
             self._make_run()
-        return number > 0
+        return self._covered is not covered
 
     def _has(self, rows: int) -> bool:
         """Whether the tail has so many journal rows."""
