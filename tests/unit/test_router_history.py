@@ -77,7 +77,9 @@ async def test_a_payment_within_a_group_is_one_event_with_who_asked_and_both_bal
 async def test_a_hold_between_groups_is_told_from_its_reservation_to_the_reversal_of_its_commit(
     cluster: Running,
 ) -> None:
-    (alice, _), (bob,) = cluster.accounts(0, 2), cluster.accounts(1, 1)
+    (*_, alice, shop), (*_, bob) = cluster.accounts(0, 12), cluster.accounts(1, 11)  # no other test has these
+    await cluster.node.make_accounts(alice, shop, bob)
+    assert await cluster.post(cluster.pay(alice, shop, 107)) == [1]
     hold = cluster.pay(alice, bob, 50, kind=RESERVE)
     commit = cluster.pay(alice, bob, 30, kind=COMMIT, followed=hold.id)
     reversal = cluster.pay(alice, bob, 10, kind=REVERSE, followed=commit.id)
