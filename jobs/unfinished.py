@@ -1,8 +1,8 @@
-"""Payrolls that were begun and not finished, found by their payer and their lines: under another day or name the same
-lines have other ids, and would be paid again."""
+"""Payrolls that are not finished, or of the same day, found by their payer and their lines: under another day or name
+the same lines have other ids, and would be paid again."""
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing
 from datetime import date
@@ -68,21 +68,39 @@ async def unfinished(
     client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]
 ) -> AsyncGenerator[tuple[Begun, Record], None]:
     """Yield the other payrolls of a payer that are not finished, and have paid some of these lines."""
-    accounts = as_ids(account for account, _ in lines)
-    for other in await _not_ended(client, job):
-        is_far_shorter = len(lines) > max(READ_AT_ONCE, 2 * other.payments)
-        if other.job == job or not other.is_by(payer) or (is_far_shorter and not other.payer):
-            continue
-        found = await read_all(client.transfers, [id.tobytes() for id in other.job.ids(accounts)])
-        known = [one for one in found if one is not None and as_id(one.transfer.debit) == payer]
-        if not known:
-            continue
-        record = await record_of(client, other.job, payer, other.payments, known)
+    others = (one for one, has_ended in await _begun(client, job) if not has_ended)
+    async for other, record in _records(client, others, payer, lines):
         if _is_finished(other, record, job.day):
             if not record.refused:
                 await end(client, other.job)
         elif _has_paid(other, record, lines):
             yield other, record
+
+
+async def paid_today(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> tuple[Job, int] | None:
+    """Return another payroll of the payer's and of this day that has paid most of these lines, or of whose lines most
+    are here, and how many; a few may be alike by chance."""
+    others = (one for one, _ in await _begun(client, job) if one.job.day == job.day)
+    async with aclosing(_records(client, others, payer, lines)) as found:
+        async for other, record in found:
+            same = (Counter(lines) & Counter(record.paid.values())).total()
+            if 2 * same > min(len(lines), other.payments):
+                return other.job, same
+    return None
+
+
+async def _records(
+    client: AsyncClient, others: Iterable[Begun], payer: bytes, lines: Sequence[Payment]
+) -> AsyncGenerator[tuple[Begun, Record], None]:
+    """Yield those payrolls that are a payer's, and about some of these accounts, with what they have done."""
+    accounts = as_ids(account for account, _ in lines)
+    for other in others:
+        is_far_shorter = len(lines) > max(READ_AT_ONCE, 2 * other.payments)
+        if not other.is_by(payer) or (is_far_shorter and not other.payer):
+            continue
+        found = await read_all(client.transfers, [id.tobytes() for id in other.job.ids(accounts)])
+        if known := [one for one in found if one is not None and as_id(one.transfer.debit) == payer]:
+            yield other, await record_of(client, other.job, payer, other.payments, known)
 
 
 async def has_posted(client: AsyncClient, job: Job, lines: Sequence[Payment]) -> bool:
@@ -102,13 +120,14 @@ async def give_up(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[P
             await end(client, other.job)
 
 
-async def _not_ended(client: AsyncClient, job: Job) -> list[Begun]:
+async def _begun(client: AsyncClient, job: Job) -> list[tuple[Begun, bool]]:
+    """Return all other payrolls of a ledger, and whether each has ended."""
     found, ids = list[Begun](), set[bytes]()
     async for note in client.find_accounts(ledger=job.ledger, reference=REFERENCE + job.kind):
         ids.add(bytes(note.id))
         if one := begun_as(job, note):
             found.append(one)
-    return sorted(one for one in found if one.job.key(ENDED) not in ids)
+    return sorted((one, one.job.key(ENDED) in ids) for one in found if one.job != job)
 
 
 def begun_as(like: Job, note: AccountState) -> Begun | None:

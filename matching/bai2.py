@@ -9,7 +9,18 @@ from datetime import date
 from typing import Final, NamedTuple
 
 from matching.decoding import lines_of_text
-from matching.lines import Line, Lines, OtherCurrency, Refused, Statement, Wanted, of_another, require_currency
+from matching.lines import (
+    FEE,
+    INTEREST,
+    Line,
+    Lines,
+    OtherCurrency,
+    Refused,
+    Statement,
+    Wanted,
+    of_another,
+    require_currency,
+)
 from matching.numbers import digits_of
 from postingengine.amounts import whole_units
 
@@ -21,6 +32,7 @@ OPENING, CLOSING = "010", "015"
 CREDITS: Final = (range(100, 400), range(920, 960))
 """Type codes of details; from 900 on they are a bank's own."""
 DEBITS: Final = (range(400, 700), range(960, 1000))
+OWN: Final = {"354": INTEREST, "654": INTEREST, "661": FEE, "698": FEE}
 NOT_TO_TAKE: Final = {"2": "takes back what an earlier file said: see `match --forget`", "4": "is a test of the bank's"}
 """Statuses of groups."""
 INTERIM: Final = frozenset({"1", "3"})
@@ -209,7 +221,8 @@ def _line(fields: list[str], day: date, account: _Account, wanted: Wanted, where
     end = _behind_funds(fields, 2, where)
     start = next((at for at in range(2, min(end, len(fields))) if not _OF_FUNDS.fullmatch(fields[at])), end)
     moved = 0 if account.other else _ours(-units if is_debit else units, wanted, where)
-    return Line(day, moved, *_words(fields[start:]), before=_words(fields[end:]) if start < end else None)
+    before = _words(fields[end:]) if start < end else None
+    return Line(day, moved, *_words(fields[start:]), before=before, own=OWN.get(code, ""))
 
 
 def _words(fields: list[str]) -> tuple[tuple[str, ...], str]:

@@ -10,6 +10,7 @@ from datetime import date
 from typing import Final, NamedTuple
 
 from matching.deciding import Decision, Item
+from matching.doubting import Open
 from matching.entries import PAGE_ENTRIES, REPAIR, WORDS_MAX, Columns, Entries, ReadPage, keys_of, keys_within, pages_of
 from matching.lines import Refused, Stated, Stored, unspent, with_earlier
 from matching.ordering import Numbered
@@ -37,6 +38,8 @@ _EMPTY: Final = "nothing before "
 """Likewise, before the day of an opening balance of zero, which no line can tell."""
 _STATED: Final = "balances "
 """Likewise, before what a file states of a day."""
+_TURNED: Final = "money comes in on the other side"
+"""Likewise, while it is not the side that the first statement was taken with."""
 _CODES: Final = {Side.DEBIT: 0, Side.CREDIT: 1}
 """Of accounts of statements, by the side of ours on which money comes in."""
 
@@ -76,9 +79,21 @@ class Books:
         """Lines that were taken back, by ids, as of the last time that `lines` was asked."""
 
     def kept_side(self) -> Side | None:
-        """Return the side of ours on which money comes in, as the first statement was taken; None before."""
+        """Return the side of ours on which money comes in; None before the first statement."""
         (found,) = self._client.accounts([self.statements])
-        return None if found is None else self.comes_in(found.code)
+        if found is None:
+            return None
+        return Side.CREDIT if (found.code == _CODES[Side.CREDIT]) != bool(self._turned()) else Side.DEBIT
+
+    def _turned(self) -> list[bytes]:
+        return [one.transfer_id for one in self._notes(self._numbered)[0] if one.description == _TURNED]
+
+    def keep_side(self, comes_in: Side, ledger: int) -> None:
+        """Keep another one than that; a repetition changes nothing."""
+        turned = self._turned()
+        if self.kept_side() is not comes_in:
+            self._forget_told(turned, ledger)
+            self._keep_told([] if turned else [_TURNED], ledger)
 
     def ledger(self) -> int | None:
         """Return the ledger that the statements are in; None before the first."""
@@ -108,11 +123,6 @@ class Books:
             Account(_banks(ledger), ledger, description="the other side of all statements", kept_by=KEPT_BY),
         ]
         _require_posted(self._client.create_accounts(made).results())
-
-    @staticmethod
-    def comes_in(code: int) -> Side:
-        """Return the side of ours on which money comes in, by the code of the account of its statements."""
-        return next((side for side, one in _CODES.items() if one == code), Side.DEBIT)
 
     def lines(self) -> list[Stored]:
         """Return all lines that were taken so far, but those that somebody reversed."""
@@ -468,20 +478,22 @@ def _summed(decision: Decision, item: Item) -> Item | None:
     return next(one for one in decision.linked if line in one.lines)
 
 
-def reserved_for(
-    line: Stored, lacking: int, holds: Sequence[StoredTransfer], account: bytes, comes_in: Side, *, free: Iterable[int]
-) -> list[bytes] | None:
-    """Return the reservations of an account that a line names, or that add up to what it lacks, by ids; None where they
-    are too many to be certain that none do. free: the amounts of open entries, which may be the rest of a sum."""
-    named = {*keys_of(line.reference), *keys_within(f"{line.reference} {line.text}", WORDS_MAX)}
-    parts, found = list[Part](), list[int]()
-    for place, one in enumerate(holds):
+def reserved(holds: Iterable[StoredTransfer], account: bytes, comes_in: Side) -> Iterator[Open]:
+    """Yield what the reservations of an account will move."""
+    for one in holds:
         is_in = (as_id(one.transfer.debit) == account) == (comes_in is Side.DEBIT)
-        parts.append(Part(0, one.remaining if is_in else -one.remaining, (place,)))
         reference = one.transfer.reference
         key = reference if isinstance(reference, str) else getattr(reference, "text", "") or as_id(reference)
-        if is_in == (lacking > 0) and named & {as_id(one.transfer.id), key.casefold() if isinstance(key, str) else key}:
-            found.append(place)
+        amount = one.remaining if is_in else -one.remaining
+        yield Open("reservation", as_id(one.transfer.id), amount, key.casefold() if isinstance(key, str) else key)
+
+
+def reserved_for(line: Stored, lacking: int, holds: Sequence[Open], *, free: Iterable[int]) -> list[bytes] | None:
+    """Return the reservations that a line names, or that add up to what it lacks, by ids; None where they are too many
+    to be certain that none do. free: the amounts of open entries, which may be the rest of a sum."""
+    named = {*keys_of(line.reference), *keys_within(f"{line.reference} {line.text}", WORDS_MAX)}
+    parts = [Part(0, one.amount, (place,)) for place, one in enumerate(holds)]
+    found = [at for at, one in enumerate(holds) if one.amount * lacking > 0 and named & {one.id, one.reference}]
     if parts and not found:
         sums, posted = Sums(parts), (Part(0, amount, ()) for amount in free)
         summed = sums.of_any_day(lacking) or EverySum(parts).of(lacking)
@@ -492,7 +504,7 @@ def reserved_for(
         if summed is None:
             return None
         found = [place for one in summed for place in one.places]
-    return [as_id(holds[place].transfer.id) for place in found]
+    return [holds[place].id for place in found]
 
 
 def with_free_id(client: Client, repair: Transfer, entries: Entries) -> Transfer:

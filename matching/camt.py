@@ -9,7 +9,19 @@ from xml.etree.ElementTree import Element, ParseError, XMLPullParser
 from xml.parsers import expat
 
 from matching.days import day_of
-from matching.lines import Line, Lines, OtherCurrency, Refused, Statement, Wanted, clean, of_another, require_currency
+from matching.lines import (
+    FEE,
+    INTEREST,
+    Line,
+    Lines,
+    OtherCurrency,
+    Refused,
+    Statement,
+    Wanted,
+    clean,
+    of_another,
+    require_currency,
+)
 from matching.numbers import units_of
 
 MESSAGE: Final = re.compile(r"\b[a-z]{4}\.[0-9]{3}\b")
@@ -20,6 +32,8 @@ MORE_WORDS: Final = ("RfrdDocInf/Nb", "AddtlRmtInf")
 """Of structured remittances: the invoices that are paid, and the payer's message."""
 REFERENCES: Final = ("EndToEndId", "UETR", "TxId", "InstrId", "ChqNb", "PmtInfId", "MsgId", "AcctSvcrRef")
 NO_REFERENCE: Final = frozenset({"", "NOTPROVIDED", "NONREF"})
+OWN: Final = {"CHRG": FEE, "FEES": FEE, "COMM": FEE, "INTR": INTEREST}
+"""By the sub-family of an entry's code."""
 CLOSED_BEFORE: Final = "PRCD"
 OPENS, CLOSES = ("OPBD", CLOSED_BEFORE), ("CLBD",)
 DAYS_OF_PAYMENTS: Final = tuple(f"NtryDtls/TxDtls/RltdDts/{one}" for one in ("IntrBkSttlmDt", "TxDtTm", "AccptncDtTm"))
@@ -219,7 +233,8 @@ def _lines(entry: Element, number: int, statement: int, wanted: Wanted, until: s
     parts = [_part(one, amount, wanted) for one in details] if len(details) > 1 else []
     if parts and None not in parts and sum(part or 0 for part in parts) == amount:
         return [_line(day, part or 0, [one], common, told) for one, part in zip(details, parts, strict=True)]
-    return [_line(day, amount, details, common, told)]
+    line, own = _line(day, amount, details, common, told), OWN.get(_text(entry, "BkTxCd/Domn/Fmly/SubFmlyCd"))
+    return [line._replace(own=own) if own else line]
 
 
 def _line(day: date, amount: int, details: list[Element], common: list[str], told: str) -> Line:

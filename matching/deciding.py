@@ -244,6 +244,10 @@ class Suggestions:
         """Whether an entry is the first that is offered to some line."""
         return entry in self._line_of
 
+    def has_first(self, line: int) -> bool:
+        """Whether a line is offered an entry that no other one is offered first."""
+        return line in self._entry_of
+
     def has_line(self, entry: int) -> bool:
         """Whether an entry may be one of the lines."""
         return self._of.amounts[entry] in self._lines and next(self.lines_for(entry), None) is not None

@@ -1,25 +1,30 @@
-"""Why a repair may make the account wrong although no open entry adds up to its item: the rest of the books say so."""
+"""Why a repair may make the account wrong although no open entry adds up to its item: the rest of the books say so.
+
+Nobody can list the ways in which two sides tell one payment otherwise: in parts, in a batch, with charges. So a repair
+needs no reason against it, but one for it: were all the same money that could be, it would still mend more than it
+spoils. What else is looked for here stops who has checked, too.
+"""
 
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from matching.deciding import FREE, NEAR_DAYS, SETTLED, Decision, Item, State
-from matching.entries import WORD_CHARACTERS_MIN, Entries
-from matching.lines import FEE_OF, Kind, Stored, is_named, is_of_bank
-from matching.summing import FEW_MAX, RUN_DAYS_MAX, WITHIN_DAYS, EverySum, Part
+from matching.deciding import EARLY_DAYS, FREE, NEAR_DAYS, SETTLED, Decision, Item, State
+from matching.entries import Entries, Key
+from matching.lines import FEE_OF, Kind, Stored, is_named, is_of_bank, is_own
+from matching.summing import KEPT_PERCENT_MAX, RUN_DAYS_MAX, WITHIN_DAYS, EverySum, Part
 from postingengine.ids import IdBytes
 
 PARTS_MAX: Final = 8
 """Of lines that were repaired, so many of the nearest may be parts of one entry; some of more are by chance."""
-SHARE_PERCENT_MIN: Final = 20
-ROUND_SHARES: Final = (3, 20)
-"""What is paid in parts is paid in thirds, or by fives of a hundred."""
-CHARGE_STEP, CHARGE_PERCENT_MAX = 50, 15
-"""Banks on the way keep round amounts, minor units, which are much of a small payment."""
-_PART: Final = re.compile(r"\b(?:part(?:ial)?\b|instal|teil(?:zahl|betr)|anzahl|rate\b|acompte|acconto|parcial)", re.I)
+WHOLE_TIMES_MAX, OWN_TIMES_MAX = 100, 2
+"""So many times an amount may that be which has it; and that which has a bank's own fee or interest, as an estimate."""
+LIKE_TIMES_MAX: Final = 10
+"""Open amounts of up to so many times another one may be booked in one sum with it."""
 _DIGIT: Final = re.compile(r"[0-9]")
+_NUMBERED: Final = re.compile(r"[^\W\d_]{2}.*000")
+"""The shape of a reference that counts invoices or orders, as no bank's own does by chance."""
 
 
 class Doubt(NamedTuple):
@@ -31,26 +36,98 @@ class Doubt(NamedTuple):
     """Whether something in particular looks like it; else it only cannot be ruled out."""
 
 
-def doubts(found: Decision, lines: Sequence[Stored], entries: Entries, item: Item) -> Iterator[Doubt]:
+class Open(NamedTuple):
+    """Money that one side has, and the other is not known to."""
+
+    side: str
+    """`entry` or `reservation`, which are ours, or `line`."""
+    id: bytes
+    amount: int
+    """Minor units; above zero: it came in."""
+    reference: Key = ""
+    is_own: bool = False
+    """Whether the bank calls it its fee, or interest."""
+
+
+def doubts(
+    found: Decision, lines: Sequence[Stored], entries: Entries, item: Item, reserved: Iterable[Open] = ()
+) -> Iterator[Doubt]:
     """Yield what speaks against posting what an item lacks."""
     free = [place for place, state in enumerate(found.entries) if state in FREE and place not in entries.repairs]
     yield from _turned(found, lines, entries, item, free)
-    if not item.lines:
+    asked, under_way = [_open(lines, entries, item)], list[int]()
+    if item.lines:
+        line = lines[item.lines[0]]
+        under_way = _under_way(found, lines, entries, line)
+        if not item.entries:
+            yield from _told_twice(found, lines, line)
+            yield from _last_part(found, lines, entries, line, free)
+        else:
+            yield from _misnamed(entries, line, free)
+            if 100 * abs(item.difference) > KEPT_PERCENT_MAX * abs(line.amount):  # it may be linked by chance
+                asked.append(_of_line(line))
+    # What has its very amount on the other side is not repaired, and so is nobody else's.
+    unpaired = (
+        one for one in found.linked if one.lines and one != item and not found.suggested.has_first(one.lines[0])
+    )
+    ours = (one for one in (*free, *under_way) if one not in item.entries and not found.suggested.is_first(one))
+    others = [*(_open(lines, entries, one) for one in unpaired), *(_of_entry(entries, one) for one in ours), *reserved]
+    for one in asked:
+        yield from _rivalled(one, _rivals(one, others))
+
+
+def _open(lines: Sequence[Stored], entries: Entries, item: Item) -> Open:
+    """Return what is open of an item, on the side that has more."""
+    if item.lines and item.difference * lines[item.lines[0]].amount > 0:
+        return _of_line(lines[item.lines[0]])._replace(amount=item.difference)
+    return _of_entry(entries, item.entries[0])._replace(amount=-item.difference)
+
+
+def _of_line(line: Stored) -> Open:
+    return Open("line", line.id, line.amount, line.reference, is_own(line))
+
+
+def _of_entry(entries: Entries, place: int) -> Open:
+    return Open("entry", entries.id(place), entries.amounts[place], entries.keys[place])
+
+
+def _under_way(found: Decision, lines: Sequence[Stored], entries: Entries, line: Stored) -> list[int]:
+    """Return the last entries from before the first statement, unless its opening balance has just those."""
+    earlier = [place for place, state in enumerate(found.entries) if state is State.EARLIER]
+    if sum(entries.amounts[one] for one in earlier) == sum(one.amount for one in lines if one.kind == Kind.OPENING):
+        return []
+    return [one for one in earlier if entries.days[one] >= line.day.toordinal() - EARLY_DAYS]
+
+
+def _rivals(one: Open, others: Iterable[Open]) -> list[Open]:
+    """Return what may have the same money, whole or in part: all of the other side that went the same way, but for
+    other numbers of its series, and for that of which it is next to nothing even with its likes."""
+    way = [other for other in others if other.amount * one.amount > 0]
+    beside = (other for other in way if (other.side == "line", other.is_own) == (one.side == "line", one.is_own))
+    likes = sum(other.amount for other in beside if abs(other.amount) <= LIKE_TIMES_MAX * abs(one.amount))
+    most = abs(one.amount + likes) * (OWN_TIMES_MAX if one.is_own else WHOLE_TIMES_MAX)
+    facing = (other for other in way if (other.side == "line") != (one.side == "line") and abs(other.amount) <= most)
+    return [other for other in facing if not _is_another(one.reference, other.reference)]
+
+
+def _is_another(one: Key, other: Key) -> bool:
+    """Whether two references are different numbers of one series."""
+    if not (isinstance(one, str) and isinstance(other, str)) or one.casefold() == other.casefold():
+        return False
+    shape = _DIGIT.sub("0", one.casefold())
+    return shape == _DIGIT.sub("0", other.casefold()) and bool(_NUMBERED.search(shape))
+
+
+def _rivalled(one: Open, others: Sequence[Open]) -> Iterator[Doubt]:
+    """Half of it, or more, may be on the other side: then a repair would leave both further apart than they are."""
+    if 2 * sum(abs(other.amount) for other in others) < abs(one.amount):
         return
-    line = lines[item.lines[0]]
-    day, amount = line.day.toordinal(), line.amount
-    free = [one for one in free if entries.amounts[one] * amount > 0]
-    near = [one for one in free if abs(day - entries.days[one]) <= WITHIN_DAYS]
-    if item.entries:
-        yield from _misnamed(entries, line, near)
-        return
-    yield from _told_twice(found, lines, line)
-    if line.kind not in (Kind.FEE, Kind.PAYOUT):
-        wholes = [one for one in free if abs(entries.amounts[one]) > abs(amount)]
-        yield from _last_part(found, lines, entries, line, wholes)
-        before = [one for one in near if entries.days[one] <= day]
-        yield from _in_part(entries, line, before)
-        yield from _collective(line, [abs(entries.amounts[one]) for one in before])
+    near = min(others, key=lambda other: (abs(other.amount) < abs(one.amount), abs(other.amount - one.amount)))
+    words = f"it may be a part of the open {near.side} {IdBytes(near.id)}, or that with charges"
+    if len(others) > 1:
+        words += f", or some of {len(others)} open {'entries' if one.side == 'line' else 'lines'}"
+    how = "commit that first" if near.side == "reservation" else "`match accept` each line as it comes"
+    yield Doubt(f"{words}: if so, {how}", is_likely=False)
 
 
 def turned_of(found: Decision, entries: Entries) -> list[Item]:
@@ -103,7 +180,7 @@ def _is_near(one: Stored, other: Stored, days: int = NEAR_DAYS) -> bool:
 
 
 def _last_part(
-    found: Decision, lines: Sequence[Stored], entries: Entries, line: Stored, wholes: Iterable[int]
+    found: Decision, lines: Sequence[Stored], entries: Entries, line: Stored, free: Iterable[int]
 ) -> Iterator[Doubt]:
     """A line that makes up an open entry together with lines that were repaired before it was known."""
     repaired = {place for entry in entries.repairs for place in found.held.get(entry, ())}
@@ -112,7 +189,8 @@ def _last_part(
     ]
     parts.sort(key=lambda place: (abs((lines[place].day - line.day).days), place))
     sums = EverySum(Part(0, lines[place].amount, (place,)) for place in parts[:PARTS_MAX])
-    for whole in wholes if parts else ():
+    wholes = (one for one in free if (entries.amounts[one] - line.amount) * line.amount > 0)
+    for whole in wholes if parts and line.kind not in (Kind.FEE, Kind.PAYOUT) else ():
         is_near = abs(entries.days[whole] - line.day.toordinal()) <= RUN_DAYS_MAX
         if is_near and (rest := sums.of(entries.amounts[whole] - line.amount)):
             named = " and ".join(str(IdBytes(lines[one.places[0]].id)) for one in rest)
@@ -120,38 +198,9 @@ def _last_part(
             yield Doubt(f"{words}: if it is that, reverse the repairs, and `match accept` each line", is_likely=True)
 
 
-def _misnamed(entries: Entries, line: Stored, near: Iterable[int]) -> Iterator[Doubt]:
+def _misnamed(entries: Entries, line: Stored, free: Iterable[int]) -> Iterator[Doubt]:
     """A line that is linked with another amount while an entry of its own is open: a postcode is a number too."""
-    for place in near:
-        if entries.amounts[place] == line.amount:
+    for place in free:
+        if entries.amounts[place] == line.amount and abs(entries.days[place] - line.day.toordinal()) <= WITHIN_DAYS:
             words = f"the open entry {IdBytes(entries.id(place))} has just its amount, whatever its text names"
             yield Doubt(f"{words}: if it is that, `match accept` says so", is_likely=True)
-
-
-def _in_part(entries: Entries, line: Stored, near: Iterable[int]) -> Iterator[Doubt]:
-    """A line that is an open entry less charges, or a part whose rest the bank may still tell: it says so, or the
-    amounts are too round for chance."""
-    says_so, shape = _PART.search(line.text), _shape(line.reference)
-    for place in near:
-        whole, part, key = abs(entries.amounts[place]), abs(line.amount), entries.keys[place]
-        words = f"the open entry {IdBytes(entries.id(place))}"
-        if isinstance(key, str) and len(shape) >= WORD_CHARACTERS_MIN and shape == _shape(key):  # of another invoice
-            continue
-        kept = entries.amounts[place] - line.amount
-        if kept > 0 and not kept % CHARGE_STEP and 100 * kept <= CHARGE_PERCENT_MAX * whole:
-            yield Doubt(f"it may be {words} with charges: if so, `match accept` says so", is_likely=False)
-        is_round = any(min(rest := part * one % whole, whole - rest) < one for one in ROUND_SHARES)
-        if part < whole and (says_so or (is_round and 100 * part >= SHARE_PERCENT_MIN * whole)):
-            yield Doubt(f"it may be a part of {words}: if so, `match accept` each part as it comes", is_likely=False)
-
-
-def _collective(line: Stored, amounts: Sequence[int]) -> Iterator[Doubt]:
-    """A line that is more than most open entries of its days, and less than all: with a charge, no sum of them fits."""
-    smaller = [one for one in amounts if one < abs(line.amount)]
-    if len(smaller) > FEW_MAX and sum(smaller) >= abs(line.amount):
-        words = f"it may be some of {len(smaller)} open entries of its days, with a charge"
-        yield Doubt(f"{words}: if so, `match accept` those", is_likely=False)
-
-
-def _shape(reference: str) -> str:
-    return _DIGIT.sub("0", reference.casefold())

@@ -58,7 +58,12 @@ class Line(NamedTuple):
     """Its references and text as earlier versions read them, where that was otherwise: lines that they took are known
     by these."""
     key: str = ""
-    """What its provider calls it, in each report and language; one of its references."""
+    """What its provider calls it, in each report and language: some of its references."""
+    own: str = ""
+    """`FEE` or `INTEREST`, where the bank's code says so. Earlier versions did not keep it."""
+
+
+FEE, INTEREST = "(the bank's fee)", "(the bank's interest)"
 
 
 PIECE_LINES: Final = 1000
@@ -197,6 +202,17 @@ DAY_CHARACTERS: Final = 10
 FEE_OF: Final = "fee of "
 """Before the text of a payment, where its fee is told with it."""
 _TOLD: Final = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2})(?: \[([^]]*)\])?(?: (.*))?", re.DOTALL)
+FEE_UNITS_MAX: Final = 10_000
+"""What is more, and speaks of fees, may be a lawyer's."""
+_FEE_WORDS: Final = re.compile(
+    r"\b(?:fees?|charges?|chgs?|frais|cotisation|spese|canone)\b|entgelt|geb(?:ü|ue|u)hr|spesen|kontof|abschlu|\babrechnung|kosten"
+    r"|comm?is|tarif|op[lł]at|prowizj|avgift|gebyr",
+    re.IGNORECASE,
+)
+_INTEREST_WORDS: Final = re.compile(
+    r"\bint[eé]r[eê](?:st|ts?|ses|ssi)\b|zins|(?:credit|debet)rente|\bjuros\b|odsetk|\bränta",
+    re.IGNORECASE,
+)
 _LINE: Final = b"posting-engine line of a statement\0"
 _AGAIN: Final = b"posting-engine again\0"
 
@@ -257,7 +273,8 @@ def stored(line: Line) -> Stored:
     told = clean(" ".join([str(line.day), *batch, *rest, line.text]))
     if len(told.encode()) > DESCRIPTION_BYTES_MAX:
         told = fitted(told)
-    return Stored(b"", line.amount, line.kind, first, told)
+    found = Stored(b"", line.amount, line.kind, first, told)
+    return found._replace(description=fitted(f"{told} {line.own}")) if line.own and not is_own(found) else found
 
 
 def numbered(
@@ -327,6 +344,13 @@ def digest_of(account: bytes, line: Stored) -> bytes:
 def is_of_bank(line: Stored) -> bool:
     """Whether a line counts for the bank's balance; those of providers explain one."""
     return line.kind in (Kind.BANK, Kind.OPENING)
+
+
+def is_own(line: Stored) -> bool:
+    """Whether a bank or provider says that a line is its fee, or interest: nobody's payment."""
+    words = f"{line.reference} {line.description}"
+    is_fee = words.endswith(FEE) or (0 < -line.amount <= FEE_UNITS_MAX and _FEE_WORDS.search(words))
+    return line.kind == Kind.FEE or bool(is_fee or _INTEREST_WORDS.search(words))
 
 
 def is_named(line: Stored, other: Stored) -> bool:

@@ -14,7 +14,19 @@ from itertools import chain, groupby
 from typing import Final, NamedTuple
 
 from matching.decoding import lines_of_text
-from matching.lines import Line, Lines, OtherCurrency, Refused, Statement, Wanted, clean, of_another, require_currency
+from matching.lines import (
+    FEE,
+    INTEREST,
+    Line,
+    Lines,
+    OtherCurrency,
+    Refused,
+    Statement,
+    Wanted,
+    clean,
+    of_another,
+    require_currency,
+)
 from matching.numbers import units_of
 from matching.remittance import NO_REFERENCE, NO_REFERENCE_BEFORE, read_before, read_remittance, width_of
 
@@ -43,6 +55,9 @@ _OPENS, _CLOSES = frozenset({"60", "60F", "60M"}), frozenset({"62", "62F", "62M"
 _INTERIM: Final = frozenset({"13", "13D", "34F", "90C", "90D"})
 _NUMBER: Final = re.compile(r"([0-9]{1,9})(?:/.*)?", re.ASCII)
 """Of the statement; behind it that of the page."""
+_OWN: Final = dict.fromkeys(("CHG", "COM", "805", "806", "807", "808", "809"), FEE) | {"INT": INTEREST, "814": INTEREST}
+"""By a booking's type, or the number with which German banks begin its :86:."""
+_BUSINESS: Final = re.compile(r"[0-9]{3}(?=\?)", re.ASCII)
 _HALF_YEAR_MONTHS: Final = 6
 _ABOUT: Final = timedelta(days=31)
 
@@ -200,12 +215,14 @@ def _line(
     references_before = _unique([ours, *before.references, theirs], NO_REFERENCE_BEFORE)
     text, text_before = (clean(" ".join(filter(None, [one.text, *more]))) for one in (remittance, before))
     is_same = references == references_before and text == text_before
+    business = _BUSINESS.match("".join(told[:1]))
     return Line(
         _booked((found["booked"] or "").strip(), value, between, where),
         amount if comes_in else -amount,
         references,
         text,
         before=None if is_same else (references_before, text_before),
+        own=_OWN.get(business[0] if business else (found["type"] or "")[1:], ""),
     )
 
 

@@ -29,8 +29,8 @@ from matching.placing import counted_lines, each_line, held_by
 ZONE_DAYS_MAX: Final = 1
 """By how much time zones move a row."""
 MONTHS: Final = 12
-_ONCE: Final = re.compile(r"txn_\w+")
-"""What Stripe calls a row, in each report: the first or second of its references."""
+_ONCE: Final = re.compile(r"txn_\w+|(?:ch|py|po)_[0-9A-Za-z]{14,}")
+"""What Stripe calls a row, or what it is of, in each report: the first or second of its references."""
 
 
 def as_taken(
@@ -51,7 +51,8 @@ def as_taken(
     lines = [line for one in statements for line in one.lines]
     new, taken_back = list[int](), {one.id for one in gone}
     for place, line in enumerate(lines):
-        earlier = [line._replace(references=line.before[0], text=line.before[1])] if line.before else []
+        earlier = [line._replace(own="")] if line.own else []
+        earlier += [line._replace(references=line.before[0], text=line.before[1], own="")] if line.before else []
         for one in (line, *earlier):
             if same := left.get(digest_of(account, stored(one))):
                 lines[place] = one
@@ -84,14 +85,15 @@ def _told_about(account: bytes, lines: Iterable[Line], known: Iterable[Stored]) 
 
 def _by_keys(lines: Sequence[Line], new: Sequence[int], others: Iterable[Stored]) -> Iterator[tuple[int, Stored]]:
     """Yield the places of a provider's lines with the known ones that have their key and their amount."""
-    wanted = {(lines[place].key, lines[place].amount): place for place in new if lines[place].key}
+    wanted = {(word, lines[place].amount): place for place in new for word in lines[place].key.split()}
     for one in others if wanted else ():
         if is_of_bank(one) or one.batch:
             continue
         for word in (one.reference, *one.text.split()):
             place = wanted.get((word, one.amount))
             if place is not None and abs((one.day - lines[place].day).days) <= ZONE_DAYS_MAX:
-                del wanted[word, one.amount]
+                for each in lines[place].key.split():
+                    wanted.pop((each, one.amount), None)
                 yield place, one
                 break
 
@@ -234,8 +236,11 @@ def _require_rows_once(new: Iterable[Stored], known: Iterable[Stored]) -> None:
 
     def named(lines: Iterable[Stored]) -> Iterator[tuple[str, int, int]]:
         for one in lines:
-            if not is_of_bank(one) and (found := _ONCE.match(one.reference) or _ONCE.match(one.text)):
-                yield found[0], one.kind, one.amount
+            for found in () if is_of_bank(one) else filter(None, map(_ONCE.match, (one.reference, one.text))):
+                if found[0].startswith("txn_") or (
+                    found.string == one.reference and one.kind in (Kind.PAYMENT, Kind.PAYOUT)
+                ):
+                    yield found[0], one.kind, one.amount
 
     rows = Counter(named(new))
     if twice := next((row for row, count in rows.items() if count > 1), None):

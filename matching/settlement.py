@@ -23,6 +23,7 @@ from matching.tables import Commas, Row, Titles, possible_titles, rows_below
 
 FOLDER: Final = Path(__file__).parent / "mappings"
 READY: Final = tuple(sorted(path.stem for path in FOLDER.glob("*.toml")))
+STRIPE: Final = "stripe"
 ONE: Final = frozenset({"date", "currency", "gross", "net", "credit", "debit", "side", "type", "batch", "payout_date"})
 SEVERAL: Final = frozenset({"fees", "references", "text"})
 KEYS: Final = f"{', '.join(sorted(ONE | SEVERAL))}; one signed amount is `net`, or its sign is in `side`"
@@ -61,7 +62,12 @@ class Mapping(NamedTuple):
             name: next((one for one in (self.column[name], *others) if one.lower() in titles), self.column[name])
             for name, others in self.others.items()
         }
-        return self._replace(column=self.column | found)
+        column = self.column | found
+        if self.name == STRIPE and "batch" in column and column["batch"].lower() not in titles:
+            del column["batch"]  # most of its reports do not say which payout has a row
+        if column.get("payout_date", "").lower() not in titles:
+            column.pop("payout_date", None)
+        return self._replace(column=column)
 
     def lacking(self, titles: Collection[str]) -> list[str]:
         """Return the columns without which a file of these titles, in small letters, is not of this kind: of those that
@@ -422,6 +428,8 @@ def _batch(batch: str, rows: Sequence[Row], mapping: Mapping, known: _Known) -> 
         if kind is None:
             kind = Kind.PAYMENT if money.gross > 0 and not mapping.kinds.get("payment") else Kind.OTHER
         key = _number(row.cell(paypal.ID)) if mapping.name == paypal.NAME else ""
+        if mapping.name == STRIPE and not batch:
+            key = " ".join(references[:2])  # one report has the first, one the second, and others both
         if money.gross:
             lines.extend([Line(day, money.gross, references, text, kind, batch, key=key)])
         if batch:

@@ -79,7 +79,7 @@ def _books_of(server: Server, client: Client, ledger: Ledger, cut_ns: int) -> It
     for one in client.find_accounts(ledger=ledger.ledger, with_kept=True):
         books = Books(client, bytes(one.reference), read, until_ns=cut_ns)
         if one.id == books.statements and one.created_at <= cut_ns:
-            yield books, books.comes_in(one.code)
+            yield books, books.kept_side() or Side.DEBIT
 
 
 def _unmatched(account: bytes, ledger: Ledger, matched: Matched, day: date) -> Unmatched:

@@ -32,7 +32,18 @@ from engine.shown import as_text
 from jobs.fixing import LIST, end, require_refused
 from jobs.payroll import Payroll, read_payroll
 from jobs.transfers import Job
-from jobs.unfinished import Payment, Record, begun_as, continued, give_up, has_posted, record_of, told_of, unfinished
+from jobs.unfinished import (
+    Payment,
+    Record,
+    begun_as,
+    continued,
+    give_up,
+    has_posted,
+    paid_today,
+    record_of,
+    told_of,
+    unfinished,
+)
 from matching.decoding import text_of
 from matching.given import NotRead, read_given, require_short
 from matching.lines import Refused, Wanted
@@ -63,9 +74,7 @@ class PayDayType(DateType):
 @click.option("--repeated", is_flag=True, help="Pay also lines with the account, amount and reference of another one.")
 @click.option("--late", is_flag=True, help="Begin although --day is closed, or far away.")
 @click.option("--corrected", is_flag=True, help="FILE replaces the list that was begun: pay whom that has not paid.")
-@click.option(
-    "--anyway", is_flag=True, help="Begin although a payroll that is not finished has paid some of its lines."
-)
+@click.option("--anyway", is_flag=True, help="Begin although another payroll has paid lines of it.")
 @paying
 @with_router
 def command(
@@ -93,7 +102,7 @@ def command(
     A line that cannot be read refuses the whole file, as does one that stands twice. Stopped anywhere and started
     again, it pays everybody once. The list is fixed at the first start: another one of the same --day needs a --name.
     What was begun goes on after its day was closed. Until it is finished, a list of the same payer that has lines which
-    it paid is refused under any other day and name.
+    it paid is refused under any other day and name; after that, one of the same day that has most of them.
 
     Whom it could not serve is listed. Mend their accounts and run the same again; or write them to a file with
     --unserved, mend that, and run it with the same options.
@@ -128,7 +137,7 @@ def command(
         fixed = Fixed(told_of(len(lines), total, payer), [wanted.rows.tobytes(), *found.texts])
         is_told = late and not day_fault(server, job)
         if not anyway:
-            with_client(server, lambda client: _require_finished(client, job, payer, lines, but_earlier=is_told))
+            with_client(server, lambda client: _require_unpaid(client, job, payer, lines, but_earlier=is_told))
     if not late:
         require_day(server, job)
     if anyway and fixed:
@@ -138,10 +147,11 @@ def command(
         with_client(server, lambda client: end(client, job))
 
 
-async def _require_finished(
+async def _require_unpaid(
     client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment], *, but_earlier: bool
 ) -> None:
-    """Refuse to begin a list of which a payroll that is not finished has paid lines; raises `Refused`.
+    """Refuse to begin a list of which a payroll that is not finished has paid lines, or one of its day most; raises
+    `Refused`.
 
     but_earlier: not for one of its name and an earlier day, which --late says where the day needs none.
     """
@@ -157,6 +167,11 @@ async def _require_finished(
             how = f"go on with it by --day {other.job.day}{named} (and --corrected, if the file was changed)"
             anyway = "if its rest was paid otherwise, or these lines are to be paid once more, add --anyway"
             raise Refused(f"{words}; nothing was posted: {how}; {anyway}")
+    if same := await paid_today(client, job, payer, lines):
+        words = f"the {same[0]} has paid {same[1]} of these {len(lines)} lines, and nothing was posted"
+        named = f"--name {shlex.quote(same[0].name)}" if same[0].name else "no --name"
+        how = f"with {named} and --corrected only the others are paid; with --anyway all, those once more"
+        raise Refused(f"{words}: {how}")
 
 
 async def _record(client: AsyncClient, job: Job, payer: bytes, lines: int) -> Record:

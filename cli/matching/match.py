@@ -105,6 +105,7 @@ def account_options(command: Command) -> Command:
     is_flag=True,
     help="Take FILES back, which were wrong; later ones go first. Lines that another file has too stay.",
 )
+@click.option("--change", is_flag=True, help="Keep --money-in from now on: the side that is kept was wrong.")
 @click.option("--tolerance", help="Book differences up to this amount where references match.  [default: 0]")
 @click.option("--differences", type=ID, help="With --tolerance: the account that takes them.")
 @click.option(
@@ -140,6 +141,7 @@ def files(
     encoding: str | None,
     number: str | None,
     forget: bool,
+    change: bool,
     tolerance: str | None,
     differences: bytes | None,
     watched: Path | None,
@@ -150,7 +152,7 @@ def files(
 ) -> None:
     """Take the statements in FILES, oldest first, and show what is open; without FILES only that.
 
-    Reads camt.053, MT940, BAI2, Adyen's settlement details, Stripe's itemized payout reconciliation and PayPal's
+    Reads camt.053, MT940, BAI2, Adyen's settlement details, Stripe's balance export and itemized reports, PayPal's
     activity. Each line is taken once, however files overlap, in another format or language too; a file that does not
     add up or may only repeat another one, and a statement whose balances say that one lacks before it, is refused
     whole. Where a CSV's running balance, or BAI2's closing one alone, says so, the file is taken, and the amount and
@@ -173,15 +175,20 @@ def files(
       duplicate       the same reference and amount again, on one side only
       ambiguous       no reference links it, but the other side may have it
     """
-    if (tolerance is None) != (differences is None) or (tolerance and watched):
-        raise click.UsageError("--tolerance and --differences go together, and without --follow")
-    if metrics and not watched:
-        raise click.UsageError("--metrics goes with --follow")
-    if forget and (watched or not files):
-        raise click.UsageError("--forget needs FILES, and goes without --follow")
+    for is_wrong, words in (
+        ((tolerance is None) != (differences is None), "--tolerance and --differences go together"),
+        (tolerance and watched, "--tolerance goes without --follow"),
+        (metrics and not watched, "--metrics goes with --follow"),
+        (forget and (watched or not files), "--forget needs FILES, and goes without --follow"),
+        (change and not money_in, "--change goes with --money-in"),
+    ):
+        if is_wrong:
+            raise click.UsageError(words)
     with faults_told(server), client_of(server) as client:
         told = Told(encoding, Spelling(decimal, dates), None if mapping is None else _mapping(mapping), number)
-        session = Session(server, client, Chosen(account, _side(money_in), grace_days), told)
+        session = Session(server, client, Chosen(account, None if change else _side(money_in), grace_days), told)
+        if change and money_in:
+            session.change_side(SIDES[money_in])
         if forget:
             session.forget(files)
         else:
@@ -240,8 +247,12 @@ def repair(
 
     The transfer is an ordinary one on the account, and names ITEM as its reference. Where `match` shows what ITEM may
     be (`perhaps`), nothing is posted, or it could be booked twice: `match accept` says that they are the same. Nor
-    while an open reservation may be it, nor for a line that is a `duplicate`, that a CSV file and a statement both
-    tell, or that may be a part of an open entry. It is dated today, unless --dated.
+    while an open reservation may be it, nor for a line that is a `duplicate`, or that a CSV file and a statement both
+    tell. It is dated today, unless --dated.
+
+    It needs --checked while the other side has open money that could be half of ITEM or more, in parts, in a batch or
+    with charges: all that went the same way, but for other numbers of the same series of references, and amounts of
+    over 100 times ITEM and its likes (twice, where the bank's code or text says fee or interest).
     """
     with faults_told(server), client_of(server) as client:
         session = Session(server, client, Chosen(account, _side(money_in), grace_days))

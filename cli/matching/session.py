@@ -24,9 +24,18 @@ from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.shown import as_text
 from matching.balances import Hole, holes, stated_in
-from matching.books import LEDGER_SUFFIX, Books, better_accepted, repair_of, reserved_for, settled_by, with_free_id
+from matching.books import (
+    LEDGER_SUFFIX,
+    Books,
+    better_accepted,
+    repair_of,
+    reserved,
+    reserved_for,
+    settled_by,
+    with_free_id,
+)
 from matching.deciding import FREE, Decision, Item, State, decide, taken
-from matching.doubting import doubts, turned_of
+from matching.doubting import Open, doubts, turned_of
 from matching.entries import Entries
 from matching.lines import Kind, Refused, Statement, Stored, Wanted, is_fee_of, is_of_bank
 from matching.ordering import Gap, gaps, in_order, new_number, numbers_of, told_until
@@ -275,8 +284,8 @@ class Session:
         self.comes_in = _side(self.books.kept_side(), chosen.comes_in)
         self.ledger = ledger_of(server, chosen.account)
         self.wanted = Wanted(server.code(self.ledger), server.scale(self.ledger))
-        self.read_lines()
         self.forget_entries()
+        self.read_lines()
         self.batches: dict[str, None] = {}
         """Of providers, in the files that were taken."""
 
@@ -286,6 +295,31 @@ class Session:
         self.lines = self.books.lines()
         self.files, self.banks_accounts = self.books.files(), self.books.banks_accounts()
         self._since, self._stated = self.books.empty_before(), self.books.stated()
+        if (kept := self.books.kept_side()) and kept is not self.comes_in:
+            self.comes_in = kept
+            self.forget_entries()
+
+    def change_side(self, comes_in: Side) -> None:
+        """Keep that money comes in on a side, whatever was said before; raises `Refused` if less matches then."""
+        before = self.comes_in
+        if comes_in is before:
+            return
+        matching, repairs = dict[Side, int](), 0
+        for side in (before, comes_in):
+            self.comes_in = side
+            self.forget_entries()
+            held = self.matched().decision.held.keys()
+            matching[side] = len(held - self.entries.repairs)
+            repairs = repairs or len(held & self.entries.repairs)
+        if matching[comes_in] < matching[before]:
+            self.comes_in = before
+            self.forget_entries()
+            words = f"{matching[before]} of our entries match as it is, and {matching[comes_in]} would then"
+            raise Refused(f"--money-in is not changed: {words}; reverse those first if they were posted wrongly")
+        if (ledger := self.books.ledger()) is not None:
+            self.books.keep_side(comes_in, ledger)
+        wrong = f"; reverse the {number_of(repairs, 'repair')} from before, now open" if repairs else ""
+        click.echo(f"money comes in on the {comes_in.name.lower()}s from now on{wrong}", err=True)
 
     def forget_entries(self) -> None:
         """Read all entries of ours again when they are next asked for."""
@@ -466,11 +500,13 @@ class Session:
             words = "nothing was posted: a line of this reference and amount is booked already"
             how = "if files told one payment twice, --forget one of them; if it was paid twice, --anyway posts it"
             raise Refused(f"{words}; {how}")
-        held = [] if anyway else self._reserved(found, item)
+        some = () if anyway or not item.lines else islice(self._client.holds(self._chosen.account), HOLDS_MAX)
+        holds = list(reserved(some, self._chosen.account, self.comes_in))
+        held = _reserved(found, item, holds) if holds else []
         if held:
             words = f"nothing was posted: it may be what {' and '.join(map(id_text, held))} reserved"
             raise Refused(f"{words}; a commit would book it once more: commit first, or --anyway posts all the same")
-        against = [] if anyway else list(doubts(found.decision, found.lines, found.entries, item))
+        against = [] if anyway else list(doubts(found.decision, found.lines, found.entries, item, holds))
         if likely := next((one for one in against if one.is_likely), None):
             raise Refused(f"nothing was posted: {likely.words}; else say --anyway")
         if (item.among or held is None) and not (anyway or checked):
@@ -515,16 +551,6 @@ class Session:
         accept = " and then ".join(f"`posting-engine match accept {id_text(one)} {rest}`" for one in told.lines)
         left = f", which leaves a difference of {found.amount(told.rest)}" if told.rest else ""
         return f"{words}; {accept} says so{left}"
-
-    def _reserved(self, found: Matched, item: Item) -> list[bytes] | None:
-        """Return the open reservations that a line may be, by ids: they are no entries yet. None: it is not known."""
-        if not item.lines:
-            return []
-        holds = list(islice(self._client.holds(self._chosen.account), HOLDS_MAX))
-        free = (one for one, state in zip(found.entries.amounts, found.decision.entries, strict=True) if state in FREE)
-        line = found.lines[item.lines[0]]
-        held = reserved_for(line, item.difference, holds, self._chosen.account, self.comes_in, free=free)
-        return held if held or len(holds) < HOLDS_MAX else None
 
     def book_differences(self, tolerance: int, other: bytes) -> None:
         """Post each difference of linked amounts up to a tolerance, minor units."""
@@ -572,12 +598,20 @@ class Session:
         return Matched(self.lines, self.entries, decision, self.wanted.scale)
 
 
+def _reserved(found: Matched, item: Item, holds: Sequence[Open]) -> list[bytes] | None:
+    """Return the open reservations that a line may be, by ids: they are no entries yet. None: it is not known."""
+    free = (one for one, state in zip(found.entries.amounts, found.decision.entries, strict=True) if state in FREE)
+    held = reserved_for(found.lines[item.lines[0]], item.difference, holds, free=free)
+    return held if held or len(holds) < HOLDS_MAX else None
+
+
 def _side(kept: Side | None, chosen: Side | None) -> Side:
     """Return on which side money comes in; raises `Refused` where somebody now says another one than before, for all
     that was posted would look missing, and be booked again."""
     if kept is not None and chosen not in (None, kept):
         side = f"{kept.name.lower()}s"
-        raise Refused(f"money comes in on the {side} of this account, as its first statement was taken: see --money-in")
+        words = f"money comes in on the {side} of this account, as its statements were taken"
+        raise Refused(f"{words}: leave --money-in out, or if that was wrong, add --change to it in `match files`")
     return kept or chosen or Side.DEBIT
 
 

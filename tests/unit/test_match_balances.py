@@ -157,7 +157,7 @@ def test_what_is_missing_is_said_by_each_command(
 
 def test_the_printed_repair_has_the_days_of_grace(session: Session, client: ListedClient, tmp_path: Path, run) -> None:
     entry = pay(client, 7_00, "INVOICE-17")
-    take(session, tmp_path, statement(1, 2, 0, 500) + statement(2, 4, 500, 600))
+    take(session, tmp_path, statement(1, 2, 0, 900) + statement(2, 4, 900, 800))
     assert "--grace-days" not in run("--account", id_text(OURS)).stderr
     shown = run("--account", id_text(OURS), "--grace-days", "0").stderr
     (printed,) = re.findall("`posting-engine match (repair [^`]*)`", shown)

@@ -608,7 +608,7 @@ DTD = '<!DOCTYPE Document [<!ENTITY a "b">]>'
         ("a.csv", "a,b\n1,2\n", "its columns are not those of adyen, paypal, stripe"),
         ("a.csv", ADYEN.replace("Markup", "Mark"), "stripe; of adyen it lacks 'Markup .NC.': say with --mapping"),
         ("a.csv", ADYEN.replace("(NC)", "[NC]"), "stripe; of adyen it lacks 'Commission .NC.'"),
-        ("a.csv", "id,Type,Amount,Net,Currency\n1,charge,2,2,eur\n", "not those of adyen, paypal, stripe: say with"),
+        ("a.csv", "id,Type,Amount,Net,Currency\n1,charge,2,2,eur\n", "of stripe it lacks 'created': say with"),
         ("a.csv", STRIPE.replace(",20.00,", ",,"), "line 2 has an amount under net alone: a cell was lost"),
         ("a.txt", " \n", "it is empty"),
     ],

@@ -1,9 +1,11 @@
 """Files are taken into the ledger of statements, matched, repaired, decided and followed."""
 
 import json
+import random
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import date
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -20,12 +22,13 @@ from engine.exit_codes import EngineStopped
 from matching import reading
 from matching.books import Books, better_accepted, item_of
 from matching.deciding import State
-from matching.lines import Line, Refused, Statement
+from matching.lines import Line, Refused, Statement, is_own
 from matching.settlement import read_mapping
 from postingengine import Client, Fault, Flag, Side, Transfer, as_id, id_of_name
 from postingengine.faults import Told
+from tests.seeds import seeds
 from tests.statement_client import DAY_NS, UNKNOWN, ListedClient
-from tests.statement_files import ADYEN, CAMT, MT940, camt, entry, payment
+from tests.statement_files import ADYEN, BAI2, CAMT, MT940, camt, entry, payment
 
 OURS, OTHER = id_of_name("ours").bytes, id_of_name("other").bytes
 DAY = (date(2027, 1, 2) - date(1970, 1, 1)).days * DAY_NS
@@ -303,8 +306,11 @@ def test_a_line_is_not_repaired_while_it_is_reserved(
     item = next(found.decision.items())
     if is_it:
         with pytest.raises(Refused, match=f"nothing was posted: it may be what {id_text(as_id(held.id))} reserved"):
+            session.repair(found, item, OTHER, checked=True)
+    else:
+        with pytest.raises(Refused, match="may be a part of the open reservation"):
             session.repair(found, item, OTHER)
-    assert session.repair(found, item, OTHER, anyway=is_it).amount == 1250
+    assert session.repair(found, item, OTHER, anyway=is_it, checked=True).amount == 1250
 
 
 def test_a_repair_is_posted_once(session: Session, client: ListedClient, tmp_path: Path) -> None:
@@ -803,6 +809,37 @@ def test_a_row_of_stripe_s_counts_once(session: Session, tmp_path: Path, before:
     assert bool(why) == bool(refused)
 
 
+CHARGE, PAYOUT = "ch_3AbCdEfGhIjKlMnO", "po_1AbCdEfGhIjKlMnO"
+OF_STRIPE = {
+    "balance": "id,Type,Source,Amount,Fee,Net,Currency,Created (UTC),Description\n"
+    f"txn_1,charge,{CHARGE},20.00,0.55,19.45,eur,2027-01-02 23:30,ORDER-17\n"
+    "txn_2,charge,ch_2,5.00,0.10,4.90,usd,2027-01-02 23:40,ORDER-18\n",
+    "activity": "balance_transaction_id,created,currency,gross,fee,net,reporting_category,description\n"
+    "txn_1,2027-01-03 00:30:00,eur,20.00,0.55,19.45,charge,ORDER-17\n",
+    "of a payout": "Type,ID,Created,Description,Amount,Currency,Converted Amount,Fees,Net,Converted Currency\n"
+    f"Charge,{CHARGE},2027-01-02 23:30,ORDER-17,23.00,usd,20.00,0.55,19.45,eur\n",
+}
+
+
+@pytest.mark.parametrize("name", OF_STRIPE)
+@pytest.mark.parametrize("is_first", [False, True])
+def test_each_export_of_stripe_s_tells_the_same_lines(
+    session: Session, client: ListedClient, tmp_path: Path, name: str, is_first: bool
+) -> None:
+    pay(client, 2000, "ORDER-17")
+    for one in (name, "balance") if is_first else ("balance", name):
+        assert session.take_all([saved(tmp_path, "a.csv", OF_STRIPE[one])]) == {}
+        assert [line.amount for line in session.lines] == [2000, -55]
+    assert session.matched().decision.lines[0] is not State.MISSING_HERE
+
+
+def test_a_payout_of_stripe_s_counts_once(session: Session, tmp_path: Path) -> None:
+    rows = "automatic_payout_id,balance_transaction_id,created,currency,gross,net,reporting_category\n"
+    assert session.take_all([saved(tmp_path, "a.csv", f"{rows}{PAYOUT},txn_1,2027-01-02,eur,9,8,charge\n")]) == {}
+    rows = OF_STRIPE["balance"].partition("txn_1")[0] + f"txn_3,payout,{PAYOUT},-8,0,-8,eur,2027-01-05,\n"
+    assert f"{PAYOUT} was taken from another file" in str(session.take_all([saved(tmp_path, "b.csv", rows)]))
+
+
 def test_a_repair_that_was_refused_is_tried_again(session: Session, tmp_path: Path) -> None:
     session.take_all([one_line(tmp_path, 100, "F-1")])
     found = session.matched()
@@ -894,16 +931,13 @@ def test_a_statement_is_not_repaired_where_a_csv_of_its_day_was(session: Session
     assert ["twice" in one for one in refusals(session)] == [True, True, True, False]
 
 
-@pytest.mark.parametrize(
-    ("amount", "text", "is_part"),
-    [(600, "", True), (617, "Teilzahlung", True), (617, "", False), (50, "", False)],
-)
+@pytest.mark.parametrize(("amount", "text"), [(600, ""), (617, "Teilzahlung"), (617, ""), (50, "")])
 def test_what_the_bank_tells_in_parts_is_not_repaired(
-    session: Session, client: ListedClient, tmp_path: Path, amount: int, text: str, is_part: bool
+    session: Session, client: ListedClient, tmp_path: Path, amount: int, text: str
 ) -> None:
     pay(client, 1000_00, "INV-70001")
     session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, amount, text=text))])
-    assert ("may be a part of the open entry" in refusals(session)[0]) == is_part
+    assert "may be a part of the open entry" in refusals(session)[0]
     assert not any(refusals(session, checked=True))
     session.take_all([saved(tmp_path, "2.sta", statement(2, 3, amount, 1000 - amount))])
     assert "it adds up to the open entry" in refusals(session, checked=True)[0]
@@ -957,6 +991,121 @@ def test_most_of_a_batch_with_a_charge_is_not_repaired_and_a_fee_beside_it_is(
     session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 13693, 9))])
     batch, fee = refusals(session)
     assert ("some of 5 open entries" in batch, fee) == (True, "")
+
+
+@pytest.mark.parametrize("seed", seeds(6, 200))
+def test_right_books_stay_right_however_the_bank_cuts_and_joins_their_entries(
+    session: Session, client: ListedClient, tmp_path: Path, seed: int
+) -> None:
+    """Only some of the parts are told so far, less what banks kept."""
+    chance = random.Random(seed)
+    ours = [chance.randint(100, 3000) for _ in range(chance.randint(1, 4))]
+    for amount in ours:
+        pay(client, 100 * amount, "sale")
+    cuts = sorted(chance.sample(range(0, sum(ours), 41), chance.randint(2, 3)))
+    told = [after - before - chance.randint(0, 9) for before, after in pairwise(cuts)]
+    assert session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, *told))]) == {}
+    assert all(refusals(session))
+
+
+def test_many_small_lines_may_be_one_entry(session: Session, client: ListedClient, tmp_path: Path) -> None:
+    pay(client, 5000_01, "sales of the day")
+    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, *range(20, 30)))])
+    assert all(refusals(session))
+
+
+def test_an_entry_is_not_taken_out_that_an_open_line_may_have(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    ours = pay(client, 300_00, "sale")
+    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 817) + statement(2, 9, 817))])
+    found = session.matched()
+    item = item_of(found.decision, found.lines, found.entries, ours)
+    assert item is not None
+    with pytest.raises(Refused, match="may be a part of the open line"):
+        session.repair(found, item, OTHER)
+
+
+def test_a_line_may_be_of_what_was_under_way_at_the_opening(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    pay(client, 1000_00, "sale")
+    session.take_all([saved(tmp_path, "1.sta", statement(1, 5, 0, 617))])
+    assert "may be a part" in refusals(session)[0]
+
+
+@pytest.mark.parametrize(
+    ("amount", "text", "is_posted"),
+    [
+        (-12, "805?00ENTGELTABSCHLUSS", True),
+        (-12, "116?00ENTGELTABSCHLUSS", False),
+        (-12, "Monthly account fee", True),
+        (37, "Habenzinsen", True),
+        (-12, "ACME", False),
+        (12, "Membership fee", False),
+        (-120, "Legal fees", False),
+        (-90, "with charges", False),
+    ],
+)
+def test_a_bank_s_own_line_is_repaired_while_payments_are_under_way(
+    session: Session, client: ListedClient, tmp_path: Path, amount: int, text: str, is_posted: bool
+) -> None:
+    pay(client, 310_07, "sale")
+    for units in (100_01, 450_03):
+        client.post_transfer(Transfer(OTHER, OURS, units, 1, effective_at=DAY))
+    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 500, amount, text=text))])
+    assert (refusals(session) == [""]) == is_posted
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        MT940.replace("NMSC", "NCHG").replace("monthly fee", "Q4"),
+        CAMT.replace("</Ntry></S", "<BkTxCd><Domn><Fmly><SubFmlyCd>CHRG</SubFmlyCd></Fmly></Domn></BkTxCd></Ntry></S"),
+        BAI2.replace("FEE", "Q4"),
+    ],
+    ids=["MT940", "camt.053", "BAI2"],
+)
+def test_a_bank_s_code_says_what_is_its_fee_and_earlier_versions_lines_are_known_without(
+    session: Session, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str
+) -> None:
+    path = saved(tmp_path, "a.txt", content)
+    session.take_all([path])
+    assert [is_own(one) for one in session.lines] == [False, False, True]
+    other = Session(session._server, session._client, Chosen(OTHER, None, 3))
+    with monkeypatch.context() as earlier:
+        earlier.setattr("matching.lines.is_own", lambda _: True)
+        other.take_all([path])
+    assert other.take_all([path]) == {}
+    assert [is_own(one) for one in other.lines] == [False] * 3
+    other.forget([path])
+    assert other.lines == []
+
+
+def test_the_side_on_which_money_comes_in_is_changed_unless_less_matches_then(
+    session: Session, client: ListedClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def anew() -> Session:
+        return Session(session._server, session._client, Chosen(OURS, None, 3))
+
+    session.take_all([saved(tmp_path, "a.xml", CAMT)])
+    found = session.matched()
+    repair = session.repair(found, found.decision.linked[1], OTHER)
+    client.post_transfer(Transfer(OTHER, OURS, 1250, 1, reference="INVOICE-17", effective_at=DAY))
+    for side in (Side.CREDIT, Side.CREDIT):
+        anew().change_side(side)
+        assert anew().comes_in is side
+    assert "reverse the 1 repair from before" in capsys.readouterr().err
+    client.post_transfer(repair.reverse())
+    session.read_lines()
+    assert states(session) == states(anew()) == {State.MATCHED: 1, State.MISSING_HERE: 1}
+    with pytest.raises(Refused, match="1 of our entries match as it is, and 0 would then"):
+        session.change_side(Side.DEBIT)
+    assert session.comes_in is anew().comes_in is Side.CREDIT
+    session.forget([tmp_path / "a.xml"])
+    for side in (Side.DEBIT, Side.CREDIT):
+        anew().change_side(side)
+        assert anew().comes_in is side
 
 
 def test_another_invoice_is_no_part(session: Session, client: ListedClient, tmp_path: Path) -> None:
