@@ -2,7 +2,7 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from itertools import groupby, islice, pairwise
@@ -189,6 +189,8 @@ class Row(NamedTuple):
     """Whether it is pending or failed, as far as its words are known."""
     is_hold: bool
     """Likewise: whether it holds money, or gives that back."""
+    is_refund: bool
+    """Likewise."""
 
 
 def unmoved(rows: Sequence[Row]) -> set[int]:
@@ -246,13 +248,21 @@ def _held(rows: Sequence[Row], still: set[int]) -> set[int]:
     back: dict[tuple[str, int], list[int]] = defaultdict(list)
     for place in sorted(moving, key=lambda place: rows[place].is_hold):
         back[rows[place].follows, -rows[place].moved].append(place)
+    usual = {one.status for one in moving.values() if not (one.follows or one.is_open)}
     for place, one in enumerate(rows):
         if one.moved >= 0 or one.has_impact is False or (place in still and not one.is_open):
             continue
         same = back.get((one.id, one.moved)) or (place in found and one.follows and back.get((one.follows, one.moved)))
-        if same and (place in found or place in still or (one.follows and one.status != rows[same[-1]].status)):
+        if same and (place in found or place in still or _is_released(one, rows[same[-1]], usual)):
             found |= {place, same.pop()}
     return found
+
+
+def _is_released(one: Row, back: Row, usual: Collection[str]) -> bool:
+    """Whether a row and what makes up for it can only be a hold and its release, and no purchase with its funding or
+    refund: those are done as usual, or take more than is there, or what follows them is pending."""
+    is_pending = one.status != back.status and one.status not in usual and not back.is_open
+    return bool(one.follows) and is_pending and (one.balance or 0) >= 0 and not back.is_refund
 
 
 def has_impact(cell: str) -> bool | None:

@@ -248,6 +248,8 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
     del others[wanted.currency.upper()]
     counts = {f"in {one}": count for one, count in others.items()}
     counts |= {f"marked {word!r}": count for word, count in Counter(unbooked.values()).items()}
+    if is_paypal and len(rows) < len(told):
+        counts["held, pending or without effect on the balance"] = len(told) - len(rows)
     titles = mapping.amounts
     if mapping.name not in READY and (empty := [row.place for row in rows if not any(map(row.cell, titles))]):
         counts[f"without an amount, first in line {empty[0]}"] = len(empty)
@@ -369,6 +371,7 @@ def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known, wanted: Wante
                 paypal.has_impact(row.cell(paypal.IMPACT)),
                 _is_skipped(row, mapping),
                 paypal.is_hold(row.cell(paypal.TYPE), row.cell(code)),
+                mapping.kinds.get(row.cell(paypal.TYPE).lower()) is Kind.REFUND,
             )
         )
     found, aside, gap = set[int](), set[int](), ""

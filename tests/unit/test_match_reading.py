@@ -266,6 +266,9 @@ MOVES: dict[str, tuple[str, list[int]]] = {
     "a withdrawal that is pending": ("done 90 1 - 90; Pending -50 2 - 40; Pending 7 3 - 40", [90, -50]),
     "in another currency": ("done 90 1 - 90; Pending -50 2 - 40; done 50 3 2 90", [90, -50, 50]),
     "a purchase and its deposit": ("done -20 1 - -20; Pending 20 2 1 0", [-20, 20]),
+    "one by agreement, and its deposit": ("done -20 1 9 -20; open 20 2 1 0", [-20, 20]),
+    "with enough there": ("done 90 1 - 90; done -20 2 9 70; open 20 3 2 90", [90, -20, 20]),
+    "and nothing else": ("done -20 2 9 70; Pending 20 3 2 90", [-20, 20]),
     "an authorisation that is done": ("done 90 1 - 90; done -20 2 - 90; done -20 3 2 70", [90, -20]),
     "a cart, and its refund": ("done 90 1 - 90; done 90 1 - 90; done -90 2 1 0", [90, -90]),
     "a hold alone": ("done 90 1 - 90; open -20 3 2 70; done 20 4 3 90; done -20 5 2 70", [90, -20]),
@@ -287,6 +290,12 @@ def test_paypal_s_balance_says_what_moved(tmp_path: Path) -> None:
         for lines in ([known, *rows], ["a,b,c,d,e,f,g,h,i,j,k,l,Faktura,Saldo", *rows], turned):
             assert [one.amount / 100 for one in read(tmp_path, "\n".join(lines))[0].lines] == moved, name
     assert read(tmp_path, PAYPAL.replace('l","Completed', 'l","Pending')) == read(tmp_path, PAYPAL), "without balances"
+
+
+def test_a_purchase_by_agreement_that_is_refunded_is_no_hold(tmp_path: Path) -> None:
+    told = "Date,Type,Status,Currency,Gross,Net,Transaction ID,Reference Txn ID,Balance\n"
+    told += "2027-01-02,Payment,Refunded,EUR,-5,-5,T1,B-1,4\n2027-01-03,Payment Refund,Completed,EUR,5,5,T2,T1,9\n"
+    assert [one.amount for one in read(tmp_path, told)[0].lines] == [-500, 500]
 
 
 def test_paypal_s_balance_says_where_rows_are_missing(tmp_path: Path) -> None:
@@ -338,7 +347,7 @@ def test_a_bank_s_csv_may_have_no_currency_and_a_file_several(tmp_path: Path) ->
     with pytest.raises(Refused, match="line 2 is in CHF, and the account in EUR"):
         read(tmp_path, content.replace("EUR", "CHF"), told=Told(mapping=read_mapping(mapping)))
     dollars = '"01/14/2027","11:00","A","Payment","Completed","USD","7","0","7","T4","","Credit"\n'
-    assert read(tmp_path, PAYPAL + dollars)[0].left_out == "1 row in USD"
+    assert read(tmp_path, PAYPAL + dollars)[0].left_out.startswith("1 row in USD, 1 row held, pending or")
     assert read(tmp_path, in_dollars(MT940) + MT940)[0].left_out == "the statements of NL00BANK0987654321"
 
 
