@@ -9,10 +9,9 @@ import numpy as np
 
 from engine.core.records import ID, Words
 from jobs.transfers import Ids, Job, as_amounts, as_ids, transfers
-from matching.decoding import lines_of_text
 from matching.lines import Packed, Refused, Wanted
-from matching.numbers import DIGITS, SHORTENED, SYMBOLS, THOUSAND_DIGITS, Amounts
-from matching.tables import Commas, Titles, possible_titles, rows_below
+from matching.numbers import CURRENCIES, SHORTENED, SYMBOLS, THOUSAND_DIGITS, Amounts
+from matching.tables import Commas, Titles, possible_titles, require_heading, rows_below
 from postingengine.amounts import whole_units
 from postingengine.ids import NO_ID
 from postingengine.texts import with_texts
@@ -39,12 +38,6 @@ TITLE: Final = re.compile(
 )
 """In small letters, such as `account no.` and `amount (eur)`."""
 TITLE_CHARACTERS_MAX: Final = 64
-CURRENCIES: Final = frozenset(
-    " ".join([*DIGITS.values(), "CHF SEK NOK DKK PLN CZK HUF RON BGN TRY RUB UAH INR IDR THB ZAR AED SAR ILS"]).split()
-).union(*SYMBOLS.values())
-"""A column of nothing but these is that of the currency, in whatever language its title is."""
-HEADING: Final = re.compile(r"(?i:\bin |\ben |\(|(?:currency|währung|devise|valuta)\W+)([A-Z]{3})\b")
-"""How a line above the titles names the currency."""
 DATE: Final = re.compile(r"[0-9]+[./-][0-9]+.*")
 """What German files have below `Valuta`."""
 TOTAL: Final = re.compile(
@@ -186,9 +179,8 @@ def _titles(text: str, wanted: Wanted) -> tuple[Titles, list[str]]:
                 raise Refused(f"it has the columns {title} and {net}: take out the one that is not to be paid")
             if (unit := _meaning(title.lower())[1]) and not _is_currency(unit, wanted):
                 raise Refused(f"its column {title!r} is in {unit.upper()}, and the accounts in {wanted.currency}")
-            heading = "\n".join(islice(lines_of_text(text), one.number if CURRENCY not in titles and not unit else 0))
-            if (named := CURRENCIES.intersection(HEADING.findall(heading))) and wanted.currency.upper() not in named:
-                raise Refused(f"its heading says {min(named)}, and the accounts are in {wanted.currency}")
+            if CURRENCY not in titles and not unit:
+                require_heading(text, one, wanted.currency)
             return one, titles
         lacking = lacks[0] if len(lacks) < len(NEEDED) else lacking
     words = f"none of its first lines has the title {lacking!r}"

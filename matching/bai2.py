@@ -6,6 +6,7 @@ A reader of our own: the library bai2 stops at valid continuation records.
 import re
 from collections.abc import Iterator
 from datetime import date
+from itertools import islice
 from typing import Final, NamedTuple
 
 from matching.decoding import lines_of_text
@@ -37,6 +38,8 @@ NOT_TO_TAKE: Final = {"2": "takes back what an earlier file said: see `match --f
 """Statuses of groups."""
 INTERIM: Final = frozenset({"1", "3"})
 """As-of modifiers of groups: what the day's final statement tells once more."""
+MODIFIER_DIGITS_MAX: Final = 2
+"""A time has four."""
 CURRENCY: Final = "USD"
 """Where a file names none."""
 FUNDS: Final = {"V": 2, "S": 3}
@@ -45,6 +48,8 @@ _WHOLE: Final = re.compile(r"[+-]?[0-9]{1,60}", re.ASCII)
 _COUNT: Final = re.compile(r"[0-9]{1,60}", re.ASCII)
 _JOINED: Final = re.compile(r"/\s+(?=(?:02|03|16|49|88|98|99),)", re.ASCII)
 """Between records that share a line."""
+_UNBROKEN: Final = re.compile(_JOINED.pattern.replace("+", "*"), re.ASCII)
+"""Likewise, where a file has one line."""
 _BEGINS: Final = re.compile(r"\s*[0-9]{2},", re.ASCII)
 _OF_FUNDS: Final = re.compile(r"\s*+(?:[A-Z]|[+-]?[0-9]*+)\s*", re.ASCII)
 """A funds type, or one of its fields; what else stands there is a reference, before which commas are missing."""
@@ -154,6 +159,7 @@ def _lines(text: str) -> Iterator[tuple[int, str]]:
     """Yield records with the numbers of their lines. Several may share one, and a text may go on in the next without
     the code for it, as it does where a program has broken long lines."""
     place, found = 0, ""
+    joined = _JOINED if len(list(islice(lines_of_text(text), 2))) > 1 else _UNBROKEN
     for number, line in enumerate(lines_of_text(text), 1):
         if not line.strip():
             continue
@@ -162,7 +168,7 @@ def _lines(text: str) -> Iterator[tuple[int, str]]:
             continue
         if found:
             yield place, found
-        *whole, found = (one.strip() for one in _JOINED.split(line))
+        *whole, found = (one.strip() for one in joined.split(line))
         place = number
         yield from ((place, one) for one in whole)
     if found:
@@ -174,7 +180,11 @@ def _group(fields: list[str], where: str) -> _Group:
         raise Refused(f"{where}: the group {why}")
     rest = [one.strip() for one in fields[4:]]  # time, currency and modifier, with commas too many or too few
     currency = next((one for one in rest if one.isalpha()), "")
-    return _Group(_day(_at(fields, 3), where), currency, "" if INTERIM.isdisjoint(rest) else where)
+    return _Group(
+        _day(_at(fields, 3), where),
+        currency,
+        "" if INTERIM.isdisjoint(one.lstrip("0") for one in rest if len(one) <= MODIFIER_DIGITS_MAX) else where,
+    )
 
 
 def _split(rest: str) -> list[str]:
@@ -205,10 +215,18 @@ def _account(fields: list[str], currency: str, wanted: Wanted, where: str) -> _A
             units = _units(amount, where)
             amounts.append(units)
             found[code] = units
-        has_funds = not _TYPE.fullmatch(_at(fields, at + 3))  # else a comma is missing
-        at = _behind_funds(fields, at + 3, where) if has_funds else at + 3
+        at = _next_sum(fields, at, where)
     held = [None if other or code not in found else _ours(found[code], wanted, where) for code in (OPENING, CLOSING)]
     return _Account(f"the account at {where}", _at(fields, 0), held[0], held[1], amounts, Lines(), other)
+
+
+def _next_sum(fields: list[str], at: int, where: str) -> int:
+    """Return the place of the type behind that at a place. Commas may be missing: a balance counts no items, and no
+    funds type has several digits."""
+    items, funds = _at(fields, at + 2), _at(fields, at + 3)
+    if _TYPE.fullmatch(items) and int(items) and (_at(fields, at) < "100" or len(funds) > 1):
+        return at + 2
+    return at + 3 if _TYPE.fullmatch(funds) else _behind_funds(fields, at + 3, where)
 
 
 def _line(fields: list[str], day: date, account: _Account, wanted: Wanted, where: str) -> Line:

@@ -221,7 +221,7 @@ def _lines(entry: Element, number: int, statement: int, wanted: Wanted, until: s
     """Return an entry as one line, or as one for each of its payments where it tells their amounts. until: the day of
     the statement, for entries without any."""
     where = f"entry {number} of statement {statement}"
-    if (_text(entry, "Sts/Cd") or _text(entry, "Sts")) not in ("BOOK", ""):
+    if (_text(entry, "Sts/Cd") or _text(entry, "Sts")).upper() not in ("BOOK", ""):
         return []  # pending, or for information
     amount = _amount(entry, where, wanted)
     told_day = next(filter(None, (_day_in(entry, one) for one in ("BookgDt", "ValDt", *DAYS_OF_PAYMENTS))), until)
@@ -254,7 +254,7 @@ def _part(detail: Element, total: int, wanted: Wanted) -> int | None:
                 units = units_of(found.text or "", wanted.scale)
             except ValueError:
                 return None
-            side = _text(detail, "CdtDbtInd")
+            side = _text(detail, "CdtDbtInd").upper()
             return -units if side == "DBIT" or (not side and total < 0) else units
     return None
 
@@ -275,12 +275,12 @@ def _words(detail: Element) -> str:
 
 def _amount(parent: Element, where: str, wanted: Wanted) -> int:
     """Return the signed amount of a balance or entry."""
-    amount, side = _find(parent, "Amt"), _text(parent, "CdtDbtInd")
+    amount, side = _find(parent, "Amt"), _text(parent, "CdtDbtInd").upper()
     if amount is None or side not in ("CRDT", "DBIT"):
         raise Refused(f"{where} has no amount with its side")
     require_currency(amount.get("Ccy", ""), wanted, where)
     try:
-        units = units_of(amount.text or "", wanted.scale)
+        units = units_of(_text(amount).removeprefix("+"), wanted.scale)
     except ValueError as error:
         raise Refused(f"{where}: {error}") from error
     return units if side == "CRDT" else -units

@@ -31,10 +31,10 @@ from matching.numbers import units_of
 from matching.remittance import NO_REFERENCE, NO_REFERENCE_BEFORE, read_before, read_remittance, width_of
 
 _TAG: Final = re.compile(r"(?:(?:\{1:.*)?\{4:)?:([0-9]{2}[A-Z]?|6[02][fm]) ?:(.*)", re.ASCII)
-_BALANCE: Final = re.compile(r"([CD]) *+([0-9]{6}) *+([A-Z]{3})? *+([0-9,.]+)", re.ASCII)
+_BALANCE: Final = re.compile(r"([CD]) *+([0-9]{6}|(?=[A-Z]{3})) *+([A-Z]{3})? *+([0-9,.]+)(?: *-}?)?", re.ASCII)
 _BOOKING: Final = re.compile(
     r"(?P<value>[0-9]{6}) *+(?P<booked>[0-9]{4})? *+(?P<side>R? ?[CD]) *+(?P<funds>[A-Z]{3}|[A-Z])? *+"
-    r"(?P<amount>[0-9,.]++) *+"
+    r"\+?(?P<amount>[0-9,.]++) *+"
     r"(?:(?P<type>(?!NONREF)[A-Z][A-Z0-9 ]{3}|(?=NONREF|//))(?P<ours>.*?)(?://(?P<theirs>.*))?)?",
     re.ASCII,
 )
@@ -44,6 +44,7 @@ _UNTIDY: Final = re.compile(r"[0-9\s]*+R?\s?[CD][0-9\s]*+[A-Z]{0,3}[0-9,.\s]*+[A
 """A booking up to its references, or a balance: neither blanks nor small letters say anything there."""
 _POINT: Final = re.compile(r"[0-9]+\.[0-9]{0,2}", re.ASCII)
 """An amount whose point can only be meant as the comma."""
+_THOUSANDS: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9]{3})+,[0-9]*", re.ASCII)
 _HOUR: Final = re.compile(r"[ T][0-2][0-9]")
 _MINUTES: Final = re.compile(r":[0-5][0-9]:[0-5][0-9](?![0-9A-Za-z/])")
 """A time that the end of a line cuts looks like a tag."""
@@ -124,7 +125,7 @@ def _fields(text: str) -> Iterator[_Field]:
             found = None
         ends = line.startswith(("-}", "{1:")) or line.strip(_FRAMING) == "-"  # SWIFT's trailer may follow
         if not found and not ends:
-            lines.append(line)
+            lines += [line] if line else []  # a file that was sent as text may have each end twice
             continue
         if tag:
             yield _Field(tag, "\n".join(lines).rstrip(), place)
@@ -147,7 +148,7 @@ def _statement(
             sequence = int(found[1])
         elif field.tag in _CLOSES or (field.tag in _OPENS and "opening" not in balances):  # pages may lack a :20:
             try:
-                known = wanted.currency if balances else ""
+                known = wanted.currency if balances else _currency_in(fields)
                 balances["opening" if field.tag in _OPENS else "closing"] = _balance(field, wanted, known)
             except OtherCurrency as other:
                 if balances:
@@ -166,6 +167,12 @@ def _statement(
     day = day or min(chain(told, filter(None, [last_day])), default=None)
     is_over = day is not None and last_day is not None and day < last_day and all(one > day for one in told)
     return Statement(first, account, opening, closing, lines, day, last_day, sequence, is_over)
+
+
+def _currency_in(frame: Iterable[_Field]) -> str:
+    """Return the currency of a statement's closing balance."""
+    found = (one.matched(_BALANCE)[0] for one in frame if one.tag in _CLOSES)
+    return next((one[3] for one in found if one and one[3]), "")
 
 
 def _bookings(fields: Iterable[_Field]) -> Iterator[tuple[_Field, list[str]]]:
@@ -190,7 +197,7 @@ def _balance(field: _Field, wanted: Wanted, known: str) -> tuple[int, date | Non
     if not found or not (found[3] or known):
         raise Refused(f"{where}: {field.first!r} is not a balance")
     require_currency(found[3] or known, wanted, where)
-    day = None if found[2] == NO_DAY else _value_day(found[2], where)
+    day = None if found[2] in ("", NO_DAY) else _value_day(found[2], where)
     return (1 if found[1] == "C" else -1) * _units(found[4], wanted, where), day
 
 
@@ -205,7 +212,7 @@ def _line(
     if len(found["funds"] or "") > 1:
         require_currency(found["funds"], wanted, where)
     amount = _units(found["amount"], wanted, where)
-    value = _value_day(found["value"], where)
+    value = between[1] if found["value"] == NO_DAY and between[1] else _value_day(found["value"], where)
     comes_in = found["side"][-1] == "C"
     if found["side"][0] == "R":  # RC takes back a credit
         comes_in = not comes_in
@@ -269,6 +276,7 @@ def _day(text: str, where: str) -> date:
 
 def _units(text: str, wanted: Wanted, where: str) -> int:
     try:
+        text = text.replace(".", "") if _THOUSANDS.fullmatch(text) else text
         return units_of(text, wanted.scale, "." if _POINT.fullmatch(text) else ",")
     except ValueError as error:
         raise Refused(f"{where}: {error}") from error

@@ -9,7 +9,7 @@ from typing import Final
 from postingengine.amounts import minor_units
 
 _PLAIN: Final = re.compile(r"[0-9]+(\.[0-9]*)?|\.[0-9]+", re.ASCII)
-_BLANKS: Final = re.compile(r"[\s'’_$€£¥]")
+_BLANKS: Final = re.compile(r"[\s'’_$€£¥\u200e\u200f\u202a-\u202e]")
 """What may stand in an amount and means nothing; its currency has a column of its own."""
 _NEGATIVE: Final = re.compile(r"[-−](.*)|(.*[0-9])[-−]|\((.*)\)")
 """Behind a decimal sign a dash stands for no cents: `12,-` is not below zero."""
@@ -155,6 +155,10 @@ DIGITS: Final = {
     4: "CLF UYW",
 }
 """Of ISO 4217 what has other than two."""
+CURRENCIES: Final = frozenset(
+    " ".join([*DIGITS.values(), "CHF SEK NOK DKK PLN CZK HUF RON BGN TRY RUB UAH INR IDR THB ZAR AED SAR ILS"]).split()
+).union(*SYMBOLS.values())
+"""Those that files are known to name."""
 DIGITS_MOST: Final = 2
 _BY_CODE: Final = {code: digits for digits, codes in DIGITS.items() for code in codes.split()}
 

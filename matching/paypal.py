@@ -52,14 +52,16 @@ _INVOICE: Final = re.compile(
     re.IGNORECASE,
 )
 _BALANCE: Final = re.compile(
-    r"balance|guthaben|sald|solde|stand|saldo|баланс|остат|残高|余额|餘額|bakiye", re.IGNORECASE
+    r"balance|guthaben|sald|solde|stand|z[ůo]stat|egyenleg|bakiye|баланс|остат|υπόλοιπ|יתרה|残高|余额|餘額|잔액",
+    re.IGNORECASE,
 )
 EVENT_CODE: Final = re.compile(r"T[0-9]{4}", re.ASCII)
 _HOLD_CODE: Final = re.compile(r"T1105|T15[0-9]{2}|T21[0-9]{2}", re.ASCII)
 """Transaction event codes of money that is held, and given back."""
 _HOLD: Final = re.compile(
     r"\bhold\b|\brelease\b|einbehalt|zahlungsfreigabe|blocage|retenue|suspension de compte|retenci|retenid|retenç"
-    r"|trattenut|blocco|vastgehouden|inhouding|wstrzyman",
+    r"|trattenut|blocco|bloqueio|vastgehouden|vasthoud|inhouding|wstrzyman|blokad|bloka[cč]|zadrž|bloke|spärr|zárol"
+    r"|tilba[gk]ehold|pidäty|penahanan|удерж|δέσμευσ|παρακράτ|עיכוב|ระงับ|冻结|凍結|保留|보류",
     re.IGNORECASE,
 )
 """In their types."""
@@ -114,7 +116,8 @@ def _by_places(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[int
         elif _BALANCE.search(titles[place]) and BALANCE not in found.values() and _are_amounts(rows, place):
             found[place] = BALANCE
     if BALANCE not in found.values():
-        runs = (place for place in reversed(rest) if place not in found and _is_balance(rows, at + 3, place))
+        same = [row for row in rows if row[at] == rows[0][at]]  # each currency has its own
+        runs = (place for place in reversed(rest) if place not in found and _is_balance(same, at + 3, place))
         found |= dict.fromkeys(islice(runs, 1), BALANCE)
     return found
 
@@ -191,6 +194,8 @@ class Row(NamedTuple):
     """Likewise: whether it holds money, or gives that back."""
     is_refund: bool
     """Likewise."""
+    name: str
+    """Of the other party."""
 
 
 def unmoved(rows: Sequence[Row]) -> set[int]:
@@ -260,9 +265,10 @@ def _held(rows: Sequence[Row], still: set[int]) -> set[int]:
 
 def _is_released(one: Row, back: Row, usual: Collection[str]) -> bool:
     """Whether a row and what makes up for it can only be a hold and its release, and no purchase with its funding or
-    refund: those are done as usual, or take more than is there, or what follows them is pending."""
-    is_pending = one.status != back.status and one.status not in usual and not back.is_open
-    return bool(one.follows) and is_pending and (one.balance or 0) >= 0 and not back.is_refund
+    refund: those are done as usual and with somebody else, or take more than is there, or what follows is pending."""
+    is_pending = one.status != back.status and one.status not in usual
+    is_held = bool(one.follows) and (is_pending or one.name.lower() == NAME) and (one.balance or 0) >= 0
+    return is_held and not (back.is_open or back.is_refund)
 
 
 def has_impact(cell: str) -> bool | None:

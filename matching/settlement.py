@@ -16,8 +16,8 @@ from matching.balances import Step, stated_by
 from matching.days import day_of, day_order
 from matching.given import NotRead, read_given, require_short
 from matching.lines import FEE_OF, Kind, Line, Lines, Packed, Refused, Stated, Statement, Wanted
-from matching.numbers import SHORTENED, SYMBOLS, Amounts
-from matching.tables import Commas, Row, Titles, possible_titles, rows_below
+from matching.numbers import CURRENCIES, SHORTENED, SYMBOLS, Amounts
+from matching.tables import Commas, Row, Titles, possible_titles, require_heading, rows_below
 
 # Which column of a settlement file says what: mappings in TOML, one for each provider, or your own.
 
@@ -26,7 +26,7 @@ READY: Final = tuple(sorted(path.stem for path in FOLDER.glob("*.toml")))
 STRIPE: Final = "stripe"
 ONE: Final = frozenset({"date", "currency", "gross", "net", "credit", "debit", "side", "type", "batch", "payout_date"})
 SEVERAL: Final = frozenset({"fees", "references", "text"})
-KEYS: Final = f"{', '.join(sorted(ONE | SEVERAL))}; one signed amount is `net`, or its sign is in `side`"
+KEYS: Final = f"{', '.join(sorted(ONE | SEVERAL))}; a signed amount is `net`, or has a `side`; `currency` may be a code"
 """What a mapping may say of columns, for people."""
 AMOUNTS: Final = ("gross", "net", "credit", "debit")
 BESIDE: Final = ("kinds", "skip", "batch_has_payout", "several_currencies")
@@ -55,6 +55,8 @@ class Mapping(NamedTuple):
     """Whether a file is about accounts in several currencies: rows in others than ours are of others."""
     others: dict[str, tuple[str, ...]]
     """What a column says -> the titles that it may have instead."""
+    currency: str = ""
+    """Of all amounts, whatever the file says."""
 
     def of_file(self, titles: Collection[str]) -> "Mapping":
         """Return the mapping with those of its titles that a file has, in small letters."""
@@ -124,6 +126,7 @@ def read_mapping(path: Path) -> Mapping:
     one = {name: _titles(title) for name, title in columns.items() if name in ONE}
     if not all(one.values()):
         raise Refused(f"the mapping {path} has a column without a title")
+    currency = one.pop("currency")[0] if CURRENCIES.intersection(one.get("currency", ())[:1]) else ""
     return Mapping(
         path.stem,
         {name: titles[0] for name, titles in one.items()},
@@ -133,6 +136,7 @@ def read_mapping(path: Path) -> Mapping:
         bool(told.get("batch_has_payout", True)),
         bool(told.get("several_currencies", False)),
         {name: titles[1:] for name, titles in one.items() if titles[1:]},
+        currency,
     )
 
 
@@ -211,7 +215,7 @@ class _Near(NamedTuple):
 
 def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spelling: Spelling) -> Iterator[Statement]:
     """Yield the batches of a file, or all of it where it has none; raises `Refused`."""
-    mapping, told = _table(text, mappings)
+    mapping, told = _table(text, mappings, wanted)
     is_paypal = mapping.name == paypal.NAME
     ends = {told[at].place for at in range(-END_ROWS, END_ROWS) if -len(told) <= at < len(told)}
     worded = (row for row in told if row.word) if mapping.is_plain else ()
@@ -244,16 +248,16 @@ def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spel
         elif other is None:
             other = Refused(f"line {row.place} is in {currency}, and the account in {wanted.currency}")
     if other is not None and not (batches and mapping.has_currencies):
-        raise other
+        how = f'; its mapping may say several_currencies = true, or if all amounts are in it, currency = "{ours}"'
+        raise Refused(f"{other}{how if batches and mapping.name not in READY else ''}")
     del others[wanted.currency.upper()]
     counts = {f"in {one}": count for one, count in others.items()}
     counts |= {f"marked {word!r}": count for word, count in Counter(unbooked.values()).items()}
-    if is_paypal and len(rows) < len(told):
-        counts["held, pending or without effect on the balance"] = len(told) - len(rows)
+    counts["held, pending or without effect on the balance"] = (len(told) - len(rows)) * is_paypal
     titles = mapping.amounts
     if mapping.name not in READY and (empty := [row.place for row in rows if not any(map(row.cell, titles))]):
         counts[f"without an amount, first in line {empty[0]}"] = len(empty)
-    left_out = ", ".join(f"{count} {'row' if count == 1 else 'rows'} {why}" for why, count in counts.items())
+    left_out = ", ".join(f"{count} {'row' if count == 1 else 'rows'} {why}" for why, count in counts.items() if count)
     for batch, members in batches.items():
         lines = _batch(batch, members, mapping, known)
         name = f"batch {batch}" if batch else "the file"
@@ -284,7 +288,7 @@ def _stated(rows: Sequence[Row], aside: Sequence[Row], mapping: Mapping, known: 
     return stated_by(steps, of_bank=mapping.is_plain)
 
 
-def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, Packed[Row]]:
+def _table(text: str, mappings: Sequence[Mapping], wanted: Wanted) -> tuple[Mapping, Packed[Row]]:
     """Return the rows below the titles, and the mapping whose titles those are."""
     nearest = _Near(sys.maxsize, "", [])
     possible = list(possible_titles(text))
@@ -294,6 +298,8 @@ def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, Packed[Row]
             lacking = mapping.lacking(titles)
             if not lacking:
                 whole = _with_currency(mapping, titles, one.below)
+                if "currency" not in whole.column and not _currency_of(whole):
+                    require_heading(text, one, wanted.currency)
                 return whole, _rows(text, one, titles, whole)
             if 3 * len(lacking) <= 2 * len(mapping.titles) or len(mappings) == 1:
                 nearest = min(nearest, _Near(len(lacking), mapping.name, lacking))
@@ -305,13 +311,17 @@ def _table(text: str, mappings: Sequence[Mapping]) -> tuple[Mapping, Packed[Row]
     raise Refused(f"its columns are not those of {known}{near}: {how}")
 
 
-def _with_currency(mapping: Mapping, titles: Sequence[str], rows: Sequence[Sequence[str]]) -> Mapping:
-    """Return a mapping that names no currency with the column of it, where one says the same in all rows."""
+def _with_currency(mapping: Mapping, titles: list[str], rows: Sequence[Sequence[str]]) -> Mapping:
+    """Return a mapping that names no currency with the column of it: one of that title, or without any behind an
+    amount, which is given it, that has currencies."""
+    amounts = {one.lower() for one in mapping.amounts}
     for at, title in enumerate(titles if "currency" not in mapping.column and not _currency_of(mapping) else ()):
-        cells = {row[at] if at < len(row) else "" for row in rows}
-        is_code = len(cells) == 1 and re.fullmatch("[A-Z]{3}", min(cells))
-        if is_code and re.fullmatch(f"currency|{paypal.TITLES['currency']}", title):
-            return mapping._replace(column=mapping.column | {"currency": title})
+        cells = {row[at] for row in rows if at < len(row) and row[at]}
+        if cells and all(one in SYMBOLS or re.fullmatch("[A-Za-z]{3}", one) for one in cells):
+            if not title and at and titles[at - 1] in amounts and CURRENCIES.issuperset(cells):
+                titles[at] = "currency"
+            if re.fullmatch(f"currency(?: code)?|ccy|curr?\\.?|waehrung|{paypal.TITLES['currency']}", titles[at]):
+                return mapping._replace(column=mapping.column | {"currency": titles[at]})
     return mapping
 
 
@@ -372,6 +382,7 @@ def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known, wanted: Wante
                 _is_skipped(row, mapping),
                 paypal.is_hold(row.cell(paypal.TYPE), row.cell(code)),
                 mapping.kinds.get(row.cell(paypal.TYPE).lower()) is Kind.REFUND,
+                row.cell(paypal.NAMED),
             )
         )
     found, aside, gap = set[int](), set[int](), ""
@@ -392,7 +403,7 @@ def _currency_of(mapping: Mapping) -> str | None:
     """Return the currency that the titles of amounts name, where no column does: `Amount (EUR)`."""
     titles = (mapping.column.get(one, "") for one in ("net", "credit", "gross", "debit"))
     named = (CURRENCY_NAMED.search(title) for title in titles) if "currency" not in mapping.column else ()
-    return next((found[1] for found in named if found), None)
+    return mapping.currency or next((found[1] for found in named if found), None)
 
 
 def _is_skipped(row: Row, mapping: Mapping) -> bool:

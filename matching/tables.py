@@ -5,10 +5,12 @@ import io
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from matching.decoding import pieces_of
+from matching.decoding import lines_of_text, pieces_of
 from matching.lines import Refused, clean
+from matching.numbers import CURRENCIES
 
 SEPARATORS: Final = ",;\t|"
 HEADER_ROWS_MAX: Final = 30
@@ -19,6 +21,8 @@ CUT: Final = re.compile(r"[0-9]+(?:\.[0-9]{3})*,[0-9]{1,2}|[0-9]{1,3},[0-9]{3}(?
 """An amount and the next cell that may be one amount, whose comma had no quotes around it."""
 WITH_CENTS: Final = re.compile(r".*(?:,[0-9]{2}|,[0-9]{3}\.[0-9]+)")
 DAY: Final = re.compile(r"(?:[0-9]{1,4}[./-][0-9]{1,2}[./-][0-9]{2,4}|20[0-9]{6})(?:[ T][0-9:]+.*)?")
+HEADING: Final = re.compile(r"(?i:\bin |\ben |\(|(?:currency|währung|devise|valuta)\W+)([A-Z]{3})\b")
+"""How a line above the titles names the currency."""
 
 
 class Titles(NamedTuple):
@@ -60,6 +64,13 @@ def possible_titles(text: str) -> Iterator[Titles]:
         cells = [[one.strip() for one in row] for _, row in rows]
         for number, row in enumerate(cells):
             yield Titles(separator, number, row, [one for one in cells[number + 1 :] if any(one)])
+
+
+def require_heading(text: str, found: Titles, currency: str) -> None:
+    """Raise `Refused` where the lines above the titles name other currencies only."""
+    named = CURRENCIES.intersection(HEADING.findall("\n".join(islice(lines_of_text(text), found.number))))
+    if named and currency.upper() not in named:
+        raise Refused(f"its heading says {min(named)}, and the accounts are in {currency}")
 
 
 def rows_below(

@@ -257,6 +257,9 @@ def test_paypal_is_read_in_each_language_and_what_is_held_is_given_back(tmp_path
                 (17, -124900, "R-2026-101"),
                 (17, 3145, "R-2026-101"),
             ], language
+        done, pending = words.split()[-2:]
+        monthly = "".join(row for row in (head, *rows) if ",2AB23C,no" not in row).replace(f",{pending},", f",{done},")
+        assert len(read(tmp_path, monthly.replace('"-', '"\u200e-'))[0].lines) == 5, "PayPal itself holds"
         bare = "".join(",".join([*row.split(",")[:3], *row.split(",")[4:]]) for row in (head, *rows))
         assert next(one.text for one in read(tmp_path, bare)[0].lines) == words.split()[-3], "without names"
 
@@ -330,6 +333,13 @@ def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None
     assert amounts('net = "Sum"', "Sum|5,00 S|7,00CR") == [-500, 700]
     with pytest.raises(Refused, match="line 2 is in USD"):
         amounts('net = "Sum"', "Sum;Währung|5,00;USD")
+    for content in ("Sum;Currency|5,00;EUR|6,00;USD", "Sum;Ccy|5,00;usd", "Sum;;Text|5,00;USD;x"):
+        with pytest.raises(Refused, match=r"(?i)is in USD"):
+            amounts('net = "Sum"', content)
+        assert amounts('net = "Sum"\ncurrency = "EUR"', content)[0] == 500
+    mapping.write_text('[columns]\ndate = "Day"\nnet = "Sum"')
+    with pytest.raises(Refused, match="its heading says USD"):
+        read(tmp_path, "Währung: USD\nDay;Sum\n04.01.2027;5,00\n", told=Told(mapping=read_mapping(mapping)))
     assert amounts('net = "Sum"\ncurrency = "In"', "Sum;In|5,00;€") == [500]
     with pytest.raises(Refused, match="line 2, S/H: 'X' is no side"):
         amounts('net = "Sum"\nside = "S/H"', "Sum;S/H|5,00;X")
@@ -455,6 +465,8 @@ def test_bai2_is_read_as_banks_write_it(tmp_path: Path) -> None:
     for name, content in {
         "commas too many": BAI2.replace("10800,/", "10800,,,,/").replace(",6/", ",6,,/"),
         "commas too few": BAI2.replace("10000,,,015,10800,/", "10000,,015,10800/"),
+        "none before a continuation": BAI2.replace("10000,,,015,10800,/\n88,,/", "10000/\n88,015,10800/"),
+        "no line ends": BAI2.replace("\n", ""),
         "no count of records": BAI2.replace(",1,8/", ",1/").replace(",1,10/", ",1,/"),
         "none for a value time": BAI2.replace("V,270101,,", "V,270101,"),
         "no comma for the currency": BAI2.replace("4711,EUR,", "4711,"),
@@ -472,7 +484,7 @@ def test_bai2_is_read_as_banks_write_it(tmp_path: Path) -> None:
         assert read(tmp_path, interim + BAI2) == [one._replace(name="the account at line 13") for one in [plain]]
         with pytest.raises(Refused, match="line 2: it is an interim report"):
             read(tmp_path, interim)
-    for told in ("270101,EUR,3/", "270101,,,EUR,1/"):
+    for told in ("270101,EUR,3/", "270101,,,EUR,1/", "270101,,EUR,03/"):
         with pytest.raises(Refused, match="line 2: it is an interim report"):
             read(tmp_path, BAI2.replace("270101,,EUR,2/", told))
     with pytest.raises(Refused, match="line 3 names no currency, so it is in USD, and the account in EUR"):
@@ -519,9 +531,17 @@ def test_mt940_that_can_mean_nothing_else_is_read_the_same(tmp_path: Path) -> No
         "signs of transmission": f"\x01{MT940}-\x03",
         "an envelope in the first line": "{1:F01BANK}{2:O940}{4:" + MT940,
         "line ends of old": MT940.replace("\n", "@@"),
+        "thousands apart": MT940.replace("100,00", "0.100,00"),
+        "a sign": MT940.replace("C12,50", "C+12,50"),
+        "no value date": MT940.replace("2612310102", "0000000102"),
+        "no currency at the opening": MT940.replace("EUR100", "100"),
+        "its end behind the balance": MT940.replace("108,00", "108,00-"),
         "no booking date": MT940.replace("2612310102", "2701020000"),
     }.items():
         assert read(tmp_path, content) == [plain], name
+    assert read(tmp_path, MT940.replace("C261230", "C      "))[0].lines == plain.lines
+    full = MT940.replace("monthly fee", f"{'x' * 60} INV-\n1006").replace("\n", "\r\r\n")
+    assert read(tmp_path, full)[0].lines[1].text.endswith(" INV-1006")
     for told, text in {
         "fee\n:86:INV-1006": "fee INV-1006",
         "fee at 16\n:26:37 INV-7": "fee at 16 :26:37 INV-7",
@@ -535,6 +555,7 @@ def test_camt_may_have_any_namespace_and_name_invoices_apart(tmp_path: Path) -> 
     for content in (CAMT.replace(standard, "ISO:camt.053.001.02:APC:003"), CAMT.replace(standard, ""), enveloped):
         assert read(tmp_path, content) == plain
     assert read(tmp_path, CAMT.replace("<Cd>OPBD</Cd>", "<Prtry>OPBD</Prtry>")) == plain
+    assert read(tmp_path, CAMT.replace("BOOK", "book").replace("DBIT", "dbit").replace(">12.5", ">+12.5")) == plain
     assert "A-9" in read(tmp_path, CAMT.replace("</Refs>", "<Prtry><Ref>A-9</Ref></Prtry></Refs>"))[0].lines[0].text
     more = "<Strd><RfrdDocInf><Nb>INV-6</Nb></RfrdDocInf></Strd><Strd><AddtlRmtInf>INV-7</AddtlRmtInf></Strd></RmtInf>"
     line, before = read(tmp_path, CAMT.replace("</RmtInf>", more))[0].lines[0], plain[0].lines[0]
