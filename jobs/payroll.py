@@ -9,6 +9,7 @@ import numpy as np
 
 from engine.core.records import ID, Words
 from jobs.transfers import Ids, Job, as_amounts, as_ids, transfers
+from matching.decoding import Text, last_of
 from matching.lines import Packed, Refused, Wanted
 from matching.numbers import CURRENCIES, SHORTENED, SYMBOLS, THOUSAND_DIGITS, Amounts
 from matching.tables import Commas, Titles, possible_titles, require_heading, rows_below
@@ -122,7 +123,7 @@ class Payroll(NamedTuple):
 
 
 def read_payroll(
-    text: str,
+    text: Text,
     wanted: Wanted,
     parse_id: ParseId,
     decimal: str | None = None,
@@ -140,7 +141,7 @@ def read_payroll(
     total = lines.pop() if lines and _is_total(lines) else None
     if not lines:
         raise Refused("it has no lines below its titles")
-    if not total and [*filter(None, titles)][-1] == "amount" and text[-1].isdigit():
+    if not total and [*filter(None, titles)][-1] == "amount" and last_of(text).isdigit():
         _require_whole(lines)
     accounts = as_ids(_id(line, "account", parse_id) for line in lines)
     references, texts = _named(lines, told)
@@ -163,7 +164,7 @@ def read_payroll(
     return Payroll(lines, accounts, amounts, references, texts, refused, reading.decimal, unread, summed)
 
 
-def _titles(text: str, wanted: Wanted) -> tuple[Titles, list[str]]:
+def _titles(text: Text, wanted: Wanted) -> tuple[Titles, list[str]]:
     """Return the row of the titles, and these as they are named here; a heading may stand above."""
     lacking = NEEDED[0]
     for one in possible_titles(text):
@@ -226,7 +227,7 @@ def _is_currency(told: str, wanted: Wanted) -> bool:
     return code in SYMBOLS.get(told, ()) or code in (told.upper(), told.upper().replace("EURO", "EUR"))
 
 
-def _lines(text: str, found: Titles, titles: Sequence[str]) -> Iterator[Line]:
+def _lines(text: Text, found: Titles, titles: Sequence[str]) -> Iterator[Line]:
     """Yield the lines below the titles that have anything in them, but for the titles again."""
     keys = [title if title in TITLES else str(place) for place, title in enumerate(titles)]
     commas = (

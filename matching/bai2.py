@@ -9,7 +9,7 @@ from datetime import date
 from itertools import islice
 from typing import Final, NamedTuple
 
-from matching.decoding import lines_of_text
+from matching.decoding import Text, lines_of_text
 from matching.lines import (
     FEE,
     INTEREST,
@@ -89,7 +89,7 @@ class _Account(NamedTuple):
         return Statement(self.where, self.number, self.opening, self.closing, self.lines, day)
 
 
-def read_bai2(text: str, wanted: Wanted) -> Iterator[Statement]:
+def read_bai2(text: Text, wanted: Wanted) -> Iterator[Statement]:
     """Yield an account's statements; raises `Refused`. Amounts are the currency's minor units, whatever our ledger
     counts: the format has no decimal points."""
     totals, counts = dict.fromkeys(ENDS, 0), dict.fromkeys(ENDS, 0)
@@ -134,7 +134,7 @@ def _require_final(last: str, groups: list[_Group]) -> None:
         raise Refused(f"{groups[0].interim}: it is an interim report: take the final one of the day")
 
 
-def _records(text: str) -> Iterator[_Record]:
+def _records(text: Text) -> Iterator[_Record]:
     """Yield records with their continuations joined; a detail's text may hold commas and slashes."""
     found: _Record | None = None
     for place, record in _lines(text):
@@ -155,7 +155,7 @@ def _records(text: str) -> Iterator[_Record]:
         yield found
 
 
-def _lines(text: str) -> Iterator[tuple[int, str]]:
+def _lines(text: Text) -> Iterator[tuple[int, str]]:
     """Yield records with the numbers of their lines. Several may share one, and a text may go on in the next without
     the code for it, as it does where a program has broken long lines."""
     place, found = 0, ""

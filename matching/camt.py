@@ -1,14 +1,18 @@
 """camt.053: ISO 20022's statement of an account, in any of its versions."""
 
 import re
+from codecs import BOM_UTF8
 from collections.abc import Collection, Iterable, Iterator
 from datetime import date
 from functools import cache
+from itertools import chain, islice
 from typing import Any, Final
 from xml.etree.ElementTree import Element, ParseError, XMLPullParser
 from xml.parsers import expat
 
 from matching.days import day_of
+from matching.decoding import Decoded
+from matching.given import Given
 from matching.lines import (
     FEE,
     INTEREST,
@@ -68,14 +72,13 @@ class _RootSeen(Exception):
     """There was no DTD before it, and none may follow."""
 
 
-def read_text(text: str, wanted: Wanted) -> Iterator[Statement]:
+def read_text(text: Iterable[str], wanted: Wanted) -> Iterator[Statement]:
     """Yield the statements of a file that names another encoding than it is in."""
-    return read_camt(DECLARATION.sub("", text, count=1).encode(), wanted)
+    return read_camt(_undeclared(text), wanted)
 
 
-def read_camt(data: bytes, wanted: Wanted) -> Iterator[Statement]:
+def read_camt(data: Given, wanted: Wanted) -> Iterator[Statement]:
     """Yield the statements of a file; raises `Refused`. `data`: as it is, because XML names its own encoding."""
-    data = data.lstrip()
     try:
         _require_no_dtd(data)
     except (LookupError, ValueError):  # an encoding of several bytes, which expat leaves to us, or none
@@ -125,11 +128,10 @@ def read_camt(data: bytes, wanted: Wanted) -> Iterator[Statement]:
         raise Refused("it has no statement")
 
 
-def _blocks(data: bytes) -> Iterator[bytes]:
-    """Yield a file in pieces; raises `Refused` where they open many more elements than they close."""
-    depth = 0
-    for start in range(0, len(data) + 1, BLOCK_BYTES):
-        block = data[start : start + BLOCK_BYTES]
+def _blocks(data: Given) -> Iterator[bytes]:
+    """Yield a file from its first tag on; raises `Refused` where blocks open many more elements than they close."""
+    depth, pieces = 0, chain([data.start.removeprefix(BOM_UTF8).lstrip()], islice(data, 1, None))
+    for block in (one[at : at + BLOCK_BYTES] for one in pieces for at in range(0, len(one), BLOCK_BYTES)):
         others = sum(map(block.count, (b"/>", b"<?", b"<!")))
         depth += block.count(b"<") - 2 * block.count(b"</") - others
         if depth > DEPTH_MAX:
@@ -137,7 +139,7 @@ def _blocks(data: bytes) -> Iterator[bytes]:
         yield block
 
 
-def _require_no_dtd(data: bytes) -> None:
+def _require_no_dtd(data: Given) -> None:
     """Look at what stands before the first element, where alone a DTD may be, and at that."""
 
     def refuse(*_: object) -> None:
@@ -151,7 +153,9 @@ def _require_no_dtd(data: bytes) -> None:
     parser.StartDoctypeDeclHandler = refuse
     parser.StartElementHandler = end
     try:
-        parser.Parse(data, True)
+        for block in _blocks(data):
+            parser.Parse(block)
+        parser.Parse(b"", True)
     except _RootSeen:
         pass
     except expat.ExpatError as error:
@@ -163,21 +167,25 @@ def _damaged(line: int, code: int) -> Refused:
     return kind(f"line {line}: the XML is torn or damaged ({expat.ErrorString(code)})")
 
 
-def _in_utf8(data: bytes) -> bytes:
-    head, _, rest = data.partition(b"?>")
-    named = DECLARED.search(head)
+def _in_utf8(data: Given) -> Given:
+    named = DECLARED.search(data.start.partition(b"?>")[0])
+    encoding = named[1].decode() if named else "utf-8"
     try:
-        return rest.decode(named[1].decode() if named else "utf-8").encode()
-    except (LookupError, UnicodeDecodeError) as error:
-        raise Refused(f"it is not in the encoding that it names: {error}") from error
+        return _undeclared(Decoded(data, encoding))
+    except (LookupError, UnicodeError) as error:
+        raise Refused(f"it is not in the encoding that it names, {encoding}") from error
 
 
-def _require_statement(tag: str, data: bytes) -> None:
+def _undeclared(text: Iterable[str]) -> Given:
+    return Given((one if at else DECLARATION.sub("", one, count=1)).encode() for at, one in enumerate(text))
+
+
+def _require_statement(tag: str, data: Given) -> None:
     """Look at the first element, which may be an envelope, or have no namespace."""
     found = MESSAGE.search(tag)
     if found and found[0] in OTHER_MESSAGES:
         raise Refused(f"it is {found[0]}, {OTHER_MESSAGES[found[0]]}: take the statement of the day, camt.053")
-    if not (found[0] == "camt.053" if found else STATEMENTS.encode() in data):
+    if not (found[0] == "camt.053" if found else STATEMENTS.encode() in data.start):
         raise Refused(f"it is {found[0] if found else 'XML'}, but no camt.053")
 
 

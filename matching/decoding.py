@@ -3,9 +3,11 @@
 import codecs
 import re
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import PurePath
 from typing import Final
 
+from matching.given import PIECE_BYTES, Given
 from matching.lines import Refused
 
 BOMS: Final = (
@@ -57,38 +59,91 @@ def format_of(name: str, start: str) -> str:
     return found
 
 
-def text_of(data: bytes, encoding: str | None = None) -> str:
+class Decoded:
+    """The text of a file, decoded a piece at a time: whole, it would take up to four times the file's size."""
+
+    def __init__(self, data: Given, encoding: str) -> None:
+        """Raises `UnicodeError` with the line that is not in the encoding, and `LookupError` if there is none such."""
+        self._data, self._encoding = data, encoding
+        self.length, self.last, self.is_blank = 0, "", True
+        """Without `ENDS`; its last character."""
+        seen = 0
+        for piece in self._decoded():
+            if bare := piece.rstrip(ENDS):
+                self.length, self.last = seen + len(bare), bare[-1]
+                self.is_blank &= bare.isspace()
+            seen += len(piece)
+
+    def __iter__(self) -> Iterator[str]:
+        """Yield the pieces, which may end anywhere."""
+        left = self.length
+        for piece in self._decoded():
+            yield piece[:left]
+            left -= min(left, len(piece))
+
+    def _decoded(self) -> Iterator[str]:
+        b"a".decode(self._encoding, "ignore")  # refuses codecs that are not of texts
+        decoder, line = codecs.getincrementaldecoder(self._encoding)(), 1
+        for piece in chain(self._data, [None]):
+            try:
+                text = decoder.decode(piece or b"", piece is None)
+            except UnicodeError as error:
+                before = error.object[: error.start] if isinstance(error, UnicodeDecodeError) else b""
+                raise UnicodeError(line + before.count(b"\n")) from error
+            line += text.count("\n")
+            yield text
+
+
+Text = str | Decoded
+
+
+def text_of(data: Given, encoding: str | None = None) -> Decoded:
     """Return the text of a file; raises `Refused` where its code page would have to be guessed."""
+    first = data.start
     for start, what in PACKED.items():
-        if data.startswith(start):
+        if first.startswith(start):
             raise Refused(f"it is {what}")
-    named = marked(data)
-    chosen = named or encoding or _unmarked(data)
+    named = marked(first)
+    is_said = encoding and encoding.lower().replace("-", "") != "utf16"  # which leaves the order of bytes open
+    chosen = named or (is_said and encoding) or _unmarked(first)
     try:
-        text = data.decode(chosen)
+        text = Decoded(data, chosen)
     except LookupError as error:
         raise Refused(f"there is no encoding {chosen}") from error
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
+    except UnicodeError as error:
         if named or encoding:
-            raise Refused(f"line {line} is not {chosen}: the file is damaged, or in another encoding") from error
-        raise Refused(f"line {line} is not UTF-8: name its code page, such as --encoding cp1252") from error
-    text = text.rstrip(ENDS)
-    if not text or text.isspace():
+            raise Refused(f"line {error} is not {chosen}: the file is damaged, or in another encoding") from error
+        raise Refused(f"line {error} is not UTF-8: name its code page, such as --encoding cp1252") from error
+    if text.is_blank:
         raise Refused("it is empty")
     return text
 
 
-def pieces_of(text: str) -> Iterator[str]:
+def start_of(text: Text) -> str:
+    """Return the beginning of a text."""
+    return text[:PIECE_BYTES] if isinstance(text, str) else next(iter(text))
+
+
+def last_of(text: Text) -> str:
+    """Return its last character."""
+    return text[-1:] if isinstance(text, str) else text.last
+
+
+def pieces_of(text: Text) -> Iterator[str]:
     """Yield a text in pieces that end with a line: a list of all its lines takes several times its memory."""
-    start, ends = 0, "\n" if "\n" in text else "\r"
-    while start < len(text):
-        end = text.find(ends, start + PIECE_CHARACTERS) + 1 or len(text)
-        yield text[start:end]
-        start = end
+    rest = ""
+    for piece in [text] if isinstance(text, str) else text:
+        rest, start = rest + piece, 0
+        ends = "\n" if "\n" in rest else "\r"
+        while end := rest.find(ends, start + PIECE_CHARACTERS, -1) + 1:  # a last \r may be half of an end
+            yield rest[start:end]
+            start = end
+        rest = rest[start:]
+    if rest:
+        yield rest
 
 
-def lines_of_text(text: str) -> Iterator[str]:
+def lines_of_text(text: Text) -> Iterator[str]:
     """Yield the lines of a text, without their ends."""
     return (line for piece in pieces_of(text) for line in piece.splitlines())
 

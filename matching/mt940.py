@@ -13,7 +13,7 @@ from datetime import date, timedelta
 from itertools import chain, groupby
 from typing import Final, NamedTuple
 
-from matching.decoding import lines_of_text
+from matching.decoding import Text, lines_of_text, pieces_of, start_of
 from matching.lines import (
     FEE,
     INTEREST,
@@ -89,10 +89,10 @@ class _Field(NamedTuple):
         return pattern.fullmatch("".join(head[0].upper().split()) + rest.strip()), lines
 
 
-def read_mt940(text: str, wanted: Wanted) -> Iterator[Statement]:
+def read_mt940(text: Text, wanted: Wanted) -> Iterator[Statement]:
     """Yield the statements of a file; raises `Refused`."""
-    if "\n:" not in text:
-        text = text.replace("@@", "\n")  # as German banks once ended lines
+    if "@@" in (start := start_of(text)) and "\n:" not in start:
+        text = "".join(pieces_of(text)).replace("@@", "\n")  # as German banks once ended lines
     frames: list[list[_Field]] = []
     """Of each statement, all but its bookings: these are read once its balances, and the width of lines, are known."""
     width = width_of(_told_in(_fields(text), frames))
@@ -114,7 +114,7 @@ def _told_in(fields: Iterable[_Field], frames: list[list[_Field]]) -> Iterator[s
             yield field.text
 
 
-def _fields(text: str) -> Iterator[_Field]:
+def _fields(text: Text) -> Iterator[_Field]:
     tag, lines, place = "", list[str](), 0
     all_lines = lines_of_text(text)
     if all(line.endswith(" ") for line in lines_of_text(text) if line):  # padded; else a last blank parts two words

@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 
 from matching.bai2 import read_bai2
 from matching.camt import Misread, read_camt, read_text
-from matching.decoding import BAI2, CAMT, MT940, format_of, text_of
-from matching.given import NotRead, read_given, require_short
+from matching.decoding import BAI2, CAMT, MT940, format_of, start_of, text_of
+from matching.given import Given, NotRead, read_given, require_short
 from matching.lines import Refused, Statement, Wanted
 from matching.mt940 import read_mt940
 from matching.ordering import in_order
@@ -45,18 +45,14 @@ def read_file(path: Path, wanted: Wanted, told: Told) -> list[Statement]:
 
 def _statements(path: Path, wanted: Wanted, told: Told) -> list[Statement]:
     data = read_given(path)
-    name = path.name
-    if data[:START_CHARACTERS].lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"<?xml"):  # names its encoding itself
-        format_of(name, "<")
-        require_short(data, b">")
-        return _statements_of_xml(data.removeprefix(b"\xef\xbb\xbf"), wanted, told.encoding)
-    text = text_of(data, told.encoding)
-    found = format_of(name, text[:START_CHARACTERS])
-    require_short(data, b">" if found == CAMT else b"\n" if b"\n" in data else b"\r")
-    if found == CAMT:
-        del text
+    if data.start[:START_CHARACTERS].lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"<?xml"):  # names its encoding itself
+        format_of(path.name, "<")
         return _statements_of_xml(data, wanted, told.encoding)
-    del data
+    text = text_of(data, told.encoding)
+    found = format_of(path.name, start_of(text)[:START_CHARACTERS])
+    if found == CAMT:
+        return _statements_of_xml(data, wanted, told.encoding)
+    require_short(data, data.line_end)
     if found == MT940:
         return list(read_mt940(text, wanted))
     if found == BAI2:
@@ -65,7 +61,8 @@ def _statements(path: Path, wanted: Wanted, told: Told) -> list[Statement]:
     return list(read_settlement(text, mappings, wanted, told.spelling))
 
 
-def _statements_of_xml(data: bytes, wanted: Wanted, encoding: str | None) -> list[Statement]:
+def _statements_of_xml(data: Given, wanted: Wanted, encoding: str | None) -> list[Statement]:
+    require_short(data, b">")
     try:
         return list(read_camt(data, wanted))
     except Misread:  # who saved it again in another encoding may have left the old one's name

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from matching import paypal
 from matching.balances import Step, stated_by
 from matching.days import day_of, day_order
+from matching.decoding import Text
 from matching.given import NotRead, read_given, require_short
 from matching.lines import FEE_OF, Kind, Line, Lines, Packed, Refused, Stated, Statement, Wanted
 from matching.numbers import CURRENCIES, SHORTENED, SYMBOLS, Amounts
@@ -107,7 +108,7 @@ def read_mapping(path: Path) -> Mapping:
     try:
         data = read_given(path, MAPPING_BYTES_MAX)
         require_short(data, bytes_max=MAPPING_LINE_BYTES_MAX)
-        told = tomllib.loads(data.decode("utf-8-sig"))
+        told = tomllib.loads(b"".join(data).decode("utf-8-sig"))
     except (NotRead, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
         raise Refused(f"the mapping {path} cannot be read: {error}") from error
     except RecursionError as error:
@@ -213,7 +214,7 @@ class _Near(NamedTuple):
     titles: list[str]
 
 
-def read_settlement(text: str, mappings: Sequence[Mapping], wanted: Wanted, spelling: Spelling) -> Iterator[Statement]:
+def read_settlement(text: Text, mappings: Sequence[Mapping], wanted: Wanted, spelling: Spelling) -> Iterator[Statement]:
     """Yield the batches of a file, or all of it where it has none; raises `Refused`."""
     mapping, told = _table(text, mappings, wanted)
     is_paypal = mapping.name == paypal.NAME
@@ -288,7 +289,7 @@ def _stated(rows: Sequence[Row], aside: Sequence[Row], mapping: Mapping, known: 
     return stated_by(steps, of_bank=mapping.is_plain)
 
 
-def _table(text: str, mappings: Sequence[Mapping], wanted: Wanted) -> tuple[Mapping, Packed[Row]]:
+def _table(text: Text, mappings: Sequence[Mapping], wanted: Wanted) -> tuple[Mapping, Packed[Row]]:
     """Return the rows below the titles, and the mapping whose titles those are."""
     nearest = _Near(sys.maxsize, "", [])
     possible = list(possible_titles(text))
@@ -325,7 +326,7 @@ def _with_currency(mapping: Mapping, titles: list[str], rows: Sequence[Sequence[
     return mapping
 
 
-def _paypal(text: str, possible: Iterable[Titles]) -> tuple[Mapping, Packed[Row]] | None:
+def _paypal(text: Text, possible: Iterable[Titles]) -> tuple[Mapping, Packed[Row]] | None:
     """Return PayPal's rows where its titles are in another language than English."""
     for one in possible:
         width = next((place for place in range(len(one.cells), 0, -1) if one.cells[place - 1]), 0)
@@ -336,7 +337,7 @@ def _paypal(text: str, possible: Iterable[Titles]) -> tuple[Mapping, Packed[Row]
     return None
 
 
-def _rows(text: str, found: Titles, titles: list[str], mapping: Mapping) -> Packed[Row]:
+def _rows(text: Text, found: Titles, titles: list[str], mapping: Mapping) -> Packed[Row]:
     """Return the rows of a file, with those of their cells that say something here."""
     read = {*mapping.column.values(), *chain(*mapping.columns.values()), *mapping.skipped}
     read.update(filter(RUNNING.fullmatch, titles))

@@ -8,7 +8,7 @@ from functools import lru_cache
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from matching.decoding import lines_of_text, pieces_of
+from matching.decoding import Text, last_of, lines_of_text, pieces_of, start_of
 from matching.lines import Refused, clean
 from matching.numbers import CURRENCIES
 
@@ -56,9 +56,9 @@ class Row(NamedTuple):
         return "" if place is None else self.cells[place]
 
 
-def possible_titles(text: str) -> Iterator[Titles]:
+def possible_titles(text: Text) -> Iterator[Titles]:
     """Yield the first rows of a file, with each sign that may part its columns; raises `Refused`."""
-    head = "\n".join(text[: 1 << 20].splitlines()[:HEADER_ROWS_MAX])
+    head = "\n".join(start_of(text).splitlines()[:HEADER_ROWS_MAX])
     for separator in SEPARATORS:
         rows = list(_read(csv.reader(io.StringIO(head), delimiter=separator)))
         cells = [[one.strip() for one in row] for _, row in rows]
@@ -66,7 +66,7 @@ def possible_titles(text: str) -> Iterator[Titles]:
             yield Titles(separator, number, row, [one for one in cells[number + 1 :] if any(one)])
 
 
-def require_heading(text: str, found: Titles, currency: str) -> None:
+def require_heading(text: Text, found: Titles, currency: str) -> None:
     """Raise `Refused` where the lines above the titles name other currencies only."""
     named = CURRENCIES.intersection(HEADING.findall("\n".join(islice(lines_of_text(text), found.number))))
     if named and currency.upper() not in named:
@@ -74,7 +74,7 @@ def require_heading(text: str, found: Titles, currency: str) -> None:
 
 
 def rows_below(
-    text: str,
+    text: Text,
     found: Titles,
     titles: Sequence[str],
     tidy: Callable[[str], str] = clean,
@@ -92,7 +92,7 @@ def rows_below(
     columns = {title: at for at, title in enumerate(titles) if only is None or title in only}
     places = {title: at for at, title in enumerate(columns)}
     tidy = lru_cache(CELLS_KEPT)(tidy)
-    is_whole = may_lack or text.endswith(("\n", "\r"))
+    is_whole = may_lack or last_of(text) in ("\n", "\r")
     place, cells = 0, list[str]()
     for number, (place, cells) in enumerate(_read(reader)):
         if number <= found.number or not any(map(str.strip, cells)):

@@ -44,7 +44,7 @@ from jobs.unfinished import (
     told_of,
     unfinished,
 )
-from matching.decoding import text_of
+from matching.decoding import Text, text_of
 from matching.given import NotRead, read_given, require_short
 from matching.lines import Refused, Wanted
 from matching.numbers import SIGNS
@@ -186,10 +186,10 @@ async def _record(client: AsyncClient, job: Job, payer: bytes, lines: int) -> Re
     return record
 
 
-def _read(file: Path, encoding: str | None, read: Callable[[str], Payroll]) -> Payroll:
+def _read(file: Path, encoding: str | None, read: Callable[[Text], Payroll]) -> Payroll:
     try:
         data = read_given(file)
-        require_short(data, b"\n" if b"\n" in data else b"\r")
+        require_short(data, data.line_end)
         return read(text_of(data, encoding))
     except (Refused, NotRead) as refused:
         raise Refused(f"{file}: {refused}; nothing was posted") from refused

@@ -2,6 +2,7 @@
 
 import os
 import pickle
+import tracemalloc
 from datetime import date
 from functools import partial
 from pathlib import Path
@@ -316,6 +317,35 @@ def test_a_long_file_is_kept_in_little_memory(tmp_path: Path) -> None:
     assert [one.references[0] for one in found.lines if one.amount == 100] == [f"INVOICE-{one}" for one in range(4001)]
     assert (len(found.lines), found.lines[-1].text) == (4003, "monthly fee")
     assert len(pickle.dumps(found)) < 20 * len(found.lines)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("content", [MT940, BAI2, CAMT, ADYEN], ids=["MT940", "BAI2", "camt.053", "CSV"])
+def test_pieces_of_a_file_may_end_anywhere(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str, encoding: str
+) -> None:
+    data = (
+        content.replace("AN", "€𝄞").replace("€𝄞>", "AN>").replace("rent", "€𝄞").replace("\n", "\r\n").encode(encoding)
+    )
+    whole = read(tmp_path, data)
+    monkeypatch.setattr("matching.decoding.PIECE_CHARACTERS", 1)
+    monkeypatch.setattr("matching.tables.start_of", lambda _: content)
+    for size in range(41, 45):
+        monkeypatch.setattr("matching.given.PIECE_BYTES", size)
+        assert read(tmp_path, data) == whole
+
+
+@pytest.mark.parametrize("content", [MT940, CAMT], ids=["MT940", "camt.053"])
+def test_a_file_is_never_in_memory_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str) -> None:
+    monkeypatch.setattr("matching.given.PIECE_BYTES", 1 << 16)
+    path = tmp_path / "file.txt"
+    path.write_text(content + ("-" if content == MT940 else "").ljust(999).join("\n" * 4000))
+    tracemalloc.start()
+    try:
+        assert len(read_file(path, Wanted("EUR", 2), Told())[0].lines) == 2
+        assert tracemalloc.get_traced_memory()[1] < path.stat().st_size // 3
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None:
