@@ -93,7 +93,11 @@ async def fix(client: AsyncClient, job: Job, told: str, digest: str) -> bool:
         if not known.endswith(digest):  # else it is the same, told by a ledger's other name
             words = f"it was started as {known!r}, and this is {described!r}"
             how = "go on with the list of then; under a --name of its own all of this one is posted on top of that"
-            corrected = ", and with --corrected only what that has not paid" if job.kind == "payroll" else ""
+            corrected = (
+                ", and with --corrected only what that has not paid, if this is the whole list"
+                if job.kind == "payroll"
+                else ""
+            )
             raise Refused(f"{words}; nothing was posted: {how}{corrected}")
     await _note(client, job, AGAIN, f"{job} was started again")
     return False

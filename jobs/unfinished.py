@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing
 from datetime import date
-from itertools import count
+from itertools import chain, count
 from typing import Final, NamedTuple
 
 from engine.core.records import ID, Words
@@ -42,6 +42,7 @@ class Begun(NamedTuple):
     """Minor units."""
     payer: str
     """Empty where an earlier version began it."""
+    began_ns: int
 
     def is_by(self, payer: bytes) -> bool:
         """Whether an account may be its payer."""
@@ -57,6 +58,10 @@ class Record(NamedTuple):
     """At their last try."""
     was_refused: bool
     """Whether any was at its first."""
+    owed: dict[bytes, Payment]
+    """Of those that were refused."""
+    kept: dict[bytes, tuple[bytes, int]]
+    """Of those that were paid: the transfer, and what of it is not reversed."""
 
 
 def told_of(payments: int, total: str, payer: bytes) -> str:
@@ -85,6 +90,26 @@ async def paid_today(client: AsyncClient, job: Job, payer: bytes, lines: Sequenc
         async for other, record in found:
             same = (Counter(lines) & Counter(record.paid.values())).total()
             if 2 * same > min(len(lines), other.payments):
+                return other.job, same
+    return None
+
+
+async def paid_since(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> tuple[Job, int] | None:
+    """Return a payroll that was begun after this one, within days, and has mostly paid those of these lines that this
+    one has not, and how many: somebody made a list of the rest."""
+    (note,) = await client.accounts([job.key(LIST)])
+    if not (own := note and begun_as(job, note)):
+        return None
+    later = (one for one, _ in await _begun(client, job) if one.began_ns > own.began_ns)
+    others = (one for one in later if abs((one.job.day - job.day).days) < AGAIN_DAYS_MIN)
+    rest = None
+    async with aclosing(_records(client, others, payer, lines)) as found:
+        async for other, record in found:
+            if rest is None:
+                paid = (await record_of(client, job, payer, own.payments + len(lines))).paid
+                rest = Counter(lines) - Counter(paid.values())
+            same = (rest & Counter(record.paid.values())).total()
+            if 2 * same > other.payments:
                 return other.job, same
     return None
 
@@ -136,7 +161,7 @@ def begun_as(like: Job, note: AccountState) -> Begun | None:
     if told is None:
         return None
     job = like._replace(day=date.fromisoformat(told["day"]), name=told["name"] or "")
-    found = Begun(job, int(told["count"]), int(told["sum"].replace(".", "")), told["payer"] or "")
+    found = Begun(job, int(told["count"]), int(told["sum"].replace(".", "")), told["payer"] or "", note.created_at)
     return found if job.key(LIST) == note.id else None
 
 
@@ -168,8 +193,10 @@ async def record_of(
         last |= later
         again = [id for id, one in later.items() if _is_refused(one)]
     refused = {id: one.outcome for id, one in last.items() if _is_refused(one)}
-    paid = {id: (as_id(one.transfer.credit), int(one.transfer.amount)) for id, one in last.items() if id not in refused}
-    return Record(paid, refused, was_refused)
+    payment = {id: (as_id(one.transfer.credit), int(one.transfer.amount)) for id, one in last.items()}
+    paid, owed = ({id: one for id, one in payment.items() if (id in refused) == is_owed} for is_owed in (False, True))
+    kept = {id: (as_id(last[id].transfer.id), amount - (last[id].reversed or 0)) for id, (_, amount) in paid.items()}
+    return Record(paid, refused, was_refused, owed, kept)
 
 
 def _is_refused(one: StoredTransfer) -> bool:
@@ -187,8 +214,8 @@ def _is_finished(other: Begun, record: Record, day: date) -> bool:
 
 
 def _has_paid(other: Begun, record: Record, lines: Sequence[Payment]) -> bool:
-    """Whether a payroll has paid one of these lines, or its rest is theirs: then all that it paid was corrected."""
-    if not set(lines).isdisjoint(record.paid.values()):
+    """Whether a payroll has paid one of these lines or will, or its rest is theirs: all that it paid was corrected."""
+    if not set(lines).isdisjoint([*record.paid.values(), *record.owed.values()]):
         return True
     served = {account for account, _ in record.paid.values()}
     rest = [amount for account, amount in lines if account not in served]
@@ -196,17 +223,17 @@ def _has_paid(other: Begun, record: Record, lines: Sequence[Payment]) -> bool:
     return 0 < len(rest) < len(lines) and sum(rest) == left
 
 
-def continued(job: Job, rows: Words, lines: Sequence[Payment], record: Record) -> list[Payment]:
+def continued(job: Job, rows: Words, lines: Sequence[Payment], record: Record) -> list[tuple[bytes, Payment]]:
     """Give the rows of a corrected list the ids of what was paid for them, and the others ids that paid nothing; return
-    what was paid and is no line now."""
+    what was paid, is not reversed and is no line now, with its transfers."""
     same: dict[Payment, list[bytes]] = defaultdict(list)
-    for id, payment in record.paid.items():
+    for id, payment in sorted(record.paid.items(), key=lambda one: record.kept[one[0]][1]):
         same[payment].append(id)
     ids = [same[one].pop() if same.get(one) else b"" for one in lines]
     others: dict[bytes, list[bytes]] = defaultdict(list)
     for (account, _), left in same.items():
-        others[account] += left
-    changed = [record.paid[id] for left in others.values() for id in left]
+        others[account] += (id for id in left if record.kept[id][1])
+    kept = [(record.kept[id], account) for account, left in others.items() for id in left]
     nth: dict[bytes, count[int]] = defaultdict(count)
     for place, (account, _) in enumerate(lines):
         if not ids[place] and others.get(account):
@@ -214,5 +241,24 @@ def continued(job: Job, rows: Words, lines: Sequence[Payment], record: Record) -
         while not ids[place]:
             id = (int.from_bytes(account) ^ int.from_bytes(job.mask(next(nth[account])))).to_bytes(ID_BYTES)
             ids[place] = b"" if id in record.paid else id
-    rows[:, ID : ID + 2] = as_ids(ids)
-    return changed
+    rows[:, ID : ID + 2] = as_ids(_with_refused(ids, lines, record))
+    unpaid = {one for one, id in zip(lines, ids, strict=True) if record.paid.get(id) != one}
+    return [(id, (account, amount)) for (id, amount), account in kept if (account, amount) not in unpaid]
+
+
+def _with_refused(ids: list[bytes], lines: Sequence[Payment], record: Record) -> list[bytes]:
+    """Give new lines the ids of refused ones that are gone, of their amounts first: a line whose account is mended here
+    and in the file of the unserved is then one transfer."""
+    gone: dict[int, list[bytes]] = defaultdict(list)
+    for id in sorted(record.owed.keys() - set(ids)):
+        gone[record.owed[id][1]].append(id)
+    new = list[int]()
+    for place, id in enumerate(ids):
+        if id not in record.paid and id not in record.owed:
+            if same := gone.get(lines[place][1]):
+                ids[place] = same.pop()
+            else:
+                new.append(place)
+    for place, id in zip(new, sorted(chain(*gone.values())), strict=False):
+        ids[place] = id
+    return ids

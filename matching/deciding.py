@@ -370,12 +370,14 @@ def decide(
 
 
 class _Dated:
-    """Amounts with the days on which they were booked."""
+    """Amounts with the days on which they were booked, but for those that came back: they may be sent again."""
 
     def __init__(self, booked: Iterable[tuple[int, int]]) -> None:
         self._days: dict[int, list[int]] = defaultdict(list)
         for amount, day in sorted(booked):
             self._days[amount].append(day)
+        returned = {amount: len(self._days.get(-amount, ())) for amount in self._days}
+        self._days = {amount: left for amount, days in self._days.items() if (left := days[returned[amount] :])}
 
     def has(self, amount: int) -> bool:
         """Whether the amount was booked on any day."""
@@ -501,7 +503,7 @@ class _Deciding:
         found, unsure, totals = dict[int, tuple[int, ...]](), set[int](), far.totals()
         for place, item in lacking.items():
             line, own, day = self._lines[place], set(item.entries), self._days[place]
-            named = tuple(one for one in names.within(f"{line.reference} {line.text}") if one not in own)
+            named = self._named_by(item, names)
             together = _places(sums.of(item.difference, day, several=False))
             if own & set(together):
                 together = ()
@@ -529,6 +531,13 @@ class _Deciding:
             unsure.update([] if certain else [place])
         self._among = max(len(ours), 1) if any(not found[place] for place in unsure) else 0
         return [self._explained(one, found, unsure) if one.lines else one for one in items]
+
+    def _named_by(self, item: Item, names: Names) -> tuple[int, ...]:
+        """Return the further entries that an item's line names, unless they would make a difference greater."""
+        line, linked = self._lines[item.lines[0]], (self._entries.keys[one] for one in item.entries)
+        named = tuple(one for one in names.within(f"{line.reference} {line.text}", linked) if one not in item.entries)
+        rest = item.difference - sum(self._entries.amounts[one] for one in named)
+        return () if item.entries and abs(rest) >= abs(item.difference) else named
 
     def _outstanding(self, ours: list[Part]) -> list[Part]:
         """Return what is open without what came before the first statement, if its opening balance is just that: last

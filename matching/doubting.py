@@ -8,6 +8,7 @@ spoils. What else is looked for here stops who has checked, too.
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from datetime import date
 from typing import Final, NamedTuple
 
 from matching.deciding import EARLY_DAYS, FREE, NEAR_DAYS, SETTLED, Decision, Item, State
@@ -56,6 +57,8 @@ def doubts(
     free = [place for place, state in enumerate(found.entries) if state in FREE and place not in entries.repairs]
     yield from _turned(found, lines, entries, item, free)
     asked, under_way = [_open(lines, entries, item)], list[int]()
+    if not item.lines and item.state is State.DUPLICATE and entries.day(item.entries[0]) > _last_day(lines):
+        yield Doubt("it is younger than the bank's last line, and may be paid again: wait for its day", is_likely=False)
     if item.lines:
         line = lines[item.lines[0]]
         under_way = _under_way(found, lines, entries, line)
@@ -74,6 +77,10 @@ def doubts(
     others = [*(_open(lines, entries, one) for one in unpaired), *(_of_entry(entries, one) for one in ours), *reserved]
     for one in asked:
         yield from _rivalled(one, _rivals(one, others))
+
+
+def _last_day(lines: Iterable[Stored]) -> date:
+    return max((one.day for one in lines), default=date.max)
 
 
 def _open(lines: Sequence[Stored], entries: Entries, item: Item) -> Open:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from matching.entries import WORD_CHARACTERS_MIN, Entries
+from matching.entries import WORD_CHARACTERS_MIN, Entries, Key
 
 WITHIN_DAYS: Final = 10
 """How far apart the two sides of a payment may be booked, where no reference says that they are."""
@@ -350,8 +350,8 @@ class Names:
                 if len(found) >= WORD_CHARACTERS_MIN and _DIGIT.search(found):
                     (self._whole if end == len(pieces) else self._begins)[found].append(place)
 
-    def within(self, text: str) -> list[int]:
-        """Return the entries that a text names."""
+    def within(self, text: str, linked: Iterable[Key] = ()) -> list[int]:
+        """Return the entries that a text names. linked: references that it has whole; their numbers name no others."""
         if not (self._whole or self._begins or self._serials):
             return []
         found = dict[int, None]()
@@ -363,8 +363,9 @@ class Names:
                 found |= dict.fromkeys(self._whole.get(name, ()))
         for word in text.split() if self._begins else ():
             found |= dict.fromkeys(self._begins.get("".join(_pieces(word)), ()))
+        spent = {number for key in linked if isinstance(key, str) for number in _SERIAL.findall(key)}
         for number in _SERIAL.findall(text):
-            found |= dict.fromkeys(self._serials.get(number.lstrip("0"), ()))
+            found |= dict.fromkeys(() if number in spent else self._serials.get(number.lstrip("0"), ()))
         return list(found)
 
 

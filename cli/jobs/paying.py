@@ -193,6 +193,9 @@ def run_list(
         raise EngineStopped(ExitCode.REFUSED, f"{words}: {how}{lines}")
 
 
+_LOOP: Final = f"{__name__}.loop"
+
+
 def with_client(server: Server, ask: "Callable[[AsyncClient], Any]") -> Any:
     """Run what asks the server's cluster as any client does; what goes wrong is an `EngineStopped`."""
 
@@ -200,8 +203,12 @@ def with_client(server: Server, ask: "Callable[[AsyncClient], Any]") -> Any:
         async with AsyncClient(server.address, credentials=server.shown, timeout_s=server.deadline_s) as client:
             return await ask(client)
 
+    # One loop for a command: gRPC tells a later one of what was left of an earlier one, with a traceback.
+    context = click.get_current_context().find_root()
+    if _LOOP not in context.meta:
+        context.meta[_LOOP] = context.with_resource(asyncio.Runner())
     with one_sentence(server):
-        return asyncio.run(run())
+        return context.meta[_LOOP].run(run())
 
 
 @contextmanager

@@ -39,6 +39,7 @@ from jobs.unfinished import (
     continued,
     give_up,
     has_posted,
+    paid_since,
     paid_today,
     record_of,
     told_of,
@@ -73,8 +74,8 @@ class PayDayType(DateType):
 @click.option("--encoding", help="Of a file that is not UTF-8, such as cp1252.")
 @click.option("--repeated", is_flag=True, help="Pay also lines with the account, amount and reference of another one.")
 @click.option("--late", is_flag=True, help="Begin although --day is closed, or far away.")
-@click.option("--corrected", is_flag=True, help="FILE replaces the list that was begun: pay whom that has not paid.")
-@click.option("--anyway", is_flag=True, help="Begin although another payroll has paid lines of it.")
+@click.option("--corrected", is_flag=True, help="FILE replaces all of the list that was begun: pay whom that has not.")
+@click.option("--anyway", is_flag=True, help="Pay although another payroll has paid lines of it.")
 @paying
 @with_router
 def command(
@@ -130,14 +131,18 @@ def command(
         with_client(server, lambda client: require_refused(client, job, refused, found.accounts))
     elif corrected:
         record = with_client(server, lambda client: _record(client, job, payer, len(lines)))
-        for account, amount in continued(job, wanted.rows, lines, record):
+        for id, (account, amount) in continued(job, wanted.rows, lines, record):
             paid = f"{id_text(account)} was paid {amount_text(amount, server.scale(ledger))} {server.code(ledger)}"
-            click.echo(as_text(f"{paid}, which no line says now: reverse that, or post the difference"), err=True)
+            how = f"if that was wrong, reverse {id_text(id)} and run this again, which pays what the list says"
+            click.echo(as_text(f"{paid}, which no line says now: {how}"), err=True)
     else:
         fixed = Fixed(told_of(len(lines), total, payer), [wanted.rows.tobytes(), *found.texts])
         is_told = late and not day_fault(server, job)
+        with_client(server, lambda client: _require_own(client, job, payer))
         if not anyway:
             with_client(server, lambda client: _require_unpaid(client, job, payer, lines, but_earlier=is_told))
+    if not anyway:
+        with_client(server, lambda client: _require_owed(client, job, payer, lines))
     if not late:
         require_day(server, job)
     if anyway and fixed:
@@ -172,6 +177,21 @@ async def _require_unpaid(
         named = f"--name {shlex.quote(same[0].name)}" if same[0].name else "no --name"
         how = f"with {named} and --corrected only the others are paid; with --anyway all, those once more"
         raise Refused(f"{words}: {how}")
+
+
+async def _require_own(client: AsyncClient, job: Job, payer: bytes) -> None:
+    """Refuse the day and name of another payer's payroll; raises `Refused`."""
+    (note,) = await client.accounts([job.key(LIST)])
+    if (begun := note and begun_as(job, note)) and not begun.is_by(payer):
+        words = f"the {job} is that of another payer, {begun.payer}, and nothing was posted"
+        raise Refused(f"{words}: give this one a --name of its own, or correct --from")
+
+
+async def _require_owed(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> None:
+    """Refuse to go on with a payroll whose rest another one has paid; raises `Refused`."""
+    if same := await paid_since(client, job, payer, lines):
+        words = f"the {same[0]} has paid {same[1]} of the lines that this one has not, and nothing was posted"
+        raise Refused(f"{words}: take those out and say --corrected, or add --anyway if they are to be paid once more")
 
 
 async def _record(client: AsyncClient, job: Job, payer: bytes, lines: int) -> Record:

@@ -1,6 +1,7 @@
 """Jobs of closed days: a mistyped one is refused before anything is posted, and what was begun goes on."""
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncIterator
 from datetime import UTC, date, datetime, timedelta
@@ -94,7 +95,7 @@ class Payer:
     """An employer with three people, in two groups."""
 
     def __init__(self, cluster: Running, folder: Path) -> None:
-        self._cluster, self._file = cluster, folder / "pay.csv"
+        self.cluster, self._file = cluster, folder / "pay.csv"
         self.account, first, self.other = cluster.accounts(0, 3)
         self.people = [first, *cluster.accounts(1, 2)]
 
@@ -104,7 +105,7 @@ class Payer:
         self._file.write_text("\n".join(["account,amount", *told]))
         day = str(datetime.now(UTC).date() + timedelta(days=days))
         return await said(
-            self._cluster, "payroll", str(self._file), "--from", id_text(self.account), "--day", day, *more
+            self.cluster, "payroll", str(self._file), "--from", id_text(self.account), "--day", day, *more
         )
 
     async def die(self, posts: int, lines: str, days: int, *more: str) -> None:
@@ -125,7 +126,7 @@ class Payer:
                 await self.pay(lines, days, *more)
 
     async def held(self) -> list[int]:
-        return [await self._cluster.balance(one) // 100 for one in self.people]
+        return [await self.cluster.balance(one) // 100 for one in self.people]
 
 
 @pytest.fixture
@@ -223,6 +224,32 @@ async def test_a_corrected_list_pays_whom_the_stopped_one_has_not_paid(payer: Pa
         assert "was paid 6.00 EUR, which no line says now" in await payer.pay(lines, 0, "--corrected")
         assert await payer.held() == [103, 6, 8]
     assert "5 paid" in await payer.pay(lines, 1)
+
+
+@pytest.mark.long
+async def test_who_was_not_served_is_paid_once_whichever_ways_people_take(payer: Payer, tmp_path: Path) -> None:
+    left = tmp_path / "left.csv"
+    with pytest.raises(EngineStopped, match="2 of 3 could not be served"):
+        await payer.pay("0:5 3:6 3:7", 0, "--unserved", str(left))
+    with pytest.raises(EngineStopped, match="has lines of this list, and could not serve 2"):
+        await payer.pay("3:6", 0, "--name", "rest")
+    with pytest.raises(EngineStopped, match="that of another payer"):
+        await payer.pay("1:1", 0, "--from", id_text(payer.other))
+    assert "1 paid" in await payer.pay("1:6", 1, "--name", "rest")
+    with pytest.raises(EngineStopped, match="has paid 1 of the lines that this one has not"):
+        await payer.pay("0:5 1:6 2:7", 0, "--corrected")
+    assert "1 paid, 7.00 EUR credited" in await payer.pay("0:5 2:7", 0, "--corrected")
+    head, _, line = left.read_text("utf-8-sig").splitlines()
+    left.write_text(f"{head}\n{line.replace(*map(id_text, payer.people[:1:-1]))}\n")
+    options = ("--from", id_text(payer.account), "--day", str(datetime.now(UTC).date()))
+    assert "0 paid" in await said(payer.cluster, "payroll", str(left), *options)
+    payer.people.pop()
+    assert await payer.held() == [5, 6, 7]
+    (wrong,) = re.findall(r"reverse (\S+) and run this again", await payer.pay("0:4 2:7", 0, "--corrected"))
+    await payer.cluster.command("post", id_text(payer.account), id_text(payer.people[0]), "5.00", "--reverse", wrong)
+    for _ in range(2):
+        assert "reverse" not in await payer.pay("0:4 2:7", 0, "--corrected")
+        assert await payer.held() == [4, 6, 7]
 
 
 async def test_who_was_not_served_is_paid_by_the_file_of_those_with_the_same_options(tmp_path: Path) -> None:

@@ -125,6 +125,18 @@ def test_what_the_bank_told_twice_and_took_back_is_settled() -> None:
     assert states(lines((2, 100, "A"), (3, -100, "A")), entry(2, 100, "A")) == ([M, HERE], [M])
 
 
+def test_what_came_back_and_is_sent_again_is_no_duplicate() -> None:
+    bank, ours = lines((2, -100, "A"), (3, 100, "A")), [entry(2, -100, "A"), entry(3, 100, "A")]
+    assert states(bank, *ours, entry(4, -100, "A")) == ([M, M], [M, M, T])
+
+
+@pytest.mark.parametrize(("text", "amount"), [("", -20), ("DEP 20270401 3", 800)])
+def test_a_linked_line_is_offered_nothing_by_its_own_number_nor_what_it_is_further_from(text: str, amount: int) -> None:
+    ours = Entries([entry(2, 300, "INV-20270401"), entry(2, amount, "DEP-20270401-3")])
+    (item,) = decide(lines((2, 285, "INV-20270401"), text=text), ours).linked
+    assert (item.state, item.together) == (DIFFERS, ())
+
+
 def test_under_a_reference_that_recurs_next_week_s_entry_is_not_this_line() -> None:
     bank = lines((1, -99, "C"), (8, -110, "C"))
     assert states(bank, entry(1, -99, "C"), entry(15, -120, "C")) == ([M, HERE], [M, T])

@@ -339,7 +339,7 @@ def test_pieces_of_a_file_may_end_anywhere(
 def test_a_file_is_never_in_memory_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str) -> None:
     monkeypatch.setattr("matching.given.PIECE_BYTES", 1 << 16)
     path = tmp_path / "file.txt"
-    path.write_text(content + ("-" if content == MT940 else "").ljust(999).join("\n" * 4000))
+    path.write_text(content + ("-" if content == MT940 else "<!---->").ljust(999).join("\n" * 4000))
     tracemalloc.start()
     try:
         assert len(read_file(path, Wanted("EUR", 2), Told())[0].lines) == 2

@@ -1026,6 +1026,16 @@ def test_an_entry_is_not_taken_out_that_an_open_line_may_have(
         session.repair(found, item, OTHER)
 
 
+def test_what_is_posted_again_is_not_taken_out_before_the_bank_told_its_day(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    pay(client, 100_00, "F-1")
+    session.take_all([one_line(tmp_path, 100, "F-1")])
+    client.post_transfer(Transfer(OURS, OTHER, 100_00, 1, reference="F-1", effective_at=DAY + DAY_NS))
+    with pytest.raises(Refused, match="younger than the bank's last line"):
+        repair_all(session)
+
+
 def test_a_line_may_be_of_what_was_under_way_at_the_opening(
     session: Session, client: ListedClient, tmp_path: Path
 ) -> None:
