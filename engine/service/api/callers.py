@@ -129,8 +129,13 @@ def _by_placement(replica: Replica, read: Unary) -> Unary:
         while True:
             require_placement(sender, replica)
             before = replica.placement_epoch
-            answer = await read(data, context)
-            if replica.placement_epoch == before:
-                return answer
+            try:
+                answer = await read(data, context)
+            except CallFailed:  # that an account is not here is an answer, too
+                if replica.placement_epoch == before:
+                    raise
+            else:
+                if replica.placement_epoch == before:
+                    return answer
 
     return call

@@ -110,6 +110,8 @@ class EntrySums:
         arguments = arguments_of(request)
         first, digest = read_token(request.page_token, arguments) if request.page_token else (0, None)
         async with self._alone(deadline_s):
+            if not request.page_token:  # more may have been paid since somebody else began
+                self._kept = None
             rows = await self._accounts(asked, arguments, deadline_s)
         found = xxhash.xxh3_64_intdigest(rows.data)
         if not isinstance(first, int) or digest not in (None, found):

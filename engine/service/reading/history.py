@@ -97,12 +97,14 @@ async def get_history(
         raise CallFailed(fault._replace(item=None))
     read = partial(statements.read_views, None, TIME_MAX - 1, AS_IT_IS, deadline_s)
     followed: _Followed = await read(partial(_follow, transfer=request.id))
-    places = await replica.read(AS_IT_IS, deadline_s, partial(_places, replica.machine, followed.ids))
+    places = await replica.read(
+        AS_IT_IS, deadline_s, partial(_places, replica.machine, followed, found.read_at[0].as_of)
+    )
     wait_s = 0.0 if request.consistency.WhichOneof("level") == "stale" else UNDER_WAY_S_MAX
     until_s = min(deadline_s, asyncio.get_running_loop().time() + wait_s)
     left = await replica.chains_ended.until_ended(places.under_way, until_s)
     final_ns = int(left[:, RESERVED_NS].min()) if len(left) else TIME_MAX
-    steps = [one for one in (*places.steps, *followed.expired) if replica.machine.book.tells(one[1])]
+    steps = [one for one in places.steps if replica.machine.book.tells(one[1])]
     events: list[TransferEvent] = await read(partial(_events, replica=replica, steps=steps, final_ns=final_ns))
     if request.with_repeats:
         events += await read(partial(_repeated, replica=replica, events=events))
@@ -133,12 +135,12 @@ def _follow(views: Views, _: int, transfer: bytes) -> _Followed:
     return found
 
 
-def _places(machine: StateMachine, ids: list[bytes]) -> _Places:
-    """Find where the steps of transfers stand. On the apply thread."""
-    loader, names = machine.loader, words_of_ids(ids)
-    first = loader.positions_of(names)
-    stored = np.flatnonzero(first >= 0)
-    steps = [(ids[at], int(first[at])) for at in stored.tolist()]
+def _places(machine: StateMachine, followed: _Followed, as_of_ns: int) -> _Places:
+    """Find where the steps of transfers stand, as of when the first one was read. On the apply thread."""
+    loader, ids, end = machine.loader, followed.ids, machine.store.journal.applied_behind(as_of_ns)
+    first = loader.positions_of(words_of_ids(ids))
+    stored = np.flatnonzero((first >= 0) & (first < end))
+    steps = [(ids[at], int(first[at])) for at in stored.tolist()] + [one for one in followed.expired if one[1] < end]
     positions = np.unique(first[stored].astype(np.uint64))
     rows = loader.stored_at(positions).rows
     released = {event.id: event.followed for event in unpack(rows.tobytes()) if event.kind == Kind.RELEASE}
@@ -152,6 +154,7 @@ def _places(machine: StateMachine, ids: list[bytes]) -> _Places:
     if not len(secured):
         return _Places(steps, set(), released, under_way)
     later = loader.chain_states.later_positions(of_rows.chain_id[secured])
+    later = np.where(later < end, later, -1)
     names_of_rows = np.ascontiguousarray(rows[secured, ID : ID + 2]).tobytes()
     steps += [
         (names_of_rows[number * ID_BYTES : (number + 1) * ID_BYTES], position)

@@ -23,7 +23,7 @@ from engine.service.replica import Replica
 from engine.shown import NS_PER_S
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.day_holds import COMMITS_COUNTED
-from postingengine.amounts import int128, uint128, unsigned
+from postingengine.amounts import int128, signed, uint128, unsigned
 from postingengine.v1.account_pb2 import AccountState
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from postingengine.v1.statement_pb2 import PostedBalance
@@ -169,11 +169,10 @@ def _effects(
 def _take_back(state: AccountState, by: Counters) -> None:
     """Take changes out of an account's balances."""
     balances, flags = state.balances, sum(state.account.flags)
-    then = Counters(*(unsigned(getattr(balances, name)) - one for name, one in by._asdict().items()))
-    for name, value in then._asdict().items():
-        getattr(balances, name).CopyFrom(uint128(value))
-    balance = then.credits_posted - then.debits_posted
+    for name, change in by._asdict().items():
+        getattr(balances, name).CopyFrom(uint128(unsigned(getattr(balances, name)) - change))
+    gained = by.credits_posted - by.debits_posted
     is_turned = flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
-    free = -balance - then.credits_reserved if is_turned else balance - then.debits_reserved
-    balances.balance.CopyFrom(int128(balance))
-    balances.available.CopyFrom(int128(free + unsigned(state.account.overdraft_limit)))
+    freed = -gained - by.credits_reserved if is_turned else gained - by.debits_reserved
+    balances.balance.CopyFrom(int128(signed(balances.balance) - gained))
+    balances.available.CopyFrom(int128(signed(balances.available) - freed))

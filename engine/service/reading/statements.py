@@ -270,7 +270,8 @@ class Statements:
             if asked.basis is Basis.VALUE:
                 asked = asked._replace(reserved_ns=looked.reserved_ns)  # nothing later: that would never end
             elif asked.until_ns > looked.final.moment_ns:
-                asked = asked._replace(until_ns=replica.machine.book.last_timestamp_ns)  # when all of it was decided
+                decided_ns = replica.machine.book.last_timestamp_ns  # all of it was by then
+                asked = asked._replace(until_ns=min(asked.until_ns, decided_ns))
 
     def _look(self, asked: "_Asked") -> "_Looked":
         """Tell what keeps a moment from being final; if nothing does, save all that is in it. On the apply thread."""
