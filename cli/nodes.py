@@ -83,7 +83,8 @@ class Nodes:
     async def _open(self) -> None:
         self._clients = {section.group: self._client_of(section) for section in self._config.groups}
         replicas = Replicas()
-        survey = Survey(self._clients, replicas)
+        sources = {section.group: section.splits for section in self._config.groups}
+        survey = Survey(self._clients, replicas, source_of=sources.get)
         settings = LoggedSettings(survey, self._config, lambda: replicas.placed)
         self._answers: dict[str, Callable[[Any, Caller], Awaitable[Any]]] = {
             "DescribeCluster": survey.describe,

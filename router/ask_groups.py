@@ -6,6 +6,7 @@ does.
 """
 
 import asyncio
+import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextvars import ContextVar
@@ -38,6 +39,8 @@ MOVED: Final = frozenset({Reason.PLACEMENT_STALE, Reason.PLACED_ELSEWHERE})
 """What a group says of accounts that have gone to another one: the placement is asked for again,"""
 MOVING_PAUSE_S: Final = 0.05
 """as often as this."""
+AHEAD_NS_MAX: Final = 1_000_000_000
+"""A time that a caller takes for past may be so far ahead of this machine's clock."""
 CRAMPED_TIMES: Final = 10
 """A group that had so many times less of a caller's time than another one is not why that is over."""
 _SPENT_S: Final = ContextVar[defaultdict[int, float] | None]("spent", default=None)
@@ -129,19 +132,24 @@ class AskGroups:
         spent_s[group] += now_s() - began_s
         return answer
 
-    async def ask_any(self, groups: Sequence[int], method: str, request: bytes, caller: Caller) -> bytes:
-        """Return what the first group answers, or another one while that is silent: for what all of them know. Raises
-        `CallFailed`."""
-        asked = list[asyncio.Task[bytes]]()
+    async def ask_any(
+        self, groups: Sequence[int], method: str, request: bytes, caller: Caller, patience: Patience = TO_THE_END
+    ) -> bytes:
+        """Return what the first group answers, or another one while that has no answer: for what all of them know.
+        Raises `CallFailed`, as the first one does."""
+        asked, waiting = list[asyncio.Task[bytes]](), set[asyncio.Task[bytes]]()
         try:
-            for group in groups:
-                asked.append(asyncio.create_task(self.ask(group, method, request, caller)))
-                done, _ = await asyncio.wait(asked, timeout=SILENT_S, return_when=asyncio.FIRST_COMPLETED)
-                if done:
-                    break
-            else:
-                done, _ = await asyncio.wait(asked, return_when=asyncio.FIRST_COMPLETED)
-            return done.pop().result()
+            while waiting or len(asked) < len(groups):
+                if len(asked) < len(groups):
+                    asked.append(asyncio.create_task(self.ask(groups[len(asked)], method, request, caller, patience)))
+                    waiting.add(asked[-1])
+                wait_s = SILENT_S if len(asked) < len(groups) else None
+                done, waiting = await asyncio.wait(waiting, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+                for one in done:
+                    failed = one.exception()
+                    if not isinstance(failed, CallFailed) or failed.fault.code == faults.INVALID_ARGUMENT:
+                        return one.result()
+            return asked[0].result()
         finally:
             for task in asked:
                 task.cancel()
@@ -169,8 +177,8 @@ class AskGroups:
         return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=client.group)
 
     async def _while_led(self, client: GroupClient, calling: Coroutine[None, None, bytes], looks_s: float) -> bytes:
-        """Wait for an answer as long as somebody leads the group, or may soon; raises `CallFailed`. A group that seems
-        to be silent gets more time with each look."""
+        """Wait for an answer as long as somebody leads the group, or may soon; raises `CallFailed`. Replicas that seem
+        to be silent get more time with each look: one of them may lead."""
         answer, look_s = asyncio.create_task(calling), SILENCE_S_MAX
         try:
             await asyncio.wait({answer}, timeout=LOOK_AFTER_S)
@@ -182,13 +190,10 @@ class AskGroups:
                 alive = sum(one is not None for one in said.values())
                 if any(leads(one, client.group, address) for address, one in said.items()):
                     led_s = now_s()
-                elif 2 * alive > len(said):
-                    if now_s() - led_s > ELECTION_S_MAX:
-                        raise CallFailed(_leaderless(client, said))
-                elif look_s >= looks_s:
-                    raise CallFailed(_leaderless(client, said))
-                else:
+                elif alive < len(said) and look_s < looks_s:
                     look_s *= 2
+                elif 2 * alive <= len(said) or now_s() - led_s > ELECTION_S_MAX:
+                    raise CallFailed(_leaderless(client, said))
                 await asyncio.wait({answer}, timeout=LOOK_EVERY_S)
             return await answer
         finally:
@@ -198,28 +203,22 @@ class AskGroups:
 async def answers_of(
     asked: Mapping[int, Awaitable[A]], is_enough: Callable[[dict[int, A | Fault]], bool] | None = None
 ) -> dict[int, A | Fault]:
-    """Return each group's answer, or why there is none; raises `CallFailed` where accounts have moved: some group may
-    have been left out.
+    """Return each group's answer, or why there is none; raises `CallFailed` as soon as one says that accounts have
+    moved: some group may have been left out.
 
     is_enough: whether the answers that there are will do, of all groups but those that are silent, which have a fault.
     """
-    tasks = {group: asyncio.ensure_future(one) for group, one in asked.items()}
+    tasks = {group: asyncio.ensure_future(_or_why_not(group, one)) for group, one in asked.items()}
     try:
-        waiting = set(tasks.values())
-        if is_enough is not None and waiting:
-            _, waiting = await asyncio.wait(waiting, timeout=SILENT_S)
-        while waiting and not (is_enough is not None and is_enough(_told(tasks))):
-            _, waiting = await asyncio.wait(
-                waiting, return_when=asyncio.ALL_COMPLETED if is_enough is None else asyncio.FIRST_COMPLETED
-            )
-        found = _told(tasks)
+        waiting, wait_s = set(tasks.values()), None if is_enough is None else SILENT_S
+        if waiting:
+            _, waiting = await asyncio.wait(waiting, timeout=wait_s, return_when=asyncio.FIRST_EXCEPTION)
+        while waiting and is_enough is not None and not is_enough(_told(tasks)):
+            _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        return _told(tasks)
     finally:
         for task in tasks.values():
             task.cancel()
-    for group, one in found.items():
-        if isinstance(one, Fault) and one.reason == Reason.PLACEMENT_STALE:
-            raise CallFailed(one._replace(group=group))
-    return found
 
 
 def all_of(found: Mapping[int, A | Fault]) -> dict[int, A]:
@@ -254,19 +253,29 @@ async def by_one_placement(
             await asyncio.sleep(MOVING_PAUSE_S)
 
 
-def _told(tasks: "Mapping[int, asyncio.Future[A]]") -> dict[int, A | Fault]:
-    """Return what there is by now; raises whatever is no fault."""
-    found = dict[int, A | Fault]()
-    for group, one in tasks.items():
-        if not one.done():
-            message = f"group {group} does not answer; ask again when it is back"
-            found[group] = faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group)
-            continue
-        try:
-            found[group] = one.result()
-        except CallFailed as failed:
-            found[group] = failed.fault
-    return found
+def has_passed(time_ns: int) -> bool:
+    """Whether a time is a moment as it is: each group that is asked for it lets its own time get there first. Asked for
+    an earlier one, that of the newest record, a group whose clock is behind could still book before it."""
+    return 0 < time_ns <= time.time_ns() + AHEAD_NS_MAX
+
+
+async def _or_why_not(group: int, asked: Awaitable[A]) -> A | Fault:
+    try:
+        return await asked
+    except CallFailed as failed:
+        if failed.fault.reason == Reason.PLACEMENT_STALE:
+            raise CallFailed(failed.fault._replace(group=group)) from None
+        return failed.fault
+
+
+def _told(tasks: "Mapping[int, asyncio.Future[A | Fault]]") -> dict[int, A | Fault]:
+    """Return what there is by now; raises what one of them has raised."""
+    return {group: one.result() if one.done() else _silent(group) for group, one in tasks.items()}
+
+
+def _silent(group: int) -> Fault:
+    message = f"group {group} does not answer; ask again when it is back"
+    return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group)
 
 
 def _leaderless(client: GroupClient, said: Mapping[str, DescribeClusterResponse | None]) -> Fault:

@@ -116,7 +116,9 @@ class Directory:
         )
 
     def source_of(self, group: int) -> int | None:
-        """Return the group half of whose accounts a group took over; None if it was there from the beginning."""
+        """Return the group half of whose accounts a group took over; None if it was there from the beginning. Raises
+        as `client` does."""
+        self.client(group)
         return next((one.splits for one in self.config.groups if one.group == group), None)
 
     @property

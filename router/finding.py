@@ -18,7 +18,7 @@ from engine.rpc.texts import settle_reference
 from postingengine.v1 import finding_pb2, history_pb2, posting_service_pb2, transfer_pb2
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.types_pb2 import Consistency
-from router.ask_groups import A_PART_WILL_DO, AWAY, MOVED, TO_THE_END, WHILE_LED, Ask, all_of, answers_of
+from router.ask_groups import A_PART_WILL_DO, AWAY, MOVED, TO_THE_END, WHILE_LED, Ask, all_of, answers_of, has_passed
 from router.calls import Handler, ServerContext, parsed
 from router.directory import Directory
 from router.joining import body_of, still_awaited, told_transfer, word_of
@@ -53,7 +53,7 @@ class _Cursor(NamedTuple):
     is_at_end: bool = False
     last: bytes = b""
     """What was sent last, if the page may begin with it: others may have come or ended since, so it is no use to count
-    what was sent."""
+    what was sent. At the end: `_MISSED`, or nothing."""
 
     def part_of(self, whole: finding_pb2.ListTransfersRequest) -> finding_pb2.ListTransfersRequest:
         """Return what to ask the group for."""
@@ -68,6 +68,8 @@ class _Cursor(NamedTuple):
 
 
 _END: Final = _Cursor(is_at_end=True)
+_MISSED: Final = b"?"
+"""The list of a group has ended as that was away: its part lacks on all pages that follow."""
 _UNTIL: Final = -1
 """No group: its cursor has the moment that a list is of, where it is not another one with each page."""
 
@@ -107,31 +109,34 @@ class Finding:
             cursors = {self._directory.placement.home_of(whole.account): next(iter(cursors.values()), _Cursor())}
         if may_grow and not (is_at_home and len(cursors) == 1):
             cursors = dict.fromkeys(self._directory.groups, _Cursor()) | cursors
+        wanted = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
         if not until.from_ns and len(cursors) > 1 and not any(cursor.token for cursor in cursors.values()):
-            until = _END._replace(from_ns=await _moment(cursors, whole, ask))
+            until = _END._replace(from_ns=await _moment(dict(wanted), whole, ask))
         if until.from_ns:
             whole.to_time = min(whole.to_time or until.from_ns + 1, until.from_ns + 1)
-        wanted = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
-        pages = await _pages(wanted, whole, size, ask, self._reading.groups.is_led)
+        missed = [group for group, cursor in sorted(cursors.items()) if cursor.last == _MISSED]
+        pages = await _pages(wanted, whole, size, ask, self._reading.groups.is_led, missed)
         if may_grow and is_at_home and len(cursors) == 1 and await self._is_split_by_now(whole, ask):
             return await self.list_transfers(request, context, is_split=True)
         if len(cursors) == len(wanted) == 1 and _is_whole(wanted[0][1], pages[0]):
             return _passed_on(pages[0], *wanted[0], arguments)
         answer = finding_pb2.ListTransfersResponse(
             read_at=[point for page in pages for point in page.read_at],
-            missing=[group for page in pages for group in page.missing],
+            missing=[*missed, *(group for page in pages for group in page.missing)],
             undecided=[group for page in pages for group in page.undecided],
         )
         lists = {group: _Rest(cursor, page) for (group, cursor), page in zip(wanted, pages, strict=True)}
         found = list(_merged(lists.values(), size, newest_first=whole.newest_first))
-        if answer.missing:  # several may have told a transfer in place of its coordinator
-            found = list({body_of(one): one for one in found}.values())
+        if answer.missing and not _is_of_account(whole):  # several may tell a transfer in place of its coordinator
+            found = list({body_of(one): one for one in found if not _was_sent(one, cursors, whole)}.values())
         decided, silent = await self._as_decided(found, whole, context)
         answer.transfers.extend(decided)
         if whole.return_partial_success:
             answer.missing.extend(sorted(silent - set(answer.missing)))
-        after = {group: lists[group].cursor() if group in lists else _END for group in cursors}
+        after = cursors | {group: one.cursor() for group, one in lists.items()}
         if not all(cursor.is_at_end for cursor in after.values()):
+            for group in (group for group in answer.missing if group in lists and after[group].is_at_end):
+                after[group] = _END._replace(from_ns=lists[group].goes_on_at.from_ns, last=_MISSED)
             if not whole.newest_first:  # by the next page, more may have come to a group that has told all
                 after |= {group: one.goes_on_at for group, one in lists.items() if group not in answer.missing}
             if whole.newest_first or any(cursor.token for cursor in after.values()):  # tokens are of one list
@@ -164,10 +169,11 @@ class Finding:
         if not elsewhere:
             return found, set()
         ids = [found[at].transfer.id for at in elsewhere]
-        partial = whole.return_partial_success or whole.consistency.WhichOneof("level") == "stale"
+        is_stale = whole.consistency.WhichOneof("level") == "stale"
+        partial = whole.return_partial_success or is_stale
         # Else any replica would answer, and one that is behind may call open what the list knows to have ended.
         request = posting_service_pb2.GetTransfersRequest(
-            ids=ids, consistency=AS_IT_IS if partial else whole.consistency
+            ids=ids, consistency=AS_IT_IS if partial and not is_stale else whole.consistency
         )
         told = await self._reading.transfers(request, self._asker(whole, context), partial=partial)
         for at, answer in zip(elsewhere, told.transfers, strict=True):
@@ -198,7 +204,7 @@ class Finding:
         found, missing = _lives_in(told)
         events: list[history_pb2.TransferEvent] = [event for one in found for event in one.events]
         events.sort(key=lambda event: (event.timestamp, event.group, event.position))
-        answer, _ = told_transfer([one.transfer for one in found], self._directory.placement)
+        answer, _ = told_transfer([one.transfer for one in found], self._directory.placement, missing)
         return history_pb2.GetTransferHistoryResponse(
             transfer=answer.stored,
             events=events,
@@ -275,9 +281,8 @@ class Finding:
             behind = [[(group, "") for group in groups if group > first]]
         found = {first: page, **dict(behind[0])}
         for group in groups:
-            source = self._directory.source_of(group)
-            if source in found and group not in found:  # it came since, with the source's list up to where they parted
-                found[group] = found[source]
+            if group > first and group not in found and (source := self._directory.source_of(group)) in found:
+                found[group] = found[source]  # it came since, with the source's list up to where they parted
         return found
 
 
@@ -322,6 +327,8 @@ async def _moment(groups: Iterable[int], whole: finding_pb2.ListTransfersRequest
     groups = list(groups)
     if len(groups) == 1 or whole.consistency.WhichOneof("level") == "stale":
         return 0
+    if has_passed(whole.to_time - 1):
+        return whole.to_time - 1
     request, kind = posting_service_pb2.GetTransfersRequest(ids=[_NOBODYS]), posting_service_pb2.GetTransfersResponse
     found = await answers_of({group: ask("GetTransfers", group, request, kind) for group in groups})
     if not whole.return_partial_success:
@@ -331,16 +338,21 @@ async def _moment(groups: Iterable[int], whole: finding_pb2.ListTransfersRequest
 
 
 async def _pages(
-    wanted: list[tuple[int, _Cursor]], whole: finding_pb2.ListTransfersRequest, size: int, ask: Ask, is_led: IsLed
+    wanted: list[tuple[int, _Cursor]],
+    whole: finding_pb2.ListTransfersRequest,
+    size: int,
+    ask: Ask,
+    is_led: IsLed,
+    missed: Iterable[int] = (),
 ) -> list[finding_pb2.ListTransfersResponse]:
     """Return each group's page. What has a reference is told by the group that decides it, in whose place the others
-    tell it while that one is away."""
+    tell it while that one is away, or was `missed` by an earlier page."""
     if not whole.return_partial_success:
         pages_of = {group: _page(group, cursor, whole, size, ask) for group, cursor in wanted}
         return list(all_of(await answers_of(pages_of)).values())
     pages = await asyncio.gather(*(_any_page(group, cursor, whole, size, ask, is_led) for group, cursor in wanted))
-    missing = {group for page in pages for group in page.missing}
-    if not missing or not whole.reference or whole.open_holds:
+    missing = {*missed, *(group for page in pages for group in page.missing)}
+    if not missing or _is_of_account(whole):
         return pages
     asked = finding_pb2.ListTransfersRequest()
     asked.CopyFrom(whole)
@@ -414,6 +426,16 @@ async def _unless_away(answer: Awaitable[A]) -> A | None:
         return None
 
 
+def _was_sent(
+    one: transfer_pb2.StoredTransfer, cursors: Mapping[int, _Cursor], whole: finding_pb2.ListTransfersRequest
+) -> bool:
+    """Whether an earlier page had a transfer, told by its coordinator or by another group in that one's place."""
+    if any((cursor.from_ns, cursor.last) == (one.timestamp, one.transfer.id) for cursor in cursors.values()):
+        return True
+    sent_ns = 0 if one.coordinator == one.group else cursors.get(one.coordinator, _END).from_ns
+    return bool(sent_ns) and (one.timestamp >= sent_ns if whole.newest_first else one.timestamp <= sent_ns)
+
+
 def _is_whole(cursor: _Cursor, page: finding_pb2.ListTransfersResponse) -> bool:
     """Whether nothing of a group's page was sent before, and no other group has to say how any of it ended."""
     return not cursor.last and all(one.coordinator == one.group for one in page.transfers)
@@ -434,7 +456,10 @@ class _Rest:
     def __init__(self, cursor: _Cursor, page: finding_pb2.ListTransfersResponse) -> None:
         self._cursor, self._found, self._next_token = cursor, page.transfers, page.next_page_token
         again = [one.transfer.id for one in page.transfers if one.timestamp == cursor.from_ns]
-        self._at = self._sent = again.index(cursor.last) + 1 if cursor.last in again else 0
+        self._has_last = cursor.last in again
+        # Several coordinators may book at one time, more than a page holds: then what was sent last is yet to come.
+        is_before_last = bool(cursor.last) and len(again) == len(page.transfers) and self.goes_on
+        self._at = self._sent = again.index(cursor.last) + 1 if self._has_last else len(again) * is_before_last
 
     @property
     def next(self) -> transfer_pb2.StoredTransfer | None:
@@ -463,7 +488,8 @@ class _Rest:
             last = self._found[self._at - 1]
             return _Cursor(from_ns=last.timestamp, last=last.transfer.id)
         is_through = self.next is None and self.goes_on  # else it would be the same page for ever
-        return self._cursor._replace(token=self._next_token) if is_through else self._cursor
+        behind = self._cursor._replace(token=self._next_token, last=b"" if self._has_last else self._cursor.last)
+        return behind if is_through else self._cursor
 
 
 def _merged(lists: Iterable[_Rest], size: int, *, newest_first: bool) -> Iterable[transfer_pb2.StoredTransfer]:
@@ -495,7 +521,7 @@ def _cursors_of(token: str, arguments: tuple[object, ...]) -> dict[int, _Cursor]
 
 def _packed(cursors: Mapping[int, _Cursor]) -> tuple[object, ...]:
     """Return cursors as a page token has them: where nothing was sent of any page, as earlier routers do."""
-    width = 5 if any(one.from_ns for one in cursors.values()) else 4
+    width = 5 if any(one.from_ns or one.last for one in cursors.values()) else 4
     return tuple(part for group, cursor in sorted(cursors.items()) for part in (group, *cursor)[:width])
 
 

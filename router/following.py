@@ -245,7 +245,7 @@ class _Source:
         while True:
             answer = await self._read()
             if answer is not None:
-                self._pause_s, self._silences = PAUSE_S_MIN, 0
+                self._pause_s = PAUSE_S_MIN
                 return answer
             await asyncio.sleep(self._pause_s)
             self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
@@ -258,7 +258,7 @@ class _Source:
 
     async def _read(self) -> bytes | None:
         """Return the next answer of the replica that is followed; None if it gave none, and another is to be asked."""
-        fault, began_s = None, now_s()
+        fault, began_s, is_first = None, now_s(), self._call is None
         patience_s = min(SILENT_S_MAX * 2 ** (self._silences // len(self._client.addresses)), SLOW_S_MAX)
         try:
             if self._call is None:
@@ -270,6 +270,8 @@ class _Source:
             data = await asyncio.wait_for(self._call.read(), patience_s)
             if isinstance(data, bytes):  # else gRPC's mark of the end
                 self._last = data
+                if not is_first and now_s() - began_s < SILENT_S_MAX / 2:  # the first has no events, which take longer
+                    self._silences = 0
                 return data
         except grpc.aio.AioRpcError as error:
             fault = faults.fault_of_error(error)

@@ -94,9 +94,10 @@ class Reading:
         whole, caller = parsed(posting_service_pb2.GetAccountsRequest, request), self._caller(context)
         chosen, ask = self._by_group(whole.ids), self.groups.asker(caller)
 
-        def read(group: int) -> Awaitable[posting_service_pb2.GetAccountsResponse]:
+        async def read(group: int) -> Sequence[account_pb2.AccountAnswer]:
             part = type(whole)(ids=[whole.ids[item] for item in chosen[group]], consistency=whole.consistency)
-            return ask("GetAccounts", group, part, posting_service_pb2.GetAccountsResponse)
+            told = await ask("GetAccounts", group, part, posting_service_pb2.GetAccountsResponse)
+            return [_if_here(one) for one in told.accounts]
 
         found = await answers_of({group: read(group) for group in chosen})
         answers: list[account_pb2.AccountAnswer] = [account_pb2.AccountAnswer()] * len(whole.ids)
@@ -109,12 +110,14 @@ class Reading:
                     answers[item] = account_pb2.AccountAnswer(fault=faults.status_of(faults.at_item(one, item)))
                     is_of_one_moment = False
                 else:
-                    answers[item] = one.accounts[number]
-                    _require_here(answers[item])
+                    answers[item] = one[number]
         items = (
             of_other_moments(answers) if is_of_one_moment else [at for at, one in enumerate(answers) if is_bucket(one)]
         )
-        await self.join(whole, answers, items, context)
+        fault = await self.join(whole, answers, items, context)
+        if fault is not None and all(answers[item].HasField("state") for item in items):  # would pass for one moment
+            for item in [item for item in items if answers[item].read_at.group == fault.group] or items:
+                answers[item] = account_pb2.AccountAnswer(fault=faults.status_of(faults.at_item(fault, item)))
         return posting_service_pb2.GetAccountsResponse(accounts=answers).SerializeToString()
 
     async def join(
@@ -142,8 +145,7 @@ class Reading:
                 answers[item] = account_pb2.AccountAnswer(fault=faults.status_of(faults.at_item(failed.fault, item)))
             return failed.fault
         for item, one in zip(items, found, strict=True):
-            _require_here(one)
-            answers[item] = one
+            answers[item] = _if_here(one)
         return None
 
     async def get_transfers(self, request: bytes, context: ServerContext) -> bytes:
@@ -165,17 +167,17 @@ class Reading:
             pause_s *= 2
 
     async def transfers(
-        self, whole: posting_service_pb2.GetTransfersRequest, ask: Ask, *, partial: bool | None = None
+        self, whole: posting_service_pb2.GetTransfersRequest, ask: Ask, *, partial: bool = False
     ) -> posting_service_pb2.GetTransfersResponse:
         """Join what the groups say now. A stored answer beats a missing one; a group that is silent is not waited for
-        where those that decide have told how everything ended. partial: tell also what that one may know better;
-        without it, that is told in stale reads."""
-        if partial is None:
-            partial = whole.consistency.WhichOneof("level") == "stale"
+        where those that decide have told how everything ended; in a stale read, where anybody has. partial: tell also
+        what that one may know better, as stale reads do."""
+        is_stale = whole.consistency.WhichOneof("level") == "stale"
+        partial = partial or is_stale
         kind, placement = posting_service_pb2.GetTransfersResponse, self._directory.placement
         found = await answers_of(
             {group: ask("GetTransfers", group, whole, kind) for group in placement.groups},
-            lambda found: _joined_transfers(found, placement, partial=partial) is not None,
+            lambda found: _joined_transfers(found, placement, partial=partial, is_stale=is_stale) is not None,
         )
         joined = _joined_transfers(found, placement, partial=partial, is_all=True)
         if joined is None:
@@ -292,11 +294,12 @@ class Reading:
         return found.results
 
 
-def _require_here(answer: account_pb2.AccountAnswer) -> None:
-    """Raise `CallFailed` for an account that has moved to another group since this router was told where it lives."""
+def _if_here(answer: account_pb2.AccountAnswer) -> account_pb2.AccountAnswer:
+    """Return an answer; raises `CallFailed` if its account has moved since this router was told where it lives."""
     fault = faults.fault_of(answer.fault) if answer.WhichOneof("answer") == "fault" else None
     if fault is not None and fault.reason in MOVED:
-        raise CallFailed(fault)
+        raise CallFailed(faults.stale_placement("the account has moved to another group; ask again"))
+    return answer
 
 
 def _at_item(told: account_pb2.AccountResult | Fault, item: int) -> account_pb2.AccountResult:
@@ -313,6 +316,7 @@ def _joined_transfers(
     placement: Placement,
     *,
     partial: bool,
+    is_stale: bool = False,
     is_all: bool = False,
 ) -> posting_service_pb2.GetTransfersResponse | None:
     """Join what groups say of transfers; None if nobody does, or, unless that is all, if one that is silent may know
@@ -324,7 +328,7 @@ def _joined_transfers(
     joined = posting_service_pb2.GetTransfersResponse(read_at=[point for one in answers for point in one.read_at])
     for item, answered in enumerate(zip(*(one.transfers for one in answers), strict=True)):
         stored = [one.stored for one in answered if one.HasField("stored")]
-        if not is_all and not any(word_of(one).is_final for one in stored):
+        if not is_all and not any(is_stale or word_of(one).is_final for one in stored):
             return None
         if stored:
             best, waits_for = told_transfer(stored, placement, failed)

@@ -1,6 +1,7 @@
 """The settings that every group's log has: read, and changed where that is safe."""
 
 from collections.abc import Callable
+from itertools import product
 from typing import Final, TypeVar
 
 from google.protobuf.message import Message
@@ -14,7 +15,7 @@ from engine.settings.days import DayChanges
 from engine.settings.ledgers import CHANGE_LEDGERS, Ask, LedgerChanges
 from engine.settings.roles import RoleChanges
 from postingengine.v1 import admin_service_pb2 as messages
-from router.ask_groups import A_PART_WILL_DO, ADMIN, Caller
+from router.ask_groups import A_PART_WILL_DO, ADMIN, WHILE_LED, Caller
 from router.replicas import Placed
 from router.survey import Survey
 
@@ -65,13 +66,17 @@ class LoggedSettings:
 
     async def read(self, request: messages.ReadSettingsRequest, caller: Caller) -> messages.ReadSettingsResponse:
         """Ask whichever group answers: they agree."""
-        return await self.ask_any("ReadSettings", messages.ReadSettingsResponse, request, caller)
+        asked = ADMIN + "ReadSettings", request.SerializeToString(), caller, WHILE_LED
+        return messages.ReadSettingsResponse.FromString(await self._survey.groups.ask_any(self._groups(), *asked))
 
     async def ask_any(self, rpc: str, answer: type[M], request: Message, caller: Caller) -> M:
-        """Ask group after group until one answers."""
+        """Have one group after another make a change, never two at once, until one answers; where none shows soon that
+        it is led, each has more time."""
         faults: list[Fault] = []
-        for group in self._groups():
-            found = await self._survey.ask(group, ADMIN + rpc, request.SerializeToString(), caller, A_PART_WILL_DO)
+        for patience, group in product((A_PART_WILL_DO, WHILE_LED), self._groups()):
+            if patience is WHILE_LED and any(one.reason != Reason.GROUP_UNREACHABLE for one in faults):
+                break
+            found = await self._survey.ask(group, ADMIN + rpc, request.SerializeToString(), caller, patience)
             if isinstance(found, bytes):
                 return answer.FromString(found)
             faults.append(found)

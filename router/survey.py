@@ -58,7 +58,7 @@ class Survey:
         source_of: Callable[[int], int | None] = lambda _: None,
     ) -> None:
         """Ask these groups. replicas: remembers their answers; client_of: raises `CallFailed` for an unknown group;
-        source_of: tells which group one came out of."""
+        source_of: tells which group one came out of, or raises it."""
         self._clients, self._replicas, self._source_of = clients, replicas, source_of
         self.groups = AskGroups(client_of or self._client_in_file, replicas)
 
@@ -77,20 +77,25 @@ class Survey:
     ) -> messages.DescribeClusterResponse:
         """Ask every replica about itself; one that does not answer is in the description with a fault.
 
-        Raises `CallFailed` if none answers, unless a partial answer will do and one ever answered.
+        Raises `CallFailed` if none answers, unless a partial answer will do and one ever answered. Until then they get
+        more time with each look: all may be slow.
         """
-        timeout_s = min(SILENCE_S_MAX, max(0.0, caller.answer_by_s - now_s()))
-        groups = sorted(self._clients)
-        found = await asyncio.gather(*(self._replicas.of_group(self._clients[group], timeout_s) for group in groups))
-        answers = [
-            Answered(group, address, said, self._replicas.last(address))
-            for group, of_group in zip(groups, found, strict=True)
-            for address, said in of_group.items()
-        ]
-        enough = any(one.said for one in answers)
-        if not enough and not (request.return_partial_success and any(one.last for one in answers)):
-            raise CallFailed(faults.unavailable(Reason.GROUP_UNREACHABLE, "no replica of any group can be reached"))
-        return joined_description(answers)
+        groups, look_s, until_s = sorted(self._clients), SILENCE_S_MAX, caller.answer_by_s
+        while True:
+            began_s = now_s()
+            look_s = min(look_s, max(0.0, until_s - began_s))
+            found = await asyncio.gather(*(self._replicas.of_group(self._clients[group], look_s) for group in groups))
+            answers = [
+                Answered(group, address, said, self._replicas.last(address))
+                for group, of_group in zip(groups, found, strict=True)
+                for address, said in of_group.items()
+            ]
+            if any(one.said or (request.return_partial_success and one.last) for one in answers):
+                return joined_description(answers)
+            is_nobody_there = look_s > SILENCE_S_MAX > now_s() - began_s
+            if is_nobody_there or until_s - now_s() <= look_s:
+                raise CallFailed(faults.unavailable(Reason.GROUP_UNREACHABLE, "no replica of any group can be reached"))
+            look_s *= 2
 
     async def list_open(self, request: messages.ListOpenRequest, caller: Caller) -> messages.ListOpenResponse:
         """List group after group; the page token says which group comes next."""
@@ -139,10 +144,7 @@ class Survey:
             asked = ReportDayRequest(date=request.date, known_at=request.known_at, groups=[group])
             return asked.SerializeToString()
 
-        asked = [*request.groups]
-        for group in self._groups:  # ascending: who came out of one that is asked for may have some of its lines
-            asked += [group] * (self._source_of(group) in asked)
-        found = await self._each("ReportDay", asked, part, caller, WHILE_LED)
+        found = await self._each("ReportDay", request.groups, part, caller, WHILE_LED, with_heirs=True)
         failed = {group: one for group, one in found.items() if isinstance(one, Fault)}
         if failed:  # who is silent, rather than who waits for that one
             raise CallFailed(min(failed.items(), key=lambda one: one[1].group != one[0])[1])
@@ -184,12 +186,22 @@ class Survey:
             return failed.fault
 
     async def _each(
-        self, rpc: str, asked: Sequence[int], part: Callable[[int], bytes], caller: Caller, patience: Patience
+        self,
+        rpc: str,
+        asked: Sequence[int],
+        part: Callable[[int], bytes],
+        caller: Caller,
+        patience: Patience,
+        *,
+        with_heirs: bool = False,
     ) -> dict[int, bytes | Fault]:
-        """Ask groups by one placement, or their parts would not add up. Return each one's answer, or why none came."""
+        """Ask groups by one placement, or their parts would not add up. Return each one's answer, or why none came.
+        with_heirs: also those that came out of them by that placement."""
 
         async def ask() -> dict[int, bytes | Fault]:
             groups, epoch = list(dict.fromkeys(asked)) or self._groups, self._replicas.placed.epoch
+            for group in self._groups if with_heirs else ():  # ascending, as they came
+                groups += [group] * (group not in groups and self._source_of(group) in groups)
             placed = caller.by_placement(epoch)
             found = await answers_of(
                 {group: self.groups.ask(group, ADMIN + rpc, part(group), placed, patience) for group in groups}

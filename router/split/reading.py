@@ -28,7 +28,7 @@ from postingengine.v1.posting_service_pb2 import (
 )
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
 from postingengine.v1.types_pb2 import Basis, ReadPoint
-from router.ask_groups import Ask, all_of, answers_of
+from router.ask_groups import Ask, all_of, answers_of, has_passed
 from router.split.buckets import Buckets
 from router.split.funds import contended
 
@@ -115,7 +115,7 @@ class SplitReading:
 
         That is one moment: what each group has "until now" would be another one in each."""
         is_stale = request.consistency.WhichOneof("level") == "stale"
-        found = await self._balances_at(request, 0 if is_stale else await self._moment(request, ask), ask)
+        found = await self._balances_at(request, 0 if is_stale else await self._moment(request, request.time, ask), ask)
         balances = [one.balance for _, one in found]
         debits = sum(unsigned(one.debits_posted) for one in balances)
         credits = sum(unsigned(one.credits_posted) for one in balances)
@@ -164,7 +164,7 @@ class SplitReading:
         arguments = (bytes(request.account), int(request.basis), request.from_time, request.to_time)
         cursors = _cursors_of(request, arguments)
         if cursors is None:
-            cursors = {_UNTIL: _END._replace(skipped=await self._moment(request, ask))}
+            cursors = {_UNTIL: _END._replace(skipped=await self._moment(request, request.to_time - 1, ask))}
             if request.page_token:
                 cursors |= await self._begun_at_home(request, cursors[_UNTIL].skipped, ask)
         until_ns = cursors.get(_UNTIL, _END).skipped  # 0: an earlier router began
@@ -205,8 +205,11 @@ class SplitReading:
         others = dict.fromkeys(self._groups(), _END) if request.basis == Basis.BASIS_VALUE else {}
         return others | {self._home(request): _Cursor(token, 0, balance, False)}
 
-    async def _moment(self, request: ListEntriesRequest | GetBalanceAtRequest, ask: Ask) -> int:
-        """Return until when all is booked that was answered by now."""
+    async def _moment(self, request: ListEntriesRequest | GetBalanceAtRequest, until_ns: int, ask: Ask) -> int:
+        """Return until when all is booked that was answered by now, or what is asked for, if that is past."""
+        is_stale = request.consistency.WhichOneof("level") == "stale"
+        if request.basis != Basis.BASIS_VALUE and not is_stale and has_passed(until_ns):
+            return until_ns
         asked = GetAccountsRequest(consistency=request.consistency)
         found = await _in_groups({group: [request.account] for group in self._groups()}, asked, ask)
         return max(_times(found[request.account].values()))

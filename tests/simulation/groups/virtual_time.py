@@ -9,6 +9,7 @@ from unittest import mock
 BEGIN_NS = 1_700_000_000_000_000_000
 CLOCKED = (
     "router.split.buckets",
+    "router.ask_groups",
     "router.calls",
     "router.chains.posting",
     "router.local_posts",
