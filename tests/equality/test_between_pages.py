@@ -2,25 +2,42 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextvars import copy_context
 from typing import Any
 
+import grpc
+import msgspec
 import pytest
 
-from engine.rpc.faults import fault_of
+from engine.rpc.faults import Reason, fault_of, fault_of_error
+from engine.rpc.group_client import MOMENT_KEY
+from engine.service.reading.statements import Statements
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
-from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse
+from postingengine.v1.admin_service_pb2 import (
+    DescribeClusterRequest,
+    DescribeClusterResponse,
+    ListOpenRequest,
+    ListOpenResponse,
+    ReadSettingsRequest,
+    ReadSettingsResponse,
+)
+from postingengine.v1.day_report_pb2 import ReportDayRequest, ReportDayResponse
+from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesResponse
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,
     ListAccountsResponse,
     ListTransfersRequest,
     ListTransfersResponse,
 )
+from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse
 from postingengine.v1.posting_service_pb2 import (
     CreateAccountsRequest,
     CreateAccountsResponse,
     GetAccountsRequest,
     GetAccountsResponse,
+    GetBalanceAtRequest,
+    GetBalanceAtResponse,
     GetTransfersRequest,
     ListEntriesRequest,
     ListEntriesResponse,
@@ -28,10 +45,10 @@ from postingengine.v1.posting_service_pb2 import (
     UpdateAccountsResponse,
 )
 from postingengine.v1.transfer_pb2 import CHAIN_STATE_REFUSED, RESERVATION_STATE_RELEASED, TRANSFER_KIND_RESERVE
-from postingengine.v1.types_pb2 import Basis
+from postingengine.v1.types_pb2 import Basis, Consistency
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout, cluster
-from tests.equality.play import CALL_S, Player, day_ns, id_of, name_of, outcome_of, signed
+from tests.equality.play import CALL_S, DATE, Player, code_of, day_ns, id_of, name_of, outcome_of, signed
 
 ALONE = Layout(1, (("h", 0), ("stays", 0), ("a", 0)), grows=(0,))
 TWO = Layout(2, (("h", 0), ("stays", 0), ("a", 0), ("b", 1)), grows=(0,))
@@ -49,8 +66,8 @@ class Caller(Player):
         return await self.cluster.call(type(request).__name__.removesuffix("Request"), request, kind, CALL_S, router)
 
     async def pages(self, request: Any, kind: Any, then: str) -> list[Any]:
-        """All pages of one entry; behind the first one more is said."""
-        request.page_size = 1
+        """All pages of one entry, unless more are asked for; behind the first one more is said."""
+        request.page_size = request.page_size or 1
         found = [await self.ask(request, kind, ROUTER)]
         await self.say(then)
         while found[-1].next_page_token and len(found) < 20:
@@ -69,6 +86,17 @@ class Caller(Player):
             return await call(sender, address, method, *rest)
 
         self.cluster.wire.call = overtaken  # type: ignore[assignment]
+
+    def interrupt(self, patches: pytest.MonkeyPatch, owner: object, name: str, lines: str) -> None:
+        """Say something before the next call of a function within a node."""
+        function, outside = getattr(owner, name), copy_context()
+
+        async def interrupted(*asked: Any) -> Any:
+            patches.undo()
+            await outside.run(asyncio.ensure_future, self.say(lines))
+            return await function(*asked)
+
+        patches.setattr(owner, name, interrupted)
 
     async def update(self, *names: str, **fields: Any) -> list[str]:
         """Update accounts in one call."""
@@ -280,3 +308,190 @@ def test_a_new_group_tells_its_bucket() -> None:
         TWO, "split stays\npost b stays 5 id=t\ngrow 0", lambda caller: caller.ask(request, GetAccountsResponse)
     )
     assert [(one.group, signed(one.balances.balance)) for one in told.accounts[0].buckets] == [(0, 0), (1, 5), (2, 0)]
+
+
+def names_in(*pages: ListTransfersResponse) -> list[str]:
+    return [name_of(one.transfer.id) for page in pages for one in page.transfers]
+
+
+def test_a_list_is_not_empty_because_its_account_moves_while_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def live(caller: Caller) -> list[str]:
+        caller.interrupt(monkeypatch, Statements, "_final", "grow 0")
+        return names_in(await caller.ask(ListTransfersRequest(account=id_of("h")), ListTransfersResponse))
+
+    assert lived(ALONE, "post a h 5 id=t", live) == ["t"]
+
+
+@pytest.mark.parametrize("step", [1, pytest.param(-1, marks=pytest.mark.long)], ids=["oldest first", "newest first"])
+def test_others_tell_each_transfer_once_in_place_of_a_group_that_goes_away_between_pages(step: int) -> None:
+    request = ListTransfersRequest(reference=id_of("r"), return_partial_success=True, newest_first=step < 0)
+    request.page_size, payees = 2, "bbhbb"
+    beginning = "\n".join(f"post a {payee} 1 id=t{at} ref=r" for at, payee in enumerate(payees))
+    pages = lived(TWO, beginning, lambda caller: caller.pages(request, ListTransfersResponse, "away 1"))
+    assert names_in(*pages) == [f"t{at}" for at in range(len(payees))][::step]
+    assert all(page.missing == [1] for page in pages[1:])
+
+
+def test_a_list_ends_though_more_were_booked_at_one_time_than_a_page_holds() -> None:
+    async def live(caller: Caller) -> None:
+        for node in caller.cluster.nodes[1:]:
+            node.skew_s = -0.05
+        await caller.say(" ; ".join(f"post a {payee} 1 id=t{at}" for at, payee in enumerate("bbbbbhhc")))
+        whole = await caller.ask(ListTransfersRequest(account=id_of("a")), ListTransfersResponse)
+        times = [one.timestamp for one in whole.transfers]
+        assert max(map(times.count, times)) == 3
+        for step in (1, -1):
+            request = ListTransfersRequest(account=id_of("a"), newest_first=step < 0)
+            assert names_in(*await caller.pages(request, ListTransfersResponse, "")) == names_in(whole)[::step]
+
+    lived(Layout(4, (("a", 0), ("b", 1), ("h", 2), ("c", 3))), "account c", live)
+
+
+def test_accounts_are_not_listed_without_those_of_a_new_group_that_the_routers_file_lacks() -> None:
+    async def live(caller: Caller) -> None:
+        directory = caller.cluster.routers[0].posting._directory
+        directory.config = msgspec.structs.replace(directory.config, groups=directory.config.groups[:2])
+        del directory.clients[2]
+        with pytest.raises(grpc.aio.AioRpcError) as failed:
+            await caller.pages(ListAccountsRequest(), ListAccountsResponse, "grow 0")
+        assert getattr(fault_of_error(failed.value), "reason", None) == Reason.GROUP_UNKNOWN
+
+    lived(TWO, "", live)
+
+
+def test_a_router_learns_of_a_new_group_without_waiting_for_one_that_is_down() -> None:
+    async def live(caller: Caller) -> None:
+        caller.cluster.nodes[1].crash()
+        request = GetAccountsRequest(ids=[id_of("h"), id_of("b")])
+        found, (told,) = await asyncio.gather(caller.ask(request, GetAccountsResponse), caller.say("transfer t"))
+        assert told.startswith("POSTED")
+        assert [one.HasField("state") for one in found.accounts] == [True, False]
+
+    lived(TWO, "post a stays 1 id=t\ngrow 0", live)
+
+
+def test_settings_and_the_cluster_are_told_though_all_groups_are_slow() -> None:
+    async def live(caller: Caller) -> None:
+        assert (await caller.ask(ReadSettingsRequest(), ReadSettingsResponse)).settings
+        assert len((await caller.ask(DescribeClusterRequest(), DescribeClusterResponse)).groups) == 2
+
+    lived(Layout(2), "slow 0 by=1.4\nslow 1 by=1.4", live)
+
+
+def test_a_stale_list_does_not_wait_for_a_coordinator_that_is_away() -> None:
+    async def live(caller: Caller) -> None:
+        request = ListTransfersRequest(account=id_of("a"), consistency=Consistency(stale=Consistency.Stale()))
+        began_s = caller.cluster.loop.time()
+        assert names_in(await caller.ask(request, ListTransfersResponse)) == ["t"]
+        assert caller.cluster.loop.time() - began_s < CALL_S / 2, "in virtual time"
+
+    lived(TWO, "post a b 5 id=t\nlist a\naway 1", live)
+
+
+def test_balances_that_are_not_of_one_moment_do_not_pass_for_that() -> None:
+    async def live(caller: Caller) -> list[bool]:
+        caller.cluster.be_late(1, CALL_S * 0.6)
+        told = await caller.ask(GetAccountsRequest(ids=[id_of("a"), id_of("b")]), GetAccountsResponse)
+        return [one.HasField("state") for one in told.accounts]
+
+    assert lived(TWO, "", live) == [True, False]
+
+
+def test_a_bucket_has_not_available_what_its_holds_gave_back_twice() -> None:
+    async def live(caller: Caller) -> list[int]:
+        call, moving = caller.cluster.wire.call, list[asyncio.Task[list[str]]]()
+
+        async def behind_a_move(sender: str, address: str, method: str, *rest: Any) -> bytes:
+            if MOMENT_KEY in dict(rest[-1]):
+                moving[:] = moving or [asyncio.create_task(caller.say("post poor a 900 id=out"))]
+                await asyncio.shield(moving[0])
+            return await call(sender, address, method, *rest)
+
+        caller.cluster.wire.call = behind_a_move  # type: ignore[assignment]
+        told = await caller.ask(GetAccountsRequest(ids=[id_of("poor")], with_buckets=True), GetAccountsResponse)
+        return [signed(one.balances.available) for one in told.accounts[0].buckets]
+
+    beginning = "account poor limit=debits\nsplit poor\npost b poor 1000 id=in\nreserve poor b 70 id=r"
+    assert lived(TWO, f"{beginning}\nrelease poor b id=back of=r", live) == [0, 1000]
+
+
+@pytest.mark.parametrize("read", ["balance", "statement", "list"])
+def test_what_several_groups_tell_of_the_past_stays_so_though_a_clock_is_behind(read: str) -> None:
+    async def live(caller: Caller) -> None:
+        async def told() -> object:
+            if read == "balance":
+                at = GetBalanceAtRequest(account=id_of("h"), time=past_ns)
+                return (await caller.ask(at, GetBalanceAtResponse, ROUTER)).balance
+            if read == "statement":
+                lines = ListEntriesRequest(account=id_of("h"), to_time=past_ns)
+                return list((await caller.ask(lines, ListEntriesResponse, ROUTER)).entries)
+            found = ListTransfersRequest(account=id_of("h"), to_time=past_ns)
+            return names_in(await caller.ask(found, ListTransfersResponse, ROUTER))
+
+        caller.cluster.nodes[1].skew_s = -0.2
+        await asyncio.sleep(0.3)
+        past_ns = caller.cluster.now_ns() - 1
+        before = await told()
+        await caller.say("post b h 5 id=t")
+        assert await told() == before
+
+    lived(TWO, "split h", live)
+
+
+@pytest.mark.long
+def test_a_statement_that_waited_has_nothing_behind_the_time_that_was_asked_for() -> None:
+    async def live(caller: Caller) -> None:
+        one = caller.cluster
+        one.nodes[1].crash()
+        paying = asyncio.create_task(caller.say("post a b 5 id=t"))
+        await asyncio.sleep(0.1)
+        request = ListEntriesRequest(account=id_of("a"), to_time=one.now_ns() + 11 * 10**9)
+        asked = asyncio.create_task(one.call("ListEntries", request, ListEntriesResponse, 3 * CALL_S))
+        await asyncio.sleep(12)
+        await paying
+        await caller.say("post a h 7 id=late")
+        await one.nodes[1].start()
+        assert not (await asked).entries
+
+    lived(TWO, "", live)
+
+
+def test_a_history_has_no_event_that_its_transfer_knows_nothing_of(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def live(caller: Caller) -> list[str]:
+        caller.interrupt(monkeypatch, Statements, "read_views", "commit a h 5 id=paid of=t")
+        return await caller.say("history t")
+
+    assert lived(TWO, "reserve a h 5 id=t", live) == ["POSTED, moved 5, open; t 5"]
+
+
+def test_a_history_does_not_call_expired_what_a_silent_group_may_still_hold() -> None:
+    async def live(caller: Caller) -> str:
+        caller.cluster.nodes[0].crash()
+        await asyncio.sleep(1.5)
+        told = await caller.ask(GetTransferHistoryRequest(id=id_of("t")), GetTransferHistoryResponse)
+        return caller._stored(told.transfer)
+
+    assert lived(TWO, "reserve a b 5 id=t timeout=1", live) == "POSTED, moved 5, open"
+
+
+def test_one_groups_day_is_the_same_at_a_router_that_has_not_heard_of_the_group_that_came_out_of_it() -> None:
+    async def live(caller: Caller) -> None:
+        request = ReportDayRequest(date=DATE, groups=[0])
+        (before,) = (await caller.ask(request, ReportDayResponse)).groups
+        await caller.say("grow 0")
+        (behind,) = (await caller.ask(request, ReportDayResponse)).groups
+        assert behind.lines == before.lines
+
+    lived(ALONE, "post stays h 5 id=t\nclose 1", live)
+
+
+def test_sums_that_are_begun_anew_have_what_was_paid_since_others_were() -> None:
+    request = SumEntriesRequest(date=DATE, first_date="2023-11-13", ledger=1, code=code_of("h"), page_size=1)
+    request.weights[:], request.paid_by = (1, 1), id_of("stays")
+
+    async def live(caller: Caller) -> int:
+        assert (await caller.ask(request, SumEntriesResponse)).next_page_token
+        await caller.say("post stays h 3 id=paid day=-1 flags=LATE")
+        return int.from_bytes((await caller.ask(request, SumEntriesResponse)).accounts[40:], "little")
+
+    assert lived(Layout(1), "post a h 5 id=t\npost a b 6 id=u\nclose 1", live) == 3

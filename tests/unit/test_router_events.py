@@ -26,7 +26,7 @@ from tests.running_node import cluster as one_group
 from tests.running_node import running_node
 from tests.simulation.groups.virtual_time import virtual_time
 from tests.simulation.groups.wire import failed
-from tests.simulation.virtual_loop import VirtualLoop
+from tests.simulation.virtual_loop import VirtualLoop, virtually
 
 WAIT_S_MAX = 20.0
 
@@ -135,6 +135,25 @@ def test_a_slow_group_is_followed_by_whoever_waits(late_s: float) -> None:
     with closing(VirtualLoop()) as loop, virtual_time(loop), pytest.raises(EOFError) as first:
         loop.run_until_complete(Following(directory, LimitsConfig()).tell(SubscribeRequest(), context))
     assert first.value.args == (place,)
+
+
+def test_events_that_take_long_come_though_a_replica_says_at_once_where_they_begin() -> None:
+    def stream(*_: object) -> SimpleNamespace:
+        told = (SubscribeResponse(next=[GroupPosition(position=7)], packed=b"e" * bool(at)) for at in range(99))
+
+        async def read() -> bytes:
+            answer = next(told)
+            return await asyncio.sleep(3.5 if answer.packed else 0.0, answer.SerializeToString())
+
+        return SimpleNamespace(read=read, cancel=lambda: None)
+
+    async def follow() -> list[bytes]:
+        client: Any = SimpleNamespace(group=0, leader="a", addresses=("a",), behind=str, stream=stream)
+        client.describe = lambda *_: asyncio.sleep(0)
+        source = _Source(client, SubscribeRequest(), ())
+        return [SubscribeResponse.FromString(await source.next()).packed for _ in range(5)]
+
+    assert virtually(follow()) == [b"", b"", b"e", b"e", b"e"]
 
 
 async def test_who_does_not_wait_for_ever_is_told_that_nobody_answers(tmp_path: Path) -> None:

@@ -2,23 +2,27 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import grpc
 import pytest
 
+from cli.nodes import Nodes
 from engine.core.outcomes import Outcome
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
 from postingengine.v1 import admin_service_pb2 as messages
-from postingengine.v1.day_report_pb2 import GroupDay, ReportDayRequest, ReportDayResponse
+from postingengine.v1.day_report_pb2 import DayLine, GroupDay, ReportDayRequest, ReportDayResponse
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Uint128
 from router.ask_groups import Caller
-from router.replicas import Replicas
+from router.replicas import Placed, Replicas
+from router.settings import LoggedSettings
 from router.survey import Survey
+from tests.equality.cluster import Layout, config_of
 from tests.simulation.virtual_loop import virtually
 
 T = TypeVar("T")
@@ -65,6 +69,7 @@ class Group:
             "ListOpen": lambda _: messages.ListOpenResponse(chains=self.chains).SerializeToString(),
             "GetTransfers": self._transfers,
             "SumEntries": lambda _: SumEntriesResponse().SerializeToString(),
+            "CloseDay": lambda _: b"",
         }
 
     def _transfers(self, request: bytes) -> bytes:
@@ -115,6 +120,31 @@ def test_a_group_that_is_led_may_take_its_time() -> None:
     assert not answer.unreachable
 
 
+class SlowLeader(Group):
+    """Its leader is slow to describe itself, too; the others are quick."""
+
+    async def describe(self, address: str, timeout_s: float) -> messages.DescribeClusterResponse:
+        if address == self.addresses[0]:
+            if timeout_s < 1.4:
+                return await Group(self.group, "-").describe(address, timeout_s)
+            await asyncio.sleep(1.4)
+        return await super().describe(address, timeout_s)
+
+
+def test_a_slow_leader_is_not_taken_for_none_because_its_followers_are_quick() -> None:
+    told, _ = surveyed(lambda survey, caller: survey.report_day(ReportDayRequest(), caller), SlowLeader(0, "lff", 6.0))
+    assert len(told.groups) == 1
+
+
+def test_a_change_is_left_to_a_slow_group_where_no_other_one_is_quicker() -> None:
+    async def ask(survey: Survey, caller: Caller) -> messages.CloseDayResponse:
+        config: Any = SimpleNamespace(groups=())
+        settings = LoggedSettings(survey, config, lambda: Placed(1, frozenset({0})))
+        return await settings.ask_any("CloseDay", messages.CloseDayResponse, messages.CloseDayRequest(), caller)
+
+    assert surveyed(ask, SlowLeader(0, "l", 1.4))[0] == messages.CloseDayResponse()
+
+
 def test_a_leader_that_is_too_slow_is_told_of_before_the_caller_gives_up() -> None:
     answer, took_s = surveyed(audit(), Group(0), Group(1, "lff", answer_s=99.0))
     assert [one.group for one in answer.unreachable] == [1]
@@ -134,6 +164,23 @@ def test_a_day_is_missing_for_the_silent_group_not_for_the_one_that_waits_for_it
 
     assert "group 2 does not answer" in surveyed(ask, Waits(0), Group(1), Group(2, "-"))[0]
     assert surveyed(ask, Waits(0), Group(1))[0] == "group 2 has not said how it ended"
+
+
+def test_without_a_router_too_a_day_has_its_lines_where_they_were_before_a_group_came(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    class WithLine(Group):
+        async def call(self, *_: object) -> bytes:
+            day = GroupDay(group=self.group, lines=[DayLine(ledger=1, debits=Uint128(low=5))])
+            return ReportDayResponse(groups=[day]).SerializeToString()
+
+        async def close(self) -> None:
+            """Nothing is open."""
+
+    monkeypatch.setattr(Nodes, "_client_of", lambda _, section: WithLine(section.group))
+    with Nodes(config_of(Layout(1, grows=(0,))), DEADLINE_S) as nodes:
+        told = nodes.ask("ReportDay", ReportDayRequest())
+    assert [[line.debits.low for line in day.lines] for day in told.groups] == [[10], []]
 
 
 def test_a_silent_group_is_not_said_to_have_a_leader_however_short_the_time() -> None:
