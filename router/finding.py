@@ -185,7 +185,8 @@ class Finding:
             found[at] = next((one for one in (answer.stored, *answer.duplicates) if body_of(one) == own), listed)
             if not took_effect(found[at].outcome):
                 found[at].timestamp = listed.timestamp
-            elif word_of(listed).is_refusal:
+            is_anothers = found[at] is listed and answer.HasField("stored")  # a conflict stores nothing
+            if word_of(listed).is_refusal and (is_anothers or took_effect(found[at].outcome)):
                 again.add(at)
         silent = {found[at].coordinator for at in elsewhere if not found[at].outcome}
         silent -= {point.group for point in told.read_at}

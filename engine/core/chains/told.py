@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from engine.core.chains.states import State
-from engine.core.outcomes import Outcome, took_effect
+from engine.core.outcomes import Outcome, is_conflict, took_effect
 
 UNDECIDED: Final = frozenset({Outcome.UNSPECIFIED, Outcome.SECURED})
 
@@ -89,7 +89,8 @@ def told(words: Sequence[Word], silent: Collection[int] = ()) -> Told:
     return Told(best, ending, holder, tuple(others), min(needed.intersection(silent), default=None))
 
 
-def _order(word: Word) -> tuple[bool, bool, bool, bool, int, int]:
-    """Order words, the best first: what took effect, what is final, a leg's own reason."""
-    vague = word.outcome == Outcome.CHAIN_FAILED
+def _order(word: Word) -> tuple[bool, bool, bool, int, int, int]:
+    """Order words, the best first: what took effect, what is final, a leg's own reason; last what came too late for
+    its id."""
+    vague = 2 if is_conflict(word.outcome) else word.outcome == Outcome.CHAIN_FAILED
     return not word.is_posted, not word.is_final, word.outcome in UNDECIDED, vague, word.timestamp, word.group
