@@ -1,4 +1,4 @@
-"""A log record: what Raft replicates, one batch with its header. Format version 4 (docs/internals.md has all formats).
+"""A log record: what Raft replicates, one batch with its header. Format version 5 (docs/internals.md has all formats).
 
 Layout, little-endian::
 
@@ -29,6 +29,8 @@ The version also says by which rules the record is judged, on whatever engine an
    of holds (`engine.core.kernel.securing`).
 4. As 3, of just those records in which a command names limits over time: earlier engines stop at them, and would
    otherwise let pass what others refuse (`engine.core.allowances`).
+5. Of just those records in which a RESERVE is *measured*: it secures the amount beside it, also on the credit side of a
+   transfer that balances that side (`engine.core.chains.step_record`).
 """
 
 import struct
@@ -42,11 +44,12 @@ from engine.core.records import RECORD_BYTES, Words, as_words
 
 FORMAT_VERSION: Final = 3
 WITH_LIMITS: Final = 4
-READS: Final = range(1, WITH_LIMITS + 1)
-"""Versions that this engine reads."""
 RULES_2: Final = 2
 RULES_3: Final = 3
+RULES_5: Final = 5
 """The versions from which on records are judged by other rules: see above."""
+READS: Final = range(1, RULES_5 + 1)
+"""Versions that this engine reads."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")
 """checksum (xxh3-64 of all that follows it), format version, kind, rows, leader's timestamp ns, callers, names bytes,

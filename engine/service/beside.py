@@ -23,13 +23,14 @@ _UNNAMED: Final = "the accounts are there, but perhaps not their names; ask agai
 
 def require_upgraded(replica: Replica) -> None:
     """Raise `CallFailed` while a replica of the group would stop at a new name, or at limits over time."""
-    if earlier := _earlier(replica):
+    if earlier := earlier_replicas(replica):
         whose = f"replica {earlier[0]} of group {replica.place.group}"
         message = f"{whose} is of a release without names and limits: finish `posting-engine upgrade`, and ask again"
         raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
 
 
-def _earlier(replica: Replica) -> list[str]:
+def earlier_replicas(replica: Replica) -> list[str]:
+    """Return those of the group that run an earlier release."""
     return [one.replica for one in replica.log.status().peers if one.is_earlier]
 
 
@@ -43,7 +44,7 @@ async def note_created(
         for one, result in zip(accounts, results, strict=True)
         if (one.name or one.kept_by) and result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED
     ]
-    if values and not _earlier(replica):
+    if values and not earlier_replicas(replica):
         await _log(replica, values, identity, deadline_s)
 
 

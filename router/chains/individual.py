@@ -24,14 +24,16 @@ from engine.core.chains.plan import (
     lay_out_refused,
     original_in,
 )
-from engine.core.chains.states import REFUSALS, ChainState, Order, State, Step
-from engine.core.chains.step_answers import ON_RECORD, OTHER_CHAIN, SHORT, answered_state
+from engine.core.chains.states import JUDGED, REFUSALS, ChainState, Order, State, Step
+from engine.core.chains.step_answers import ON_RECORD, OTHER_CHAIN, SHORT, answered_state, asked_amount
 from engine.core.chains.step_record import steps_of, time_carried
 from engine.core.outcomes import Outcome
 from engine.core.records import RECORD_BYTES, Kind
+from engine.core.split.buckets import anchor_of
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, fate_unknown, invalid
 from engine.rpc.steps import ANY_PLACEMENT, SentAs
 from router.chains.sending import Sender, stuck
+from router.split.map import SplitMap
 
 SenderOf = Callable[[int], Sender]
 """Returns the sender to a group; raises `CallFailed` for one that this router does not know."""
@@ -81,6 +83,8 @@ class IndividualChain:
         self.on_logged: Callable[[int], None] = _nobody
         """Told each group that has it on record."""
         self.log_indexes: dict[int, int] = {}
+        self.measured = dict[int, tuple[int, int]]()
+        """By group, of a balancing transfer: what its bucket may be short of, and how much the account has for it."""
         self._chains = {own.digest: own}
         self._lane_of, self._sent_as, self._deadline_ns = sender_of, sent_as, deadline_ns
 
@@ -100,6 +104,15 @@ class IndividualChain:
                 words = f"group {groups} gave this chain no outcome within the deadline; ask again with its ids"
                 raise CallFailed(fate_unknown(words))
         return decided
+
+    def on_its_way(self) -> Chain:
+        """Return the plan that is driven: that of an earlier attempt, if a group has one on record."""
+        known = (logged.chain for _, logged in sorted(self.states.items()))
+        return next((chain for chain in known if chain.rows == self.own.rows), self.own)
+
+    def measure(self, group: int, reason: int, amount: int | None) -> None:
+        """Let a group judge a balancing transfer for no more than this; None: for all that it asks for."""
+        self.measured[group] = reason, asked_amount(self.own, 0) if amount is None else amount
 
     async def refuse(self, reason: Outcome, leg: int, deadline_s: float) -> None:
         """Let the coordinator refuse it unjudged, unless it has a state already; raises `CallFailed`."""
@@ -193,6 +206,11 @@ class IndividualChain:
     async def _ask(self, order: Order, deadline_s: float) -> Reply:
         """Send one order. What no group has on record, as it was in doubt or short so far, goes by the placement that
         it was laid out by."""
+        if order.group in self.measured and order.step in JUDGED and order.chain.digest == self.own.digest:
+            reason, amount = self.measured[order.group]
+            order = order._replace(
+                amounts=(min((amount, *order.amounts)),), reason=reason * (order.step is Step.RESERVE)
+            )
         sender, record = (
             self._lane_of(order.group),
             steps_of([order], [time_carried(order, self.states, self._deadline_ns)]),
@@ -260,6 +278,8 @@ class Layout:
         self._inner = inner = inner_originals(rows)
         self.followed: Mapping[int, bytes] = {leg: one for leg, one in followed_by(rows).items() if leg not in inner}
         self._follow_inner(self._sides)
+        self.joined = dict[int, Side]()
+        """Legs that run elsewhere than at their accounts' homes, though they follow nothing: see `beside_followers`."""
         self._originals: dict[int, Original] = {}
         self._accounts = {leg: _accounts(rows, original) for leg, original in inner.items()}
         """Of what each leg follows."""
@@ -279,12 +299,41 @@ class Layout:
 
     def own(self) -> Chain | ChainFault:
         """Lay it out. What follows something of which nothing is known goes as if its original had no other leg."""
-        sides = [self._originals[leg].side if leg in self._originals else side for leg, side in enumerate(self._sides)]
+        placed = self.joined | {leg: original.side for leg, original in self._originals.items()}
+        sides = [placed.get(leg, side) for leg, side in enumerate(self._sides)]
         self._follow_inner(sides)
         own = lay_out(self.rows, sides, self._originals or NO_ORIGINALS)
         if self.missing_leg is None or not isinstance(own, ChainFault):
             return own
         return lay_out_refused(self.rows, self._sides)
+
+    def away(self) -> list[bytes]:
+        """Return the accounts of which it follows something elsewhere than at home, if it has other legs, too."""
+        if len(self._originals) + len(self._inner) == self.legs or (self.missing_leg, self.astray_leg) != (None, None):
+            return []
+        places = (
+            zip(_pair(self.rows, leg), one.side, self._sides[leg], strict=True) for leg, one in self._originals.items()
+        )
+        return sorted({account for both in places for account, group, home in both if group != home})
+
+    def beside_followers(self, splits: SplitMap) -> dict[int, Side]:
+        """Return the legs to run on other buckets than those at home: on a split account with a limit, where the last
+        follower before them does, or else the first. So one book has what the chain frees, pays in and spends.
+
+        The coordinator is that of what it follows, by any plan: its log has the one outcome. And a leg stays in the
+        group where a single transfer of its accounts runs, as what follows it looks there.
+        """
+        buckets, joined = dict[bytes, int](), dict[int, Side]()
+        for leg in (*sorted(self._originals, reverse=True), *range(self.legs)):
+            accounts, homes = _pair(self.rows, leg), self._sides[leg]
+            if leg in self._originals:
+                buckets.update(zip(accounts, self._originals[leg].side, strict=True))
+            elif leg not in self._inner:
+                moves = 1 - anchor_of(*map(splits.placed, accounts, homes))
+                group = buckets.get(accounts[moves], homes[moves])
+                if group != homes[moves] and splits.limited(accounts[moves]):
+                    joined[leg] = homes._replace(credit=group) if moves else homes._replace(debit=group)
+        return joined
 
     def _follow_inner(self, sides: list[Side]) -> None:
         """Let legs that follow earlier ones of this chain run where those do."""
@@ -332,6 +381,11 @@ class Layout:
 
 def _accounts(rows: bytes, leg: int) -> bytes:
     return rows[leg * RECORD_BYTES + 16 : leg * RECORD_BYTES + 48]
+
+
+def _pair(rows: bytes, leg: int) -> tuple[bytes, bytes]:
+    both = _accounts(rows, leg)
+    return both[:16], both[16:]
 
 
 def chain_fault(fault: ChainFault) -> Fault:

@@ -27,14 +27,19 @@ Redirect = Callable[[Sequence[Rows]], Awaitable[None]]
 """Drives chains, each by its rows, that a group said another one decides."""
 Relieve = Callable[[int, list[Unit]], Awaitable[None]]
 """Gives units an outcome, or a fault, that a group's buckets were short for."""
+AtHomes = Callable[[int, Rows], Awaitable[None]]
+"""Posts a balancing transfer of a group at its accounts' homes; raises `CallFailed`."""
 
 
 class LocalPosts:
     """Posts rows of one batch that lie in one group whole."""
 
-    def __init__(self, errand: Errand, answers: BatchAnswers, redirect: Redirect, relieve: Relieve) -> None:
+    def __init__(
+        self, errand: Errand, answers: BatchAnswers, redirect: Redirect, relieve: Relieve, at_homes: AtHomes
+    ) -> None:
         """One per batch."""
         self._errand, self._answers, self._redirect, self._relieve = errand, answers, redirect, relieve
+        self._at_homes = at_homes
 
     async def post(self, group: int, rows: Rows) -> None:
         """Post rows until each has its answer."""
@@ -150,6 +155,9 @@ class LocalPosts:
         rows, errand = unit.rows, self._errand
         own = lay_out_alone(errand.words[rows].tobytes(), [Side(group, group)] * len(rows))
         try:
+            if ruling.verdict is Verdict.OUT_OF_REACH:
+                await self._at_homes(group, rows)
+                return None
             if isinstance(own, ChainFault):
                 raise CallFailed(chain_fault(own))
             driven = IndividualChain(own, errand.network.sender_of, errand.sent_as, errand.deadline_ns)

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -37,7 +37,7 @@ from router.chains.network import SOON_S, TOGETHER_S, Network, errand
 from router.chains.unfinished import GOES_ON_S, ROWS_MAX, Left, Part, Unfinished, Work, begin, outlasting
 from router.split.funds import Verdict, contended
 from router.split.map import SplitMap
-from router.split.short import PULLS_MAX, ChainRelief, Unit, owing_units
+from router.split.short import IN_ANOTHER_BUCKET, OUT_OF_REACH, PULLS_MAX, ChainRelief, Unit, owing_units
 
 BATCHED_RUN_ROWS_MAX: Final = 5000
 """A larger part is cut into equal ones, so that its first rows are decided while the last ones are being reserved. What
@@ -88,7 +88,7 @@ class BatchRun:
         self._errand = posted = errand(words, network, sent_as, deadline_s, self._deadline_ns)
         self._sides, self._answers = posted.sides, BatchAnswers(len(words))
         self._balancing = balancing(words)
-        self._local = LocalPosts(posted, self._answers, self._redirect, self._relieve_local)
+        self._local = LocalPosts(posted, self._answers, self._redirect, self._relieve_local, self._balance_at_homes)
 
     async def run(self) -> BatchAnswers:
         """Give every row an outcome, or a fault, or call it stale."""
@@ -272,6 +272,25 @@ class BatchRun:
         if units:
             await self._relieve_local(group, units)
 
+    async def _balance_at_homes(self, group: int, rows: Rows) -> None:
+        """Post a transfer that balances an overdraft, which only its account's home has. That group secures it, so that
+        no two take the same; the transfer's own group decides, as of any other attempt. Raises `CallFailed`."""
+        homes = Side(*self._network.homes_of(self._words[rows])[0].tolist())
+        own = chain_of(self._words[rows].tobytes(), Plan((homes,), group))
+        driven = IndividualChain(own, self._network.sender_of, self._sent_as, self._deadline_ns)
+        try:
+            if not own.crosses:
+                raise CallFailed(OUT_OF_REACH)
+            decided = await self._paid(rows, driven, measures=True)
+        except CallFailed as failed:
+            if failed.fault.reason == Reason.STEPS_UNREADABLE:  # a replica is of an earlier release
+                raise CallFailed(OUT_OF_REACH) from failed
+            raise
+        finally:
+            self._answers.recorded.update(rows.tolist() if driven.may_be_on_record else ())
+        self._network.background.send(len(rows), driven.to_the_end)
+        self._answers.take_individual(rows, driven, decided, replayed=False)
+
     async def _not_split_since(self, rows: Rows) -> Rows:
         """Return rows but for those that balance, and have an account that was split since the map was read, or of
         which that cannot be told: by this map they would move what one bucket has. Those are stale, or have a fault."""
@@ -338,13 +357,18 @@ class BatchRun:
 
     # ---- all others ----
 
-    async def _paid(self, driven: IndividualChain) -> ChainState:
+    async def _paid(self, rows: Rows, driven: IndividualChain, *, measures: bool = False) -> ChainState:
         """Drive a chain whose steps may meet buckets that are short; raises `CallFailed`, `OriginalElsewhere`, and, but
         for a run apart, `ShortAt`."""
         relief = ChainRelief(driven, self._network.splits.funds, self._network.splits.read_rests)
+        is_known = partial(self._is_known, rows, driven.own.groups)
         try:
             if not self._is_apart and relief.brings(self._network.splits.map):
                 raise ShortAt(driven.own.decider, 0, 0)
+            if measures:
+                await relief.measure(self._network.splits.map, self._deadline_s)
+            elif await relief.is_out_of_reach(self._network.splits, is_known, self._deadline_s):
+                raise CallFailed(IN_ANOTHER_BUCKET)
             await relief.bring(self._network.splits.map, self._deadline_s)
             return await self._relieved(driven, relief)
         except CallFailed as failed:
@@ -363,19 +387,23 @@ class BatchRun:
             ruling = await relief.relieve(short, self._deadline_s)
             if ruling.verdict is Verdict.REFUSE:
                 await driven.refuse(Outcome(short.reason), short.leg, self._deadline_s)
+            elif driven.measured and ruling.verdict is not Verdict.OUT_OF_REACH:
+                driven.measure(short.group, short.reason, ruling.moves)
             elif ruling.verdict is not Verdict.ASK_AGAIN:
-                await self._lay_out_again(driven)
+                await self._give_up(driven)
         raise CallFailed(contended())
 
-    async def _lay_out_again(self, driven: IndividualChain) -> None:
-        """Have a balancing transfer laid out by the newest map, by which it runs in one group that can be told the
-        amount. Its account was split while it was on its way: if another group has reserved it, it has to be refused.
+    async def _give_up(self, driven: IndividualChain) -> None:
+        """End what cannot be paid as it is laid out: with a fault, unless another group has reserved it. A balancing
+        transfer whose account was split while it was on its way is laid out again, by the newest map.
 
         Raises `CallFailed`.
         """
         if driven.states:
             await driven.refuse(Outcome.CHAIN_ABORTED, 0, self._deadline_s)
             return
+        if driven.measured or driven.own.legs > 1:
+            raise CallFailed(OUT_OF_REACH if driven.measured else IN_ANOTHER_BUCKET)
         await self._network.splits.find([driven.own.rows[at : at + 16] for at in (16, 32)], self._deadline_s)
         raise CallFailed(stale_placement("a balancing transfer was laid out before its account was split"))
 
@@ -400,6 +428,7 @@ class BatchRun:
         if layout.followed and (redirected or layout.legs > 1):
             await ask_originals(layout, self._network.sender_of, self._sent_as, self._deadline_s)
         for _ in range(LAYOUTS_MAX):
+            await self._join_followers(rows, layout)
             driven = await self._laid_out(layout, redirected)
             driven.is_begun, driven.replayed = begun, False if begun and driven.replayed is None else driven.replayed
             if not driven.states and not driven.own.crosses and not redirected:
@@ -411,7 +440,7 @@ class BatchRun:
             try:
                 if layout.followed and driven.own.crosses:
                     await self._tell_of_buckets(rows, driven.own)
-                decided = await self._paid(driven)
+                decided = await self._paid(rows, driven)
             except OriginalElsewhere as elsewhere:
                 layout.learn(elsewhere.chain)
                 continue
@@ -425,6 +454,22 @@ class BatchRun:
             await self._burn_rest(rows, driven, decided)
             return
         raise CallFailed(CHANGING)
+
+    async def _join_followers(self, rows: Rows, layout: Layout) -> None:
+        """Let a chain run on the buckets where what it follows did, unless a home that it would leave out has one of
+        its ids: of another transfer, or of an attempt that knew less. Raises `CallFailed`."""
+        away = layout.away()
+        layout.joined = layout.beside_followers(await self._network.splits.find(away, self._deadline_s)) if away else {}
+        if not layout.joined or isinstance(own := layout.own(), ChainFault):
+            return
+        if await self._is_known(rows, set(self._sides[rows].reshape(-1).tolist()).difference(own.groups)):
+            layout.joined = {}
+        elif self._recent:
+            self._recent.move(self._words[rows], np.array(own.plan.sides, np.uint16))
+
+    async def _is_known(self, rows: Rows, groups: Collection[int]) -> bool:
+        """Whether any of these groups has any of these ids on record; raises `CallFailed`."""
+        return bool((await find_taken(self._errand, dict.fromkeys(rows.tolist(), groups))).known)
 
     async def _tell_of_buckets(self, rows: Rows, own: Chain) -> None:
         """Let all groups of a chain have their buckets of accounts of which it runs on one that is not at home, as what

@@ -152,7 +152,7 @@ class Verdict(Enum):
     ASK_AGAIN = "the bucket should have it now"
     REFUSE = "the account could not pay it at one moment since it was asked for"
     MOVE = "a balancing transfer moves what there is"
-    OUT_OF_REACH = "what there is to balance cannot be brought to that bucket"
+    OUT_OF_REACH = "the account has it, but it cannot be brought to that bucket"
     LATER = "other transfers were served first: ask again"
 
 
@@ -163,6 +163,11 @@ class Ruling(NamedTuple):
     amount: int = 0
     """MOVE: how much, minor units."""
 
+    @property
+    def moves(self) -> int | None:
+        """How much; None: what is asked for."""
+        return self.amount if self.verdict is Verdict.MOVE else None
+
 
 LATER: Final = Ruling(Verdict.LATER)
 
@@ -171,7 +176,7 @@ class Want(NamedTuple):
     """What one unit, a transfer or a chain, lacked."""
 
     amount: int
-    """What it needs in its bucket at once, minor units."""
+    """What it needs in its bucket at once, minor units; below 0 where it frees more than it spends."""
     is_exact: bool = True
     """Nothing less could be enough: only then it can be refused. False for what takes what there is, too."""
     is_balancing: bool = False
@@ -480,8 +485,8 @@ class _Plan:
 
     def _grant(self, group: int, want: Want) -> Ruling | None:
         if want.amount <= self._free:
-            self._free -= want.amount
-            self._wanted[group] = self._wanted.get(group, 0) + want.amount
+            self._free -= max(0, want.amount)
+            self._wanted[group] = self._wanted.get(group, 0) + max(0, want.amount)
             return _ASK_AGAIN
         if want.is_exact and want.amount > self._sum:
             return None

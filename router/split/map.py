@@ -68,6 +68,10 @@ class SplitMap:
         """Whether an account was split, and no limit keeps its buckets from falling below zero on that side."""
         return self._limited.get(account, side) is not side
 
+    def limited(self, account: bytes) -> Side | None:
+        """Return the side with a limit of an account that was split; None of all others."""
+        return self._limited.get(account)
+
     def placed(self, account: bytes, home: int) -> Placed:
         """Return what `engine.core.split.buckets.side_of` asks of an account."""
         return Placed(home, self._epoch_of.get(account))

@@ -27,6 +27,7 @@ from router.chains.network import ReadRests, Splits
 from router.chains.sending import Sender
 from router.chains.unfinished import GOES_ON_S, outlasting
 from router.split.funds import LATER, Funds, Need, Ruling, Verdict, Want, contended
+from router.split.map import SplitMap
 from router.split.short_units import (
     NO_RESTS,
     Draw,
@@ -37,8 +38,10 @@ from router.split.short_units import (
     balanced,
     draw_of,
     legs_of,
+    secured_beside,
     single_wants,
     sources_for,
+    spread,
     want_of,
 )
 
@@ -47,10 +50,15 @@ PULLS_MAX: Final = 16
 LATER_PAUSE_S: Final = 0.002
 """Before a unit that waits for others joins the next round."""
 _REASONS: Final = {Side.DEBIT: Outcome.INSUFFICIENT_FUNDS, Side.CREDIT: Outcome.CREDIT_LIMIT_EXCEEDED}
-_OUT_OF_REACH: Final = refused(
+OUT_OF_REACH: Final = refused(
     Reason.BALANCING_OUT_OF_REACH,
-    "what this split account has overdrawn cannot be brought to the group of the other account, so nothing was "
-    "posted: read its balance, and post that amount without the flag",
+    "the overdraft of this split account cannot be balanced while reservations are open in its other buckets, or "
+    "during an upgrade, so nothing was posted: read its balance, and post that amount without the flag",
+)
+IN_ANOTHER_BUCKET: Final = refused(
+    Reason.FUNDS_IN_ANOTHER_BUCKET,
+    "this chain needs in one bucket of a split account what it frees or pays in at another, so nothing was posted: "
+    "post the transfers that bring the money first, and then those that spend it",
 )
 
 
@@ -140,7 +148,7 @@ async def _ruling(funds: Funds, need: Need, deadline_s: float) -> Ruling:
 PostAgain = Callable[[int, Sequence[Unit], float], Awaitable[list[Unit]]]
 """Asks a group for units again; returns those that are short still. Raises nothing."""
 End = Callable[[Sequence[Unit], Sequence[Ruling]], Awaitable[list[Unit]]]
-"""Has units refused, or balancing ones moved, with a proof; returns those that are short still. Raises nothing."""
+"""Has units refused, or balancing ones moved, here or at home; returns those that are short still. Raises nothing."""
 Fail = Callable[[Rows, CallFailed], None]
 
 
@@ -207,9 +215,7 @@ class ShortUnits:
         paired = list(zip(units, verdicts, strict=True))
         again = [unit for unit, ruling in paired if ruling.verdict is Verdict.ASK_AGAIN]
         later = [unit for unit, ruling in paired if ruling.verdict is Verdict.LATER]
-        ends = [(unit, ruling) for unit, ruling in paired if ruling.verdict in (Verdict.REFUSE, Verdict.MOVE)]
-        for unit in (unit for unit, ruling in paired if ruling.verdict is Verdict.OUT_OF_REACH):
-            self._fail(unit.rows, CallFailed(_OUT_OF_REACH))
+        ends = [(unit, ruling) for unit, ruling in paired if ruling.verdict not in (Verdict.ASK_AGAIN, Verdict.LATER)]
         asked, ended = await asyncio.gather(self._asked_again(again, deadline_s), self._ended(ends))
         if not again and not ends:
             await asyncio.sleep(LATER_PAUSE_S)
@@ -236,21 +242,65 @@ class ChainRelief:
 
     async def relieve(self, short: ShortAt, deadline_s: float) -> Ruling:
         """Return what becomes of it, never LATER; raises `CallFailed`."""
-        legs: Sequence[Leg] = legs_of(self._driven.own.rows, self._driven.own.plan.sides, short.group)
+        chain = self._driven.on_its_way()
+        whole, legs = legs_of(chain.rows), legs_of(chain.rows, chain.plan.sides, short.group)
         draw = draw_of(legs[short.leg], short.reason)
-        self._pulled_to[draw.account] = short.group
         secured = [logged.amounts[0] for logged in self._driven.states.values() if logged.amounts]
-        legs = as_secured(legs, draw, min(secured, default=legs[0].amount))
-        sources = sources_for(legs, draw)
+        here = as_secured(legs, draw, min(secured, default=legs[0].amount))
+        is_spread = draw.account in spread(chain)
+        sources = sources_for(whole if is_spread else here, draw)
         while True:
             rests = await self._rests.read(sources, deadline_s)
-            wants = (want_of(legs, short.leg, draw, rests),)
-            need = Need(draw.account, draw.side, short.group, wants, self._ticket, self._driven.own.chain_id)
-            (ruling,) = await self._funds.relieve(need, deadline_s)
+            want = want_of(here, short.leg, draw, rests)
+            ruling = await self._ruling(draw, short.group, want, deadline_s)
+            if ruling.verdict is Verdict.REFUSE and is_spread:  # one bucket's legs prove nothing of the chain
+                needed = want_of(whole, chain.legs - 1, draw, rests)
+                needed = needed._replace(amount=needed.amount - secured_beside(chain, short.group, draw, rests))
+                if not needed.is_exact or needed.amount < want.amount:
+                    ruling = await self._ruling(draw, short.group, needed, deadline_s)
+                if ruling.verdict is Verdict.ASK_AGAIN:
+                    return Ruling(Verdict.OUT_OF_REACH)
             is_sure = ruling.verdict is not Verdict.REFUSE or not await self._rests.changed(sources, rests, deadline_s)
             if ruling.verdict is not Verdict.LATER and is_sure:
                 return ruling
             await asyncio.sleep(LATER_PAUSE_S)
+
+    async def _ruling(self, draw: Draw, group: int, want: Want, deadline_s: float) -> Ruling:
+        self._pulled_to[draw.account] = group
+        need = Need(draw.account, draw.side, group, (want,), self._ticket, self._driven.own.chain_id)
+        return (await self._funds.relieve(need, deadline_s))[0]
+
+    async def is_out_of_reach(self, splits: Splits, is_known: Callable[[], Awaitable[bool]], deadline_s: float) -> bool:
+        """Whether a split account has enough for it, but not for what it needs of each bucket by itself: that must be
+        found before any group has its ids, which `is_known` tells. Raises `CallFailed`."""
+        own = self._driven.own
+        if not (accounts := spread(own) if own.legs > 1 else []):
+            return False
+        newest, legs = await splits.find(accounts, deadline_s), legs_of(own.rows)
+        for draw in (Draw(account, side) for account in accounts if (side := newest.limited(account))):
+            rests = await self._rests.read(sources_for(legs, draw), deadline_s)
+            parts = (legs_of(own.rows, own.plan.sides, group) for group in own.groups)
+            needed = want_of(legs, own.legs - 1, draw, rests)
+            apart = sum(max(0, want_of(part, own.legs - 1, draw, rests).amount) for part in parts)
+            if needed.is_exact and max(0, needed.amount) < apart and not await is_known():
+                there = (await self._rests.read([draw], deadline_s))[draw]
+                if needed.amount <= there < apart:
+                    return True
+        return False
+
+    async def measure(self, splits: SplitMap, deadline_s: float) -> None:
+        """Find out how much a balancing transfer moves that runs at its accounts' homes, once they have all that there
+        is to balance. Raises `CallFailed`."""
+        own = self._driven.own
+        (leg,), (homes,) = legs_of(own.rows), own.plan.sides
+        draws = {homes.debit if one.side is Side.DEBIT else homes.credit: one for one in balanced(leg)}
+        for group in (one for one in (*own.others, own.decider) if one in draws and splits.may_owe(*draws[one])):
+            draw, want = draws[group], Want(leg.amount, is_exact=False, is_balancing=True)
+            self._pulled_to[draw.account] = group
+            ruling = await _ruling(self._funds, Need(*draw, group, (want,), self._ticket), deadline_s)
+            if ruling.verdict is Verdict.OUT_OF_REACH:
+                raise CallFailed(OUT_OF_REACH)
+            self._driven.measure(group, _REASONS[draw.side], ruling.moves)
 
     def brings(self, splits: Container[bytes]) -> list[tuple[Draw, int]]:
         """Return what a REVERSE of all that is left needs in the bucket of a group that does not decide it, and which.

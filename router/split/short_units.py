@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from engine.core.chains.plan import Chain
 from engine.core.chains.plan import Side as GroupsOfLeg
 from engine.core.outcomes import Outcome
 from engine.core.records import AMOUNT_ALL, RECORD_BYTES, Flag, Kind, Words, flags_of, kinds_of
@@ -81,11 +82,27 @@ def sources_for(legs: Sequence[Leg], draw: Draw) -> list[Source]:
 
 
 def as_secured(legs: Sequence[Leg], draw: Draw, amount: int) -> Sequence[Leg]:
-    """Let a transfer over two groups that moves what its debit account has ask for what that one's group secured."""
+    """Let a transfer over two groups that moves what its other account has ask for what that one's group secured."""
     leg = legs[0]
-    if len(legs) > 1 or draw.side is Side.DEBIT or not leg.flags & Flag.BALANCING_DEBIT:
+    other = leg.flags & _ANY_BALANCING & ~BALANCES[draw.side]
+    if len(legs) > 1 or not other:
         return legs
-    return [leg._replace(amount=min(leg.amount, amount), flags=leg.flags & ~Flag.BALANCING_DEBIT)]
+    return [leg._replace(amount=min(leg.amount, amount), flags=leg.flags & ~other)]
+
+
+def spread(chain: Chain) -> list[bytes]:
+    """Return the accounts that a chain has in several groups."""
+    groups = dict[bytes, set[int]]()
+    for at, side in zip(range(0, len(chain.rows), RECORD_BYTES), chain.plan.sides, strict=True):
+        groups.setdefault(chain.rows[at + 16 : at + 32], set()).add(side.debit)
+        groups.setdefault(chain.rows[at + 32 : at + 48], set()).add(side.credit)
+    return [account for account, own in groups.items() if len(own) > 1]
+
+
+def secured_beside(chain: Chain, group: int, draw: Draw, rests: Rests) -> int:
+    """Return how much of an account a chain may have secured in other groups than this one."""
+    parts = (legs_of(chain.rows, chain.plan.sides, other) for other in chain.others if other != group)
+    return sum(max(0, *(net for net, _ in _needed(legs, draw, rests))) for legs in parts)
 
 
 def want_of(legs: Sequence[Leg], failing: int, draw: Draw, rests: Rests = NO_RESTS) -> Want:
@@ -97,8 +114,10 @@ def want_of(legs: Sequence[Leg], failing: int, draw: Draw, rests: Rests = NO_RES
     needed = list(_needed(legs, draw, rests))
     is_balancing = bool(legs[failing].flags & BALANCES[draw.side])
     knows_all = all(is_known for _, is_known in needed[: failing + 1])
-    amount = max(net for net, _ in (needed[: failing + 1] if knows_all else needed))
-    return Want(max(amount, 1), knows_all and not is_balancing, is_balancing)
+    judged = zip(legs, needed[: failing + 1] if knows_all else needed, strict=False)
+    amount = max((net for leg, (net, _) in judged if len(legs) == 1 or _meets_limit(leg, draw)), default=0)
+    is_exact = knows_all and not is_balancing
+    return Want(amount if is_exact and len(legs) > 1 else max(amount, 1), is_exact, is_balancing)
 
 
 def single_wants(words: Words, reasons: Sequence[int]) -> list[tuple[Draw, Want] | None]:
@@ -138,6 +157,11 @@ def _needed(legs: Sequence[Leg], draw: Draw, rests: Rests) -> Iterator[tuple[int
         if payee == draw.account and leg.kind in _PAYS and not leg.flags & _ANY_BALANCING:
             net -= moved or 0
         yield net, is_known
+
+
+def _meets_limit(leg: Leg, draw: Draw) -> bool:
+    spender = leg.debit if draw.side is Side.DEBIT else leg.credit
+    return spender == draw.account and leg.kind in _SPENDS and not leg.flags & Flag.FORCE
 
 
 def _moved(leg: Leg, draw: Draw, left: dict[Source, int]) -> tuple[int | None, int]:

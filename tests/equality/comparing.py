@@ -7,7 +7,7 @@ from functools import lru_cache, partial
 from itertools import accumulate
 from typing import Any, NamedTuple
 
-from tests.equality.acts import Act, Batch, History, Line, List, Opening, Transfer, text_of
+from tests.equality.acts import Act, Batch, History, Line, List, Opening, Split, Transfer, text_of
 from tests.equality.cluster import Layout
 from tests.equality.histories import Writer, layouts
 from tests.equality.open_differences import OPEN
@@ -42,8 +42,13 @@ class Difference(NamedTuple):
     def is_known(self) -> bool:
         """Whether it is on the list of what is still open."""
         act, astray = self.lines[self.at].act, astray_ids(self.lines)
-        is_astray = isinstance(act, Batch) and any(leg.id in astray for chain in act.chains for leg in chain)
-        return any(re.fullmatch(kind, self.kind) for one in OPEN if is_astray >= one.is_astray for kind in one.kinds)
+        legs = [leg for chain in act.chains for leg in chain] if isinstance(act, Batch) else []
+        before = [line.act for line in self.lines[: self.at]]
+        split = {one.name if isinstance(one, Split) else getattr(one, "then", "") for one in before}
+        is_astray = any(leg.id in astray for leg in legs)
+        is_split = any(split & {leg.debit, leg.credit} for leg in legs)
+        fitting = (one for one in OPEN if is_astray >= one.is_astray and is_split >= one.is_split)
+        return any(re.fullmatch(kind, self.kind) for one in fitting for kind in one.kinds)
 
     def __str__(self) -> str:
         played = "\n".join(map(str, self.lines[: self.at + 1]))

@@ -17,6 +17,8 @@ class Open(NamedTuple):
     """A regular expression for what it adds to answers that are right otherwise. Other scripts do not mind it."""
     is_astray: bool = False
     """Whether only a leg shows it that names other accounts than what it follows."""
+    is_split: bool = False
+    """Whether only a leg shows it that names an account which was split before."""
 
 
 OPEN = (
@@ -28,10 +30,15 @@ OPEN = (
         (r"post: (CREDIT|DEBIT)_ACCOUNT_(UNKNOWN|OF_ANOTHER_LEDGER) \| FOLLOWED_\w+",),
         is_astray=True,
     ),
+    Open(
+        "what-was-refused-is-followed-with-other-accounts",
+        (r"post: FOLLOWED_MISSING \| FOLLOWED_(CREDIT|DEBIT)_ACCOUNT_DIFFERS",),
+        is_astray=True,
+    ),
     Open("a-refusal-is-listed-where-it-follows"),
-    Open("an-overdraft-is-balanced-from-another-group", (r"post: .* \| no answer: BALANCING_OUT_OF_REACH",)),
-    Open("a-chain-spends-what-it-frees-in-another-bucket"),
-    Open("each-bucket-overflows-by-itself"),
+    Open("an-overdraft-is-balanced-beside-a-hold", (r"post: .* \| no answer: BALANCING_OUT_OF_REACH",)),
+    Open("a-chain-needs-what-it-frees-in-two-buckets", (r"post: .* \| no answer: FUNDS_IN_ANOTHER_BUCKET",)),
+    Open("each-bucket-overflows-by-itself", (r"post: (CREDIT|DEBIT)_ACCOUNT_OVERFLOW \| POSTED",), is_split=True),
     Open("a-split-account-is-frozen-before-it-is-closed", (r"update: \w+ \| no answer: ACCOUNT_NOT_FROZEN",)),
     Open("a-batch-is-booked-in-its-order"),
 )

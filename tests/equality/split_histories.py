@@ -78,6 +78,28 @@ class SplitWriter(Writer):
         return self.rng.randint(1, self.rng.choice((5, 12, 40)))
 
 
+class FreeingWriter(SplitWriter):
+    """Writes one history in which chains spend again what they free of one account, or pay into it."""
+
+    def _chain(self) -> Chain:
+        rng, (bank, name, *others) = self.rng, self._accounts
+        other, chain = rng.choice((bank, bank, *others)), list[Leg]()
+        for _ in range(rng.choice((1, 1, 2, 2, 3))):
+            kind = rng.choice((Kind.RESERVE,) * 3 + (Kind.POST,))
+            spends = (self._accounts[name].limit == "debits") == (kind is Kind.RESERVE or rng.random() < 0.5)
+            debit, credit = (name, other) if spends else (other, name)
+            leg = Leg(kind, debit, credit, rng.randint(1, FUNDS), self._name("t"))
+            earlier = [one for one in self._legs[-5:] if one.kind in (Kind.POST, Kind.RESERVE)]
+            if earlier and rng.random() < (0.2 if chain else 0.6):
+                one = rng.choice(earlier)
+                kind = Kind.REVERSE if one.kind is Kind.POST else rng.choice((Kind.RELEASE, Kind.COMMIT))
+                amount = 0 if kind is Kind.RELEASE else rng.randint(1, one.amount)
+                leg = Leg(kind, one.debit, one.credit, amount, leg.id, of=one.id)
+            chain.append(leg)
+        self._legs += chain
+        return tuple(chain)
+
+
 class BalancingWriter(SplitWriter):
     """Writes one history in which split accounts may have no limit, and every other payment balances."""
 

@@ -1,10 +1,14 @@
 """What balances a split account moves what the account has, whatever its buckets have, and `verify` judges it alike."""
 
+from collections.abc import Awaitable, Callable
+
 import pytest
 
-from engine.rpc.faults import Reason
+from engine.core.log_record import version_of
+from engine.rpc.faults import CallFailed, Reason, fate_unknown
+from router.chains.individual import IndividualChain
 from tests.equality.acts import read_lines
-from tests.equality.cluster import Layout, cluster
+from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import LATE, Player, play
 
 HISTORY = """
@@ -80,15 +84,68 @@ def test_nothing_is_balanced_while_a_group_is_away_that_may_owe_but_what_was_is_
     assert told[2:] == ["POSTED replayed", f"no answer: {Reason.GROUP_UNREACHABLE}, POSTED"]
 
 
+OVERDRAWN = """
+account a
+account b
+account d
+account c limit=debits overdraft=40
+post c a 8 id=t1
+split c
+"""
+PAID_BACK = "post b c 9 id=t2 flags=BALANCING_CREDIT"
+
+
+def after_overdraft(story: Callable[[Cluster, Player], Awaitable[list[str]]], seed: int = 1) -> list[str]:
+    """Let c owe 8 at its home; return the answers of what follows."""
+    with cluster(seed, APART) as one:
+        player = Player(one)
+        one.loop.run_until_complete(player.play(read_lines(OVERDRAWN)))
+        answers = one.loop.run_until_complete(story(one, player))
+        one.judge_again()
+    return [told.removesuffix(LATE) for told in answers]
+
+
+def versions(one: Cluster, group: int) -> set[int]:
+    machine = one.nodes[group].replica.machine
+    machine.save()
+    return {version_of(block.preamble) for block in machine.store.journal.blocks_from(0)}
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("second", ["d c 7 id=t3", "a c 7 id=t3", "b c 9 id=t2"])
+def test_two_routers_that_pay_an_overdraft_back_at_once_pay_it_once(second: str, seed: int) -> None:
+    history = f"split c by=other\n{PAID_BACK}\n& post {second} flags=BALANCING_CREDIT\nread c"
+    told = after_overdraft(lambda _, player: player.play_on(read_lines(history)), seed)
+    assert [one.removesuffix(" replayed") for one in told[1:]] == ["POSTED", "POSTED", "posted 8/8, available 40"]
+
+
+def test_what_was_measured_is_posted_by_the_groups_if_its_router_gets_no_further(monkeypatch) -> None:
+    async def no_further(driven: IndividualChain, deadline_s: float) -> None:
+        await driven._round(deadline_s)
+        raise CallFailed(fate_unknown("it died"))
+
+    async def story(one: Cluster, player: Player) -> list[str]:
+        with monkeypatch.context() as patch:
+            patch.setattr(IndividualChain, "until_answered", no_further)
+            await player.play_on(read_lines(PAID_BACK))
+        told = await player.play_on(read_lines(f"wait 10\nread c\n{PAID_BACK}\nread b"))
+        assert (versions(one, 0), versions(one, 1)) == ({3, 5}, {3})
+        return told
+
+    assert after_overdraft(story)[1:] == ["posted 8/8, available 40", "POSTED replayed", "posted 8/0"]
+
+
+def test_nothing_is_measured_while_a_replica_would_stop_at_it_and_the_id_stays_free(monkeypatch) -> None:
+    monkeypatch.setattr("engine.service.api.stepping.earlier_replicas", lambda _: ["b"])
+
+    async def story(one: Cluster, player: Player) -> list[str]:
+        told = await player.play_on(read_lines(f"{PAID_BACK}\npost b c 8 id=t2"))
+        assert versions(one, 0) == {3}
+        return told
+
+    assert after_overdraft(story) == [f"no answer: {Reason.BALANCING_OUT_OF_REACH}", "POSTED"]
+
+
 def test_an_overdraft_that_cannot_be_brought_is_told_at_once_and_leaves_the_id_free() -> None:
-    history = """
-    account b
-    account a
-    account c limit=debits overdraft=40
-    post c a 8 id=t1
-    split c
-    post b c 9 id=t2 flags=BALANCING_CREDIT
-    post b c 8 id=t2
-    """
-    told = play(read_lines(history), Layout(2, (("b", 0), ("a", 1), ("c", 1))))
-    assert told[-2:] == [f"no answer: {Reason.BALANCING_OUT_OF_REACH}", "POSTED"]
+    history = f"{OVERDRAWN}\nreserve b c 2 id=h\n{PAID_BACK}\npost b c 6 id=t2"
+    assert play(read_lines(history), APART)[-2:] == [f"no answer: {Reason.BALANCING_OUT_OF_REACH}", "POSTED"]

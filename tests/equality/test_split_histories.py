@@ -3,7 +3,7 @@
 import pytest
 
 from tests.equality.comparing import first_difference
-from tests.equality.split_histories import BalancingWriter, SplitWriter
+from tests.equality.split_histories import BalancingWriter, FreeingWriter, SplitWriter
 from tests.seeds import seeds
 
 ACTS = 14
@@ -22,3 +22,9 @@ def test_what_a_split_account_has_is_found_wherever_it_lies(seed):
 def test_what_balances_moves_what_the_account_has_whatever_its_buckets_owe(seed):
     found = first_difference(seed, ACTS, BalancingWriter)
     assert found is None, f"{found}\npython -m tests.equality --balancing --seeds 1 --seed {seed} --acts {ACTS}"
+
+
+@pytest.mark.parametrize("seed", seeds(1, 10, first=1))
+def test_a_chain_spends_what_it_frees_in_whatever_bucket(seed):
+    found = first_difference(seed, ACTS, FreeingWriter)
+    assert found is None, f"{found}\npython -m tests.equality --freeing --seeds 1 --seed {seed} --acts {ACTS}"

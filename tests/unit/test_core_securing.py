@@ -1,11 +1,14 @@
 """What a chain of several legs keeps reserved until another group has decided it."""
 
+import pytest
+
 from engine.core.chains.plan import Chain
 from engine.core.chains.states import Order, State, Step
 from engine.core.chains.step_record import steps_of
+from engine.core.log_record import FORMAT_VERSION, RULES_5
 from engine.core.outcomes import Outcome
 from engine.core.records import Flag, Kind
-from tests.core_story import ALICE, BOB
+from tests.core_story import ALICE, BOB, CAROL
 from tests.unit.test_core_steps import FAR, OURS, STRANGER, FarStory
 
 THERE_AND_BACK = ((OURS, FAR), (FAR, OURS), (OURS, FAR))
@@ -109,3 +112,22 @@ def test_the_coordinator_refuses_a_chain_that_counts_on_more_than_it_can_free() 
         assert answer.logged is not None
         assert (answer.logged.reason, answer.logged.leg) == (outcome, 0)
     assert story.balances(BOB) == (0, 10, 0, 0)
+
+
+@pytest.mark.parametrize(("rules", "secured"), [(FORMAT_VERSION, 7), (RULES_5, 3)])
+@pytest.mark.parametrize("flag", [Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT])
+def test_a_measured_transfer_secures_no_more_from_version_5_on(flag: Flag, rules: int, secured: int) -> None:
+    story = FarStory()
+    if flag is Flag.BALANCING_DEBIT:
+        event, side = story.event(Kind.POST, ALICE, STRANGER, 7, flags=flag), (OURS, FAR)
+    else:
+        story.create(CAROL)
+        assert story.post(CAROL, BOB, 10) == Outcome.POSTED
+        event, side = story.event(Kind.POST, STRANGER, CAROL, 7, flags=flag), (FAR, OURS)
+    order = Order(
+        Step.RESERVE, OURS, story.chain(event, sides=(side,), decider=FAR), (3,), reason=Outcome.INSUFFICIENT_FUNDS
+    )
+    (answered,) = story.twins.apply_steps(steps_of([order], [0]), story.now, rules=rules).answers
+    assert answered.logged.amounts == (secured,)
+    story.twins.restore()
+    assert story.states(Order(Step.COMMIT, OURS, order.chain, (secured,))) == [State.COMMITTED]

@@ -252,6 +252,12 @@ def test_plans_that_wait_for_each_other_and_were_only_given_back_were_aborted() 
         assert outcomes(own, told) == (Outcome.CHAIN_ABORTED,)
 
 
+def test_a_plan_that_took_effect_is_told_though_another_coordinator_missed_what_it_follows() -> None:
+    missed = refused(TURNED, State.TOMBSTONE, Outcome.FOLLOWED_MISSING)
+    states = {A: missed, B: logged(State.POSTED, LOCAL)}
+    assert [answer(own, states) for own in (TURNED, LOCAL)] == [states[B]] * 2
+
+
 def test_nothing_is_told_while_one_decider_may_still_decide() -> None:
     assert answer(PLAIN, {B: refused(TURNED)}) is None
     assert answer(TURNED, {B: refused(TURNED)}) is None

@@ -201,14 +201,21 @@ def _after_decision(chain: Chain, decided: ChainState, group: int, logged: Chain
 
 def answer(own: Chain, states: Mapping[int, ChainState]) -> ChainState | None:
     """Return the coordinator's decision once the caller may be told it, and None before; `outcomes` spells it out by
-    leg."""
-    for chain in _to_drive(own, states):
+    leg. A plan that took effect is the answer, though an attempt that missed what it follows was refused elsewhere."""
+    chains = _to_drive(own, states)
+    posted = [chain for chain in chains if chain.rows == own.rows and _is_posted(chain, states)]
+    for chain in posted or chains:
         decided = states.get(chain.decider)
         if decided is not None and chain.rows == own.rows:
             found = _answer_to(chain, decided, states)
             if found is not None:
                 return found
     return _answer_to_standoff(own, states)
+
+
+def _is_posted(chain: Chain, states: Mapping[int, ChainState]) -> bool:
+    decided = states.get(chain.decider)
+    return decided is not None and decided.chain.digest == chain.digest and took_effect(decided)
 
 
 def _answer_to_standoff(own: Chain, states: Mapping[int, ChainState]) -> ChainState | None:

@@ -152,12 +152,13 @@ class Order(NamedTuple):
     group: int
     chain: "Chain"
     amounts: tuple[int, ...] = ()
-    """DECIDE: what the others secured, per leg (empty if there are no others). COMMIT, HOLD: what was decided."""
+    """DECIDE: what the others secured, per leg (empty if there are no others). COMMIT, HOLD: what was decided. RESERVE:
+    what a router has measured, if it has."""
     given_back: tuple[int, ...] = ()
     """DECIDE: what the others count on that is given back of holds. COMMIT: what the coordinator gave back. EXPIRE: one
     amount, for `leg`."""
     reason: int = 0
-    """ABORT: what the coordinator is to answer, or has answered."""
+    """ABORT: what the coordinator is to answer, or has answered. A measured RESERVE: what it may be short of."""
     leg: int = 0
     """ABORT: the leg that failed. EXPIRE: the leg whose hold it is."""
 

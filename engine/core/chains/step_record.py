@@ -68,8 +68,10 @@ STEP: Final = np.dtype(
 DECIDE: the latest time at which another group has reserved; the coordinator's record is no earlier, unless that is too
 far ahead.
 COMMIT, HOLD: when it was decided, 0 if that is not said, as by older routers: the first leg is booked at that time in
-every group, each later one a nanosecond after it, and holds' timeouts count from it. `reason`: of an ABORT. `leg`: of
-an ABORT, the leg that failed; of an EXPIRE, the one whose hold it is. `legs`: of the whole chain. `step`: a `Step`."""
+every group, each later one a nanosecond after it, and holds' timeouts count from it. `reason`: of an ABORT; or of a
+*measured* RESERVE, which secures so much of a balancing transfer as a router has found in all buckets of a split
+account: what a bucket that has less is short of. Earlier engines refuse to log that. `leg`: of an ABORT, the leg that
+failed; of an EXPIRE, the one whose hold it is. `legs`: of the whole chain. `step`: a `Step`."""
 
 STEP_AMOUNT: Final = np.dtype(
     [
@@ -142,6 +144,12 @@ def _encode_runs(record: StepRecord) -> bytes:
     version = COUNTING_VERSION if (runs[:found, 1] >> _APART).any() else COMPACT_VERSION
     header = PAYLOAD_HEADER.pack(version, 0, found, count, len(record.amounts))
     return b"".join((header, runs[:found].data, digests.data, record.amounts.tobytes()))
+
+
+def measured(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
+    """Return which steps, shape (s,), dtype `STEP`, are a measured RESERVE."""
+    found: npt.NDArray[np.bool_] = (steps["step"] == Step.RESERVE) & (steps["reason"] != 0)
+    return found
 
 
 def step_words(steps: npt.NDArray[np.void]) -> Words:

@@ -25,7 +25,7 @@ from engine.core.kernel.accounts import (
     overflows,
     used,
 )
-from engine.core.kernel.arrays import NOT_RUN, NOW, RULES, RULES_2, Tables, Work
+from engine.core.kernel.arrays import NOT_RUN, NOW, RULES, RULES_2, RULES_5, Tables, Work
 from engine.core.kernel.constants import (
     FLAG_BALANCING_CREDIT,
     FLAG_BALANCING_DEBIT,
@@ -83,8 +83,9 @@ def judge_open_amount(tables: Tables, work: Work, i: I64, decides: bool, low: U6
         refusal = _doubt_securing(tables, work, i, low, high)
         low, high = _securable(tables, work, i, low, high)
         return refusal, low, high
-    finds = (reverses and decides) or (by_credit and far_debit)
-    if by_credit and far_debit:
+    measures = by_credit and far_debit and (decides or work.counts[RULES] < RULES_5)
+    finds = (reverses and decides) or measures
+    if measures:
         low, high = _asked(work, i)
     refusal = ACCEPTED
     if runs and not reverses:

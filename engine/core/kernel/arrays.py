@@ -62,6 +62,7 @@ COUNTS: Final = 8
 
 RULES_2: Final = np.uint64(log_record.RULES_2)
 RULES_3: Final = np.uint64(log_record.RULES_3)
+RULES_5: Final = np.uint64(log_record.RULES_5)
 
 
 class Tables(NamedTuple):

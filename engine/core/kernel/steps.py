@@ -20,6 +20,7 @@ from engine.core.kernel.arrays import (
     RULES,
     RULES_2,
     RULES_3,
+    RULES_5,
     STEPS_TYPE,
     TABLES_TYPE,
     WORK_TYPE,
@@ -554,8 +555,9 @@ def scan_steps(tables: Tables, work: Work, steps: Steps) -> tuple[I64, I64, I64]
         chains += np.int64(step == STEP_RESERVE)
         if step == STEP_RESERVE and count > 1:
             transits += count
+        is_measured = step == STEP_RESERVE and reason_of(steps.steps, number) != ZERO and work.counts[RULES] >= RULES_5
         for i in range(first, first + count):
-            if step != STEP_DECIDE and step != STEP_COMMIT and step != STEP_HOLD:
+            if step != STEP_DECIDE and step != STEP_COMMIT and step != STEP_HOLD and not is_measured:
                 work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1] = work.asked[i, 0], work.asked[i, 1]
             if _begins(step) or step == STEP_ABORT:
                 transits += np.int64(place_far(tables, work, i))

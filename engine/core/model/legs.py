@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from engine.core.chains.needs import Taken, needs
 from engine.core.chains.plan import Side
 from engine.core.chains.states import ChainState, State
-from engine.core.log_record import RULES_2
+from engine.core.log_record import RULES_2, RULES_5
 from engine.core.model.rules import BALANCE_BOUND, PAYMENTS, SECURED_MAX, Doubt, Refusal, Rules, UnderWay, share_id
 from engine.core.model.state import NS_PER_S, Account, Chain, Held, Place, Stored
 from engine.core.outcomes import Outcome, took_effect
@@ -133,7 +133,7 @@ class Legs(Rules):
         if not by_credit or self.rules < RULES_2 or side.debit == side.credit:
             return Part.GIVEN
         if side.credit == self.group:
-            return Part.FINDS
+            return Part.FINDS if decides or self.rules < RULES_5 else Part.GIVEN
         return Part.SECURES if side.debit == self.group and not decides else Part.GIVEN
 
     def _securable(self, local: Event) -> int:

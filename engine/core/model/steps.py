@@ -24,7 +24,7 @@ from engine.core.chains.states import (
 from engine.core.chains.step_answers import IN_DOUBT, SHORT, AnsweredState, asked_amount
 from engine.core.chains.step_record import StepRecord, dense_amounts, encode_steps, pairs, sparse_amounts, take_steps
 from engine.core.known import NO_POSITION
-from engine.core.log_record import RULES_2, RULES_3
+from engine.core.log_record import RULES_2, RULES_3, RULES_5
 from engine.core.model.legs import Leg, Legs
 from engine.core.model.model import Model, Result
 from engine.core.model.rules import PAYMENTS, Doubt, Short
@@ -50,17 +50,18 @@ class Received(NamedTuple):
     legs: list[Leg]
 
 
-def received_of(record: StepRecord) -> list[Received]:
-    """Take a record apart."""
+def received_of(record: StepRecord, rules: int) -> list[Received]:
+    """Take a record of that version apart."""
     amounts, backs = dense_amounts(record.rows[:, 6:8], record.amounts)
     found = []
     for entry in record.steps:
         step, first = Step(int(entry["step"])), int(entry["first_row"])
+        is_measured = step is Step.RESERVE and entry["reason"] != 0 and rules >= RULES_5
         legs = []
         for at in range(first, first + int(entry["rows"])):
             event = next(unpack(record.rows[at].tobytes()))
             number = at - first if step in WHOLE else event.leg
-            is_given = step in (Step.DECIDE, Step.COMMIT, Step.HOLD)
+            is_given = step in (Step.DECIDE, Step.COMMIT, Step.HOLD) or is_measured
             amount = _number(amounts[at]) if is_given else event.amount
             side = Side(int(record.sides[at, 0]), int(record.sides[at, 1]))
             legs.append(Leg(event._replace(leg=0), side, number, amount, _number(backs[at])))
@@ -128,7 +129,7 @@ class StepModel(Legs, Model):
         self._expire_due()
         expired, answers, positions, changed = len(self._rows), [], [], []
         self._moved = []
-        for received in received_of(record):
+        for received in received_of(record, self.rules):
             rows = len(self._rows)
             answered = self._take(received)
             changed.append(len(self._rows) > rows)

@@ -144,11 +144,12 @@ def side_of(debit: Placed, credit: Placed) -> Side:
     """
     if debit.split_epoch is None and credit.split_epoch is None:
         return Side(debit.home, credit.home)
-    group = debit.home if _later(debit, credit) else credit.home
+    group = (debit, credit)[anchor_of(debit, credit)].home
     return Side(group, group)
 
 
-def _later(one: Placed, other: Placed) -> bool:
-    if one.split_epoch is None or other.split_epoch is None:
-        return one.split_epoch is None
-    return one.split_epoch > other.split_epoch
+def anchor_of(debit: Placed, credit: Placed) -> int:
+    """Return which of the two was split later: 0 the debit account, 1 the credit account."""
+    if debit.split_epoch is None or credit.split_epoch is None:
+        return int(debit.split_epoch is not None)
+    return int(debit.split_epoch <= credit.split_epoch)

@@ -18,12 +18,13 @@ from engine.core.chains.batched import batched_digests
 from engine.core.chains.plan import ChainFault, Plan, Side, chain_of, inner_originals
 from engine.core.chains.states import JUDGED, WHOLE, Step, lifecycle
 from engine.core.chains.step_answers import IN_DOUBT, OTHER_CHAIN, StepAnswers, join_answers, split_answers
-from engine.core.chains.step_record import STEP_AMOUNT, StepRecord, step_words, take_steps
+from engine.core.chains.step_record import STEP_AMOUNT, StepRecord, measured, step_words, take_steps
 from engine.core.kernel.step_payload import are_batched
 from engine.core.limits import CHAIN_GROUPS_MAX, GROUPS_MAX, LOG_RECORD_BYTES_MAX
-from engine.core.records import LINKED_BIT, RECORD_BYTES, Words
+from engine.core.records import LINKED_BIT, RECORD_BYTES, Flag, Words, flags_of
 from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
+from engine.service.beside import earlier_replicas
 from engine.service.replica import Replica
 from engine.service.writing.in_doubt import legs_in_doubt
 from engine.service.writing.step_queue import LoneStep, slice_steps
@@ -65,6 +66,9 @@ async def step(
         raise CallFailed(replica.not_leading())
     if isinstance(record, LoneStep):
         return await _logged(replica, record, caller, deadline_s)
+    if not record.compact and measured(record.steps).any() and (earlier := earlier_replicas(replica)):
+        message = f"replica {earlier[0]} of group {replica.place.group} would stop at these steps: finish the upgrade"
+        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, message))
     looked = np.full(len(record.steps), looks_first) | (record.steps["step"] == Step.ASK)
     if not looked.any():
         return await _logged(replica, record, caller, deadline_s)
@@ -206,6 +210,7 @@ something back."""
 
 Flags = npt.NDArray[np.bool_]
 
+_BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _KNOWN: Final = np.zeros(256, np.bool_)
 _KNOWN[[step for step in Step if step]] = True
 _WHOLE: Final = np.zeros(256, np.bool_)
@@ -262,6 +267,8 @@ def _require_plans(record: StepRecord, whole: Flags, group: int) -> None:
     _require(fits, Reason.PLAN_DIFFERS, f"the plan of step {{}} gives group {group} no part in it")
     _require(steps["leg"] < steps["legs"], Reason.STEPS_UNREADABLE, "step {} names a leg that its chain does not have")
     reasons = (steps["reason"] != 0) == (steps["step"] == Step.ABORT)
+    if not reasons.all():
+        reasons |= measured(steps) & (flags_of(record.rows[first, 15]) & _BALANCING != 0)
     _require(reasons, Reason.STEPS_UNREADABLE, "step {} is an ABORT without a reason, or has one and is not")
 
 

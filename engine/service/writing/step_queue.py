@@ -30,11 +30,12 @@ from engine.core.chains.step_record import (
     decode_steps,
     encode_steps,
     join_steps,
+    measured,
     step_words,
 )
 from engine.core.kernel.step_payload import RUN_WORDS
 from engine.core.limits import GROUPS_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
-from engine.core.log_record import CALLER, RecordKind, encode_log_record
+from engine.core.log_record import CALLER, FORMAT_VERSION, RULES_5, RecordKind, encode_log_record
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import RECORD_BYTES, Flag, as_words
 from engine.core.validation import faults_of
@@ -401,8 +402,15 @@ class StepQueue:
         extra = encode_steps(joined._replace(compact=True))
         timestamp_ns = self._stamp(times_brought(joined))
         told = self._duplicates.take()
+        version = RULES_5 if len(joined.amounts) and measured(joined.steps).any() else FORMAT_VERSION
         return encode_log_record(
-            RecordKind.STEPS, rows, timestamp_ns=timestamp_ns, callers=callers, extra=extra, duplicates=told
+            RecordKind.STEPS,
+            rows,
+            timestamp_ns=timestamp_ns,
+            callers=callers,
+            extra=extra,
+            version=version,
+            duplicates=told,
         )
 
     def _stamp(self, times: npt.NDArray[np.uint64]) -> int:

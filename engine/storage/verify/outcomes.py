@@ -9,7 +9,7 @@ import numpy.typing as npt
 from engine.core.book import Book
 from engine.core.chains.states import WHOLE, Judged, State, Step
 from engine.core.chains.step_answers import AnsweredState
-from engine.core.chains.step_record import STEP_AMOUNT, StepRecord
+from engine.core.chains.step_record import STEP_AMOUNT, StepRecord, measured
 from engine.core.log_record import RecordKind, kind_of, version_of
 from engine.core.model.cutting import CutModel
 from engine.core.model.model import Answer
@@ -37,6 +37,7 @@ from engine.storage.verify.report import differs, expect
 _AMOUNT_BITS: Final = 64
 _LOW: Final = (1 << _AMOUNT_BITS) - 1
 _SHORT_ELSEWHERE: Final = np.array([Outcome.INSUFFICIENT_FUNDS, Outcome.CREDIT_LIMIT_EXCEEDED], np.uint64)
+_BALANCES: Final = (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)
 _SENT: Final = np.uint64(0xFFFFFFFF)
 """Of a row's last word: code, kind and flags."""
 
@@ -51,9 +52,8 @@ class _Rules(CutModel):
     def _judge(self, received: Received) -> Judged | AnsweredState:
         judge, leg = super()._judge, received.legs[0]
         judged, stored = judge(received), self.refusals.get(leg.event.id, 0)
-        is_unknown = (
-            leg.event.kind == Kind.POST and leg.event.flags & Flag.BALANCING_DEBIT and leg.side[0] != self.group
-        )
+        far = (flag for flag, group in zip(_BALANCES, leg.side, strict=True) if group != self.group)
+        is_unknown = leg.event.kind == Kind.POST and any(leg.event.flags & flag for flag in far)
         if received.step is not Step.DECIDE or not is_unknown or not stored:
             return judged
 
@@ -137,19 +137,20 @@ class Outcomes:
         The journal keeps what was asked for, and a bucket that has less is short. It was judged all the same once no
         other bucket had any more: for all that was here."""
         outcomes = outcomes_of(block.rows[len(block.rows) - len(steps.rows) :, 15])
-        decides = np.repeat(steps.steps["step"] == Step.DECIDE, steps.steps["rows"])
+        is_told = np.repeat((steps.steps["step"] == Step.DECIDE) | measured(steps.steps), steps.steps["rows"])
         known, found = set(steps.amounts["row"].tolist()), dict[int, int]()
-        for row in np.flatnonzero(decides & (outcomes > EFFECT_MAX)).tolist():
+        for row in np.flatnonzero(is_told & (outcomes > EFFECT_MAX)).tolist():
             (event,) = unpack(steps.rows[row].tobytes())
-            most = self._left_in_buckets(event)
+            most = self._left_in_buckets(event, steps.sides[row].tolist())
             if row not in known and most is not None and most < event.amount:
                 found[row] = most
         return steps._replace(amounts=_with_amounts(steps.amounts, found))
 
-    def _left_in_buckets(self, event: Event) -> int | None:
+    def _left_in_buckets(self, event: Event, side: list[int]) -> int | None:
         """Return how much a balancing transfer finds in this group's buckets; None of others."""
         model, most = self._model, list[int]()
-        debit, credit = model.accounts.get(event.debit), model.accounts.get(event.credit)
+        places = zip((event.debit, event.credit), side, strict=True)
+        debit, credit = (model.accounts.get(name) if group == model.group else None for name, group in places)
         if event.kind == Kind.POST and event.flags & Flag.BALANCING_DEBIT and debit is not None and debit.is_head:
             most.append(max(0, model.available_to_debit(debit)))
         if event.kind == Kind.POST and event.flags & Flag.BALANCING_CREDIT and credit is not None and credit.is_head:
@@ -186,8 +187,11 @@ def _amounts_sent(steps: StepRecord, rows: Words, outcomes: npt.NDArray[np.uint6
     """
     decides = np.repeat(steps.steps["step"] == Step.DECIDE, steps.steps["rows"])
     short = np.flatnonzero(decides & np.isin(outcomes, _SHORT_ELSEWHERE))
-    measured = [row for row in short.tolist() if _is_measured_elsewhere(rows[row], steps.sides[row].tolist())]
-    return _with_amounts(steps.amounts, dict.fromkeys(measured, 0))
+    deciders = np.repeat(steps.steps["decider"], steps.steps["rows"])
+    found = [
+        row for row in short.tolist() if _is_measured_elsewhere(rows[row], steps.sides[row].tolist(), deciders[row])
+    ]
+    return _with_amounts(steps.amounts, dict.fromkeys(found, 0))
 
 
 def _with_amounts(amounts: npt.NDArray[np.void], told: Mapping[int, int]) -> npt.NDArray[np.void]:
@@ -202,13 +206,13 @@ def _with_amounts(amounts: npt.NDArray[np.void], told: Mapping[int, int]) -> npt
     return joined[np.argsort(joined["row"], kind="stable")]
 
 
-def _is_measured_elsewhere(row: npt.NDArray[np.uint64], side: list[int]) -> bool:
+def _is_measured_elsewhere(row: npt.NDArray[np.uint64], side: list[int], decider: int) -> bool:
     """Whether the coordinator says how much moves, and another group how much can."""
     (event,) = unpack(row.tobytes())
     if event.kind == Kind.REVERSE:
         return event.amount == AMOUNT_ALL
     balances = event.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) == Flag.BALANCING_CREDIT
-    return event.kind == Kind.POST and balances and side[0] != side[1]
+    return event.kind == Kind.POST and balances and side[0] != side[1] == decider
 
 
 def _units(block: Block) -> tuple[list[list[Event]], set[int]]:
