@@ -439,3 +439,76 @@ async def test_a_group_that_gives_no_answer_in_time_has_more_time_for_the_next(m
         with contextlib.suppress(CallFailed):
             await send(steps_of([Order(Step.ASK, 1, laid_out(row(), sides=((0, 1),)))]))
     assert given == [2, 4, 8, 16, 18, 18]
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_what_all_have_reserved_waits_for_its_coordinator_however_long(is_silent: bool) -> None:
+    """is_silent: another group, which cannot say that it has reserved."""
+
+    async def story() -> None:
+        cluster = Cluster()
+        chain = three(cluster)
+        cluster.route(chain, Step.RESERVE)
+        cluster.deadline_ns, cluster.down = 2, {1, 2}
+        await cluster.scan(0)
+        cluster.down = {1, 2} if is_silent else {2}
+        await cluster.scan(0)
+        cluster.down -= {2}
+        await cluster.scan(0)
+        ended = [State.RELEASED, State.RESERVED, State.TOMBSTONE]
+        assert cluster.states(chain) == (ended if is_silent else [State.COMMITTED, State.COMMITTED, State.POSTED])
+
+    virtually(story())
+
+
+def test_what_was_short_before_its_coordinator_went_away_is_tried_again() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        chain = cluster.plain("t1")
+        cluster.route(chain, Step.RESERVE)
+        cluster.deadline_ns, cluster.short = 30 * 10**9, {1}
+        await cluster.scan()
+        cluster.short, cluster.down = set(), {1}
+        await cluster.scan(after_s=40)
+        cluster.down.clear()
+        await cluster.scan()
+        assert cluster.states(chain) == [State.COMMITTED, State.POSTED]
+
+    virtually(story())
+
+
+def test_what_its_coordinator_can_never_decide_ends_by_its_deadline() -> None:
+    """What a leg follows has come since, and another group has decided that."""
+
+    async def story() -> None:
+        cluster = Cluster()
+        legs = linked(row("f1", debit=A, credit=B), row("f2", debit=B, credit=B2, kind=Kind.REVERSE, followed="o1"))
+        chain = cluster.chain(legs, sides=((0, 1), (1, 1)), decider=1)
+        cluster.route(chain, Step.RESERVE)
+        legs = linked(row("o1", debit=B, credit=B2), row("o2", debit=B, credit=C))
+        cluster.route(cluster.chain(legs, sides=((1, 1), (1, 2)), decider=2), Step.RESERVE, Step.DECIDE, Step.COMMIT)
+        await cluster.scan(0)
+        assert cluster.states(chain) == [State.RESERVED, State.NONE]
+        cluster.deadline_ns = 2
+        await cluster.scan(0)
+        assert cluster.states(chain) == [State.RELEASED, State.TOMBSTONE]
+
+    virtually(story())
+
+
+def test_a_slow_group_is_asked_to_reserve_though_there_is_always_more_to_commit() -> None:
+    async def story() -> None:
+        answered = list[Step]()
+
+        async def send(record: StepRecord) -> StepAnswers:
+            await asyncio.sleep(0.3)
+            return blank_answers(len(record.steps))
+
+        outbox, chain = Outbox(1, send), laid_out(row(), sides=((1, 0),))
+        for step in (Step.COMMIT, Step.RESERVE, *[Step.COMMIT] * 20):
+            outbox.put(Errand(Order(step, 1, chain, (30,)), 1, lambda one, *_: answered.append(one.order.step), print))
+            await asyncio.sleep(0.1)
+        outbox.close()
+        assert answered[:2] == [Step.COMMIT, Step.RESERVE]
+
+    virtually(story())

@@ -137,7 +137,7 @@ class Outbox:
         self.group, self._send = group, send
         self._waiting: deque[Errand] = deque()
         self._reserving: deque[Errand] = deque()
-        """What reserves waits behind all that frees."""
+        """What reserves takes turns with what frees, which goes first: to a slow group there is always more of that."""
         self._sending: asyncio.Task[None] | None = None
         self.answers = True
         """Whether the group answered the last request."""
@@ -159,7 +159,9 @@ class Outbox:
 
     async def _send_all(self) -> None:
         await asyncio.sleep(0)  # what else is put in this turn of the loop goes along
-        while queue := self._waiting or self._reserving:
+        first, second = self._waiting, self._reserving
+        while queue := first or second:
+            first, second = second if queue is first else first, queue
             together = self._next_request(queue)
             try:
                 answered = await self._words(together)

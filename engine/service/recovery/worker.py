@@ -16,7 +16,7 @@ import numpy as np
 
 from engine.core.chains.driver import Facts, next_steps
 from engine.core.chains.plan import is_followed
-from engine.core.chains.states import ChainState, Order, Step
+from engine.core.chains.states import ChainState, Order, State, Step
 from engine.core.chains.step_record import time_carried
 from engine.core.records import Words
 from engine.rpc.faults import MILLISECOND_NS
@@ -40,7 +40,7 @@ SHORT_AGAIN_S: Final = 0.5
 """Between two tries of a chain that a bucket of a split account is short for."""
 SHORT_ENDS_AFTER_S: Final = 5.0
 """So long a bucket may stay short for a chain, from when the recovery worker first heard of it, and until the chain's
-own deadline, as routers may be bringing money from slow groups; then it is aborted."""
+own deadline, as routers may be bringing money from slow groups; if it is short still, the chain is aborted."""
 NONE_BEFORE: Final = -1
 _NS_PER_S: Final = 1_000_000_000
 
@@ -74,7 +74,7 @@ class _Drive:
     """One chain on its way: the states that are known, and what was sent. Each order is sent once; the next scan
     may."""
 
-    __slots__ = ("begun_ns", "facts", "opened", "outstanding", "sent", "states", "waits_for")
+    __slots__ = ("begun_ns", "facts", "opened", "outstanding", "sent", "states", "unheard", "waits_for")
 
     def __init__(self, opened: OpenChain, facts: Facts, group: int, begun_ns: int) -> None:
         self.opened, self.facts, self.begun_ns = opened, facts, begun_ns
@@ -82,11 +82,19 @@ class _Drive:
         self.sent: set[_Key] = set()
         self.outstanding = 0
         self.waits_for: set[int] = set()
+        self.unheard: set[int] = set()
+        """Groups that are asked, and whose answer or silence everything else waits for."""
+
+    def asks_first(self) -> list[Order]:
+        """Return the questions before an abort by deadline: the others may all have reserved, and then it is none."""
+        logged = self.opened.logged
+        others = logged.chain.others if self.facts.overdue and logged.state is State.RESERVED else ()
+        return [Order(Step.ASK, group, logged.chain) for group in others if group not in self.states]
 
     def new_orders(self) -> list[Order]:
         """Return what the driver says now and was not sent before."""
         fresh = []
-        for order in next_steps(self.opened.logged.chain, self.states, self.facts):
+        for order in () if self.unheard else next_steps(self.opened.logged.chain, self.states, self.facts):
             key = (order.step, order.group, order.chain.digest, order.leg)
             if key not in self.sent:
                 self.sent.add(key)
@@ -214,17 +222,15 @@ class RecoveryWorker:
         return short is not None and self._clock_ns() < short.heard_ns + int(SHORT_AGAIN_S * _NS_PER_S)
 
     def _drive(self, opened: OpenChain) -> None:
-        now_ns, short = self._clock_ns(), self._short.get(opened.logged.chain.chain_id)
-        ends = short is not None and now_ns >= max(
-            short.since_ns + int(SHORT_ENDS_AFTER_S * _NS_PER_S), opened.deadline_ns
-        )
-        ends |= self._circles.is_closed(opened.logged.chain.digest)
+        now_ns, ends = self._clock_ns(), self._circles.is_closed(opened.logged.chain.digest)
         drive = _Drive(opened, Facts(self._group, 0 < opened.deadline_ns <= now_ns, ends), self._group, now_ns)
         self._active[opened.logged.chain.chain_id] = drive
-        self._advance(drive)
+        asks = drive.asks_first()
+        drive.unheard = {one.group for one in asks if self._outbox(one.group).answers}
+        self._advance(drive, asks)
 
-    def _advance(self, drive: _Drive) -> None:
-        orders = drive.new_orders()
+    def _advance(self, drive: _Drive, asks: Sequence[Order] = ()) -> None:
+        orders = [*asks, *drive.new_orders()]
         drive.outstanding += len(orders)
         for order in orders:
             self._outbox(order.group).put(
@@ -238,29 +244,37 @@ class RecoveryWorker:
         self._end_if_idle(drive)
 
     def _learned(self, drive: _Drive, errand: Errand, logged: ChainState | None, hindrance: Hindrance | None) -> None:
-        drive.outstanding -= 1
-        if hindrance is not None and hindrance.short:
-            self._note_short(errand.order.chain.chain_id)
+        is_astray = logged is not None and is_followed(logged.chain, errand.order.chain)  # the group will never take it
+        is_short = hindrance is not None and hindrance.short and self._stays_short(errand.order.chain.chain_id, drive)
+        if is_short or (is_astray and drive.facts.overdue):
+            drive.facts = drive.facts._replace(short=True)
         if hindrance is not None and hindrance.ahead is not None:
             self._circles.hear(errand.order.chain.digest, hindrance.ahead, self._clock_ns() - drive.begun_ns)
         drive.waits_for.discard(errand.order.group)
-        if logged is not None and not is_followed(logged.chain, errand.order.chain):
+        if logged is not None and not is_astray:
             drive.states[errand.order.group] = logged
+        self._go_on(drive, errand)
+
+    def _go_on(self, drive: _Drive, errand: Errand) -> None:
+        drive.outstanding -= 1
+        drive.unheard.discard(errand.order.group)
         try:
             self._advance(drive)
         except Exception:  # one chain that cannot be driven must not hold up the others of its request
             LOG.exception("chain %s cannot be driven", drive.opened.logged.chain.chain_id.hex())
             self._end_if_idle(drive)
 
-    def _note_short(self, chain_id: bytes) -> None:
+    def _stays_short(self, chain_id: bytes, drive: _Drive) -> bool:
+        """Note that a bucket is short for a chain just now; return whether that ends it."""
         now_ns, known = self._clock_ns(), self._short.get(chain_id)
+        since_ns = known.since_ns if known else now_ns
         if known is not None or len(self._short) < ACTIVE_CHAINS_MAX:
-            self._short[chain_id] = _Short(known.since_ns if known else now_ns, now_ns)
+            self._short[chain_id] = _Short(since_ns, now_ns)
+        return now_ns >= max(since_ns + int(SHORT_ENDS_AFTER_S * _NS_PER_S), drive.opened.deadline_ns)
 
     def _failed(self, drive: _Drive, errand: Errand) -> None:
-        drive.outstanding -= 1
         drive.waits_for.add(errand.order.group)
-        self._end_if_idle(drive)
+        self._go_on(drive, errand)
 
     def _end_if_idle(self, drive: _Drive) -> None:
         """Let go of a chain for which nothing is on its way: it has ended, or waits for a group, or a deadline."""
