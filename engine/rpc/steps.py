@@ -33,7 +33,7 @@ class Replies(NamedTuple):
     answers: StepAnswers
     """One for each step, in order."""
     log_index: int
-    """At which the last of the steps is applied; 0 if nothing was logged."""
+    """At which all is applied that the answers tell; 0 if they tell no state."""
 
 
 async def send_steps(

@@ -1,9 +1,13 @@
 """Chains that have reserved each other's money: one of them ends, and the others go on."""
 
+import asyncio
+
 import pytest
 
+from engine.service.api import stepping
 from tests.equality.acts import read_lines
-from tests.equality.play import LATE, play
+from tests.equality.cluster import cluster
+from tests.equality.play import LATE, Player, play
 from tests.equality.scripts import places
 
 OF_TWO = """
@@ -54,3 +58,45 @@ def test_of_chains_that_wait_for_each_others_money_one_ends(text, chains, weathe
     assert "POSTED, POSTED" in told
     assert not any("no answer" in one for one in told)
     assert not any("reserved" in one or "no answer" in one for one in answers[-chains:])
+
+
+BESIDE = """
+account bank home=0
+account p home=0 limit=debits
+account q home=1 limit=debits
+account r home=1 limit=debits
+account x home=1
+account y home=0
+account far home=2
+post bank p 10 id=f1 ; post bank q 10 id=f2 ; post bank r 10 id=f3
+"""
+
+
+def open_beside_an_absent_group(asked: str, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return how many chains stay open in groups 0 and 1, while all that `r` has waits for group 2."""
+    monkeypatch.setattr("tests.equality.play.CALL_S", 0.5)
+    lines = read_lines(BESIDE)
+    with cluster(1, places(lines)[-1]) as one:
+        player = Player(one)
+        one.loop.run_until_complete(player.play(lines))
+        one.nodes[2].crash()
+        one.wire.late = {node.address: 0.03 for node in one.nodes[:2]}  # what is asked at once is reserved at once
+        one.loop.run_until_complete(player.play_on(read_lines(f"post r far 10 id=stays\n{asked}")))
+        one.loop.run_until_complete(asyncio.sleep(4))
+        return [node.replica.machine.book.open_chain_count for node in one.nodes[:2]]
+
+
+def test_who_only_shares_an_account_with_what_it_waits_for_is_in_no_circle(monkeypatch):
+    """The second chain waits for the first, and that for group 2 alone; both pay `x`. By these ids the second
+    one would be the greatest of a circle."""
+    asked = "post p x 10 id=a1 + post r x 10 id=a2\npost q x 1 id=e1 + post p y 10 id=e2"
+    assert open_beside_an_absent_group(asked, monkeypatch) == [1, 2]
+
+
+def test_a_circle_is_found_behind_many_that_wait_for_a_group(monkeypatch):
+    monkeypatch.setattr(stepping, "DOUBTS_MAX", 1)
+    asked = """
+    post bank x 1 id=w1 + post r x 1 id=w2 ; post p x 10 id=a1 + post q x 10 id=a2
+    & post q y 10 id=b1 + post p y 10 id=b2
+    """
+    assert open_beside_an_absent_group(asked, monkeypatch) == [1, 1]

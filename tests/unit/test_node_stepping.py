@@ -38,7 +38,7 @@ class Record:
         self.applier = self
         self.machine = self
         self.place = SimpleNamespace(group=0)
-        self.duplicates = 0
+        self.duplicates, self.applied_index = 0, 7
         self.unapplied: list[ChainState] = []
         """Committed by an earlier leader."""
         self.steps_in_doubt = StepsInDoubt(cast(Any, self), cast(Any, self), lambda: 1)
@@ -170,7 +170,7 @@ async def test_nothing_is_logged_where_everything_is_on_record() -> None:
     record = Record(ChainState(chain(1), State.COMMITTED, (30,)))
     states, log_index = await record.send(reserve(1), Order(Step.COMMIT, 0, chain(1), (30,)), looks_first=True)
     assert [logged.state for logged in states if logged] == [State.COMMITTED] * 2
-    assert (record.logged, log_index) == ([], 0)
+    assert (record.logged, log_index) == ([], record.applied_index), "who reads its own writes needs that"
     assert record.duplicates == 1, "a COMMIT is no caller's"
 
 
@@ -209,7 +209,7 @@ async def test_to_ask_never_logs() -> None:
     asks = [Order(Step.ASK, 0, chain(number)) for number in (1, 2)]
     states, log_index = await record.send(*asks, looks_first=False)
     assert [logged and logged.state for logged in states] == [None, State.RESERVED]
-    assert (record.logged, log_index) == ([], 0)
+    assert (record.logged, log_index) == ([], record.applied_index)
     states, _ = await record.send(asks[0], reserve(3), asks[1], looks_first=False)
     assert [logged and logged.state for logged in states] == [None, State.RESERVED, State.RESERVED]
     assert (names(record.logged), names(record.looked)) == (["t3"], ["t1", "t2", "t1", "t2"])
@@ -247,6 +247,10 @@ def test_what_cannot_be_judged_is_logged_again_once_that_may_help() -> None:
             await asyncio.sleep(0.02)
             tries += len(await logged(1))
         assert 5 <= tries <= 10, "each after as long again: money may have come from elsewhere"
+        await asyncio.sleep(1000)
+        assert await logged(1) == ["t1"]
+        await asyncio.sleep(5)
+        assert await logged(1) == ["t1"], "however long it has waited"
         record.is_open = False
         assert await logged(1) == ["t1"]
 

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.book import Book
 from engine.core.chains.batched import batched_digests
 from engine.core.chains.plan import ChainFault, Plan, Side, chain_of, inner_originals
 from engine.core.chains.states import JUDGED, WHOLE, Step, lifecycle
@@ -25,19 +26,20 @@ from engine.core.records import LINKED_BIT, RECORD_BYTES, Flag, Words, flags_of
 from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.service.beside import earlier_replicas
+from engine.service.recovery.outbox import Ahead
 from engine.service.replica import Replica
-from engine.service.writing.in_doubt import legs_in_doubt
+from engine.service.writing.in_doubt import accounts_in_doubt
 from engine.service.writing.step_queue import LoneStep, slice_steps
 from engine.service.writing.submission import Caller, reserved_before
-from engine.storage.chains.open_chains import OpenChain
+from engine.storage.chains.open_chains import RESERVED_NS, OpenAt, OpenChain
 
 _ACCEPTED: Final = lifecycle() != 0
 """Shape (states, steps): whether a chain in that state accepts the step."""
 
 DOUBTS_MAX: Final = 64
-"""Steps of one call that are told what they wait for."""
+"""Accounts on which one job of the apply thread looks for what steps wait for."""
 BLOCKING_MAX: Final = 32
-"""Transactions looked at for each."""
+"""Transactions looked at for each, the oldest."""
 
 LINKED_MAX: Final = 64
 """Chains of several legs that one job of the apply thread reads: some 20 ms."""
@@ -50,7 +52,7 @@ class Stepped(NamedTuple):
 
     answers: StepAnswers
     log_index: int
-    """At which the last of them is applied; 0 if nothing was logged."""
+    """At which all is applied that the answers tell, whoever had it logged; 0 if they tell no state."""
 
 
 async def step(
@@ -74,14 +76,15 @@ async def step(
         return await _logged(replica, record, caller, deadline_s)
     asked = take_steps(record, looked)
     found = await _found(replica, asked, deadline_s)
+    found_at = replica.machine.applied_index
     known = ~_accepts(found, asked.steps["step"])
     answered = np.zeros(len(looked), np.bool_)
     answered[looked] = known
     replica.note_duplicates(reserved_before(asked, found.answers, replica.place.group))
     if answered.all():
-        return Stepped(found, 0)
+        return Stepped(found, found_at)
     logged = await _logged(replica, take_steps(record, ~answered), caller, deadline_s)
-    return Stepped(_woven(answered, _chosen(found, known), logged.answers), logged.log_index)
+    return Stepped(_woven(answered, _chosen(found, known), logged.answers), max(found_at, logged.log_index))
 
 
 async def _found(replica: Replica, asked: StepRecord, deadline_s: float) -> StepAnswers:
@@ -134,17 +137,20 @@ async def _judged(replica: Replica, steps: StepRecord | LoneStep, caller: Caller
 
 async def _attend(replica: Replica, record: StepRecord, answers: StepAnswers, caller: Caller) -> None:
     """Do what can be done for steps in doubt: end what is overdue, and name what they wait for."""
-    doubts = np.flatnonzero(answers.answers["flags"] & IN_DOUBT)[:DOUBTS_MAX]
-    await _end_overdue(replica, record, answers, doubts)
-    if caller.attempt > 1:
-        await _name_ahead(replica, record, answers, doubts)
+    doubts = np.flatnonzero(answers.answers["flags"] & IN_DOUBT)
+    accounts, which = np.unique(accounts_in_doubt(record, answers.answers, doubts), axis=0, return_inverse=True)
+    await _end_overdue(replica, accounts.reshape(-1, 2))
+    if caller.epoch is None and caller.attempt > 1:  # as recovery workers send
+        aheads = await _ahead_on(replica, accounts)
+        for number, at in zip(doubts.tolist(), which.reshape(-1).tolist(), strict=True):
+            if (ahead := aheads[at]) is not None:
+                answers.answers["digest"][number] = np.void(ahead.digest)
+                answers.answers["timestamp"][number] = ahead.hops
 
 
-async def _end_overdue(
-    replica: Replica, record: StepRecord, answers: StepAnswers, doubts: npt.NDArray[np.int64]
-) -> None:
-    """Have the holds ended that are past their deadline, where answers are in doubt for them: nobody else hurries."""
-    accounts, machine = legs_in_doubt(record, answers.answers, doubts)[:, 2:6].reshape(-1, 2), replica.machine
+async def _end_overdue(replica: Replica, accounts: Words) -> None:
+    """Have the holds on accounts, shape (n, 2), ended that are past their deadline: nobody else hurries."""
+    machine = replica.machine
 
     def overdue() -> list[OpenChain]:
         rows = machine.book.find_accounts(accounts)
@@ -153,21 +159,26 @@ async def _end_overdue(
     replica.chains_ended.drive(await replica.applier.run(overdue))
 
 
-async def _name_ahead(
-    replica: Replica, record: StepRecord, answers: StepAnswers, doubts: npt.NDArray[np.int64]
-) -> None:
-    """Let answers that are in doubt name the greatest transaction that is waited for, and, as their time, how often it
-    was told on: see `engine.service.recovery.outbox`."""
-    legs, machine = legs_in_doubt(record, answers.answers, doubts), replica.machine
+async def _ahead_on(replica: Replica, accounts: Words) -> list[Ahead | None]:
+    """Return, for each pair of accounts, shape (n, 4), the greatest transaction that is waited for there: see
+    `engine.service.recovery.outbox`. None is left out, or a circle behind others that wait would never be found."""
+    machine, found = replica.machine, list[Ahead | None]()
 
-    def blocking() -> list[list[bytes]]:
-        found = [machine.chains_on(machine.book.find_accounts(leg[2:6].reshape(2, 2))) for leg in legs]
-        return [[one.logged.chain.digest for one in machine.opened_at(opened, BLOCKING_MAX)] for opened in found]
+    def blocking(pairs: Words) -> list[list[bytes]]:
+        opened = (machine.chains_on(machine.book.find_accounts(pair.reshape(2, 2))) for pair in pairs)
+        return [_digests(machine.book, one) for one in opened]
 
-    for number, digests in zip(doubts.tolist(), await replica.applier.run(blocking), strict=True):
-        ahead = replica.circles.ahead(digests)
-        if ahead is not None:
-            answers.answers["digest"][number], answers.answers["timestamp"][number] = np.void(ahead.digest), ahead.hops
+    for first in range(0, len(accounts), DOUBTS_MAX):
+        found += map(
+            replica.circles.ahead, await replica.applier.run(partial(blocking, accounts[first : first + DOUBTS_MAX]))
+        )
+    return found
+
+
+def _digests(book: Book, opened: OpenAt) -> list[bytes]:
+    """Return those of the oldest of some open chains."""
+    oldest = opened[np.argsort(opened[:, RESERVED_NS], kind="stable")[:BLOCKING_MAX], 0]
+    return [digest.tobytes() for digest in book.tables.chains[oldest, 2:4]]
 
 
 def _accepts(found: StepAnswers, steps: npt.NDArray[np.uint8]) -> npt.NDArray[np.bool_]:

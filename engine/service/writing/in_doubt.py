@@ -37,7 +37,9 @@ STEPS_KNOWN_MAX: Final = 1 << 14
 """Beyond it all are forgotten, and judged anew."""
 JUDGED_AGAIN_S: Final = 0.05
 """A step is judged again once it has waited for so long, or as long again as before, whatever is open: money may have
-come from elsewhere."""
+come from elsewhere;"""
+JUDGED_AGAIN_S_MAX: Final = 3.0
+"""and after this at the latest."""
 _ON_CREDIT: Final = (
     Outcome.CREDIT_LIMIT_EXCEEDED,
     Outcome.CREDIT_ACCOUNT_OVERFLOW,
@@ -115,7 +117,11 @@ def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> Words:
     words: whole units that are in doubt; their results name the leg, as position, and the reason, as timestamp.
     """
     starts = chain_starts(words)
-    legs, reasons = words[starts + results["position"][starts].astype(np.int64)], results["timestamp"][starts]
+    return _limited_in(words[starts + results["position"][starts].astype(np.int64)], results["timestamp"][starts])
+
+
+def _limited_in(legs: Words, reasons: npt.NDArray[np.uint64]) -> Words:
+    """Return the account of each leg, shape (n, 16), that its reason is about, shape (n, 2)."""
     backwards = kinds_of(legs[:, 15]) == np.uint64(Kind.REVERSE)
     credited = np.isin(reasons, _ON_CREDIT) ^ (backwards & np.isin(reasons, _LIMITS))
     found: Words = np.where(credited[:, None], legs[:, 4:6], legs[:, 2:4])
@@ -170,7 +176,7 @@ class StepsInDoubt:
     async def note(self, record: StepRecord, answers: npt.NDArray[np.void]) -> None:
         """Take in what steps were just answered, of which some are in doubt."""
         doubts, now_s = np.flatnonzero(answers["flags"] & IN_DOUBT), asyncio.get_running_loop().time()
-        accounts: Words = np.unique(legs_in_doubt(record, answers, doubts)[:, 2:6].reshape(-1, 2), axis=0)
+        accounts: Words = np.unique(accounts_in_doubt(record, answers, doubts).reshape(-1, 2), axis=0)
 
         def under_way() -> OpenAt:
             rows = self._machine.book.find_accounts(accounts)
@@ -183,15 +189,18 @@ class StepsInDoubt:
         before = [known[0].since_s for number in doubts.tolist() if (known := self._known.pop(keys[number], None))]
         if len(opened):
             since_s = min(before, default=now_s)
-            doubt = _Doubt(opened, since_s, now_s + max(JUDGED_AGAIN_S, now_s - since_s))
+            doubt = _Doubt(opened, since_s, now_s + min(max(JUDGED_AGAIN_S, now_s - since_s), JUDGED_AGAIN_S_MAX))
             self._until_s = max(self._until_s, doubt.until_s)
             self._known.update({keys[number]: (doubt, told[number]) for number in doubts.tolist()})
 
 
-def legs_in_doubt(record: StepRecord, answers: npt.NDArray[np.void], doubts: npt.NDArray[np.int64]) -> Words:
-    """Return the rows, shape (d, 16), that the answers in doubt, d of them, are about."""
-    legs: Words = record.rows[record.steps["first_row"][doubts] + answers["leg"][doubts]]
-    return legs
+def accounts_in_doubt(record: StepRecord, answers: npt.NDArray[np.void], doubts: npt.NDArray[np.int64]) -> Words:
+    """Return two accounts for each of d answers in doubt, shape (d, 4): both of a hold, or twice the one whose limit it
+    is about. What is open on the leg's other account is not waited for."""
+    legs, reasons = record.rows[record.steps["first_row"][doubts] + answers["leg"][doubts]], answers["reason"][doubts]
+    of_holds = reasons == Outcome.AMOUNT_EXCEEDS_RESERVATION
+    found: Words = np.where(of_holds[:, None], legs[:, 2:6], np.tile(_limited_in(legs, reasons), 2))
+    return found
 
 
 def _keys(record: StepRecord) -> list[bytes]:
