@@ -7,13 +7,14 @@ from functools import partial
 
 import pytest
 
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from router.split.rebalancing import Rebalancing
 from router.split.splitting import Splitting
 from tests.equality import cluster as clusters
 from tests.equality import play
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
-from tests.equality.play import LATE, Player, id_of
+from tests.equality.play import LATE, Player, id_of, transfers_of
 from tests.equality.seen_histories import DELAYS
 
 LAYOUT = Layout(3, (("hot", 0), ("h", 0), ("a", 0), ("b", 1), ("c", 2), ("new", 1)), grows=(0,))
@@ -216,3 +217,42 @@ def test_a_freeze_that_nobody_asks_for_again_reaches_the_group_that_was_away() -
         rebalances(one)
 
     played(SPREAD, "wait 16\npost c hot 1 id=in => CREDIT_ACCOUNT_FROZEN", misses_it)
+
+
+def test_a_split_account_is_closed_once_its_group_hears_that_the_last_hold_has_expired() -> None:
+    def hears_late(one: Cluster) -> None:
+        one.wire.cut.add((one.nodes[0].address, one.nodes[1].address))
+        one.loop.call_later(3, one.wire.heal)
+
+    before = "account a\naccount b\nreserve a b 5 id=hold timeout=1\nsplit a\nupdate a id=u version=1 frozen"
+    played(before, "wait 2\nupdate a id=v version=2 frozen closed => ACCOUNT_UPDATED", hears_late)
+
+
+def test_a_hold_with_a_description_expires_though_the_group_that_decides_it_is_nearly_full() -> None:
+    def holds_and_fills(one: Cluster) -> None:
+        (hold,) = transfers_of(read_lines("reserve a b 5 id=hold timeout=1")[0].act.chains[0])
+        hold.description = "hotel"
+        request = PostTransfersRequest(transfers=[hold])
+        answer = one.loop.run_until_complete(one.call("PostTransfers", request, PostTransfersResponse, 5))
+        assert answer.results[0].outcome == 1
+        one.nodes[1].replica.shortage = "the disk is nearly full"
+        one.nodes[1].replica._refuse_without_room()
+
+    played("account a\naccount b", "wait 3\nread a => posted 0/0", holds_and_fills)
+
+
+def test_a_group_that_is_slow_to_apply_ends_what_it_has_open() -> None:
+    def is_slow(one: Cluster) -> None:
+        one.nodes[1].crash()
+        one.loop.run_until_complete(Player(one).play_on(read_lines("post a b 1 id=t")))
+        applier = one.nodes[0].replica.applier
+        run = applier.run
+
+        async def late(*job, **how):
+            await asyncio.sleep(2.1)
+            return await run(*job, **how)
+
+        applier.run = late
+        one.loop.run_until_complete(one.nodes[1].start())
+
+    played("account a\naccount b", "wait 30\nread a => posted 1/0", is_slow)

@@ -33,6 +33,7 @@ from engine.service.reading.history import get_history
 from engine.service.reading.moments import accounts_at
 from engine.service.reading.packed_entries import list_packed
 from engine.service.reading.statements import Statements
+from engine.service.reading.whole_reads import under_way
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, Priority, Submission, words_of_results
 from engine.settings.ledgers import list_ledgers
@@ -158,14 +159,14 @@ class Freezes:
 
     async def may_close(self, words: Words, deadline_s: float) -> list[Fault]:
         """Return once it is certain whether the accounts that updates, rows of shape (n, 16), close are empty: what was
-        committed of a hold, and answered, may still be on its way here. Return the faults of those whose other buckets
-        may still be paid. Raises `CallFailed` with nothing logged."""
+        committed of a hold, and answered, or its expiry may still be on its way here. Return the faults of those whose
+        other buckets may still be paid. Raises `CallFailed` with nothing logged."""
         items = np.flatnonzero(words.view(RECORD).reshape(-1)["flags"] & AccountFlag.CLOSED)
         if not len(items):
             return []
         replica, machine, accounts = self._replica, self._replica.machine, words[items, 2:4]
-        under_way = await replica.applier.run(lambda: machine.chains_on(machine.book.find_accounts(accounts)))
-        await replica.chains_ended.ended(under_way, deadline_s)
+        opened = await replica.applier.run(lambda: under_way(replica, machine.book.find_accounts(accounts)))
+        await replica.chains_ended.ended(opened, deadline_s)
 
         def split_and_open() -> list[int]:
             rows = machine.book.place_accounts(np.ascontiguousarray(accounts))
@@ -182,10 +183,10 @@ class Freezes:
         if not len(items):
             return answered
         results, faults = answered.results.copy(), list(answered.faults)
-        under_way = await self._under_way(words[items, 2:4], results["position"][items])
-        left = await self._replica.chains_ended.until_ended(np.concatenate(under_way), deadline_s)
+        opened = await self._under_way(words[items, 2:4], results["position"][items])
+        left = await self._replica.chains_ended.until_ended(np.concatenate(opened), deadline_s)
         now_ns = self._replica.machine.book.last_timestamp_ns
-        for item, before in zip(items.tolist(), under_way, strict=True):
+        for item, before in zip(items.tolist(), opened, strict=True):
             name, still = words[item, 0:2].tobytes(), before[np.isin(before[:, _POSITION], left[:, _POSITION])]
             if len(still):
                 self._note(name, 0)

@@ -3,6 +3,7 @@ process."""
 
 import asyncio
 import time
+from functools import partial
 from typing import Final
 
 from engine.config import group_config
@@ -47,13 +48,7 @@ class Neighbours:
 
     def way_to(self, group: int) -> Send:
         """Return how steps get to a group."""
-        if group == self._replica.place.group:
-            return self._log_here
-
-        async def send(record: StepRecord) -> StepAnswers:
-            return await self._send(group, record)
-
-        return send
+        return partial(self._send, group)
 
     def client(self, group: int) -> GroupClient:
         """Return what calls a group's leader; raises `CallFailed` if cluster.yml has no such group."""
@@ -84,23 +79,24 @@ class Neighbours:
         """Close every connection."""
         await asyncio.gather(*(client.close() for client in self._clients.values()))
 
-    async def _log_here(self, record: StepRecord) -> StepAnswers:
-        deadline_s = asyncio.get_running_loop().time() + CALL_S
-        return (await step(self._replica, record, self._caller, deadline_s, looks_first=True)).answers
-
     async def _send(self, group: int, record: StepRecord) -> StepAnswers:
-        cluster_id, begun_s = self._replica.place.config.cluster_id, time.monotonic()
-        patience_s = self._patience_s.get(group, CALL_S)
-        deadline_s = begun_s + patience_s
+        begun_s, patience_s = time.monotonic(), self._patience_s.get(group, CALL_S)
         try:
-            await self._give_texts(group, record.rows, deadline_s)
-            answers = (await send_steps(self.client(group), cluster_id, record, self._sent_as, deadline_s)).answers
+            answers = await self._answers(group, record, begun_s + patience_s)
         except CallFailed:
             if time.monotonic() - begun_s >= patience_s / 2:
                 self._patience_s[group] = min(2 * patience_s, CALL_S_MAX)
             raise
         self._patience_s[group] = max(CALL_S, 2 * (time.monotonic() - begun_s))
         return answers
+
+    async def _answers(self, group: int, record: StepRecord, deadline_s: float) -> StepAnswers:
+        place = self._replica.place
+        if group == place.group:
+            return (await step(self._replica, record, self._caller, deadline_s, looks_first=True)).answers
+        await self._give_texts(group, record.rows, deadline_s)
+        client = self.client(group)
+        return (await send_steps(client, place.config.cluster_id, record, self._sent_as, deadline_s)).answers
 
     async def _give_texts(self, group: int, rows: Words, deadline_s: float) -> None:
         """Let a group have what rows refer to: whoever sent them here may not have come so far."""

@@ -186,8 +186,9 @@ class Batcher:
             raise CallFailed(stale_placement(_MOVING))
 
     async def keep(self, texts: Texts) -> None:
-        """Log texts, and return once they are applied; raises `CallFailed`."""
-        if self.refusal is not None:
+        """Log texts, and return once they are applied; raises `CallFailed`. A nearly full disk takes them: no step that
+        refers to them comes before, and others wait for what that frees."""
+        if self.refusal is not None and self.refusal.reason != Reason.DISK_NEARLY_FULL:
             raise CallFailed(self.refusal)
         self._texts.put(texts)
         if self._texts.are_on_their_way(texts):
