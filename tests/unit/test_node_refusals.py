@@ -1,9 +1,12 @@
 """What a group refuses to reserve is told by its coordinator, though no router carried it there."""
 
+import asyncio
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, MagicMock
 
 import numpy as np
 import pytest
@@ -19,6 +22,7 @@ from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from tests.protocol_rows import linked
 from tests.running_node import running_node, transfer
+from tests.simulation.virtual_loop import virtually
 from tests.unit.test_node_peers import Groups, accounts_of, running, two_groups
 
 
@@ -122,6 +126,28 @@ def test_of_too_many_refusals_the_newest_are_kept_and_one_that_took_a_place_is_n
     kept.note(rows[:5], refused.KEPT_MAX)
     kept.forget(places[:6], entries[:6])
     assert sorted(kept.since(0, 1)[1][:, refused.POSITION]) == list(range(6, refused.KEPT_MAX + 5))
+
+
+def test_a_coordinator_that_is_silent_keeps_no_other_one_from_being_asked_again() -> None:
+    async def story() -> None:
+        replica, groups, asked = MagicMock(), MagicMock(), list[int]()
+        replica.machine.head.next_position = 0
+        due = np.arange(2), np.zeros((2, refused.WORDS), np.uint64), np.array([1, 2])
+        replica.applier.run = AsyncMock(return_value=due)
+
+        async def find_ids(other: int, _: Any) -> list[int]:
+            asked.append(other)
+            await asyncio.sleep(60 if other == 1 else 0)
+            return [0]
+
+        groups.find_ids = find_ids
+        one = refusals.Refusals(replica, groups, lambda _: None)
+        one.start()
+        await asyncio.sleep(5)
+        await one.stop()
+        assert asked.count(1) == 1 < asked.count(2)
+
+    virtually(story())
 
 
 async def _is(said: bool) -> bool:

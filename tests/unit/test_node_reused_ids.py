@@ -32,6 +32,7 @@ from postingengine.v1.types_pb2 import Uint128
 from tests.night import advised
 from tests.running_cluster import Running, running, two_groups
 from tests.running_node import identity, transfer
+from tests.simulation.virtual_loop import virtually
 
 REUSED = 77
 POSTED = 1
@@ -306,3 +307,23 @@ async def test_a_full_disk_ends_neither_the_search_nor_the_process(monkeypatch: 
             await asyncio.sleep(0.001)
     await one.stop()
     assert numbers(findings) == [1]
+
+
+def test_a_group_that_takes_a_minute_to_fail_keeps_no_other_pair_from_being_found() -> None:
+    async def story() -> None:
+        told, findings = Told([stored(number, 0) for number in range(9)], [], [stored(8, 2)]), Findings()
+        find_ids, tries = told.find_ids, list[int]()
+
+        async def silent(other: int, ids: Words) -> Sequence[int]:
+            tries.append(other)
+            await asyncio.sleep(60 if other == 1 else 0)
+            return await find_ids(other, ids)
+
+        told.find_ids = silent  # type: ignore[method-assign]
+        one = working(told, findings)
+        one.start()
+        await asyncio.sleep(5)
+        assert (numbers(findings), tries.count(1)) == ([8], 1)
+        await one.stop()
+
+    virtually(story())

@@ -23,7 +23,7 @@ from engine.core.outcomes import EFFECT_MAX, Outcome
 from engine.core.records import RECORD_BYTES, Words
 from engine.core.settings import group_of_slots
 from engine.rpc.faults import MILLISECOND_NS, CallFailed
-from engine.service.background import begun, ended
+from engine.service.background import Turns, begun, ended
 from engine.service.recovery.worker import OpenChain
 from engine.service.replica import Replica
 from engine.service.reused_ids.worker import IDS_MAX, Groups
@@ -50,6 +50,7 @@ class Refusals:
         self._refused.read_end(machine.store.journal, machine.head.next_position)
         machine.on_rows.append(lambda rows: self._refused.note(rows, machine.book.next_position - len(rows)))
         self._running: asyncio.Task[None] | None = None
+        self._turns = Turns()
 
     def start(self) -> None:
         """Begin to look."""
@@ -58,6 +59,7 @@ class Refusals:
     async def stop(self) -> None:
         """Look no more."""
         await ended(self._running)
+        await self._turns.stop()
 
     async def _run(self) -> None:
         while True:
@@ -71,8 +73,8 @@ class Refusals:
     async def look(self) -> None:
         """Ask each coordinator for what has had its grace."""
         places, entries, deciders = await self._replica.applier.run(self._due)
-        chosen = [deciders == group for group in np.unique(deciders)]
-        await asyncio.gather(*(self._ask(int(deciders[one][0]), places[one], entries[one]) for one in chosen))
+        groups = np.unique(deciders).tolist()
+        await self._turns.take(groups, lambda one: self._ask(one, places[deciders == one], entries[deciders == one]))
 
     def _due(self) -> tuple[Places, Words, Places]:
         """Return what is not known to have been heard, and who decides it: the home of the last credit account, unless
@@ -85,7 +87,7 @@ class Refusals:
             deciders = np.where(deciders < 0, homes, deciders)
         return places, entries, deciders
 
-    async def _ask(self, decider: int, places: Places, entries: Words) -> None:
+    async def _ask(self, decider: int, places: Places, entries: Words) -> bool:
         known, run = np.zeros(len(places), np.bool_), self._replica.applier.run
         try:
             for first in range(0, len(places) if decider != self._replica.place.group else 0, IDS_MAX):
@@ -100,6 +102,7 @@ class Refusals:
                 self._drive([one for one in found if not await self._may_be_posted(one.logged)])
         except CallFailed as failed:
             LOG.debug("group %d did not say which refusals it knows: %s", decider, failed)
+        return False  # the rest is for the next look
 
     def _read(self, decider: int, places: Places, entries: Words) -> list[OpenChain]:
         """Return the chains that a group decides indeed; of the others it is noted who does."""

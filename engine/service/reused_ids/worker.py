@@ -36,6 +36,7 @@ from engine.peer.v1.peer_service_pb2 import (
 )
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.typed import ID_BYTES
+from engine.service.background import Turns
 from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.reading.statements import Statements
 from engine.service.reading.transfers import get_transfers
@@ -173,6 +174,9 @@ class ReusedIds:
         self._is_leader, self._every_s = is_leader, every_s
         self._silent_until_s: dict[int, float] = {}
         self._look_again_s = 0.0
+        self._to_read_again = set[int]()
+        """Groups with which the pairs known are read again in their next turn."""
+        self._turns = Turns()
         self._saved = findings.said.SerializeToString()
         self._running: asyncio.Task[None] | None = None
 
@@ -185,23 +189,20 @@ class ReusedIds:
         if self._running is not None:
             self._running.cancel()
             await asyncio.gather(self._running, return_exceptions=True)
+            await self._turns.stop()
             await self._save()
 
     async def compare(self) -> bool:
         """Compare one batch with each other group that answers; return whether there is more."""
         now_s = asyncio.get_running_loop().time()
         asked = [other for other in self._others() if self._silent_until_s.get(other, 0.0) <= now_s]
-        return any(await asyncio.gather(*(self._compare_with(other) for other in asked)))
+        return await self._turns.take(asked, self._compare_with)
 
-    async def look_again(self) -> None:
-        """Read the pairs known again: one that was mended is a pair no more."""
-        for other in self._others():
-            known = [one.own.transfer.id for one in self._findings.said.reused_ids if one.other.group == other]
-            try:
-                if known:
-                    self._findings.replace(other, await self._pairs(other, known))
-            except CallFailed:
-                continue  # they stay as they are
+    async def _read_again(self, other: int) -> None:
+        """Read the pairs known with a group again: one that was mended is a pair no more. Raises `CallFailed`."""
+        self._to_read_again.discard(other)
+        if known := [one.own.transfer.id for one in self._findings.said.reused_ids if one.other.group == other]:
+            self._findings.replace(other, await self._pairs(other, known))
 
     async def follow(self) -> None:
         """Take over what the leader found."""
@@ -222,10 +223,12 @@ class ReusedIds:
     async def _turn(self) -> bool:
         now_s = asyncio.get_running_loop().time()
         leads, is_time, found = self._is_leader(), now_s >= self._look_again_s, self._findings.said.found
-        behind = leads and await self.compare()
         if is_time:
-            self._look_again_s = now_s + LOOK_AGAIN_S
-            await (self.look_again() if leads else self.follow())
+            self._look_again_s, self._to_read_again = now_s + LOOK_AGAIN_S, set(self._others())
+        behind = leads and await self.compare()
+        if is_time and not leads:
+            await self._turns.stop()  # what they found would be lost behind how far they came
+            await self.follow()
         if is_time or self._findings.said.found != found:
             await self._save()
         return behind
@@ -242,6 +245,8 @@ class ReusedIds:
 
     async def _compare_with(self, other: int) -> bool:
         try:
+            if other in self._to_read_again:
+                await self._read_again(other)
             async with _rest_after():
                 batch = await self._groups.read_batch(other, self._findings.reached(other))
             if batch is None:
