@@ -197,7 +197,8 @@ class StepSender:
             deadline_s = max(asked.deadline_s for asked in together) - HEARD_S
             replies = await self._send(record, together[0].sent_as, deadline_s)
         except CallFailed as failed:
-            is_of_some = failed.fault.code == INVALID_ARGUMENT or failed.fault.reason == Reason.DISK_NEARLY_FULL
+            is_full = failed.fault.reason == Reason.DISK_NEARLY_FULL and failed.fault.logged is Logged.NO
+            is_of_some = failed.fault.code == INVALID_ARGUMENT or is_full
             if is_of_some and len(together) > 1:  # what is wrong with one, or not taken, is no matter of the others
                 for asked in together:
                     await self._deliver([asked])

@@ -145,6 +145,14 @@ async def test_a_step_that_is_not_taken_does_not_spoil_those_that_went_with_it(f
     assert [size for _, size in group.requests] == [3, 1, 1, 1]
 
 
+async def test_what_an_earlier_leader_may_have_logged_is_not_denied_by_asking_a_full_one_for_each() -> None:
+    group, full = Group(), overloaded("no room", reason=Reason.DISK_NEARLY_FULL)
+    group.failures = [CallFailed(full), CallFailed(full), CallFailed(full._replace(logged=Logged.UNKNOWN))]
+    sender = StepSender(0, group.send)
+    found = await asyncio.gather(*(sender.ask(step(), AS_ALICE, soon()) for _ in range(2)), return_exceptions=True)
+    assert [one.fault.logged for one in found if isinstance(one, CallFailed)] == [Logged.UNKNOWN] * 2
+
+
 async def test_who_insists_asks_again_with_another_attempt_but_not_under_an_old_placement() -> None:
     group = Group()
     sender = StepSender(0, group.send)
