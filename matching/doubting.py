@@ -8,7 +8,7 @@ spoils. What else is looked for here stops who has checked, too.
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from datetime import date
+from datetime import date, timedelta
 from typing import Final, NamedTuple
 
 from matching.deciding import EARLY_DAYS, FREE, NEAR_DAYS, SETTLED, Decision, Item, State
@@ -23,6 +23,7 @@ WHOLE_TIMES_MAX, OWN_TIMES_MAX = 100, 2
 """So many times an amount may that be which has it; and that which has a bank's own fee or interest, as an estimate."""
 LIKE_TIMES_MAX: Final = 10
 """Open amounts of up to so many times another one may be booked in one sum with it."""
+WEEKDAYS: Final = 5
 _DIGIT: Final = re.compile(r"[0-9]")
 _NUMBERED: Final = re.compile(r"[^\W\d_]{2}.*000")
 """The shape of a reference that counts invoices or orders, as no bank's own does by chance."""
@@ -57,8 +58,6 @@ def doubts(
     free = [place for place, state in enumerate(found.entries) if state in FREE and place not in entries.repairs]
     yield from _turned(found, lines, entries, item, free)
     asked, under_way = [_open(lines, entries, item)], list[int]()
-    if not item.lines and item.state is State.DUPLICATE and entries.day(item.entries[0]) > _last_day(lines):
-        yield Doubt("it is younger than the bank's last line, and may be paid again: wait for its day", is_likely=False)
     if item.lines:
         line = lines[item.lines[0]]
         under_way = _under_way(found, lines, entries, line)
@@ -79,8 +78,23 @@ def doubts(
         yield from _rivalled(one, _rivals(one, others))
 
 
-def _last_day(lines: Iterable[Stored]) -> date:
-    return max((one.day for one in lines), default=date.max)
+def untold(
+    entries: Entries, item: Item, lacking: Iterable[tuple[date, date]], until: date, grace_days: int
+) -> Iterator[Doubt]:
+    """Yield why lines that are not known yet may have the entry of an item.
+
+    lacking: the first and last days of those that files have left out. until: the last day that they tell.
+    """
+    if not item.entries or item.difference * entries.amounts[item.entries[0]] > 0:
+        return
+    day = entries.day(item.entries[0])
+    for first, last in lacking:
+        if first - timedelta(days=NEAR_DAYS) <= day <= last:
+            yield Doubt(f"lines from {first} to {last} are missing, and may have it: take their file", is_likely=True)
+    if not item.lines and item.entries[0] not in entries.repairs:
+        passed = sum((until - timedelta(days=back)).weekday() < WEEKDAYS for back in range((until - day).days))
+        if day > until or (item.state is State.MISSING_THERE and passed < grace_days):
+            yield Doubt(f"the bank has told until {until}, and may still tell it: wait for that", is_likely=False)
 
 
 def _open(lines: Sequence[Stored], entries: Entries, item: Item) -> Open:

@@ -248,7 +248,7 @@ def repair(
     The transfer is an ordinary one on the account, and names ITEM as its reference. Where `match` shows what ITEM may
     be (`perhaps`), nothing is posted, or it could be booked twice: `match accept` says that they are the same. Nor
     while an open reservation may be it, nor for a line that is a `duplicate`, or that a CSV file and a statement both
-    tell. It is dated today, unless --dated.
+    tell, nor for an entry of days that are `missing`. It is dated today, unless --dated.
 
     It needs --checked while the other side has open money that could be half of ITEM or more, in parts, in a batch or
     with charges: all that went the same way, but for other numbers of the same series of references, and amounts of

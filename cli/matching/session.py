@@ -35,14 +35,14 @@ from matching.books import (
     with_free_id,
 )
 from matching.deciding import FREE, Decision, Item, State, decide, taken
-from matching.doubting import Open, doubts, turned_of
+from matching.doubting import Doubt, Open, doubts, turned_of, untold
 from matching.entries import Entries
 from matching.lines import Kind, Refused, Statement, Stored, Wanted, is_fee_of, is_of_bank
 from matching.ordering import Gap, gaps, in_order, new_number, numbers_of, told_until
 from matching.placing import beginning_of, covered, file_id, is_told, new_lines, own_lines
 from matching.reading import Told, read_file
 from matching.retelling import as_taken, require_untold
-from postingengine import Client, Fault, Flag, Side, Transfer
+from postingengine import Client, Fault, Flag, InvalidRequest, Side, Transfer
 
 # What `posting-engine match` shows: counts by state, payouts, and what is open.
 
@@ -258,6 +258,8 @@ def faults_told(server: Server) -> Iterator[None]:
         yield
     except Refused as refused:
         raise EngineStopped(ExitCode.REFUSED, str(refused)) from refused
+    except InvalidRequest as fault:
+        raise EngineStopped(ExitCode.REFUSED, f"{server.address} refused: {fault}") from fault
     except Fault as fault:
         code = ExitCode.UNREACHABLE if fault.retryable else ExitCode.REFUSED
         raise EngineStopped(
@@ -506,7 +508,7 @@ class Session:
         if held:
             words = f"nothing was posted: it may be what {' and '.join(map(id_text, held))} reserved"
             raise Refused(f"{words}; a commit would book it once more: commit first, or --anyway posts all the same")
-        against = [] if anyway else list(doubts(found.decision, found.lines, found.entries, item, holds))
+        against = [] if anyway else self._doubts(found, item, holds)
         if likely := next((one for one in against if one.is_likely), None):
             raise Refused(f"nothing was posted: {likely.words}; else say --anyway")
         if (item.among or held is None) and not (anyway or checked):
@@ -533,6 +535,13 @@ class Session:
             words = f"{id_text(result.id)} was refused, {result.outcome.name}: {meaning_of(result.outcome)}"
             raise EngineStopped(ExitCode.REFUSED, f"{words}; mend that, or choose another account, and ask again")
         return transfer
+
+    def _doubts(self, found: Matched, item: Item, holds: Iterable[Open]) -> list[Doubt]:
+        lacking = [(one.first, one.last) for one in self.holes()]
+        lacking += ((one.before.day, one.after.day) for one in self.missing())
+        until = max(chain((one.day for one in found.lines), (one.day for one in self.numbers)), default=date.min)
+        later = untold(found.entries, item, lacking, until, self._chosen.grace_days)
+        return [*doubts(found.decision, found.lines, found.entries, item, holds), *later]
 
     def _advice(self, found: Matched, line: bytes, entries: Sequence[bytes]) -> str:
         """Say which entries a line may be, and print no command that would tie it to another line's in vain."""

@@ -3,6 +3,7 @@
 import json
 import random
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import date
 from itertools import pairwise
@@ -1032,8 +1033,21 @@ def test_what_is_posted_again_is_not_taken_out_before_the_bank_told_its_day(
     pay(client, 100_00, "F-1")
     session.take_all([one_line(tmp_path, 100, "F-1")])
     client.post_transfer(Transfer(OURS, OTHER, 100_00, 1, reference="F-1", effective_at=DAY + DAY_NS))
-    with pytest.raises(Refused, match="younger than the bank's last line"):
+    with pytest.raises(Refused, match="has told until 2027-01-02, and may still tell it"):
         repair_all(session)
+
+
+@pytest.mark.parametrize(
+    ("number", "day", "why"),
+    [(3, 20, "lines from 2027-01-01 to 2027-01-20 are missing"), (2, 5, "may still tell it"), (2, 6, "")],
+)
+def test_an_entry_is_not_taken_out_that_a_missing_statement_or_one_after_the_weekend_may_have(
+    session: Session, client: ListedClient, tmp_path: Path, number: int, day: int, why: str
+) -> None:
+    pay(client, 49_00, "F-1")  # on a Saturday
+    assert session.take_all([saved(tmp_path, "1.sta", statement(1, 1, 0) + statement(number, day, 0))]) == {}
+    with pytest.raises(Refused, match=why) if why else nullcontext():
+        assert repair_all(session) == [(State.MISSING_THERE, -49_00)]
 
 
 def test_a_line_may_be_of_what_was_under_way_at_the_opening(
