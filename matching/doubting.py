@@ -23,6 +23,8 @@ WHOLE_TIMES_MAX, OWN_TIMES_MAX = 100, 2
 """So many times an amount may that be which has it; and that which has a bank's own fee or interest, as an estimate."""
 LIKE_TIMES_MAX: Final = 10
 """Open amounts of up to so many times another one may be booked in one sum with it."""
+CHARGE_PERCENT_MAX: Final = 15
+"""A line that lacks more of its entry may be a first part."""
 WEEKDAYS: Final = 5
 _DIGIT: Final = re.compile(r"[0-9]")
 _NUMBERED: Final = re.compile(r"[^\W\d_]{2}.*000")
@@ -91,9 +93,11 @@ def untold(
     for first, last in lacking:
         if first - timedelta(days=NEAR_DAYS) <= day <= last:
             yield Doubt(f"lines from {first} to {last} are missing, and may have it: take their file", is_likely=True)
-    if not item.lines and item.entries[0] not in entries.repairs:
+    whole, rest = abs(entries.amounts[item.entries[0]]), abs(item.difference)
+    is_part = bool(item.lines) and CHARGE_PERCENT_MAX * whole < 100 * rest < 100 * whole
+    if (is_part or not item.lines) and item.entries[0] not in entries.repairs:
         passed = sum((until - timedelta(days=back)).weekday() < WEEKDAYS for back in range((until - day).days))
-        if day > until or (item.state is State.MISSING_THERE and passed < grace_days):
+        if day > until or (item.state is not State.DUPLICATE and passed < grace_days):
             yield Doubt(f"the bank has told until {until}, and may still tell it: wait for that", is_likely=False)
 
 

@@ -1050,6 +1050,15 @@ def test_an_entry_is_not_taken_out_that_a_missing_statement_or_one_after_the_wee
         assert repair_all(session) == [(State.MISSING_THERE, -49_00)]
 
 
+@pytest.mark.parametrize(("amount", "is_part"), [(61, True), (91, False)])
+def test_the_rest_of_a_named_first_part_is_waited_for(
+    session: Session, client: ListedClient, tmp_path: Path, amount: int, is_part: bool
+) -> None:
+    pay(client, 100_00, "F-1")
+    session.take_all([one_line(tmp_path, amount, "F-1")])
+    assert ("may still tell it" in refusals(session)[0]) == is_part
+
+
 def test_a_line_may_be_of_what_was_under_way_at_the_opening(
     session: Session, client: ListedClient, tmp_path: Path
 ) -> None:
