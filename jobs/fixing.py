@@ -26,7 +26,8 @@ AGREED: Final = "interest of "
 LIST: Final = "list"
 AGAIN: Final = "again"
 ENDED: Final = "ended"
-"""What the notes of a job are about: its first start, a second one, and that a payroll has ended."""
+REPLACED: Final = "replaced"
+"""What the notes of a job are about: its first start, a second one, that a payroll has ended, or has another list."""
 
 AWAY_DAYS_MAX: Final = 31
 """So long before its day, or after it, a job begins without a question."""
@@ -62,6 +63,11 @@ async def is_begun(client: AsyncClient, job: Job) -> bool:
 async def end(client: AsyncClient, job: Job) -> None:
     """Keep that a job has served everybody, or was given up."""
     await _note(client, job, ENDED, f"{job} has ended")
+
+
+async def replace_list(client: AsyncClient, job: Job) -> None:
+    """Keep that the list of a payroll's first start holds no more."""
+    await _note(client, job, REPLACED, f"{job} has a corrected list")
 
 
 async def require_refused(client: AsyncClient, job: Job, transfers: Ids, accounts: Ids) -> None:

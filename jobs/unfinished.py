@@ -10,7 +10,7 @@ from itertools import chain, count
 from typing import Final, NamedTuple
 
 from engine.core.records import ID, Words
-from jobs.fixing import ENDED, LIST, REFERENCE, end, is_begun
+from jobs.fixing import AWAY_DAYS_MAX, ENDED, LIST, REFERENCE, end, is_begun
 from jobs.transfers import READ_AT_ONCE, Job, another_try, as_ids, read_all
 from postingengine import AsyncClient, Side, StoredTransfer, as_id
 from postingengine.accounts import AccountState
@@ -95,19 +95,21 @@ async def paid_today(client: AsyncClient, job: Job, payer: bytes, lines: Sequenc
 
 
 async def paid_since(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> tuple[Job, int] | None:
-    """Return a payroll that was begun after this one, within days, and has mostly paid those of these lines that this
-    one has not, and how many: somebody made a list of the rest."""
+    """Return a later payroll, within a month, whose lines were mostly those of these that this one has not paid, and
+    how many: somebody made a list of the rest."""
     (note,) = await client.accounts([job.key(LIST)])
     if not (own := note and begun_as(job, note)):
         return None
     later = (one for one, _ in await _begun(client, job) if one.began_ns > own.began_ns)
-    others = (one for one in later if abs((one.job.day - job.day).days) < AGAIN_DAYS_MIN)
+    others = (one for one in later if abs((one.job.day - job.day).days) <= AWAY_DAYS_MAX)
     rest = None
     async with aclosing(_records(client, others, payer, lines)) as found:
         async for other, record in found:
             if rest is None:
                 paid = (await record_of(client, job, payer, own.payments + len(lines))).paid
                 rest = Counter(lines) - Counter(paid.values())
+            if not rest:
+                break
             same = (rest & Counter(record.paid.values())).total()
             if 2 * same > other.payments:
                 return other.job, same

@@ -44,11 +44,16 @@ def stated_by(steps: Sequence[Step], *, of_bank: bool) -> tuple[Stated, ...]:
         forth, back = forth + (rise == other.moved), back + (rise == -one.moved)
         turned += rise in (-other.moved, one.moved)  # as of a card, whose balance is what is owed
     is_forth = ways[True] > 0 if +ways else forth >= back
-    fitting = forth if is_forth else back
-    if len(+ways) > 1 or (turned and not fitting) or len(steps) - 1 > max(2 * fitting, STEPS_MIN - 1):
+    fits = forth if is_forth else back
+    if len(+ways) > 1 or (turned and not fits) or len(steps) - 1 > max(2 * fits, STEPS_MIN - 1):
         return ()
     days = (list(some) for _, some in groupby(steps, lambda one: one.day))
     return tuple(_of_day(some if is_forth else some[::-1], of_bank=of_bank) for some in days)
+
+
+def fitting(steps: Iterable[Step]) -> int:
+    """Count the rows that lead from a neighbour's balance to their own."""
+    return sum(other.balance - one.balance in (other.moved, -one.moved) for one, other in pairwise(steps))
 
 
 def _of_day(steps: Sequence[Step], *, of_bank: bool) -> Stated:

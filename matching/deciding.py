@@ -740,12 +740,19 @@ class _Deciding:
             else:
                 left.entries.append(place)
         left = self._grouped(left)
-        if left.lines:  # under a reference that recurs, what is dated well behind is the next payment
-            last = max(self._days[one] for one in left.lines) + (NEAR_DAYS if matched else EARLY_DAYS)
-            tied = (self._said, self._repairs, self._named)
-            left.entries[:] = [one for one in left.entries if days[one] <= last or any(one in some for some in tied)]
-            left = self._grouped(left)
+        if left.lines:  # under a reference that recurs, what is well behind, or only in the way, is the next one
+            last = max(self._days[one] for one in left.lines)
+            near, then = (self._until(left, day) for day in (last + (NEAR_DAYS if matched else EARLY_DAYS), last))
+            is_nearer = then.entries and abs(self._difference(then)) < abs(self._difference(near))
+            left = self._grouped(then if is_nearer else near)
         self._tell(left)
+
+    def _until(self, some: Component, day: int) -> Component:
+        """Return them without the entries of later days that a reference alone links."""
+        days, tied = self._entries.days, (self._said, self._repairs, self._named)
+        return Component(
+            some.lines, [one for one in some.entries if days[one] <= day or any(one in its for its in tied)]
+        )
 
     def _without_taken_back(self, places: Sequence[int], matched: _Dated) -> list[int]:
         """Return lines without those that the bank told once more, and what took these back."""

@@ -97,7 +97,8 @@ def untold(
     is_part = bool(item.lines) and CHARGE_PERCENT_MAX * whole < 100 * rest < 100 * whole
     if (is_part or not item.lines) and item.entries[0] not in entries.repairs:
         passed = sum((until - timedelta(days=back)).weekday() < WEEKDAYS for back in range((until - day).days))
-        if day > until or (item.state is not State.DUPLICATE and passed < grace_days):
+        is_repaired = any(entries.amounts[one] == -item.difference for one in entries.repairs)  # so it was told
+        if (day > until or passed < grace_days) and not (item.state is State.DUPLICATE and is_repaired):
             yield Doubt(f"the bank has told until {until}, and may still tell it: wait for that", is_likely=False)
 
 

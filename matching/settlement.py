@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from matching import paypal
-from matching.balances import Step, stated_by
+from matching.balances import Step, fitting, stated_by
 from matching.days import day_of, day_order
 from matching.decoding import Text
 from matching.given import NotRead, read_given, require_short
@@ -229,9 +229,9 @@ def read_settlement(text: Text, mappings: Sequence[Mapping], wanted: Wanted, spe
     if is_paypal:
         still, aside, gap = _unmoved(told, mapping, known, wanted)
         rows = Packed(row for row in rows if row.place not in still)
-    if not rows:
+    if not (rows or (is_paypal and told)):
         raise Refused("none of its rows moved money" if told else "it has no rows below its titles")
-    batches: dict[str, Packed[Row]] = defaultdict(Packed)
+    batches: dict[str, Packed[Row]] = defaultdict(Packed, {} if rows else {"": rows})
     other: Refused | None = None
     others = Counter[str]()
     ours = _currency_of(mapping) or wanted.currency
@@ -270,22 +270,30 @@ def read_settlement(text: Text, mappings: Sequence[Mapping], wanted: Wanted, spe
 
 
 def _stated(rows: Sequence[Row], aside: Sequence[Row], mapping: Mapping, known: _Known) -> tuple[Stated, ...]:
-    """Return what a column of balances says, if each row has one; no file is refused for it. aside: further rows,
-    which are no lines."""
-    title = next(filter(RUNNING.fullmatch, rows[0].places), None)
+    """Return what a column of balances says, if each row has one; raises `Refused` if it denies the mapping.
+
+    aside: further rows, which are no lines.
+    """
+    title = next(filter(RUNNING.fullmatch, (rows or aside)[0].places if rows or aside else ()), None)
     if title is None:
         return ()
     steps, held = Packed[Step](), {row.place for row in aside}
+    fees = list[int]()
     try:
         for row in merge(rows, aside, key=lambda row: row.place):
             money = _money(row, mapping, known)
             if row.cell(title):
                 day, balance = _day(row, mapping.column["date"], known), _units(row, title, known)
                 steps.extend([Step(day, money.gross - money.fee, balance, row.place not in held)])
+                fees += [money.fee] if "gross" not in mapping.column and mapping.name not in READY else []
             elif money.gross != money.fee:
                 return ()
     except Refused:
         return ()
+    if any(fees) and fitting(
+        one._replace(moved=one.moved - fee) for one, fee in zip(steps, fees, strict=True)
+    ) > fitting(steps):
+        raise Refused(f"its balances say that the amounts are before their fees: in {mapping.name}, call them `gross`")
     return stated_by(steps, of_bank=mapping.is_plain)
 
 

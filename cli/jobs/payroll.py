@@ -29,7 +29,7 @@ from cli.texts import description_option
 from cli.values import amount_text, id_text, parse_id
 from engine.settings.days import FIRST, LAST
 from engine.shown import as_text
-from jobs.fixing import LIST, end, require_refused
+from jobs.fixing import LIST, REPLACED, end, replace_list, require_refused
 from jobs.payroll import Payroll, read_payroll
 from jobs.transfers import Job
 from jobs.unfinished import (
@@ -103,7 +103,7 @@ def command(
     A line that cannot be read refuses the whole file, as does one that stands twice. Stopped anywhere and started
     again, it pays everybody once. The list is fixed at the first start: another one of the same --day needs a --name.
     What was begun goes on after its day was closed. Until it is finished, a list of the same payer that has lines which
-    it paid is refused under any other day and name; after that, one of the same day that has most of them.
+    it paid or owes is refused under any other day and name; after that, one of the same day that has most of them.
 
     Whom it could not serve is listed. Mend their accounts and run the same again; or write them to a file with
     --unserved, mend that, and run it with the same options.
@@ -118,10 +118,7 @@ def command(
         )
     if found.refused is None and chosen.unserved and chosen.unserved.exists() and chosen.unserved.samefile(file):
         raise click.UsageError(f"--unserved would overwrite the list {file}: name another file")
-    if found.unread:
-        click.echo(as_text(f"{file}: not read: {', '.join(found.unread)}"), err=True)
-    if found.total:
-        click.echo(as_text(f"{file}: line {found.total} is the total of the others, and is not paid"), err=True)
+    _tell_unread(file, found)
     job = Job("payroll", day, ledger, name)
     total = f"{amount_text(sum(found.amounts), server.scale(ledger))} {server.code(ledger)}"
     lines = [(account.tobytes(), amount) for account, amount in zip(found.accounts, found.amounts, strict=True)]
@@ -145,11 +142,20 @@ def command(
         with_client(server, lambda client: _require_owed(client, job, payer, lines))
     if not late:
         require_day(server, job)
+    if corrected and refused is None:
+        with_client(server, lambda client: replace_list(client, job))
     if anyway and fixed:
         with_client(server, lambda client: give_up(client, job, payer, lines))
     run_list(server, job, wanted, chosen, fixed)
     if refused is None:
         with_client(server, lambda client: end(client, job))
+
+
+def _tell_unread(file: Path, found: Payroll) -> None:
+    if found.unread:
+        click.echo(as_text(f"{file}: not read: {', '.join(found.unread)}"), err=True)
+    if found.total:
+        click.echo(as_text(f"{file}: line {found.total} is the total of the others, and is not paid"), err=True)
 
 
 async def _require_unpaid(
@@ -180,11 +186,14 @@ async def _require_unpaid(
 
 
 async def _require_own(client: AsyncClient, job: Job, payer: bytes) -> None:
-    """Refuse the day and name of another payer's payroll; raises `Refused`."""
-    (note,) = await client.accounts([job.key(LIST)])
+    """Refuse the day and name of another payer's payroll, or of one whose list was replaced; raises `Refused`."""
+    note, replaced = await client.accounts([job.key(LIST), job.key(REPLACED)])
     if (begun := note and begun_as(job, note)) and not begun.is_by(payer):
         words = f"the {job} is that of another payer, {begun.payer}, and nothing was posted"
         raise Refused(f"{words}: give this one a --name of its own, or correct --from")
+    if replaced:
+        words = f"the list of the {job} was replaced, and nothing was posted"
+        raise Refused(f"{words}: go on with the one that holds now, and --corrected")
 
 
 async def _require_owed(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> None:

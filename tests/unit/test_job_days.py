@@ -239,6 +239,8 @@ async def test_who_was_not_served_is_paid_once_whichever_ways_people_take(payer:
     with pytest.raises(EngineStopped, match="has paid 1 of the lines that this one has not"):
         await payer.pay("0:5 1:6 2:7", 0, "--corrected")
     assert "1 paid, 7.00 EUR credited" in await payer.pay("0:5 2:7", 0, "--corrected")
+    with pytest.raises(EngineStopped, match="was replaced"):
+        await payer.pay("0:5 3:6 3:7", 0)
     head, _, line = left.read_text("utf-8-sig").splitlines()
     left.write_text(f"{head}\n{line.replace(*map(id_text, payer.people[:1:-1]))}\n")
     options = ("--from", id_text(payer.account), "--day", str(datetime.now(UTC).date()))

@@ -137,6 +137,12 @@ def test_a_linked_line_is_offered_nothing_by_its_own_number_nor_what_it_is_furth
     assert (item.state, item.together) == (DIFFERS, ())
 
 
+@pytest.mark.parametrize(("later", "difference"), [(5000, -15), (-1000, -15), (-10, -5)])
+def test_a_later_entry_of_the_same_reference_makes_no_difference_greater(later: int, difference: int) -> None:
+    (item,) = decide(lines((2, 985, "KD-1")), Entries([entry(2, 1000, "KD-1"), entry(9, later, "KD-1")])).items()
+    assert item.difference == difference
+
+
 def test_under_a_reference_that_recurs_next_week_s_entry_is_not_this_line() -> None:
     bank = lines((1, -99, "C"), (8, -110, "C"))
     assert states(bank, entry(1, -99, "C"), entry(15, -120, "C")) == ([M, HERE], [M, T])

@@ -360,6 +360,9 @@ def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None
         assert amounts('debit = "Out"\ncredit = "In"', f"Out;In|{out};|;7,00") == [-500, 700]
         assert amounts('net = "Sum"\nside = "S/H"', f"Sum;S/H|{out};S|7,00;H") == [-500, 700]
     assert amounts('gross = "Sum"\nfees = "Fee"', "Sum;Fee|-5,00;0,20") == [-500, -20]
+    with pytest.raises(Refused, match="the amounts are before their fees"):
+        amounts('net = "Sum"\nfees = "Fee"', "Sum;Fee;Balance|9,00;0;9,00|-5,00;0,20;3,80")
+    assert amounts('net = "Sum"\nfees = "Fee"', "Sum;Fee;Balance|9,00;0;9,00|-5,00;0,20;4,00") == [900, -480, -20]
     assert amounts('net = "Sum"', "Sum|5,00 S|7,00CR") == [-500, 700]
     with pytest.raises(Refused, match="line 2 is in USD"):
         amounts('net = "Sum"', "Sum;Währung|5,00;USD")

@@ -810,6 +810,18 @@ def test_a_row_of_stripe_s_counts_once(session: Session, tmp_path: Path, before:
     assert bool(why) == bool(refused)
 
 
+def test_a_day_of_paypal_s_may_have_holds_alone(session: Session, tmp_path: Path) -> None:
+    head = "Date,Type,Status,Currency,Gross,Net,Transaction ID,Balance\n"
+    rows = (
+        "2,Payment,Completed,EUR,9,9,T1,9",
+        "3,Payment Hold,Completed,EUR,-4,-4,T2,5",
+        "4,Payment,Completed,EUR,1,1,T3,6",
+    )
+    for row in rows:
+        assert session.take_all([saved(tmp_path, "a.csv", f"{head}2027-01-0{row}\n")]) == {}
+    assert ([one.amount for one in session.lines], session.holes()) == ([900, 100], [])
+
+
 CHARGE, PAYOUT = "ch_3AbCdEfGhIjKlMnO", "po_1AbCdEfGhIjKlMnO"
 OF_STRIPE = {
     "balance": "id,Type,Source,Amount,Fee,Net,Currency,Created (UTC),Description\n"
@@ -1027,12 +1039,13 @@ def test_an_entry_is_not_taken_out_that_an_open_line_may_have(
         session.repair(found, item, OTHER)
 
 
-def test_what_is_posted_again_is_not_taken_out_before_the_bank_told_its_day(
-    session: Session, client: ListedClient, tmp_path: Path
+@pytest.mark.parametrize("days", [0, 1])
+def test_what_is_posted_again_is_not_taken_out_while_the_bank_may_tell_it(
+    session: Session, client: ListedClient, tmp_path: Path, days: int
 ) -> None:
     pay(client, 100_00, "F-1")
     session.take_all([one_line(tmp_path, 100, "F-1")])
-    client.post_transfer(Transfer(OURS, OTHER, 100_00, 1, reference="F-1", effective_at=DAY + DAY_NS))
+    client.post_transfer(Transfer(OURS, OTHER, 100_00, 1, reference="F-1", effective_at=DAY + days * DAY_NS))
     with pytest.raises(Refused, match="has told until 2027-01-02, and may still tell it"):
         repair_all(session)
 
@@ -1095,7 +1108,7 @@ def test_a_bank_s_own_line_is_repaired_while_payments_are_under_way(
     [
         MT940.replace("NMSC", "NCHG").replace("monthly fee", "Q4"),
         CAMT.replace("</Ntry></S", "<BkTxCd><Domn><Fmly><SubFmlyCd>CHRG</SubFmlyCd></Fmly></Domn></BkTxCd></Ntry></S"),
-        BAI2.replace("FEE", "Q4"),
+        BAI2.replace("FEE", "Q4").replace("010,+", "040,+"),
     ],
     ids=["MT940", "camt.053", "BAI2"],
 )
@@ -1104,13 +1117,13 @@ def test_a_bank_s_code_says_what_is_its_fee_and_earlier_versions_lines_are_known
 ) -> None:
     path = saved(tmp_path, "a.txt", content)
     session.take_all([path])
-    assert [is_own(one) for one in session.lines] == [False, False, True]
+    assert [is_own(one) for one in session.lines[-2:]] == [False, True]
     other = Session(session._server, session._client, Chosen(OTHER, None, 3))
     with monkeypatch.context() as earlier:
         earlier.setattr("matching.lines.is_own", lambda _: True)
         other.take_all([path])
     assert other.take_all([path]) == {}
-    assert [is_own(one) for one in other.lines] == [False] * 3
+    assert [is_own(one) for one in other.lines] == [False] * len(session.lines)
     other.forget([path])
     assert other.lines == []
 
