@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from matching.entries import Entries, Key, keys_of, keys_within
-from matching.lines import Kind, Stored, is_fee_of, is_of_bank
+from matching.lines import Kind, Stored, is_closing, is_fee_of, is_of_bank
 from matching.summing import SEARCHED_MAX, WITHIN_DAYS, EverySum, Names, Part, Sums
 
 # What references link: a line with an entry of ours, a payout with the bank's line, a repair with what it repairs.
@@ -429,7 +429,8 @@ class _Deciding:
         """The bank's lines of payouts without an entry -> their batches."""
         self._parts: dict[int, list[int]] = defaultdict(list)
         self._among = 0
-        self._told = {day for day, one in zip(self._days, lines, strict=True) if is_of_bank(one)} or set(self._days)
+        self._told = {day for day, one in zip(self._days, lines, strict=True) if is_of_bank(one)}
+        self._told = self._told or {one.day.toordinal() for one in lines if not is_closing(one)} or set(self._days)
         """Where the bank tells anything, a provider's days do not count: they may be of before, or after."""
         if since and not any(one.kind == Kind.OPENING for one in lines):
             self._told = {since.toordinal(), *(self._told if any(map(is_of_bank, lines)) else ())}

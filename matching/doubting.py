@@ -99,7 +99,7 @@ def untold(
         passed = sum((until - timedelta(days=back)).weekday() < WEEKDAYS for back in range((until - day).days))
         is_repaired = any(entries.amounts[one] == -item.difference for one in entries.repairs)  # so it was told
         if (day > until or passed < grace_days) and not (item.state is State.DUPLICATE and is_repaired):
-            yield Doubt(f"the bank has told until {until}, and may still tell it: wait for that", is_likely=False)
+            yield Doubt(f"files have told until {until}, and may still tell it: wait for that", is_likely=False)
 
 
 def _open(lines: Sequence[Stored], entries: Entries, item: Item) -> Open:

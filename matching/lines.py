@@ -346,6 +346,11 @@ def is_of_bank(line: Stored) -> bool:
     return line.kind in (Kind.BANK, Kind.OPENING)
 
 
+def is_closing(line: Stored) -> bool:
+    """Whether a line ends a batch: it may be days younger than all payments that the provider has told."""
+    return line.kind in (Kind.PAYOUT, Kind.FEE) and bool(line.batch)
+
+
 def is_own(line: Stored) -> bool:
     """Whether a bank or provider says that a line is its fee, or interest: nobody's payment."""
     words = f"{line.reference} {line.description}"

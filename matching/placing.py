@@ -165,7 +165,8 @@ def _require_same_batches(
     for batch, one in before:
         if one.kind == Kind.PAYOUT and batch in others and (batch, one.amount) in payouts:
             words = f"batch {one.batch} was taken before, and its lines had other references, dates or texts"
-            raise Refused(f"{words}: take the file as it came, or take the earlier one back with --forget")
+            how = "take the file as it came, or the earlier one back with --forget"
+            raise Refused(f"{words}: {how}; another merchant account needs an account of its own")
     shared = {batch for batch, one in before if batch in others and digest_of(account, one) in told}
     for one in new:
         if one.kind == Kind.PAYOUT and counted_number(one.batch) in shared:

@@ -178,6 +178,12 @@ RUNNING: Final = re.compile(
 """The title of a column with the balance after each row."""
 PENDING: Final = frozenset({"umsatz vorgemerkt", "vorgemerkt", "pending", "en attente", "pendiente", "in afwachting"})
 """Of one that is not booked yet, and will be with another day or text."""
+STATUS: Final = re.compile(r"(?:(?:transaction|payment|buchungs) ?)?(?:status|state|statut|état|estado|stato)")
+FAILED: Final = re.compile(
+    r"revert|declin|fail|cancel|reject|denied|void|storn|abgelehnt|fehlgeschl|annul|refus|rejet|rechaz|rifiut",
+    re.IGNORECASE,
+)
+"""In a column of such a title."""
 WITH_SIDE: Final = re.compile(r"(.*[0-9]) ?(CR|DR|S|H)")
 
 
@@ -225,6 +231,7 @@ def read_settlement(text: Text, mappings: Sequence[Mapping], wanted: Wanted, spe
     if unbooked or (mapping.skipped and not is_paypal):
         rows = Packed(row for row in told if row.place not in unbooked and not _is_skipped(row, mapping))
     known = _known(rows, mapping, wanted, spelling)
+    _require_heeded(rows, mapping, known)
     gap, aside = "", list[Row]()
     if is_paypal:
         still, aside, gap = _unmoved(told, mapping, known, wanted)
@@ -265,8 +272,9 @@ def read_settlement(text: Text, mappings: Sequence[Mapping], wanted: Wanted, spe
         if batch and (rest := sum(one.amount for one in lines)):
             raise Refused(f"{name} does not add up to its payout: {wanted.shown(rest)} is left, so rows are missing")
         stated = () if batch else _stated(members, aside, mapping, known)
-        plain = mapping.is_plain
-        yield Statement(name, "", None, None, lines, left_out=left_out, gap=gap, is_plain=plain, stated=stated)
+        yield Statement(
+            name, "", None, None, lines, left_out=left_out, gap=gap, is_plain=mapping.is_plain, stated=stated
+        )
 
 
 def _stated(rows: Sequence[Row], aside: Sequence[Row], mapping: Mapping, known: _Known) -> tuple[Stated, ...]:
@@ -349,6 +357,7 @@ def _rows(text: Text, found: Titles, titles: list[str], mapping: Mapping) -> Pac
     """Return the rows of a file, with those of their cells that say something here."""
     read = {*mapping.column.values(), *chain(*mapping.columns.values()), *mapping.skipped}
     read.update(filter(RUNNING.fullmatch, titles))
+    read.update(_telling(found, titles, mapping))
     if mapping.name == paypal.NAME:
         first = zip(titles, found.below[0] if found.below else (), strict=False)
         read |= {*paypal.TITLES, *(title for title, cell in first if paypal.EVENT_CODE.fullmatch(cell))}
@@ -362,6 +371,36 @@ def _rows(text: Text, found: Titles, titles: list[str], mapping: Mapping) -> Pac
             one.see(row)
         one.require_whole()
     return rows
+
+
+def _telling(found: Titles, titles: Sequence[str], mapping: Mapping) -> Iterator[str]:
+    """Yield the columns that may say of a row that it failed, or went out, whatever one's own mapping says."""
+    for at, title in enumerate(titles if mapping.name not in READY else ()):
+        cells = {row[at].lower() for row in found.below if at < len(row)}
+        if STATUS.fullmatch(title) or (title and cells <= SIDES.keys()):
+            yield title
+
+
+def _require_heeded(rows: Sequence[Row], mapping: Mapping, known: _Known) -> None:
+    """Raise `Refused` where a column that a mapping does not name says that a row is not what it is read as."""
+    named = {one.lower() for one in (*mapping.column.values(), *chain(*mapping.columns.values()))}
+    titles = (
+        [one for one in rows[0].places if one not in named and not RUNNING.fullmatch(one)]
+        if rows and mapping.name not in READY
+        else []
+    )
+    skipped, net = {one.lower() for one in mapping.skipped}, mapping.column.get("gross") or mapping.column.get("net")
+    for title in titles:
+        is_status = STATUS.fullmatch(title) and title not in skipped
+        for row in rows:
+            words = f"line {row.place} has {row.cell(title)!r} under {title!r}, which is not read"
+            if is_status and FAILED.match(row.cell(title)):
+                raise Refused(f"{words}: name in the mapping's [skip] the cells of that column that moved nothing")
+            is_out = (
+                SIDES.get(row.cell(title).lower(), 0) < 0 and row.cell(title) != "-" and "side" not in mapping.column
+            )
+            if is_out and net and _units(row, net, known) > 0:
+                raise Refused(f"{words}: make that column the mapping's `side`, or if it is none, its `text`")
 
 
 def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known, wanted: Wanted) -> tuple[set[int], list[Row], str]:

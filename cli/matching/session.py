@@ -4,7 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import date
+from datetime import date, timedelta
 from functools import partial
 from itertools import chain, dropwhile, islice, pairwise
 from pathlib import Path
@@ -37,11 +37,12 @@ from matching.books import (
 from matching.deciding import FREE, Decision, Item, State, decide, taken
 from matching.doubting import Doubt, Open, doubts, turned_of, untold
 from matching.entries import Entries
-from matching.lines import Kind, Refused, Statement, Stored, Wanted, is_fee_of, is_of_bank
+from matching.lines import Kind, Refused, Statement, Stored, Wanted, is_closing, is_fee_of, is_of_bank
 from matching.ordering import Gap, gaps, in_order, new_number, numbers_of, told_until
 from matching.placing import beginning_of, covered, file_id, is_told, new_lines, own_lines
 from matching.reading import Told, read_file
 from matching.retelling import as_taken, require_untold
+from matching.summing import RUN_DAYS_MAX
 from postingengine import Client, Fault, Flag, InvalidRequest, Side, Transfer
 
 # What `posting-engine match` shows: counts by state, payouts, and what is open.
@@ -540,6 +541,9 @@ class Session:
         lacking = [(one.first, one.last) for one in self.holes()]
         lacking += ((one.before.day, one.after.day) for one in self.missing())
         until = max(chain((one.day for one in found.lines), (one.day for one in self.numbers)), default=date.min)
+        paid = max((one.day for one in found.lines if one.batch and not is_closing(one)), default=date.min)
+        if until - paid <= timedelta(days=RUN_DAYS_MAX):  # a provider keeps the younger ones, whatever the bank tells
+            until = paid
         later = untold(found.entries, item, lacking, until, self._chosen.grace_days)
         return [*doubts(found.decision, found.lines, found.entries, item, holds), *later]
 

@@ -363,6 +363,11 @@ def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None
     with pytest.raises(Refused, match="the amounts are before their fees"):
         amounts('net = "Sum"\nfees = "Fee"', "Sum;Fee;Balance|9,00;0;9,00|-5,00;0,20;3,80")
     assert amounts('net = "Sum"\nfees = "Fee"', "Sum;Fee;Balance|9,00;0;9,00|-5,00;0,20;4,00") == [900, -480, -20]
+    for content, key in (("Sum;State|7,00;DONE|5,00;DECLINED", "skip"), ("Sum;Way|7,00;Credit|5,00;Debit", "side")):
+        with pytest.raises(Refused, match=f"line 3 has .* which is not read: .*{key}"):
+            amounts('net = "Sum"', content)
+    assert amounts('net = "Sum"', "Sum;Way;Note|7,00;Credit;-|-5,00;Debit;-") == [700, -500]
+    assert amounts('net = "Sum"\n[skip]\nState = "Failed"', "Sum;State|7,00;Storno|5,00;FAILED") == [700]
     assert amounts('net = "Sum"', "Sum|5,00 S|7,00CR") == [-500, 700]
     with pytest.raises(Refused, match="line 2 is in USD"):
         amounts('net = "Sum"', "Sum;Währung|5,00;USD")

@@ -846,6 +846,21 @@ def test_each_export_of_stripe_s_tells_the_same_lines(
     assert session.matched().decision.lines[0] is not State.MISSING_HERE
 
 
+def test_a_payout_tells_nothing_of_payments_that_are_younger_than_its_own(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    ours = pay(client, 5000_00, "ORDER-18")
+    rows = "automatic_payout_id,automatic_payout_effective_at,source_id,created,currency,gross,net,reporting_category\n"
+    session.take_all([saved(tmp_path, "a.csv", f"{rows}po_1,2027-01-08,ch_1,2027-01-01,eur,9,8,charge\n")])
+    assert session.matched().decision.entries == [State.TIMING]
+    session.take_all([saved(tmp_path, "1.sta", statement(1, 1, 0, 1) + statement(2, 11, 1))])
+    found = session.matched()
+    item = item_of(found.decision, found.lines, found.entries, ours)
+    assert item is not None
+    with pytest.raises(Refused, match="have told until 2027-01-01"):
+        session.repair(found, item, OTHER)
+
+
 def test_a_payout_of_stripe_s_counts_once(session: Session, tmp_path: Path) -> None:
     rows = "automatic_payout_id,balance_transaction_id,created,currency,gross,net,reporting_category\n"
     assert session.take_all([saved(tmp_path, "a.csv", f"{rows}{PAYOUT},txn_1,2027-01-02,eur,9,8,charge\n")]) == {}
@@ -1046,7 +1061,7 @@ def test_what_is_posted_again_is_not_taken_out_while_the_bank_may_tell_it(
     pay(client, 100_00, "F-1")
     session.take_all([one_line(tmp_path, 100, "F-1")])
     client.post_transfer(Transfer(OURS, OTHER, 100_00, 1, reference="F-1", effective_at=DAY + days * DAY_NS))
-    with pytest.raises(Refused, match="has told until 2027-01-02, and may still tell it"):
+    with pytest.raises(Refused, match="have told until 2027-01-02, and may still tell it"):
         repair_all(session)
 
 
