@@ -7,16 +7,21 @@ why ours is for more of them, and can be moved.
 """
 
 import hashlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
 import llvmlite.binding as llvm  # type: ignore[import-untyped]
 import numba
-from numba.core import config
+from llvmlite import ir
+from numba import types
+from numba.core import cgutils, config
 from numba.core.caching import UserProvidedCacheLocator
 from numba.core.codegen import JITCodeLibrary
 from numba.core.compiler import Compiler
+from numba.core.typeconv.castgraph import Conversion
+from numba.core.typing.templates import AttributeTemplate, infer_getattr
+from numba.extending import NativeValue, lower_getattr_generic, models, register_model, unbox
 
 from engine.core.machine_code import place, processor
 
@@ -99,6 +104,64 @@ class Lean(_Linked):
     """Compiles entry points that are large, and seldom what takes the time."""
 
     library = _Lean
+
+
+# Numba hands a tuple of arrays to a helper field by field: 400 words for the book and a batch, at every call that is
+# not inlined. Here such a tuple stays where its entry point put it, and helpers get its address.
+
+
+class ByAddress(types.Type):
+    """The type of a named tuple of arrays that compiled code only reads fields of, and never returns."""
+
+    def __init__(self, fields: Sequence[types.Array], kind: type) -> None:
+        """fields: in the order of the named tuple `kind`."""
+        self.whole: Any = types.NamedTuple(fields, kind)  # type: ignore[no-untyped-call]
+        super().__init__(f"&{self.whole}")
+
+    def can_convert_from(self, context: Any, other: Any) -> Any:
+        """Called by Numba, of what Python hands to an entry point."""
+        return Conversion.safe if other == self.whole else None
+
+
+@register_model(ByAddress)
+class _Address(models.PrimitiveModel):
+    def __init__(self, manager: Any, kind: ByAddress) -> None:
+        super().__init__(manager, kind, manager.lookup(kind.whole).get_value_type().as_pointer())  # type: ignore[no-untyped-call]
+
+
+@unbox(ByAddress)  # type: ignore[no-untyped-call, untyped-decorator]
+def _put_down(kind: ByAddress, given: Any, boxing: Any) -> Any:
+    whole = boxing.unbox(kind.whole, given)
+    address = cgutils.alloca_once_value(boxing.builder, whole.value)  # type: ignore[no-untyped-call]
+    return NativeValue(address, whole.is_error, whole.cleanup)  # type: ignore[no-untyped-call]
+
+
+@infer_getattr
+class _Fields(AttributeTemplate):
+    key = ByAddress
+
+    def generic_resolve(self, kind: ByAddress, name: str) -> Any:  # type: ignore[override]
+        """Called by Numba."""
+        return dict(zip(kind.whole.fields, kind.whole, strict=True)).get(name)
+
+
+@lower_getattr_generic(ByAddress)  # type: ignore[no-untyped-call, untyped-decorator]
+def _field(context: Any, builder: Any, kind: ByAddress, address: Any, name: str) -> Any:
+    return _constant_at(builder, address, kind.whole.fields.index(name))
+
+
+def _constant_at(builder: Any, whole: Any, field: int) -> Any:
+    """Load a field word by word, each known not to change during the call: else every store would fetch it anew."""
+    address = cgutils.gep_inbounds(builder, whole, 0, field)  # type: ignore[no-untyped-call]
+    kind = address.type.pointee
+    if not isinstance(kind, ir.Aggregate):
+        word = builder.load(address)
+        word.set_metadata("invariant.load", builder.module.add_metadata([]))
+        return word
+    value = kind(ir.Undefined)
+    for at in range(len(kind.elements)):
+        value = builder.insert_value(value, _constant_at(builder, address, at), at)
+    return value
 
 
 Function = TypeVar("Function", bound=Callable[..., Any])

@@ -40,7 +40,7 @@ from engine.core.kernel.step_replay import replay_step_rows
 from engine.core.kernel.steps import apply_step_batch, scan_steps
 from engine.core.known import NO_ORIGINS, AppliedSteps, Known, nothing_known
 from engine.core.log_record import FORMAT_VERSION
-from engine.core.records import Kind, Words, kinds_of
+from engine.core.records import AMOUNT, Kind, Words, kinds_of, pairs_at
 from engine.exit_codes import ExitCode, require
 
 _ANSWER_WORDS: Final = ANSWER.itemsize // 8
@@ -148,7 +148,7 @@ def _arrays(record: StepRecord, known: Known, *, are_batched: bool = False) -> t
     be of single transfers."""
     rows, count = record.rows, len(record.steps)
     longest = 1 if are_batched else int(record.steps["rows"].max()) if count else 0
-    asked, given_back = np.array(rows[:, 6:8], np.uint64, order="C"), np.zeros((len(rows), 2), np.uint64)
+    asked, given_back = pairs_at(rows, AMOUNT), np.zeros((len(rows), 2), np.uint64)
     if len(record.amounts):
         moved, given_back = dense_amounts(asked, record.amounts)
         rows[:, 6:8] = moved

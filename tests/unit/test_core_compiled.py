@@ -3,14 +3,15 @@
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+import numpy as np
 import pytest
 
-from engine.core.compiled import cache_folder, entries_kept_in
+from engine.core.compiled import ByAddress, cache_folder, entries_kept_in, outlined
 from engine.core.events import warm_up
 from engine.core.kernel.apply import apply_batch, scan_batch
-from engine.core.kernel.arrays import I64_NUMBER, U64_TYPE
+from engine.core.kernel.arrays import I64_NUMBER, U64_TYPE, WORDS_TYPE
 from engine.core.kernel.faults import find_faults
 from engine.core.kernel.replay import replay
 from engine.core.kernel.reservations import expire_due, fill_deadlines
@@ -35,6 +36,32 @@ def test_code_that_computes_with_floats_is_rejected_every_time(tmp_path: Path) -
     for _ in range(2):
         with pytest.raises(TypeError, match="computes with floats"):
             entries_kept_in(tmp_path)((U64_TYPE, I64_NUMBER))(divide)
+
+
+class Pair(NamedTuple):
+    sums: Any
+    rows: Any
+
+
+@outlined
+def _add_last(pair: Any, at: Any) -> None:
+    pair.sums[at] += pair.rows[len(pair.rows) - 1, 1]
+
+
+def add_twice(pair: Any) -> Any:
+    for at in range(len(pair.sums)):
+        _add_last(pair, at)
+        pair.rows[-1, 1] += pair.sums[at]
+
+
+def test_helpers_see_and_change_the_arrays_of_each_call_by_their_address(tmp_path: Path) -> None:
+    compiled = entries_kept_in(tmp_path)((ByAddress([U64_TYPE, WORDS_TYPE], Pair),))(add_twice)
+    for rows, last in ((1, 3), (4, 5)):
+        pair = Pair(np.ones(2, np.uint64), np.full((rows, 2), last, np.uint64))
+        compiled(pair)
+        assert pair.sums.tolist() == [1 + last, 2 + 2 * last]
+    with pytest.raises(TypeError, match="No matching definition"):
+        compiled(Pair(np.ones(2, np.uint8), pair.rows))
 
 
 def test_everything_is_compiled_for_one_signature_when_the_kernel_is_imported() -> None:

@@ -11,7 +11,6 @@ from engine.core.kernel.arrays import (
     ALLOWANCE_COUNT,
     FIRST_POSITION,
     GROUP,
-    HASH_SEED,
     INCONSISTENT,
     TABLES_TYPE,
     WORDS_TYPE,
@@ -40,17 +39,22 @@ from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_CREATED,
 )
 from engine.core.kernel.stored import answer_replayed, answer_unstored, conflict, flags_of, kind_of, store_row
-from engine.core.kernel.tables import find_account, find_home, find_reservation, prefetch, prefetch_row
+from engine.core.kernel.tables import (
+    find_account,
+    find_home,
+    hash_at,
+    prefetch_row,
+    want_neighbour,
+    want_row,
+    want_slot,
+)
 from engine.core.kernel.u128 import I64, ONE, ZERO
-from engine.core.placement import hash_id
 from engine.core.records import CREDIT, DEBIT, FOLLOWED, ID, LAST, Words
 
 _POSITION_WORD: Final = 15
 _BLOCK: Final = 128
 """Records whose accounts and holds are looked up together, before they are judged: the look-ups wait for memory side by
 side, and what they fetch is still in the cache when it is needed."""
-_SECOND_LINE: Final = 8
-"""The word at which the half of a row begins that a look-up does not touch."""
 
 
 @entry((WORDS_TYPE,))
@@ -74,25 +78,46 @@ def scan_batch(batch: Words) -> tuple[I64, I64, I64, I64, I64]:
 
 
 @helper
-def _look_up(tables: Tables, work: Work, start: I64, end: I64) -> None:
-    """Find the accounts of records start..end-1, and hash their ids; fetch what they want of accounts and holds."""
-    batch, seed = work.batch, tables.counters[HASH_SEED]
+def _want_slots(tables: Tables, work: Work, start: I64, end: I64) -> None:
+    """Hash the ids of records start..end-1, and fetch the slots in which they, and what they name, are looked for."""
     for i in range(start, end):
-        work.hashes[i] = hash_id(batch[i, ID], batch[i, ID + 1], seed)
+        work.hashes[i] = hash_at(tables, work.batch, i, ID)
+        want_slot(work.id_slots, work.hashes[i])
+        want_slot(tables.account_slots, hash_at(tables, work.batch, i, DEBIT))
+        want_slot(tables.account_slots, hash_at(tables, work.batch, i, CREDIT))
+        kind = kind_of(work.batch[i, LAST])
+        if kind == KIND_RESERVE:
+            want_slot(tables.reservation_slots, work.hashes[i])
+        elif KIND_COMMIT <= kind <= KIND_RELEASE:
+            want_slot(tables.reservation_slots, hash_at(tables, work.batch, i, FOLLOWED))
+
+
+@helper
+def _want_rows(tables: Tables, work: Work, start: I64, end: I64) -> None:
+    """Fetch the accounts and holds that these slots lead to."""
+    for i in range(start, end):
+        want_row(tables.account_slots, tables.accounts, hash_at(tables, work.batch, i, DEBIT))
+        want_row(tables.account_slots, tables.accounts, hash_at(tables, work.batch, i, CREDIT))
+        if KIND_COMMIT <= kind_of(work.batch[i, LAST]) <= KIND_RELEASE:
+            hold = hash_at(tables, work.batch, i, FOLLOWED)
+            want_row(tables.reservation_slots, tables.reservations, hold)
+            want_neighbour(tables.reservation_slots, tables.reservations, hold)
+
+
+@outlined
+def _look_up(tables: Tables, work: Work, start: I64, end: I64) -> None:
+    """Find the accounts of records start..end-1, and hash their ids."""
+    _want_slots(tables, work, start, end)
+    _want_rows(tables, work, start, end)
+    batch = work.batch
+    for i in range(start, end):
         kind = kind_of(batch[i, LAST])
         if kind == KIND_CREATE_ACCOUNT:
             work.debit_rows[i] = find_home(tables, batch[i, ID], batch[i, ID + 1])
             continue
         work.debit_rows[i] = find_account(tables, batch[i, DEBIT], batch[i, DEBIT + 1])
-        _want(tables.accounts, work.debit_rows[i])
         if kind < KIND_CREATE_ACCOUNT:
             work.credit_rows[i] = find_account(tables, batch[i, CREDIT], batch[i, CREDIT + 1])
-            _want(tables.accounts, work.credit_rows[i])
-        if kind == KIND_RESERVE:
-            slots = tables.reservation_slots
-            prefetch(slots, np.int64(work.hashes[i] & np.uint64(len(slots) - 1)), 0)
-        elif KIND_COMMIT <= kind <= KIND_RELEASE:
-            _want(tables.reservations, find_reservation(tables, batch[i, FOLLOWED], batch[i, FOLLOWED + 1]))
 
 
 @outlined
@@ -109,13 +134,6 @@ def _want_allowances(tables: Tables, work: Work, start: I64, end: I64) -> None:
 def _want_whole(rows: Words, row: I64) -> None:
     if row >= 0:
         prefetch_row(rows, row)
-
-
-@helper
-def _want(rows: Words, row: I64) -> None:
-    """Fetch the other half of a row that was found, if any was."""
-    if row >= 0:
-        prefetch(rows, row, _SECOND_LINE)
 
 
 @outlined

@@ -7,6 +7,7 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core import log_record
+from engine.core.compiled import ByAddress
 from engine.core.records import Words
 
 U64Array = npt.NDArray[np.uint64]
@@ -179,14 +180,14 @@ U64_TYPE: Final = _U64_1
 I64_TYPE: Final = _I64_1
 U64_NUMBER: Final = types.uint64
 I64_NUMBER: Final = types.int64
-TABLES_TYPE: Final = types.NamedTuple(  # type: ignore[no-untyped-call]
+TABLES_TYPE: Final = ByAddress(
     [
         *(_U64_2, _U64_1, _U64_2, _U64_1, _U64_1, _U64_2, _BOOL_1, _U64_1, _U8_1, _U8_1, _U64_1),
         *(_U64_2, _U64_1, _U64_1, _U64_2, _U64_2, _U64_2),
     ],
     Tables,
 )
-WORK_TYPE: Final = types.NamedTuple(  # type: ignore[no-untyped-call]
+WORK_TYPE: Final = ByAddress(
     [
         *(_U64_2, _U64_2, _I64_1, _I64_1, _U64_2, _U64_1, _U64_2, _BOOL_1, _U8_1, _U64_2),
         *(_U64_1, _I64_1, _I64_1, _I64_1, _U64_2, _U8_1, _U64_2, _U32_1, _U64_2, _U64_1),
@@ -194,4 +195,4 @@ WORK_TYPE: Final = types.NamedTuple(  # type: ignore[no-untyped-call]
     ],
     Work,
 )
-STEPS_TYPE: Final = types.NamedTuple([_U64_2, _U64_2, _U64_2, _BOOL_1, _U64_2, _U32_1], Steps)  # type: ignore[no-untyped-call]
+STEPS_TYPE: Final = ByAddress([_U64_2, _U64_2, _U64_2, _BOOL_1, _U64_2, _U32_1], Steps)

@@ -22,7 +22,7 @@ from engine.core.kernel.arrays import (
 )
 from engine.core.kernel.constants import KIND_POST, STEP_COMMIT, STEP_RELEASE
 from engine.core.kernel.stored import COMMIT, RELEASE, flags_of, kind_of
-from engine.core.kernel.tables import delete, find_hashed, insert
+from engine.core.kernel.tables import delete, find_hashed, hash_at, insert, want_row, want_slot
 from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO
 from engine.core.placement import first_hash, hash_id
 from engine.core.records import CREDIT, DEBIT, EFFECTIVE_AT, FOLLOWED, ID, LAST, LEDGER, REFERENCE, Flag, Words
@@ -51,6 +51,8 @@ _SHIFT_16: Final = np.uint64(16)
 _SHIFT_48: Final = np.uint64(48)
 _LEG: Final = np.uint64(0x1FFF << 48)
 _BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
+_AHEAD: Final = 16
+"""Steps between fetching a slot and its chain, and between that and its turn."""
 
 
 @helper
@@ -254,6 +256,9 @@ def know_bodies(tables: Tables, steps: Words, rows: Words, known: npt.NDArray[np
     """Set `known`, shape (n,), for the rows of COMMITs and RELEASEs of which their open chain keeps the body: whether
     it is theirs, the book alone says. steps: shape (s, 8); rows: shape (n, 16)."""
     for number in range(np.int64(len(steps))):
+        if number + 2 * _AHEAD < len(steps):
+            want_slot(tables.chain_slots, hash_at(tables, steps, number + 2 * _AHEAD, ID))
+            want_row(tables.chain_slots, tables.chains, hash_at(tables, steps, number + _AHEAD, ID))
         step = step_of(steps, number)
         if (step == STEP_COMMIT or step == STEP_RELEASE) and legs_of(steps, number) == ONE:
             chain, first = find_chain(tables, steps[number, 0], steps[number, 1]), first_row_of(steps, number)

@@ -10,7 +10,7 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiled import entry, helper, outlined
-from engine.core.kernel.accounts import ACCEPTED, DEBITS_RESERVED, FLAGS_WORD, M32, SHIFT_32
+from engine.core.kernel.accounts import ACCEPTED, M32, SHIFT_32
 from engine.core.kernel.amounts import SHORT
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
@@ -114,12 +114,20 @@ from engine.core.kernel.stored import (
     stored_meta,
     stored_state,
 )
-from engine.core.kernel.tables import find_reservation
+from engine.core.kernel.tables import (
+    find_reservation,
+    hash_at,
+    prefetch,
+    prefetch_row,
+    want_neighbour,
+    want_row,
+    want_slot,
+)
 from engine.core.kernel.u128 import FULL, I64, ONE, U8, U64, ZERO, add, less
 from engine.core.known import Ended
 from engine.core.outcomes import ranks
 from engine.core.placement import hash_id
-from engine.core.records import AMOUNT, EFFECTIVE_AT, FOLLOWED, ID, LAST, LEDGER, REFERENCE, TIMESTAMP, Kind
+from engine.core.records import AMOUNT, DEBIT, EFFECTIVE_AT, FOLLOWED, ID, LAST, LEDGER, REFERENCE, TIMESTAMP, Kind
 
 # Whether a coordinator that keeps to the protocol can have decided what a step says, in the compiled kernel.
 
@@ -282,7 +290,7 @@ def _is_accepted(tables: Tables, work: Work, steps: Steps, number: I64, i: I64, 
 _LAST_EFFECTIVE: Final = np.uint64(9)
 _UNSETTLED: Final = SHORT | IN_DOUBT
 
-_AHEAD: Final = np.int64(16)
+_AHEAD: Final = np.int64(64)
 """Steps whose accounts and open chains are looked up before the first of them is judged: they stay in the first cache
 until their turn, which those of a whole record do not."""
 
@@ -517,7 +525,7 @@ def _end(tables: Tables, work: Work, steps: Steps, number: I64, step: U64, at: I
 
 @helper
 def _chain_found(tables: Tables, work: Work, steps: Steps, number: I64, first: I64) -> I64:
-    """Return the row of a step's open chain: the one that `_look_ahead` saw, unless a step in between ended it."""
+    """Return the row of a step's open chain: the one that `_look_up` saw, unless a step in between ended it."""
     row = work.stored[first]
     if row >= 0 and is_chain(tables, row, steps.steps, number):
         return row
@@ -568,38 +576,51 @@ def scan_steps(tables: Tables, work: Work, steps: Steps) -> tuple[I64, I64, I64]
 
 
 @helper
-def _touch_accounts(tables: Tables, debit: I64, credit: I64) -> U64:
-    """Both halves of two account rows are wanted soon."""
-    if debit < 0 or credit < 0:
-        return ZERO
-    accounts = tables.accounts
-    debited = accounts[debit, DEBITS_RESERVED] | accounts[debit, FLAGS_WORD]
-    return debited | accounts[credit, DEBITS_RESERVED] | accounts[credit, FLAGS_WORD]
+def _want_slots(tables: Tables, work: Work, steps: Steps, number: I64) -> None:
+    """Hash the ids of a step, and fetch the slots in which they, its chain and its accounts are looked for."""
+    step, first = step_of(steps.steps, number), first_row_of(steps.steps, number)
+    for i in range(first, first + row_count_of(steps.steps, number)):
+        work.hashes[i] = hash_at(tables, work.batch, i, ID)
+        want_slot(work.id_slots, work.hashes[i])
+        for side in range(2):
+            if _begins(step) and work.sides[i, side] == tables.counters[GROUP]:
+                want_slot(tables.account_slots, hash_at(tables, work.batch, i, DEBIT + 2 * side))
+    if step != STEP_DECIDE:
+        want_slot(tables.chain_slots, hash_at(tables, steps.steps, number, ID))
 
 
 @helper
-def _look_ahead(tables: Tables, work: Work, steps: Steps, number: I64, end: I64) -> U64:
-    """Hash the ids and find the accounts and open chains of the steps from `number` on: what the cache lacks of them is
-    on its way for all of them at once, where the loop that judges would wait for each. Returns of what was touched
-    something that must be kept, or the compiler drops the loads."""
-    touched, seed = ZERO, tables.counters[HASH_SEED]
-    for ahead in range(number, end):
-        step, first = step_of(steps.steps, ahead), first_row_of(steps.steps, ahead)
-        for i in range(first, first + row_count_of(steps.steps, ahead)):
-            work.hashes[i] = hash_id(work.batch[i, ID], work.batch[i, ID + 1], seed)
-            if _begins(step):
-                place_near(tables, work, i, True)
-                touched |= _touch_accounts(tables, work.debit_rows[i], work.credit_rows[i])
-        if step == STEP_RESERVE:
-            touched |= tables.chain_slots[work.hashes[first] & np.uint64(len(tables.chain_slots) - 1)]
-        elif _ends(step):
-            work.stored[first] = find_chain(tables, steps.steps[ahead, 0], steps.steps[ahead, 1])
-            if work.stored[first] >= 0:
-                accounts = tables.chains[work.stored[first], ACCOUNTS]
-                if accounts != FULL:
-                    debit, credit = np.int64(accounts & M32), np.int64(accounts >> SHIFT_32)
-                    touched |= _touch_accounts(tables, debit, credit)
-    return touched
+def _want_rows(tables: Tables, work: Work, steps: Steps, number: I64) -> None:
+    """Fetch the accounts, or the open chain, that these slots lead to."""
+    step, first = step_of(steps.steps, number), first_row_of(steps.steps, number)
+    if _ends(step):
+        chain = hash_at(tables, steps.steps, number, ID)
+        want_row(tables.chain_slots, tables.chains, chain)
+        want_neighbour(tables.chain_slots, tables.chains, chain)
+    elif _begins(step):
+        for i in range(first, first + row_count_of(steps.steps, number)):
+            for side in range(2):
+                if work.sides[i, side] == tables.counters[GROUP]:
+                    account = hash_at(tables, work.batch, i, DEBIT + 2 * side)
+                    row = want_row(tables.account_slots, tables.accounts, account)
+                    if row >= 0 and step == STEP_RESERVE:
+                        prefetch(tables.in_doubt, row, 0)
+
+
+@helper
+def _look_up(tables: Tables, work: Work, steps: Steps, number: I64) -> None:
+    """Find the accounts of a step, or its open chain, and fetch those that stand beside that."""
+    step, first = step_of(steps.steps, number), first_row_of(steps.steps, number)
+    if _begins(step):
+        for i in range(first, first + row_count_of(steps.steps, number)):
+            place_near(tables, work, i, True)
+    elif _ends(step):
+        chain = work.stored[first] = find_chain(tables, steps.steps[number, 0], steps.steps[number, 1])
+        if chain >= 0 and tables.chains[chain, ACCOUNTS] != FULL:
+            accounts = tables.chains[chain, ACCOUNTS]
+            for row in (np.int64(accounts & M32), np.int64(accounts >> SHIFT_32)):
+                prefetch_row(tables.accounts, row)
+                prefetch(tables.in_doubt, row, 0)
 
 
 @helper
@@ -623,7 +644,12 @@ def apply_step_batch(tables: Tables, work: Work, steps: Steps) -> I64:
     at, count = np.int64(0), np.int64(len(steps.steps))
     for start in range(np.int64(0), count, _AHEAD):
         end = min(start + _AHEAD, count)
-        work.results[0, 0] = _look_ahead(tables, work, steps, start, end)
+        for number in range(start, end):
+            _want_slots(tables, work, steps, number)
+        for number in range(start, end):
+            _want_rows(tables, work, steps, number)
+        for number in range(start, end):
+            _look_up(tables, work, steps, number)
         for number in range(start, end):
             at = _apply_step(tables, work, steps, number, at)
     return at

@@ -81,6 +81,50 @@ _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
 
 
 @helper
+def want_slot(slots: npt.NDArray[Any], digest: U64) -> None:
+    """Fetch the slot at which a look-up begins."""
+    prefetch(slots, np.int64(digest & np.uint64(len(slots) - 1)), 0)
+
+
+@helper
+def want_id(slots: U64Array, rows: Words, digest: U64) -> I64:
+    """Fetch the id that a look-up will most likely find, some time after `want_slot`; return its row, or -1."""
+    mask = np.uint64(len(slots) - 1)
+    slot = digest & mask
+    while slots[slot] != ZERO:
+        if (slots[slot] ^ digest) & _FINGERPRINT_MASK == ZERO:
+            row = np.int64((slots[slot] & _ROW_MASK) - ONE)
+            prefetch(rows, row, 0)
+            return row
+        slot = (slot + ONE) & mask
+    return np.int64(-1)
+
+
+@helper
+def want_row(slots: U64Array, rows: Words, digest: U64) -> I64:
+    """As `want_id`, with the other half of the row."""
+    row = want_id(slots, rows, digest)
+    if row >= 0:
+        prefetch(rows, row, 8)
+    return row
+
+
+@helper
+def want_neighbour(slots: U64Array, rows: Words, digest: U64) -> None:
+    """Fetch the id that `delete` will look at first."""
+    entry = slots[(digest + ONE) & np.uint64(len(slots) - 1)]
+    if entry != ZERO:
+        prefetch(rows, np.int64((entry & _ROW_MASK) - ONE), 0)
+
+
+@helper
+def hash_at(tables: Tables, rows: Words, row: I64, word: int) -> U64:
+    """Return the hash of the id that begins at a word of a row."""
+    words = rows[row]
+    return hash_id(words[word], words[word + 1], tables.counters[HASH_SEED])
+
+
+@helper
 def find_hashed(slots: U64Array, rows: Words, digest: U64, low: U64, high: U64) -> I64:
     """Return the row whose first two words are the id; -1 if there is none."""
     mask = np.uint64(len(slots) - 1)
@@ -198,15 +242,12 @@ def index_reservations(slots: U64Array, rows: Words, count: I64, seed: U64) -> N
 @entry((U64_TYPE, WORDS_TYPE, WORDS_TYPE, U64_NUMBER, I64_TYPE))
 def find_rows(slots: U64Array, rows: Words, ids: Words, seed: U64, found: npt.NDArray[np.int64]) -> None:
     """Fill `found`, shape (n,), with the row of each id, -1 where there is none; `ids` has shape (n, 2)."""
-    mask = np.uint64(len(slots) - 1)
     for start in range(0, len(ids), _AHEAD):
         end = min(start + _AHEAD, len(ids))
         for number in range(start, end):
-            prefetch(slots, np.int64(hash_id(ids[number, 0], ids[number, 1], seed) & mask), 0)
+            want_slot(slots, hash_id(ids[number, 0], ids[number, 1], seed))
         for number in range(start, end):
-            first = slots[hash_id(ids[number, 0], ids[number, 1], seed) & mask]
-            if first != ZERO:
-                prefetch_row(rows, np.int64((first & _ROW_MASK) - ONE))
+            want_row(slots, rows, hash_id(ids[number, 0], ids[number, 1], seed))
         for number in range(start, end):
             low, high = ids[number, 0], ids[number, 1]
             found[number] = find_hashed(slots, rows, hash_id(low, high, seed), low, high)

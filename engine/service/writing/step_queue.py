@@ -446,8 +446,9 @@ def _makes_few_runs(record: StepRecord) -> bool:
     if len(record.steps) == 1:
         return True
     words = step_words(record.steps)
-    differ = ((words[:, _SHARED] ^ words[0, _SHARED]) & _SHARED_MASK).any()
-    if differ or (record.sides != record.sides[0]).any():
+    # Column by column: NumPy takes far longer over rows of two.
+    shared = words[:, _ROWS_WORD] >> np.uint64(32), words[:, _META_WORD], *record.sides.T
+    if any((column != column[0]).any() for column in shared):
         return False
     apart = np.diff(words[:, _TIME_WORD])
     breaks = np.count_nonzero(apart > np.uint64(1)) + np.count_nonzero(apart[1:] != apart[:-1])
@@ -456,9 +457,8 @@ def _makes_few_runs(record: StepRecord) -> bool:
 
 STEPS_PER_BREAK_MIN: Final = 128
 _TIME_WORD: Final = 4
-_SHARED: Final = slice(5, 7)
+_ROWS_WORD, _META_WORD = 5, 6
 """Words of `STEP`: rows and coordinator, above the number of the row; reason, legs and step."""
-_SHARED_MASK: Final = np.array([~0xFFFF_FFFF, ~0], np.int64).view(np.uint64)
 
 
 def _caller_bytes(submission: StepSubmission) -> int:
@@ -486,7 +486,7 @@ def _ends_of(record: StepRecord) -> npt.NDArray[np.int64]:
     if len(record.steps) == 1:
         return np.array((STEP.itemsize + ROW_BYTES * len(record.rows) + STEP_AMOUNT.itemsize * len(record.amounts),))
     sizes = STEP.itemsize + ROW_BYTES * record.steps["rows"].astype(np.int64)
-    return np.cumsum(sizes + STEP_AMOUNT.itemsize * _amounts_by_step(record))
+    return np.cumsum(sizes + STEP_AMOUNT.itemsize * _amounts_by_step(record) if len(record.amounts) else sizes)
 
 
 def _amounts_by_step(record: StepRecord) -> npt.NDArray[np.int64]:

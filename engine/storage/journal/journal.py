@@ -79,7 +79,8 @@ class PageSums:
 
     def append(self, transaction: lmdb.Transaction, key: bytes, data: memoryview) -> None:
         """Note those of a block that is appended in the caller's transaction."""
-        sums = b"".join(_sum_of(data, page) for page in range(page_at(len(data) - 1) + 1))
+        later = [data[at : at + PAGE_BYTES] for at in range(PAGE_BYTES - HEAD_BYTES, len(data), PAGE_BYTES)]
+        sums = _sum_of(data, 0) + b"".join(map(xxhash.xxh3_64_digest, later))
         transaction.put(key, sums, db=self._database, append=True)
 
     def check_again(self) -> None:

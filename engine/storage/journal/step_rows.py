@@ -269,7 +269,7 @@ def times_brought(record: StepRecord) -> npt.NDArray[np.uint64]:
     brings = brings_time(record.steps)
     if not brings.any():
         return _NO_TIMES
-    steps = record.steps[brings]
-    later = np.where(steps["step"] == Step.DECIDE, 0, steps["legs"].astype(np.uint64) - np.uint64(1))
-    times: npt.NDArray[np.uint64] = np.where(steps["time"] == 0, np.uint64(0), steps["time"] + later.astype(np.uint64))
+    steps = record.steps  # field by field: to pick whole steps takes ten times as long
+    later = (steps["legs"] - np.uint16(1)) * ((steps["step"] != Step.DECIDE) & (steps["time"] != 0))
+    times: npt.NDArray[np.uint64] = (steps["time"] + later)[brings]
     return times

@@ -17,8 +17,8 @@ from engine.core.book import Book
 from engine.core.chains.step_record import Sides
 from engine.core.kernel.constants import KIND_COMMIT, KIND_POST, KIND_REVERSE, STEP_RESERVE
 from engine.core.kernel.securing import transit_high
-from engine.core.kernel.tables import find_hashed, prefetch
-from engine.core.kernel.u128 import FULL, ONE, ZERO
+from engine.core.kernel.tables import find_hashed, want_id, want_slot
+from engine.core.kernel.u128 import FULL, ZERO
 from engine.core.placement import hash_id
 from engine.core.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
 from engine.storage.compiled import BYTE, LAST_EFFECTIVE, SIXTEEN_BITS, entry, helper
@@ -30,7 +30,6 @@ RUN_ROWS: Final = 1 << 19
 """Journal rows of one run; the tail takes 12 MiB when full."""
 
 _LEDGER_MASK: Final = np.uint64(0xFFFFFFFF)
-_ROW_MASK: Final = np.uint64(0xFFFFFFFF)
 _AHEAD: Final = 32
 """Journal rows whose accounts are fetched together: what the cache lacks for them is on its way for all at once."""
 
@@ -91,19 +90,25 @@ def _account(
 
 
 @helper
+def _is_movement(meta: np.uint64) -> bool:
+    kind, outcome = (meta >> KIND_SHIFT) & BYTE, (meta >> OUTCOME_SHIFT) & SIXTEEN_BITS
+    moves = kind in (KIND_POST, KIND_COMMIT, KIND_REVERSE) and meta >> STEP_SHIFT != STEP_RESERVE
+    return bool(moves and ZERO < outcome <= LAST_EFFECTIVE)
+
+
+@helper
 def _fetch_accounts(
     slots: npt.NDArray[np.uint64], accounts: Words, seed: np.uint64, rows: Words, first: int, end: int
 ) -> None:
     """Fetch what `find_hashed` will look at for the accounts that some rows name."""
-    mask = np.uint64(len(slots) - 1)
     for at in range(first, end):
-        prefetch(slots, np.int64(hash_id(rows[at, 2], rows[at, 3], seed) & mask), 0)
-        prefetch(slots, np.int64(hash_id(rows[at, 4], rows[at, 5], seed) & mask), 0)
+        if _is_movement(rows[at, 15]):
+            want_slot(slots, hash_id(rows[at, 2], rows[at, 3], seed))
+            want_slot(slots, hash_id(rows[at, 4], rows[at, 5], seed))
     for at in range(first, end):
-        for word in (2, 4):
-            slot = slots[hash_id(rows[at, word], rows[at, word + 1], seed) & mask]
-            if slot != ZERO:
-                prefetch(accounts, np.int64((slot & _ROW_MASK) - ONE), 0)
+        if _is_movement(rows[at, 15]):
+            for word in (2, 4):
+                want_id(slots, accounts, hash_id(rows[at, word], rows[at, word + 1], seed))
 
 
 @entry(
@@ -143,10 +148,7 @@ def _collect(
     for at in range(len(rows)):
         if at % _AHEAD == 0:
             _fetch_accounts(slots, accounts, seed, rows, at, min(at + _AHEAD, len(rows)))
-        kind = (rows[at, 15] >> KIND_SHIFT) & BYTE
-        outcome = (rows[at, 15] >> OUTCOME_SHIFT) & SIXTEEN_BITS
-        moves = kind in (KIND_POST, KIND_COMMIT, KIND_REVERSE) and rows[at, 15] >> STEP_SHIFT != STEP_RESERVE
-        if not moves or outcome == ZERO or outcome > LAST_EFFECTIVE:
+        if not _is_movement(rows[at, 15]):
             continue
         debit_side = np.uint64(sides[at - local, 0]) if at >= local else group
         credit_side = np.uint64(sides[at - local, 1]) if at >= local else group
@@ -156,7 +158,7 @@ def _collect(
         credit = _account(slots, accounts, seed, rows[at], 4, credit_side, group)
         if debit < 0 or credit < 0:
             return -1
-        if kind == KIND_REVERSE:
+        if (rows[at, 15] >> KIND_SHIFT) & BYTE == KIND_REVERSE:
             debit, credit = credit, debit
         offsets[count] = first_offset + np.uint64(at)
         debited[count], credited[count] = debit, credit
