@@ -97,9 +97,17 @@ def untold(
     is_part = bool(item.lines) and CHARGE_PERCENT_MAX * whole < 100 * rest < 100 * whole
     if (is_part or not item.lines) and item.entries[0] not in entries.repairs:
         passed = sum((until - timedelta(days=back)).weekday() < WEEKDAYS for back in range((until - day).days))
-        is_repaired = any(entries.amounts[one] == -item.difference for one in entries.repairs)  # so it was told
-        if (day > until or passed < grace_days) and not (item.state is State.DUPLICATE and is_repaired):
+        if day > until or passed < grace_days:
             yield Doubt(f"files have told until {until}, and may still tell it: wait for that", is_likely=False)
+
+
+def is_repaired(found: Decision, lines: Sequence[Stored], entries: Entries, item: Item) -> bool:
+    """Whether an item is an entry of the day of a line that was repaired before it came: the bank has told it."""
+    if item.lines or item.state is not State.DUPLICATE:
+        return False
+    told = (lines[place] for entry in entries.repairs for place in found.held.get(entry, ()))
+    day = entries.day(item.entries[0])
+    return any(one.amount == -item.difference and one.day == day for one in told)
 
 
 def _open(lines: Sequence[Stored], entries: Entries, item: Item) -> Open:

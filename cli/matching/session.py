@@ -35,7 +35,7 @@ from matching.books import (
     with_free_id,
 )
 from matching.deciding import FREE, Decision, Item, State, decide, taken
-from matching.doubting import Doubt, Open, doubts, turned_of, untold
+from matching.doubting import Doubt, Open, doubts, is_repaired, turned_of, untold
 from matching.entries import Entries
 from matching.lines import Kind, Refused, Statement, Stored, Wanted, is_closing, is_fee_of, is_of_bank
 from matching.ordering import Gap, gaps, in_order, new_number, numbers_of, told_until
@@ -143,11 +143,16 @@ def print_matched(found: Matched, batches: Iterable[str], items: Sequence[Item])
 
 def skipped_batches(lines: Iterable[Stored]) -> str:
     """Say which batches lack between those that were taken, where a provider counts them one by one."""
-    batches = {one.batch for one in lines if one.kind == Kind.PAYOUT}
-    numbers = sorted(int(one) for one in batches if one.isdecimal() and len(one) <= BATCH_DIGITS_MAX)
-    steps = [range(before + 1, after) for before, after in pairwise(numbers)]
-    lacking = [str(one) for step in steps if len(step) <= SKIPPED_MAX for one in step]
+    lacking = [str(one) for step in _skipped(lines) for one in step]
     return f"no file had the batch {', '.join(lacking[-SKIPPED_MAX:])}: take its report" if lacking else ""
+
+
+def _skipped(lines: Iterable[Stored]) -> dict[range, tuple[date, date]]:
+    """Return their numbers, with the days of the payouts before and after."""
+    paid = {one.batch: one.day for one in lines if one.kind == Kind.PAYOUT}
+    days = {int(one): day for one, day in paid.items() if one.isdecimal() and len(one) <= BATCH_DIGITS_MAX}
+    steps = {range(before + 1, after): (days[before], days[after]) for before, after in pairwise(sorted(days))}
+    return {step: between for step, between in steps.items() if 0 < len(step) <= SKIPPED_MAX}
 
 
 def item_json(found: Matched, item: Item) -> dict[str, object]:
@@ -540,11 +545,13 @@ class Session:
     def _doubts(self, found: Matched, item: Item, holds: Iterable[Open]) -> list[Doubt]:
         lacking = [(one.first, one.last) for one in self.holes()]
         lacking += ((one.before.day, one.after.day) for one in self.missing())
+        lacking += _skipped(found.lines).values()
         until = max(chain((one.day for one in found.lines), (one.day for one in self.numbers)), default=date.min)
         paid = max((one.day for one in found.lines if one.batch and not is_closing(one)), default=date.min)
         if until - paid <= timedelta(days=RUN_DAYS_MAX):  # a provider keeps the younger ones, whatever the bank tells
             until = paid
-        later = untold(found.entries, item, lacking, until, self._chosen.grace_days)
+        is_told = is_repaired(found.decision, found.lines, found.entries, item)
+        later = () if is_told else untold(found.entries, item, lacking, until, self._chosen.grace_days)
         return [*doubts(found.decision, found.lines, found.entries, item, holds), *later]
 
     def _advice(self, found: Matched, line: bytes, entries: Sequence[bytes]) -> str:

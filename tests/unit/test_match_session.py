@@ -22,7 +22,7 @@ from cli.values import id_text
 from engine.exit_codes import EngineStopped
 from matching import reading
 from matching.books import Books, better_accepted, item_of
-from matching.deciding import State
+from matching.deciding import Item, State
 from matching.lines import Line, Refused, Statement, is_own
 from matching.settlement import read_mapping
 from postingengine import Client, Fault, Flag, Side, Transfer, as_id, id_of_name
@@ -691,6 +691,17 @@ def test_what_is_posted_after_its_line_was_repaired_is_there_twice(
 
 
 @pytest.mark.usefixtures("later")
+def test_next_month_s_payment_is_not_taken_out_for_the_repair_of_its_day(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    session.take_all([one_line(tmp_path, 100, "F-1")])
+    repair_all(session)
+    client.post_transfer(Transfer(OURS, OTHER, 10000, 1, reference="F-1"))
+    with pytest.raises(Refused, match="may still tell it"):
+        repair_all(session)
+
+
+@pytest.mark.usefixtures("later")
 def test_a_repair_is_open_once_the_bank_tells_what_it_took_back(
     session: Session, client: ListedClient, tmp_path: Path
 ) -> None:
@@ -1009,6 +1020,10 @@ def test_a_batch_that_the_numbers_skip_is_named(session: Session, tmp_path: Path
     for number in (7, 9, 500):
         assert session.take_all([saved(tmp_path, "a.csv", ADYEN.replace(",7,2027", f",{number},2027"))]) == {}
     assert skipped_batches(session.lines) == "no file had the batch 8: take its report"
+    ours = cast(ListedClient, session._client).post_transfer(Transfer(OURS, OTHER, 7, 1, effective_at=DAY + 2 * DAY_NS))
+    found = session.matched()
+    item = Item(State.MISSING_THERE, (), (found.entries.ids.index(ours.id),), -7)
+    assert any("are missing, and may have it" in one.words for one in session._doubts(found, item, ()))
 
 
 def test_most_of_a_batch_with_a_charge_is_not_repaired_and_a_fee_beside_it_is(
