@@ -307,10 +307,11 @@ def report_csv(report: Report) -> str:
     adds up to them."""
     written = io.StringIO(newline="")
     rows = csv.writer(written)
-    rows.writerow(("day", *COLUMNS, "duplicates"))
-    rows.writerows(
-        (report.date, *cells(line), None if place else report.duplicates) for place, line in enumerate(report.lines)
-    )
+    is_restated = report.known_at != report.date
+    rows.writerow(("day", *COLUMNS, "duplicates", *["restated"] * is_restated))
+    for place, line in enumerate(report.lines):
+        restated = [amount_text(line.closing + line.later, line.ledger.scale)] * is_restated
+        rows.writerow((report.date, *cells(line), None if place else report.duplicates, *restated))
     return written.getvalue()
 
 

@@ -205,3 +205,5 @@ def test_a_spreadsheet_that_adds_the_duplicates_up_has_those_of_the_day() -> Non
     report = report_of("2026-01-01", "2026-01-01", [GroupDay(lines=lines, duplicates=4)], LEDGERS)
     rows = list(csv.DictReader(io.StringIO(report_csv(report))))
     assert [row["duplicates"] for row in rows] == ["4", "", ""]
+    later = report._replace(known_at="2026-01-05", lines=[report.lines[0]._replace(later=250)])
+    assert ("restated" in rows[0], next(csv.DictReader(io.StringIO(report_csv(later))))["restated"]) == (False, "2.50")
