@@ -29,8 +29,8 @@ The version also says by which rules the record is judged, on whatever engine an
    of holds (`engine.core.kernel.securing`).
 4. As 3, of just those records in which a command names limits over time: earlier engines stop at them, and would
    otherwise let pass what others refuse (`engine.core.allowances`).
-5. Of just those records in which a RESERVE is *measured*: it secures the amount beside it, also on the credit side of a
-   transfer that balances that side (`engine.core.chains.step_record`).
+5. Of just those records with a *measured* step: a RESERVE secures the amount beside it, also on the credit side of a
+   transfer that balances that side, and a bucket keeps what others owe (`engine.core.chains.step_record`).
 """
 
 import struct

@@ -119,7 +119,7 @@ class Reason(StrEnum):
     BUCKETS_CONTENDED = "BUCKETS_CONTENDED"
     """Other callers drew on the buckets of a split account meanwhile: nothing was refused, try again shortly."""
     BALANCING_OUT_OF_REACH = "BALANCING_OUT_OF_REACH"
-    """Reservations in other buckets keep an overdraft from being balanced: nothing was logged, post the amount."""
+    """The overdraft of a split account cannot be balanced so: nothing was logged, post the amount itself."""
     FUNDS_IN_ANOTHER_BUCKET = "FUNDS_IN_ANOTHER_BUCKET"
     """A chain needs in one bucket of a split account what it frees in another: nothing was logged, post it in parts."""
     NOT_A_MEMBER = "NOT_A_MEMBER"

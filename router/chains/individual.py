@@ -33,6 +33,7 @@ from engine.core.split.buckets import anchor_of
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, fate_unknown, invalid
 from engine.rpc.steps import ANY_PLACEMENT, SentAs
 from router.chains.sending import Sender, stuck
+from router.split.funds import Ruling, Verdict
 from router.split.map import SplitMap
 
 SenderOf = Callable[[int], Sender]
@@ -83,8 +84,8 @@ class IndividualChain:
         self.on_logged: Callable[[int], None] = _nobody
         """Told each group that has it on record."""
         self.log_indexes: dict[int, int] = {}
-        self.measured = dict[int, tuple[int, int]]()
-        """By group, of a balancing transfer: what its bucket may be short of, and how much the account has for it."""
+        self.measured = dict[int, tuple[int, Ruling]]()
+        """By group, of a balancing transfer: what its bucket may be short of, and what the account has for it."""
         self._chains = {own.digest: own}
         self._lane_of, self._sent_as, self._deadline_ns = sender_of, sent_as, deadline_ns
 
@@ -109,10 +110,6 @@ class IndividualChain:
         """Return the plan that is driven: that of an earlier attempt, if a group has one on record."""
         known = (logged.chain for _, logged in sorted(self.states.items()))
         return next((chain for chain in known if chain.rows == self.own.rows), self.own)
-
-    def measure(self, group: int, reason: int, amount: int | None) -> None:
-        """Let a group judge a balancing transfer for no more than this; None: for all that it asks for."""
-        self.measured[group] = reason, asked_amount(self.own, 0) if amount is None else amount
 
     async def refuse(self, reason: Outcome, leg: int, deadline_s: float) -> None:
         """Let the coordinator refuse it unjudged, unless it has a state already; raises `CallFailed`."""
@@ -151,11 +148,6 @@ class IndividualChain:
         self.is_begun = True  # whatever else its caller sent is on record
         replies = await asyncio.gather(*(self._ask_alone(order, deadline_s) for order in orders))
         return replies[self.own.groups.index(self.own.decider)]
-
-    async def move(self, amount: int, deadline_s: float) -> None:
-        """Let the one group of a transfer by itself post it for this amount; raises `CallFailed`, `ShortAt`."""
-        order = Order(Step.DECIDE, self.own.decider, self.own, (amount,))
-        self._learn(order.group, await self._ask_alone(order, deadline_s))
 
     def doubted(self, failed: CallFailed) -> CallFailed:
         """Return what to tell of a fault: once a step may have been logged, nothing can say that none was."""
@@ -207,10 +199,7 @@ class IndividualChain:
         """Send one order. What no group has on record, as it was in doubt or short so far, goes by the placement that
         it was laid out by."""
         if order.group in self.measured and order.step in JUDGED and order.chain.digest == self.own.digest:
-            reason, amount = self.measured[order.group]
-            order = order._replace(
-                amounts=(min((amount, *order.amounts)),), reason=reason * (order.step is Step.RESERVE)
-            )
+            order = _as_measured(order, *self.measured[order.group])
         sender, record = (
             self._lane_of(order.group),
             steps_of([order], [time_carried(order, self.states, self._deadline_ns)]),
@@ -263,6 +252,13 @@ class IndividualChain:
                 return error
         faults = [error for error in failed if isinstance(error, CallFailed)]
         return self.doubted(next((error for error in faults if error.fault.logged is Logged.UNKNOWN), faults[0]))
+
+
+def _as_measured(order: Order, reason: int, ruling: Ruling) -> Order:
+    """Let a balancing transfer move no more than a ruling says. Earlier engines take it where it needs no reason."""
+    most = ruling.amount if ruling.verdict is Verdict.MOVE else asked_amount(order.chain, 0)
+    reason = reason if order.step is Step.RESERVE or ruling.keeps else 0
+    return order._replace(amounts=(min((most, *order.amounts)),), given_back=(ruling.keeps,), reason=reason)
 
 
 def _nobody(_: int) -> None:

@@ -11,13 +11,14 @@ import numpy.typing as npt
 from engine.core.chains.plan import Chain, ChainFault, Side, lay_out_alone
 from engine.core.outcomes import Outcome
 from engine.core.records import LINKED_BIT, Words
-from engine.rpc.faults import CallFailed, fate_unknown
+from engine.rpc.faults import CallFailed, Reason, fate_unknown
 from router.chains.answers import BatchAnswers
 from router.chains.batch import Rows
 from router.chains.individual import IndividualChain, OriginalElsewhere, ShortAt, chain_fault
 from router.chains.network import Errand
 from router.split.funds import Ruling, Verdict
-from router.split.short import REQUEST_ROWS_MAX, ShortUnits, Unit, refuse_alone, unit_of, units_of
+from router.split.short import OUT_OF_REACH, REQUEST_ROWS_MAX, ShortUnits, Unit, refuse_alone, unit_of, units_of
+from router.split.short_units import balanced, legs_of
 
 BUCKETS_MADE_MAX: Final = 4
 """How often rows are posted again for buckets that their group lacks."""
@@ -155,22 +156,30 @@ class LocalPosts:
         rows, errand = unit.rows, self._errand
         own = lay_out_alone(errand.words[rows].tobytes(), [Side(group, group)] * len(rows))
         try:
-            if ruling.verdict is Verdict.OUT_OF_REACH:
+            if ruling.verdict is Verdict.OUT_OF_REACH or (ruling.keeps and self._balances_two_splits(rows)):
                 await self._at_homes(group, rows)
                 return None
             if isinstance(own, ChainFault):
                 raise CallFailed(chain_fault(own))
             driven = IndividualChain(own, errand.network.sender_of, errand.sent_as, errand.deadline_ns)
             if ruling.verdict is Verdict.MOVE:
-                await driven.move(ruling.amount, errand.deadline_s)
+                driven.measured[group] = unit.reason, ruling
             else:
                 await driven.refuse(Outcome(unit.reason), unit.leg, errand.deadline_s)
             self._answers.take_individual(rows, driven, await driven.until_answered(errand.deadline_s), replayed=False)
         except ShortAt as short:
             return unit_of(errand.words, rows, short.leg, short.reason, unit.tries + 1)
-        except (CallFailed, OriginalElsewhere) as failed:
-            self._answers.fail(rows, failed.fault if isinstance(failed, CallFailed) else CHANGING)
+        except OriginalElsewhere:
+            self._answers.fail(rows, CHANGING)
+        except CallFailed as failed:
+            is_too_new = ruling.verdict is not Verdict.REFUSE and failed.fault.reason == Reason.STEPS_UNREADABLE
+            self._answers.fail(rows, OUT_OF_REACH if is_too_new else failed.fault)
         return None
+
+    def _balances_two_splits(self, rows: Rows) -> bool:
+        """Whether two buckets may have to keep something: one step says that of one."""
+        (leg,) = legs_of(self._errand.words[rows].tobytes())
+        return sum(draw.account in self._errand.network.splits.map for draw in balanced(leg)) > 1
 
 
 def _chains(words: Words, rows: Rows, wanted: npt.NDArray[np.bool_]) -> list[Rows]:

@@ -282,10 +282,6 @@ class BatchRun:
             if not own.crosses:
                 raise CallFailed(OUT_OF_REACH)
             decided = await self._paid(rows, driven, measures=True)
-        except CallFailed as failed:
-            if failed.fault.reason == Reason.STEPS_UNREADABLE:  # a replica is of an earlier release
-                raise CallFailed(OUT_OF_REACH) from failed
-            raise
         finally:
             self._answers.recorded.update(rows.tolist() if driven.may_be_on_record else ())
         self._network.background.send(len(rows), driven.to_the_end)
@@ -388,7 +384,7 @@ class BatchRun:
             if ruling.verdict is Verdict.REFUSE:
                 await driven.refuse(Outcome(short.reason), short.leg, self._deadline_s)
             elif driven.measured and ruling.verdict is not Verdict.OUT_OF_REACH:
-                driven.measure(short.group, short.reason, ruling.moves)
+                driven.measured[short.group] = short.reason, ruling
             elif ruling.verdict is not Verdict.ASK_AGAIN:
                 await self._give_up(driven)
         raise CallFailed(contended())

@@ -9,6 +9,7 @@ the next round, however late it comes, and nothing is proven without it.
 
 On a side without a limit buckets may owe, and one may have more than the account. So what balances that side is served
 only once all groups have answered and no bucket owes: then the bucket's own book keeps two from taking the same.
+Where holds stand in the way of that, the home keeps what the others owe.
 """
 
 import asyncio
@@ -162,11 +163,8 @@ class Ruling(NamedTuple):
     verdict: Verdict
     amount: int = 0
     """MOVE: how much, minor units."""
-
-    @property
-    def moves(self) -> int | None:
-        """How much; None: what is asked for."""
-        return self.amount if self.verdict is Verdict.MOVE else None
+    keeps: int = 0
+    """MOVE: what the bucket must have beyond it, as others owe so much and cannot be paid while they hold money."""
 
 
 LATER: Final = Ruling(Verdict.LATER)
@@ -524,7 +522,10 @@ class _Short:
         if not self._agree or amount > self._there:
             return LATER
         if not can_gather(self._second.buckets, self._side, group, amount):
-            return Ruling(Verdict.OUT_OF_REACH)
+            here = sum(pool_of(one, self._side) for one in self._second.buckets if one.group == group)
+            if group != self._second.home or here < amount:
+                return Ruling(Verdict.OUT_OF_REACH)
+            return Ruling(Verdict.MOVE, amount, max(0, here - self._bound))
         return LATER if self._second.owes(self._side) else Ruling(Verdict.MOVE, amount)
 
 

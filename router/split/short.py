@@ -52,8 +52,8 @@ LATER_PAUSE_S: Final = 0.002
 _REASONS: Final = {Side.DEBIT: Outcome.INSUFFICIENT_FUNDS, Side.CREDIT: Outcome.CREDIT_LIMIT_EXCEEDED}
 OUT_OF_REACH: Final = refused(
     Reason.BALANCING_OUT_OF_REACH,
-    "the overdraft of this split account cannot be balanced while reservations are open in its other buckets, or "
-    "during an upgrade, so nothing was posted: read its balance, and post that amount without the flag",
+    "the overdraft of this split account cannot be balanced during an upgrade, nor at once with another split account "
+    "of its home, so nothing was posted: read its balance, and post that amount without the flag",
 )
 IN_ANOTHER_BUCKET: Final = refused(
     Reason.FUNDS_IN_ANOTHER_BUCKET,
@@ -133,7 +133,8 @@ async def _gathered(funds: Funds, draw: Draw, group: int, amount: int, deadline_
     """Have brought to a group what there is to balance; return whether it can be. Raises `CallFailed`."""
     need = Need(draw.account, draw.side, group, (Want(amount, is_exact=False, is_balancing=True),), funds.ticket())
     try:
-        return (await _ruling(funds, need, deadline_s)).verdict is not Verdict.OUT_OF_REACH
+        ruling = await _ruling(funds, need, deadline_s)
+        return ruling.verdict is not Verdict.OUT_OF_REACH and not ruling.keeps
     finally:
         funds.done(draw.account, need.ticket)
 
@@ -300,7 +301,7 @@ class ChainRelief:
             ruling = await _ruling(self._funds, Need(*draw, group, (want,), self._ticket), deadline_s)
             if ruling.verdict is Verdict.OUT_OF_REACH:
                 raise CallFailed(OUT_OF_REACH)
-            self._driven.measure(group, _REASONS[draw.side], ruling.moves)
+            self._driven.measured[group] = _REASONS[draw.side], ruling
 
     def brings(self, splits: Container[bytes]) -> list[tuple[Draw, int]]:
         """Return what a REVERSE of all that is left needs in the bucket of a group that does not decide it, and which.

@@ -105,7 +105,7 @@ class BalancingWriter(SplitWriter):
 
     def _open(self, name: str) -> None:
         limit = self.rng.choice(("", "", "debits", "credits")) if self._accounts else ""
-        self._accounts[name] = Opening(name, limit=limit)
+        self._accounts[name] = Opening(name, limit=limit, overdraft=self.rng.choice((0, 60)) if limit else 0)
         self._say(self._accounts[name])
 
     def _chain(self) -> Chain:

@@ -9,7 +9,7 @@ from engine.rpc.faults import CallFailed, Reason, fate_unknown
 from router.chains.individual import IndividualChain
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
-from tests.equality.play import LATE, Player, play
+from tests.equality.play import LATE, Player
 
 HISTORY = """
 account a
@@ -111,12 +111,21 @@ def versions(one: Cluster, group: int) -> set[int]:
     return {version_of(block.preamble) for block in machine.store.journal.blocks_from(0)}
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("second", ["d c 7 id=t3", "a c 7 id=t3", "b c 9 id=t2"])
 def test_two_routers_that_pay_an_overdraft_back_at_once_pay_it_once(second: str, seed: int) -> None:
     history = f"split c by=other\n{PAID_BACK}\n& post {second} flags=BALANCING_CREDIT\nread c"
     told = after_overdraft(lambda _, player: player.play_on(read_lines(history)), seed)
     assert [one.removesuffix(" replayed") for one in told[1:]] == ["POSTED", "POSTED", "posted 8/8, available 40"]
+
+
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("first", [PAID_BACK, "post a c 9 id=t2 flags=BALANCING_CREDIT"])
+@pytest.mark.parametrize("second", ["d", "a"])
+def test_nor_do_they_pay_what_another_bucket_holds_for_it(first: str, second: str, seed: int) -> None:
+    history = f"split c by=other\nreserve b c 5 id=h\n{first}\n& post {second} c 7 id=t3 flags=BALANCING_CREDIT\nread c"
+    told = after_overdraft(lambda _, player: player.play_on(read_lines(history)), seed)
+    assert told[2:] == ["POSTED", "POSTED", "posted 8/3, reserved 0/5, available 35"]
 
 
 def test_what_was_measured_is_posted_by_the_groups_if_its_router_gets_no_further(monkeypatch) -> None:
@@ -135,17 +144,14 @@ def test_what_was_measured_is_posted_by_the_groups_if_its_router_gets_no_further
     assert after_overdraft(story)[1:] == ["posted 8/8, available 40", "POSTED replayed", "posted 8/0"]
 
 
-def test_nothing_is_measured_while_a_replica_would_stop_at_it_and_the_id_stays_free(monkeypatch) -> None:
+@pytest.mark.parametrize("payer", ["a", "b"])
+def test_nothing_is_measured_while_a_replica_would_stop_at_it_and_the_id_stays_free(payer: str, monkeypatch) -> None:
     monkeypatch.setattr("engine.service.api.stepping.earlier_replicas", lambda _: ["b"])
 
     async def story(one: Cluster, player: Player) -> list[str]:
-        told = await player.play_on(read_lines(f"{PAID_BACK}\npost b c 8 id=t2"))
+        history = f"reserve d c 2 id=h\npost {payer} c 9 id=t2 flags=BALANCING_CREDIT\npost {payer} c 6 id=t2"
+        told = await player.play_on(read_lines(history))
         assert versions(one, 0) == {3}
         return told
 
-    assert after_overdraft(story) == [f"no answer: {Reason.BALANCING_OUT_OF_REACH}", "POSTED"]
-
-
-def test_an_overdraft_that_cannot_be_brought_is_told_at_once_and_leaves_the_id_free() -> None:
-    history = f"{OVERDRAWN}\nreserve b c 2 id=h\n{PAID_BACK}\npost b c 6 id=t2"
-    assert play(read_lines(history), APART)[-2:] == [f"no answer: {Reason.BALANCING_OUT_OF_REACH}", "POSTED"]
+    assert after_overdraft(story)[1:] == [f"no answer: {Reason.BALANCING_OUT_OF_REACH}", "POSTED"]

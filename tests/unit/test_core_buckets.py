@@ -11,7 +11,9 @@ import pytest
 from engine.core.chains.plan import Chain
 from engine.core.chains.states import Order, State, Step
 from engine.core.chains.step_answers import SHORT
+from engine.core.chains.step_record import steps_of
 from engine.core.kernel.arrays import DEADLINE_COUNT
+from engine.core.log_record import FORMAT_VERSION, RULES_5
 from engine.core.model import rules as model_rules
 from engine.core.model.rules import Rules
 from engine.core.model.state import Account
@@ -439,3 +441,17 @@ def test_formats_of_buckets_are_for_ever() -> None:
     assert (Kind.BUCKET, AccountFlag.BUCKET, AccountFlag.SHARE, ResultFlag.SHORT, SHORT) == (66, 32, 64, 8, 4)
     assert (Outcome.BUCKET_MADE, Outcome.ACCOUNT_IS_INTERNAL) == (5, 156)
     assert [presence.value for presence in Presence] == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
+@pytest.mark.parametrize(("rules", "keeps", "flags"), [(RULES_5, 6, 0), (RULES_5, 7, SHORT), (FORMAT_VERSION, 7, 0)])
+def test_a_bucket_keeps_what_a_measured_step_says_that_others_owe(
+    step: Step, rules: int, keeps: int, flags: int
+) -> None:
+    story = Buckets()
+    story.bring(ALICE, 10)
+    event = story.event(Kind.POST, ALICE, SHOP, 4, flags=Flag.BALANCING_DEBIT)
+    chain = story.chain(event, sides=((OURS, FAR),), decider=FAR if step is Step.RESERVE else OURS)
+    record = steps_of([Order(step, OURS, chain, (4,), (keeps,), Outcome.INSUFFICIENT_FUNDS)], [0])
+    assert story.twins.apply_steps(record, story.now, rules=rules).answers[0].flags == flags
+    story.twins.restore()

@@ -185,7 +185,7 @@ def test_a_balancing_transfer_moves_the_proven_sum() -> None:
         bank = Bank(30, 12)
         one = need(bank, 1, 100, is_exact=False, is_balancing=True)
         told = await bank.funds.relieve(one, asyncio.get_running_loop().time() + 5)
-        assert told == [(Verdict.MOVE, 42)]
+        assert told == [Ruling(Verdict.MOVE, 42)]
         assert bank.pool(1) == 42
 
     run(work())
@@ -198,7 +198,11 @@ def test_a_balancing_transfer_moves_zero_where_there_is_nothing_or_less() -> Non
         one = need(bank, 1, 100, is_exact=False, is_balancing=True)
         return (await bank.funds.relieve(one, asyncio.get_running_loop().time() + 5))[0]
 
-    assert [run(work(debits)) for debits in (41, 42, 43)] == [(Verdict.MOVE, 1), (Verdict.MOVE, 0), (Verdict.MOVE, 0)]
+    assert [run(work(debits)) for debits in (41, 42, 43)] == [
+        Ruling(Verdict.MOVE, 1),
+        Ruling(Verdict.MOVE, 0),
+        Ruling(Verdict.MOVE, 0),
+    ]
 
 
 def test_what_cannot_be_proven_is_asked_again_with_all_there_is() -> None:

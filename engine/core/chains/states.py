@@ -158,7 +158,7 @@ class Order(NamedTuple):
     """DECIDE: what the others count on that is given back of holds. COMMIT: what the coordinator gave back. EXPIRE: one
     amount, for `leg`."""
     reason: int = 0
-    """ABORT: what the coordinator is to answer, or has answered. A measured RESERVE: what it may be short of."""
+    """ABORT: what the coordinator is to answer, or has answered. A measured step: what it may be short of."""
     leg: int = 0
     """ABORT: the leg that failed. EXPIRE: the leg whose hold it is."""
 

@@ -69,9 +69,10 @@ DECIDE: the latest time at which another group has reserved; the coordinator's r
 far ahead.
 COMMIT, HOLD: when it was decided, 0 if that is not said, as by older routers: the first leg is booked at that time in
 every group, each later one a nanosecond after it, and holds' timeouts count from it. `reason`: of an ABORT; or of a
-*measured* RESERVE, which secures so much of a balancing transfer as a router has found in all buckets of a split
-account: what a bucket that has less is short of. Earlier engines refuse to log that. `leg`: of an ABORT, the leg that
-failed; of an EXPIRE, the one whose hold it is. `legs`: of the whole chain. `step`: a `Step`."""
+*measured* RESERVE or DECIDE, which takes so much of a balancing transfer as a router has found in all buckets of a
+split account: what the bucket is short of, unless it also has what others owe, which stands in place of what is given
+back. Earlier engines refuse to log that. `leg`: of an ABORT, the leg that failed; of an EXPIRE, the one whose hold it
+is. `legs`: of the whole chain. `step`: a `Step`."""
 
 STEP_AMOUNT: Final = np.dtype(
     [
@@ -147,8 +148,8 @@ def _encode_runs(record: StepRecord) -> bytes:
 
 
 def measured(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
-    """Return which steps, shape (s,), dtype `STEP`, are a measured RESERVE."""
-    found: npt.NDArray[np.bool_] = (steps["step"] == Step.RESERVE) & (steps["reason"] != 0)
+    """Return which steps, shape (s,), dtype `STEP`, are a measured RESERVE or DECIDE."""
+    found: npt.NDArray[np.bool_] = (steps["step"] <= Step.DECIDE) & (steps["reason"] != 0)
     return found
 
 

@@ -134,6 +134,18 @@ def _balanced(tables: Tables, work: Work, i: I64, low: U64, high: U64) -> tuple[
     return ACCEPTED, low, high
 
 
+@outlined
+def judge_left(tables: Tables, work: Work, i: I64, reason: U64, low: U64, high: U64) -> U64:
+    """Judge a measured transfer by the bucket that `reason` names: it must have so much, for what moves and for what
+    other buckets owe."""
+    accounts, by_credit = tables.accounts, reason == OUTCOME_CREDIT_LIMIT_EXCEEDED
+    row = work.credit_rows[i] if by_credit else work.debit_rows[i]
+    if work.counts[RULES] < RULES_5 or row < 0 or accounts[row, FLAGS_WORD] & BUCKET == ZERO:
+        return ACCEPTED
+    most_low, most_high = _at_most_available(accounts, row, np.int64(by_credit), low, high)
+    return reason | SHORT if less(most_low, most_high, low, high) else ACCEPTED
+
+
 @helper
 def _fitting(accounts: Words, row: I64, posted: I64, reserved: I64, low: U64, high: U64) -> tuple[U64, U64]:
     """Cut an amount down to what this side can hold at all."""

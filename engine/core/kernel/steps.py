@@ -11,7 +11,7 @@ import numpy as np
 
 from engine.core.compiled import entry, helper, outlined
 from engine.core.kernel.accounts import ACCEPTED, M32, SHIFT_32
-from engine.core.kernel.amounts import SHORT
+from engine.core.kernel.amounts import SHORT, judge_left
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     FIRST_POSITION,
@@ -327,6 +327,9 @@ def _begin(tables: Tables, work: Work, steps: Steps, number: I64, step: U64, at:
     else:
         failed = np.int64(0)
         refusal, low, high, _ = judge(tables, work, first, decides)
+        if refusal == ACCEPTED and reason_of(steps.steps, number) != ZERO:
+            needs_low, needs_high = add(low, high, steps.given_back[first, 0], steps.given_back[first, 1])
+            refusal = judge_left(tables, work, first, reason_of(steps.steps, number), needs_low, needs_high)
         if refusal == ACCEPTED:
             work.batch[first, AMOUNT], work.batch[first, AMOUNT + 1] = low, high
     if refusal != ACCEPTED:

@@ -10,7 +10,17 @@ from engine.core.chains.needs import Taken, needs
 from engine.core.chains.plan import Side
 from engine.core.chains.states import ChainState, State
 from engine.core.log_record import RULES_2, RULES_5
-from engine.core.model.rules import BALANCE_BOUND, PAYMENTS, SECURED_MAX, Doubt, Refusal, Rules, UnderWay, share_id
+from engine.core.model.rules import (
+    BALANCE_BOUND,
+    PAYMENTS,
+    SECURED_MAX,
+    Doubt,
+    Refusal,
+    Rules,
+    Short,
+    UnderWay,
+    share_id,
+)
 from engine.core.model.state import NS_PER_S, Account, Chain, Held, Place, Stored
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.records import AMOUNT_ALL, FOLLOWERS, AccountFlag, Flag, Kind, signed
@@ -115,6 +125,7 @@ class Legs(Rules):
         if refusal is None and accounts and event.kind != Kind.RELEASE:
             refusal = self._refuse_state(local) or self._refuse_allowances(local._replace(amount=leg.event.amount))
         if refusal is None and accounts and part is Part.SECURES:
+            local = local._replace(amount=leg.amount)
             return self._doubt_securing(local), self._securable(local)
         if refusal is None and accounts and event.kind not in (Kind.COMMIT, Kind.RELEASE):
             refusal = self._refuse_amount(local)
@@ -123,6 +134,15 @@ class Legs(Rules):
         if may_lack and self.amount_to_move(local) > leg.amount:
             return self._short_elsewhere(leg), leg.amount
         return refusal, amount
+
+    def judge_left(self, leg: Leg, reason: Outcome) -> Short | None:
+        """Judge a measured transfer by the bucket that `reason` names: it must have what moves, and what other buckets
+        owe."""
+        accounts, by_credit = self.accounts_of(leg.event, leg.side), reason is Outcome.CREDIT_LIMIT_EXCEEDED
+        if self.rules < RULES_5 or accounts is None or not (bucket := self.accounts[accounts[by_credit]]).is_head:
+            return None
+        most = self.available_to_credit(bucket) if by_credit else self.available_to_debit(bucket)
+        return Short(reason) if max(0, most) < leg.amount + leg.given_back else None
 
     def _part_in(self, leg: Leg, decides: bool) -> Part:
         """Return what this group does about a leg's amount."""

@@ -278,6 +278,8 @@ class StepModel(Legs, Model):
                 if leg.number and leg.event.id in self.history:
                     return Judged(Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, leg.number)
                 refusal, amount = self.judge_leg(leg, decides)
+                if refusal is None and received.reason and received.step in JUDGED and len(received.legs) == 1:
+                    refusal = self.judge_left(leg._replace(amount=amount), Outcome(received.reason))
                 if isinstance(refusal, Short | Doubt):
                     flag = SHORT if isinstance(refusal, Short) else IN_DOUBT
                     return AnsweredState(None, flag, reason=refusal.reason, leg=leg.number)
