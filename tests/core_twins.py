@@ -1,7 +1,7 @@
 """The plain model and the compiled kernel side by side on one history, compared after every record."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from random import Random
 from struct import Struct
@@ -14,7 +14,7 @@ from engine.core.chains.plan import Chain
 from engine.core.chains.states import State, Step
 from engine.core.chains.step_answers import IN_DOUBT, SHORT, answers_of
 from engine.core.chains.step_record import StepRecord, encode_steps
-from engine.core.events import advance, apply_change, apply_events, apply_settings, replay_rows
+from engine.core.events import advance, apply_change, apply_ready, apply_settings, make_ready, replay_rows
 from engine.core.known import Applied, AppliedSteps, Ended
 from engine.core.log_record import FORMAT_VERSION, RULES_3
 from engine.core.model.model import Answer, Model
@@ -70,14 +70,19 @@ class Twins:
         sent_by_routers = batch.view(RECORD).reshape(-1)["kind"] == Kind.BUCKET
         return self._apply(batch[(faults == Fault.NONE) | sent_by_routers].copy(), timestamp_ns)
 
+    def apply_in_order(self, events: list[Event], timestamp_ns: int, runs: Sequence[range]) -> Answer:
+        """Apply valid events of which some runs are kept in order."""
+        return self._apply(as_words(b"".join(map(pack, events))).copy(), timestamp_ns, runs)
+
     def apply_unchecked(self, events: list[Event], timestamp_ns: int) -> list[int]:
         """Apply the events without validation; return the outcomes."""
         answer = self._apply(as_words(b"".join(map(pack, events))).copy(), timestamp_ns)
         return [result.outcome for result in answer.results]
 
-    def _apply(self, batch: Words, timestamp_ns: int) -> Answer:
-        answer = self.model.apply(batch.tobytes(), timestamp_ns)
-        applied = apply_events(self.book, batch, self.known.known(batch), timestamp_ns)
+    def _apply(self, batch: Words, timestamp_ns: int, runs: Sequence[range] = ()) -> Answer:
+        answer = self.model.apply(batch.tobytes(), timestamp_ns, runs)
+        in_order = np.array([(run.start, len(run)) for run in runs], np.uint64).reshape(-1, 2)
+        applied = apply_ready(self.book, make_ready(batch, self.known.known(batch), in_order), timestamp_ns)
         if len(applied.rows):
             replay_rows(self.replayed, applied.rows, applied.timestamp_ns, applied.origins)
         else:

@@ -462,6 +462,10 @@ class Book:
             return None
         return int(self.tables.deadlines[0, 0])
 
+    def has_far_due(self, time_ns: int) -> bool:
+        """Whether a hold that another group ends may be past its deadline by then."""
+        return bool(self.tables.counters[FAR_DEADLINE_COUNT] and self.tables.far_deadlines[0, 0] <= time_ns)
+
     def has_many_due(self, time_ns: int) -> bool:
         """Whether more reservations are to end by then than one record ends; those that ended early may count, too."""
         tables = self.tables  # once: the apply thread replaces it as a whole when tables grow

@@ -32,7 +32,7 @@ from engine.core.kernel.replay import replay
 from engine.core.kernel.reservations import expire_due
 from engine.core.kernel.undo import UNDO_PER_LEG, UNDO_WORDS
 from engine.core.known import NO_ORIGINS, RESULT, Applied, Known
-from engine.core.log_record import FORMAT_VERSION, RULES_2
+from engine.core.log_record import FORMAT_VERSION, NO_RUNS, RULES_2
 from engine.core.outcomes import Outcome
 from engine.core.records import LAST, RECORD_WORDS, Kind, Words, kinds_of, outcomes_of
 from engine.core.settings import Settings, check_change
@@ -54,6 +54,8 @@ Scalar = TypeVar("Scalar", bound=np.generic)
 
 _TIMESTAMP_MAX: Final = 1 << 63
 _EXPIRY_ROWS: Final = 1024
+_LINE_ROWS: Final = 5
+"""Of `Work.line`, for each record: it names two ids and two accounts."""
 _NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
 _AS_ASKED: Final = (np.empty(0, np.uint32), np.empty((0, 2), np.uint64))
 _SETTINGS_META: Final = (Outcome.POSTED << 32) | (Kind.SETTINGS << 16)
@@ -73,11 +75,11 @@ class Ready(NamedTuple):
     """And allowances."""
 
 
-def make_ready(batch: Words, known: Known) -> Ready:
+def make_ready(batch: Words, known: Known, in_order: Words = NO_RUNS) -> Ready:
     """Lay out a batch, shape (n, 16), C-contiguous and writable, for `apply_ready`. It is not changed, nor is `known`;
-    both must be true still when it is applied."""
+    both must be true still when it is applied. in_order: as `LogRecord.in_order`."""
     unknown, creates, reserves, allowances, longest = scan_batch(batch)
-    return Ready(work_on(batch, known, longest), unknown, creates, reserves, allowances)
+    return Ready(work_on(batch, known, longest, in_order), unknown, creates, reserves, allowances)
 
 
 def apply_events(book: Book, batch: Words, known: Known, timestamp_ns: int, rules: int = FORMAT_VERSION) -> Applied:
@@ -221,7 +223,7 @@ def expire(book: Book, time_ns: int) -> Words:
     return np.concatenate(parts) if parts else _NO_ROWS
 
 
-def work_on(batch: Words, known: Known, longest: int) -> Work:
+def work_on(batch: Words, known: Known, longest: int, in_order: Words = NO_RUNS) -> Work:
     """Return the arrays of one batch whose longest chain has so many legs; `begin` tells them where they stand."""
     records = len(batch)
     origins = np.zeros(len(known.rows) + records, np.uint64)
@@ -259,6 +261,10 @@ def work_on(batch: Words, known: Known, longest: int) -> Work:
         np.empty(0, np.int64),
         np.empty((0, 2), np.uint16),
         origins,
+        in_order,
+        np.empty((1 << (_LINE_ROWS * int(in_order[:, 1].max())).bit_length(), 3), np.uint64)
+        if len(in_order)
+        else NO_RUNS,
     )
 
 

@@ -1,9 +1,9 @@
-"""A log record: what Raft replicates, one batch with its header. Format version 5 (docs/internals.md has all formats).
+"""A log record: what Raft replicates, one batch with its header. Format version 6 (docs/internals.md has all formats).
 
 Layout, little-endian::
 
     header   64 bytes   see `HEADER`
-    callers  24 bytes each: who asked, for which run of rows, when first seen, which attempt
+    callers  24 bytes each: who asked, for which run of rows, when first seen, which attempt, whether kept in order
     names    the callers' identities, UTF-8, concatenated in caller order
     padding  zeros up to a multiple of 8, so that the rows are aligned
     rows     count x 128 bytes (`engine.core.records`)
@@ -31,6 +31,8 @@ The version also says by which rules the record is judged, on whatever engine an
    otherwise let pass what others refuse (`engine.core.allowances`).
 5. Of just those records with a *measured* step: a RESERVE secures the amount beside it, also on the credit side of a
    transfer that balances that side, and a bucket keeps what others owe (`engine.core.chains.step_record`).
+6. Of just those records in which a caller's run is *kept in order*: what depends on a unit in doubt before it in that
+   run is in doubt, too (`engine.core.kernel.in_doubt`).
 """
 
 import struct
@@ -47,8 +49,9 @@ WITH_LIMITS: Final = 4
 RULES_2: Final = 2
 RULES_3: Final = 3
 RULES_5: Final = 5
+RULES_6: Final = 6
 """The versions from which on records are judged by other rules: see above."""
-READS: Final = range(1, RULES_5 + 1)
+READS: Final = range(1, RULES_6 + 1)
 """Versions that this engine reads."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")
@@ -61,7 +64,8 @@ _DUPLICATES_AT: Final = HEADER_BYTES - DUPLICATES.size
 NOT_COUNTED: Final = bytes(DUPLICATES.size)
 NO_DUPLICATES: Final = DUPLICATES.pack(0, 0, 1)
 CALLER: Final = struct.Struct("<IIHHIQ")
-"""first row, rows, attempt, bytes of identity, reserved, first seen (ns UTC)."""
+"""first row, rows, attempt, bytes of identity, 1: kept in order (from version 6 on), first seen (ns UTC)."""
+NO_RUNS: Final[Words] = np.empty((0, 2), np.uint64)
 
 if HEADER.size != HEADER_BYTES:
     raise AssertionError("the header is 64 bytes")
@@ -95,6 +99,8 @@ class Caller(NamedTuple):
     identity: str
     first_seen_ns: int
     attempt: int = 1
+    is_in_order: bool = False
+    """Whether none of them overtakes an earlier one that is in doubt."""
 
 
 class Duplicates(NamedTuple):
@@ -122,6 +128,15 @@ class LogRecord(NamedTuple):
         """Who asked for which rows: read when somebody wants to know, not for each record that is applied."""
         return callers_of(self.preamble)
 
+    @property
+    def in_order(self) -> Words:
+        """First row and count of each run that is kept in order, shape (r, 2)."""
+        if self.version < RULES_6:
+            return NO_RUNS
+        words, count = CALLER.size // 4, HEADER.unpack_from(self.preamble)[5]
+        table = np.frombuffer(self.preamble, "<u4", count * words, HEADER_BYTES).reshape(count, words)
+        return np.ascontiguousarray(table[table[:, 3] != 0, :2], np.uint64)
+
 
 class LogRecordDamaged(ValueError):
     """The bytes are not a log record of a known version, or were altered."""
@@ -139,10 +154,10 @@ def encode_log_record(
 ) -> bytes:
     """Build the bytes of one record from packed rows (n x 128 bytes). duplicates: as `DUPLICATES` packs them."""
     table, names = bytearray(), bytearray()
-    for first_row, count, identity, first_seen_ns, attempt in callers:
+    for first_row, count, identity, first_seen_ns, attempt, is_in_order in callers:
         name = identity.encode()
         names += name
-        table += CALLER.pack(first_row, count, min(attempt, 0xFFFF), len(name), 0, first_seen_ns)
+        table += CALLER.pack(first_row, count, min(attempt, 0xFFFF), len(name), is_in_order, first_seen_ns)
     padding = -(len(table) + len(names)) % 8
     header = HEADER.pack(
         0,
@@ -218,7 +233,7 @@ def callers_of(preamble: bytes | memoryview) -> tuple[Caller, ...]:
     view, (_, _, _, _, _, count, *_) = memoryview(preamble), HEADER.unpack_from(preamble)
     callers, at = [], HEADER_BYTES + count * CALLER.size
     for number in range(count):
-        first, rows, attempt, length, _, seen = CALLER.unpack_from(view, HEADER_BYTES + number * CALLER.size)
-        callers.append(Caller(first, rows, bytes(view[at : at + length]).decode(), seen, attempt))
+        first, rows, attempt, length, in_order, seen = CALLER.unpack_from(view, HEADER_BYTES + number * CALLER.size)
+        callers.append(Caller(first, rows, bytes(view[at : at + length]).decode(), seen, attempt, bool(in_order)))
         at += length
     return tuple(callers)

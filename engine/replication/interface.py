@@ -55,6 +55,9 @@ class Trouble(NamedTuple):
         return self.grade >= Grade.FULL
 
 
+NEVER_HEARD_S: Final = 1e9
+
+
 class ReplicaStatus(NamedTuple):
     """One replica as the leader, or itself, sees it."""
 
@@ -63,7 +66,7 @@ class ReplicaStatus(NamedTuple):
     match_index: int
     """The last log index known to be durable there."""
     heard_s: float
-    """Seconds since it was last heard from; 0 for oneself."""
+    """Seconds since it was last heard from; 0 for oneself, `NEVER_HEARD_S` if not since this process started."""
     is_earlier: bool = False
     """Whether it greeted last as a release that stops at accounts' names and limits over time."""
     trouble: Trouble = Trouble()

@@ -100,6 +100,7 @@ class Replica:
         self.chains_ended = ChainsEnded(machine, self.applier, self.now_ns)
         self.circles = Circles(self.now_ns)
         self._in_doubt = InDoubt(machine, self.applier, self.batcher, self.chains_ended, self.now_ns)
+        self.batcher.keeps_order = partial(self._in_doubt.keeps_order, log.status)
         self.steps_in_doubt = StepsInDoubt(machine, self.applier, self.now_ns)
         self.hot_accounts = HotAccountStatistics(
             place.config.hot_accounts, lambda: machine.book, lambda: self.is_leader, groups=len(place.config.groups)

@@ -172,7 +172,7 @@ def load_events(loader: Loader, ids: IdempotencyIndex, record: LogRecord, *, ahe
     room = room_for(len(record.preamble), len(record.rows))
     room.rows[:] = record.rows
     named = ids.find(room.rows) if ahead else ids.meet(room.rows)
-    return Loaded(record, room, named, make_ready(room.rows, loader.known_here(room.rows, named)))
+    return Loaded(record, room, named, make_ready(room.rows, loader.known_here(room.rows, named), record.in_order))
 
 
 def load_steps(loader: Loader, record: LogRecord) -> LoadedSteps:

@@ -2,11 +2,15 @@
 
 import asyncio
 import math
+import re
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
 import pytest
 
+from engine.core.log_record import FORMAT_VERSION, version_of
+from engine.replication.interface import NEVER_HEARD_S, ReplicaStatus, Role
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from router.split.rebalancing import Rebalancing
 from router.split.splitting import Splitting
@@ -16,6 +20,7 @@ from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import LATE, Player, id_of, transfers_of
 from tests.equality.seen_histories import DELAYS
+from tests.simulation.groups.shared_log import ReplicaLog
 
 LAYOUT = Layout(3, (("hot", 0), ("h", 0), ("a", 0), ("b", 1), ("c", 2), ("new", 1)), grows=(0,))
 SPREAD = """
@@ -256,3 +261,39 @@ def test_a_group_that_is_slow_to_apply_ends_what_it_has_open() -> None:
         one.loop.run_until_complete(one.nodes[1].start())
 
     played("account a\naccount b", "wait 30\nread a => posted 1/0", is_slow)
+
+
+def beside_a_doubt(call: str) -> list[str]:
+    """Return the outcomes of a call that comes while all that `hot` has is on its way to a group which refuses it."""
+    before = "account hot limit=debits\naccount h limit=debits\naccount a\naccount b frozen\npost a hot 10 id=in"
+    with cluster(1, LAYOUT) as one:
+        one.loop.run_until_complete(Player(one).play(read_lines(f"{before}\nslow 1 by=0.2")))
+        paying = one.loop.create_task(Player(one).play_on(read_lines("post hot b 10 id=out")))
+        one.loop.run_until_complete(asyncio.sleep(0.1))
+        (answer,) = one.loop.run_until_complete(Player(one).play_on(read_lines(call)))
+        one.loop.run_until_complete(paying)
+        one.judge_again()
+    return re.findall("[A-Z_]+", answer)
+
+
+@pytest.mark.parametrize("between", [0, 200])
+def test_a_batch_is_judged_in_order_though_a_row_is_in_doubt(between: int) -> None:
+    """The cluster's records are full with 64 rows."""
+    rows = [
+        "post hot h 10 id=first",
+        *(f"post a h 1 id=t{at}" for at in range(between)),
+        f"post h a {between + 10} id=last",
+    ]
+    assert beside_a_doubt(" ; ".join(rows)) == ["POSTED"] * len(rows)
+
+
+@pytest.mark.parametrize("known", [{"is_earlier": True}, {"heard_s": NEVER_HEARD_S}])
+def test_no_record_is_logged_that_a_replica_may_not_read(
+    known: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    status, versions = ReplicaLog.status, set[int]()
+    propose, other = ReplicaLog.propose, ReplicaStatus("b", Role.FOLLOWER, 0, 0.0)._replace(**known)
+    monkeypatch.setattr(ReplicaLog, "status", lambda log: status(log)._replace(peers=(*status(log).peers, other)))
+    monkeypatch.setattr(ReplicaLog, "propose", lambda *told: versions.add(version_of(told[1])) or propose(*told))
+    assert beside_a_doubt("post hot h 10 id=first ; post a h 1 id=last") == ["POSTED"] * 2
+    assert versions == {FORMAT_VERSION}

@@ -1,14 +1,19 @@
 """Limits that hold or fail by what other groups give back are neither met nor refused until that is known."""
 
+from random import Random
+
+import pytest
+
 from engine.core.book import Book
 from engine.core.chains.plan import Chain
 from engine.core.chains.states import Order, State, Step
 from engine.core.events import apply_events
 from engine.core.known import nothing_known
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import AccountFlag, Kind, as_words
+from engine.core.records import AccountFlag, Flag, Kind, as_words
 from engine.core.unpacked import Event, pack
-from tests.core_story import ALICE, BEGIN, BOB, CAROL
+from tests.core_story import ALICE, BEGIN, BOB, CAROL, DAVE
+from tests.core_story import chain as linked
 from tests.unit.test_core_steps import FAR, OURS, STRANGER, FarStory
 
 NOTHING = Outcome.UNSPECIFIED
@@ -155,3 +160,74 @@ def test_a_restored_book_knows_what_is_under_way() -> None:
     assert book.tables.in_doubt[row].tolist() == [6, 0, 0, 0]
     assert story.in_doubt(story.event(Kind.POST, ALICE, BOB, 7))[1] == Outcome.INSUFFICIENT_FUNDS
     assert story.post_of(8) == Outcome.INSUFFICIENT_FUNDS
+
+
+def in_line(story: Doubts, *events: Event, runs: tuple[range, ...] = ()) -> list[bool]:
+    """Apply a record, all of it one run kept in order unless others are named; return what is in doubt."""
+    answer = story.twins.apply_in_order(list(events), story.now, runs or (range(len(events)),))
+    return [result.flags == ResultFlag.IN_DOUBT for result in answer.results]
+
+
+def test_what_depends_on_a_doubt_before_it_in_its_call_waits_and_nothing_else() -> None:
+    story = Doubts()
+    story.create(CAROL, DAVE)
+    story.reserve(story.out(10))
+    hold = story.event(Kind.RESERVE, ALICE, CAROL, 1)
+    told = [
+        (story.event(Kind.POST, CAROL, DAVE, 1), False),
+        (hold, True),
+        (story.event(Kind.POST, CAROL, DAVE, 1), False),  # neither has a limit
+        (story.event(Kind.POST, BOB, DAVE, 1), False),  # nothing before it would bring Bob money
+        (story.event(Kind.COMMIT, ALICE, CAROL, 1, followed=hold.id), True),
+        (story.event(Kind.POST, ALICE, BOB, 11), True),
+        (story.event(Kind.POST, BOB, DAVE, 1), True),
+        (story.event(Kind.POST, DAVE, CAROL, 1, flags=Flag.BALANCING_DEBIT), True),
+        (hold._replace(debit=STRANGER, credit=story.new_account()), True),
+    ]
+    assert in_line(story, *(event for event, _ in told)) == [waits for _, waits in told]
+
+
+def test_only_its_own_call_waits_for_a_doubt_and_only_if_that_is_kept_in_order() -> None:
+    story = Doubts()
+    story.reserve(story.out(10))
+    events = [story.event(Kind.POST, *pair, 1) for _ in range(3) for pair in ((ALICE, BOB), (BOB, ALICE))]
+    runs = (range(0, 1), range(1, 2), range(4, 6))
+    assert in_line(story, *events, runs=runs) == [True, False, True, False, True, True]
+
+
+def random_call(story: Doubts, random: Random, accounts: list[bytes]) -> list[Event]:
+    events: list[Event] = []
+    for _ in range(random.randint(2, 8)):
+        unit = []
+        for _ in range(random.choice((1, 1, 1, 2, 3))):
+            kind, amount = random.choice((Kind.POST, Kind.POST, Kind.RESERVE)), random.randint(1, 10)
+            unit.append(story.event(kind, *random.sample(accounts, 2), amount))
+            if events and random.random() < 0.3 and (old := random.choice(events)).kind <= Kind.RESERVE:
+                kind = Kind.REVERSE if old.kind == Kind.POST else Kind.COMMIT
+                unit[-1] = story.event(kind, old.debit, old.credit, old.amount, followed=old.id)
+        if len(unit) == 1 and unit[0].kind == Kind.POST and random.random() < 0.2:
+            unit[0] = unit[0]._replace(flags=Flag.BALANCING_DEBIT)
+        events += linked(*unit)
+    return events
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_call_fares_as_if_all_of_it_had_waited(seed: int) -> None:
+    def play(*, waits: bool) -> tuple[list[int], list[tuple[int, ...]]]:
+        story, random = Doubts(), Random(seed)
+        free, limited = ([story.new_account() for _ in range(2)] for _ in range(2))
+        story.create(*free)
+        story.create(*limited, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
+        accounts, payment = [ALICE, BOB, *free, *limited], story.out(10)
+        story.reserve(payment)
+        events = [story.event(Kind.POST, ALICE, BOB, 5), *random_call(story, random, accounts)]
+        outcomes = dict[bytes, int]()
+        for is_first in (True, False)[waits:]:
+            if not is_first:
+                story.run(Order(Step.RELEASE, OURS, payment))
+            left = [one for one in events if not outcomes.get(one.id)]
+            results = story.twins.apply_in_order(left, story.now, [range(len(left))]).results
+            outcomes |= {one.id: result.outcome for one, result in zip(left, results, strict=True)}
+        return [outcomes[one.id] for one in events], [story.balances(one) for one in accounts]
+
+    assert play(waits=False) == play(waits=True)

@@ -6,6 +6,7 @@ import pytest
 from engine.config import LimitsConfig
 from engine.core.known import RESULT
 from engine.core.limits import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
+from engine.core.log_record import FORMAT_VERSION, RULES_6
 from engine.core.records import Flag, Kind, Words
 from engine.exit_codes import ExitCode
 from engine.replication.interface import NotProposed
@@ -451,3 +452,16 @@ async def test_an_answer_that_cannot_be_told_ends_the_process(monkeypatch: pytes
     monkeypatch.setattr(Flight, "answered", lambda *_: 1 // 0)
     bench.batcher.answered([])
     assert [stopped.code for stopped in expected_failures()] == [ExitCode.FAILED]
+
+
+async def test_a_call_that_is_kept_in_order_goes_whole_and_in_no_record_of_others() -> None:
+    bench = Bench()
+    bench.batcher.keeps_order = lambda _: True
+    calls = (rows(1), ME), (rows(2, first=2), Caller("many", 1, is_shared=True)), (rows(8190, first=4), ME)
+    tasks = [bench.post(*one) for one in calls]
+    await bench.settle()
+    records = [bench.log.commit_next()[1] for _ in range(2)]
+    told = [(one.version, len(one.rows), one.in_order.tolist()) for one in records]
+    assert told == [(FORMAT_VERSION, 3, []), (RULES_6, 8190, [[0, 8190]])]
+    for task in tasks:
+        task.cancel()

@@ -2,11 +2,14 @@
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from engine.core.chains.states import Order, Step
 from engine.core.outcomes import Outcome
+from engine.core.records import Kind
 from engine.rpc.faults import CallFailed, Logged, Reason, fault_of, overloaded
 from engine.service.recovery.worker import RecoveryWorker
 from engine.service.writing.batcher import Batcher
@@ -15,6 +18,8 @@ from engine.service.writing.submission import Submission
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from tests.running_node import transfer
+from tests.unit.test_core_in_doubt import Doubts
+from tests.unit.test_core_steps import OURS
 from tests.unit.test_node_peers import NEVER_MS, accounts_of, running
 
 LONG_S = 3600
@@ -75,3 +80,17 @@ async def test_what_was_posted_stays_so_where_who_is_in_doubt_cannot_be_asked_ag
         assert [one.outcome for one in answer.results] == [0, Outcome.POSTED]
         fault = fault_of(answer.results[0].fault)
         assert fault is not None and (fault.reason, fault.logged) == (Reason.OVERLOADED, Logged.NO)
+
+
+@pytest.mark.parametrize("reason", ["none", "steps", "term", "chain", "hold"])
+def test_calls_are_kept_in_order_only_while_something_may_be_in_doubt(reason: str) -> None:
+    story = Doubts()
+    if reason in ("chain", "hold"):
+        story.reserve(hold := story.out(1, Kind.RESERVE, timeout_or_version=1))
+    if reason == "hold":
+        story.run(Order(Step.HOLD, OURS, hold, (1,)), time_ns=story.now)
+        story.wait(0.5)
+    machine: Any = SimpleNamespace(book=story.twins.book, head=SimpleNamespace(term=1))
+    status: Any = SimpleNamespace(term=1 + (reason == "term"), peers=())
+    in_doubt = InDoubt(machine, machine, machine, machine, lambda: story.now)
+    assert in_doubt.keeps_order(lambda: status, reason == "steps") == (reason != "none")

@@ -12,6 +12,7 @@ from engine.core.kernel.arrays import (
     FIRST_POSITION,
     GROUP,
     INCONSISTENT,
+    LINE_END,
     TABLES_TYPE,
     WORDS_TYPE,
     WORK_TYPE,
@@ -38,6 +39,7 @@ from engine.core.kernel.constants import (
     KIND_REVERSE,
     OUTCOME_ACCOUNT_CREATED,
 )
+from engine.core.kernel.in_doubt import waits_in_line
 from engine.core.kernel.stored import answer_replayed, answer_unstored, conflict, flags_of, kind_of, store_row
 from engine.core.kernel.tables import (
     find_account,
@@ -208,7 +210,9 @@ def apply_batch(tables: Tables, work: Work) -> I64:
             decider = decider_elsewhere(tables, work, i, end, known)
             if decider >= 0:
                 answer_unit_elsewhere(work, i, end, decider)
-            else:
-                at = answer_known(tables, work, i, end, at) if known else apply_new(tables, work, i, end, at)
+            elif known:
+                at = answer_known(tables, work, i, end, at)
+            elif np.uint64(i) >= work.counts[LINE_END] or not waits_in_line(tables, work, i, end):
+                at = apply_new(tables, work, i, end, at)
         i = end
     return at

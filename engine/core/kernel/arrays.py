@@ -59,7 +59,9 @@ RULES: Final = 6
 """Version of the log record: by which rules it is judged (`engine.core.log_record`)."""
 HAS_ORIGINS: Final = 7
 """Set where a REVERSE may have given back to an allowance."""
-COUNTS: Final = 8
+LINE_END: Final = 8
+"""The end of the last of `Work.in_order` that has a unit in doubt; 0: none has."""
+COUNTS: Final = 9
 
 RULES_2: Final = np.uint64(log_record.RULES_2)
 RULES_3: Final = np.uint64(log_record.RULES_3)
@@ -139,6 +141,11 @@ class Work(NamedTuple):
     origins: U64Array
     """Shape (m + n,), by stored record, where there are allowances: when the payment was counted that a COMMIT posts,
     that a REVERSE gives back, or that a HOLD holds."""
+    in_order: U64Array
+    """Shape (r, 2), ascending: first record and count of each run in which nothing overtakes what is in doubt."""
+    line: U64Array
+    """Scratch, shape (2^k, 3), over four rows for each record of such a run: hash table of the ids and accounts that
+    wait (`engine.core.kernel.in_doubt`)."""
 
 
 class Steps(NamedTuple):
@@ -191,7 +198,7 @@ WORK_TYPE: Final = ByAddress(
     [
         *(_U64_2, _U64_2, _I64_1, _I64_1, _U64_2, _U64_1, _U64_2, _BOOL_1, _U8_1, _U64_2),
         *(_U64_1, _I64_1, _I64_1, _I64_1, _U64_2, _U8_1, _U64_2, _U32_1, _U64_2, _U64_1),
-        *(_U8_1, _U64_2, _U16_2, _U16_1, _U64_2, _U8_1, _I64_1, _U16_2, _U64_1),
+        *(_U8_1, _U64_2, _U16_2, _U16_1, _U64_2, _U8_1, _I64_1, _U16_2, _U64_1, _U64_2, _U64_2),
     ],
     Work,
 )

@@ -28,7 +28,7 @@ from engine.core.kernel.constants import (
     STATE_NONE,
     STATE_RELEASED,
 )
-from engine.core.kernel.in_doubt import IN_DOUBT
+from engine.core.kernel.in_doubt import IN_DOUBT, begin_line, meet_line
 from engine.core.kernel.judge import judge
 from engine.core.kernel.reservations import (
     COMMITTED,
@@ -184,9 +184,12 @@ def _give_up(tables: Tables, work: Work, start: I64, end: I64, at: I64, failed: 
     roll_back(tables, work)
     for i in range(failed - 1, start - 1, -1):
         unlist_in_batch(work, work.hashes[i], at + i - start)
+    in_doubt = refusal & IN_DOUBT != ZERO
+    is_in_line = in_doubt and begin_line(work, start)
     for i in range(start, end):
-        in_doubt = refusal & IN_DOUBT != ZERO
         answer_unsettled(work, i, failed - start, refusal & ~_UNSETTLED, in_doubt, tables.counters[GROUP])
+        if is_in_line:
+            meet_line(tables, work, i, at + i - start if i < failed else i, is_in_line)
 
 
 @helper

@@ -8,6 +8,10 @@ leaves no trace, and is asked again once that is known.
 
 Example: an account has 10, and a payment of 10 to another group is under way. A second payment of 10 is in doubt: if
 the first one is refused over there, it can be paid. One of 11 is refused at once, however the first one ends.
+
+What comes behind it in the same call waits *in line*, where it might fare otherwise for going first, or the one in
+doubt might: it is in doubt without a reason of its own. That is so where both name one id, or one account of which
+either *minds* what it has: the account is limited, or is balanced or updated.
 """
 
 from typing import Final
@@ -17,7 +21,11 @@ import numpy as np
 from engine.core.compiled import entry, helper, outlined
 from engine.core.kernel.accounts import (
     BUCKET,
+    CREDIT_LIMITED,
+    CREDITS_COUNTED,
     CREDITS_RESERVED,
+    DEBIT_LIMITED,
+    DEBITS_COUNTED,
     DEBITS_RESERVED,
     FLAGS_WORD,
     M32,
@@ -29,6 +37,9 @@ from engine.core.kernel.accounts import (
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     FAR_DEADLINE_COUNT,
+    GROUP,
+    HASH_SEED,
+    LINE_END,
     RECORD_TIME,
     RESERVATION_HIGH,
     RULES,
@@ -37,9 +48,17 @@ from engine.core.kernel.arrays import (
     Tables,
     Work,
 )
-from engine.core.kernel.constants import OUTCOME_ACCOUNT_NOT_EMPTY, OUTCOME_LIMIT_BELOW_USE
+from engine.core.kernel.constants import (
+    FLAG_BALANCING_CREDIT,
+    FLAG_BALANCING_DEBIT,
+    OUTCOME_ACCOUNT_NOT_EMPTY,
+    OUTCOME_LIMIT_BELOW_USE,
+)
 from engine.core.kernel.reservations import is_stale
-from engine.core.kernel.u128 import FULL, I64, TOP_BIT, U64, ZERO, add, less, subtract
+from engine.core.kernel.stored import RESERVE, REVERSE, answer_unsettled, flags_of, kind_of
+from engine.core.kernel.u128 import FULL, I64, ONE, TOP_BIT, U64, ZERO, add, less, subtract
+from engine.core.placement import hash_id
+from engine.core.records import CREDIT, DEBIT, FOLLOWED, ID, LAST
 
 IN_DOUBT: Final = np.uint64(1 << 17)
 """Set beside a reason that may not hold for long."""
@@ -47,6 +66,11 @@ _POOLED: Final = BUCKET | SHARE
 _REMAINING: Final = 6
 _ROWS: Final = 13
 _OPEN: Final = 15
+_LIMITED: Final = DEBIT_LIMITED | CREDIT_LIMITED | DEBITS_COUNTED | CREDITS_COUNTED
+_BALANCING: Final = FLAG_BALANCING_DEBIT | FLAG_BALANCING_CREDIT
+# The last word of a row of `Work.line`: these, and from bit 32 on `LINE_END`. A row of an earlier run is free.
+_MINDED: Final = np.uint64(1)
+_OF_ID: Final = np.uint64(2)
 
 
 @helper
@@ -165,6 +189,74 @@ def doubt_update(tables: Tables, work: Work, row: I64, refusal: U64) -> U64:
     held = (account[DEBITS_RESERVED] ^ debits_low) | (account[DEBITS_RESERVED + 1] ^ debits_high)
     held |= (account[CREDITS_RESERVED] ^ credits_low) | (account[CREDITS_RESERVED + 1] ^ credits_high)
     return refusal | IN_DOUBT if refusal == OUTCOME_LIMIT_BELOW_USE or held == ZERO else refusal
+
+
+@outlined
+def begin_line(work: Work, start: I64) -> bool:
+    """Return whether the unit in doubt that begins at `start` is of a run that is kept in order."""
+    record, counts = np.uint64(start), work.counts
+    if record < counts[LINE_END]:
+        return True
+    for run in range(len(work.in_order)):
+        first, end = work.in_order[run, 0], work.in_order[run, 0] + work.in_order[run, 1]
+        if first <= record < end:
+            if counts[LINE_END] == ZERO:
+                for slot in range(len(work.line)):
+                    work.line[slot, 2] = ZERO
+            counts[LINE_END] = end
+            return True
+    return False
+
+
+@outlined
+def waits_in_line(tables: Tables, work: Work, start: I64, end: I64) -> bool:
+    """Let records start..end-1, a new unit before `LINE_END`, be in doubt if they must not go first."""
+    waits = False
+    for i in range(start, end):
+        waits |= meet_line(tables, work, i, i, False)
+    if waits:
+        for i in range(start, end):
+            meet_line(tables, work, i, i, True)
+            answer_unsettled(work, i, np.int64(0), ZERO, True, tables.counters[GROUP])
+    return waits
+
+
+@outlined
+def meet_line(tables: Tables, work: Work, i: I64, row: I64, joins: bool) -> bool:
+    """Return whether record `i`, which stands in row `row` of the batch by now, depends on one in line, or one of those
+    on it. joins: it is in line from now on."""
+    kind = kind_of(work.batch[row, LAST])
+    is_update = kind > REVERSE
+    minds = is_update or flags_of(work.batch[row, LAST]) & _BALANCING != ZERO
+    met = _meet(tables, work, row, np.int64(ID), _OF_ID | _MINDED, joins)
+    met |= _meet(tables, work, row, np.int64(DEBIT), _minded(tables, work.debit_rows[i], minds), joins)
+    if not is_update:
+        met |= _meet(tables, work, row, np.int64(CREDIT), _minded(tables, work.credit_rows[i], minds), joins)
+        if kind > RESERVE:
+            met |= _meet(tables, work, row, np.int64(FOLLOWED), _OF_ID | _MINDED, joins)
+    return met
+
+
+@helper
+def _minded(tables: Tables, account: I64, minds: bool) -> U64:
+    return _MINDED if minds or (account >= 0 and tables.accounts[account, FLAGS_WORD] & _LIMITED != ZERO) else ZERO
+
+
+@outlined
+def _meet(tables: Tables, work: Work, row: I64, word: I64, marks: U64, joins: bool) -> bool:
+    """Look for the id or account at a word of a row among those in line."""
+    low, high, line, run = work.batch[row, word], work.batch[row, word + 1], work.line, work.counts[LINE_END]
+    mask = np.uint64(len(line) - 1)
+    slot = hash_id(np.uint64(low), np.uint64(high), tables.counters[HASH_SEED]) & mask
+    while line[slot, 2] >> SHIFT_32 == run:
+        if line[slot, 0] == low and line[slot, 1] == high and (line[slot, 2] ^ marks) & _OF_ID == ZERO:
+            if joins:
+                line[slot, 2] |= marks
+            return bool((line[slot, 2] | marks) & _MINDED != ZERO)
+        slot = (slot + ONE) & mask
+    if joins:
+        line[slot, 0], line[slot, 1], line[slot, 2] = low, high, (run << SHIFT_32) | marks
+    return False
 
 
 @entry((TABLES_TYPE,))

@@ -6,10 +6,10 @@ rows.
 """
 
 import heapq
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from engine.core.allowances import NAMES_LIMITS
+from engine.core.allowances import COUNTED, NAMES_LIMITS
 from engine.core.days import DayEnds
 from engine.core.known import NO_POSITION
 from engine.core.limits import EXPIRIES_PER_RECORD_MAX
@@ -17,7 +17,7 @@ from engine.core.log_record import RULES_2
 from engine.core.model.rules import Doubt, Rules, Short, is_own_account
 from engine.core.model.state import Account, Chain, Stored
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import Kind
+from engine.core.records import FOLLOWERS, AccountFlag, Flag, Kind
 from engine.core.settings import Cut, Settings, check_change, group_of_slots
 from engine.core.settings_change import Change, CutSlots, changed, noting_change
 from engine.core.unpacked import Event, pack, unpack
@@ -38,6 +38,7 @@ CONFLICTS: Final = (
     ("is_linked", Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN),
 )
 """The fields of a body, in the order in which a difference is told."""
+LIMITED: Final = sum((AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS, *COUNTED))
 
 
 class Result(NamedTuple):
@@ -70,22 +71,33 @@ class Model(Rules):
         self.next_position = 0
         self._rows: list[bytes] = []
         self._asked: dict[int, int] = {}
+        self._line: list[Event] = []
+        """What is in doubt so far of the run that is being judged, if that is kept in order."""
 
     # One log record ---------------------------------------------------------------------------------------------------
 
-    def apply(self, packed: bytes, timestamp_ns: int) -> Answer:
-        """Apply the packed records of one log record whose header bears `timestamp_ns`."""
-        return self.apply_units(units(unpack(packed)), timestamp_ns)
+    def apply(self, packed: bytes, timestamp_ns: int, in_order: Sequence[range] = ()) -> Answer:
+        """Apply the packed records of one log record whose header bears `timestamp_ns`. in_order: the runs of them that
+        are kept in order."""
+        return self.apply_units(units(unpack(packed)), timestamp_ns, in_order=in_order)
 
     def apply_units(
-        self, parts: Iterable[list[Event]], timestamp_ns: int, burned: Collection[int] = frozenset()
+        self,
+        parts: Iterable[list[Event]],
+        timestamp_ns: int,
+        burned: Collection[int] = frozenset(),
+        in_order: Sequence[range] = (),
     ) -> Answer:
         """As `apply`, already cut into units; those whose number is in `burned` met a known id that is not at hand."""
         self._begin(timestamp_ns)
         self._expire_due()
         results: list[Result] = []
+        lines: dict[range | None, list[Event]] = {run: [] for run in in_order}
         for number, unit in enumerate(parts):
+            self._line = lines.get(next((run for run in in_order if len(results) in run), None), [])
             results += self._burn(unit) if number in burned else self._apply_unit(unit)
+            if results[-1].flags & ResultFlag.IN_DOUBT:
+                self._line += unit
         return self._finish(results)
 
     def apply_settings(self, settings: Settings, timestamp_ns: int) -> Answer:
@@ -177,7 +189,24 @@ class Model(Rules):
         if unit[0].kind == Kind.BUCKET:
             return [self._give_bucket(unit[0])]
         known = [self.history.get(event.id) for event in unit]
-        return self._answer_known(unit, known) if any(known) else self._judge_unit(unit)
+        if any(known):
+            return self._answer_known(unit, known)
+        if any(self._depend(earlier, event) for earlier in self._line for event in unit):
+            return [Result(0, 0, 0, ResultFlag.IN_DOUBT, self.group)] * len(unit)
+        return self._judge_unit(unit)
+
+    def _depend(self, *both: Event) -> bool:
+        """Whether it may matter which of two records goes first."""
+        ids = [{one.id, one.followed} if one.kind in FOLLOWERS else {one.id} for one in both]
+        names = [{one.debit} if one.is_account_command else {one.debit, one.credit} for one in both]
+        minds = any(
+            one.is_account_command or one.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) for one in both
+        )
+        return bool(ids[0] & ids[1]) or any(minds or self._is_limited(name) for name in sorted(names[0] & names[1]))
+
+    def _is_limited(self, name: bytes) -> bool:
+        is_here = name in self.accounts and not is_own_account(name) and not self.is_elsewhere(name)
+        return is_here and bool(int(self.accounts[name].flags) & LIMITED)
 
     def _judge_unit(self, unit: list[Event]) -> list[Result]:
         """All legs take effect, or none: then the failing leg tells why, and every id is burned; but not if a bucket is

@@ -21,6 +21,7 @@ import pysyncobj.syncobj as library
 from engine.core.limits import LOG_RECORD_BYTES_MAX
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import (
+    NEVER_HEARD_S,
     ApplyRecord,
     LoggedRecord,
     LogStatus,
@@ -205,8 +206,6 @@ class Applying:
 
 
 # What one replica knows of its group: the `LogStatus` of `interface`.
-
-NEVER_HEARD_S: Final = 1e9
 
 
 def log_status(

@@ -62,8 +62,15 @@ class Batcher:
         self.duplicates = DuplicateTally()
         self.steps = StepQueue(limits, clock_ns=clock_ns, loop=loop, duplicates=self.duplicates)
         self._transfers = TransferQueue(
-            limits, clock_ns=clock_ns, loop=loop, duplicates=self.duplicates, wake=self._pump_soon
+            limits,
+            clock_ns=clock_ns,
+            loop=loop,
+            duplicates=self.duplicates,
+            wake=self._pump_soon,
+            keeps_order=self._keeps_order,
         )
+        self.keeps_order: Callable[[bool], bool] = lambda _: False
+        """Whether calls that are logged now are to be kept in order; told whether steps are on their way."""
         self._texts = TextQueue(clock_ns)
         self._held: deque[Ticket] = deque()
         """Records that go next: one that the log had no room for, and what waits behind texts."""
@@ -285,6 +292,9 @@ class Batcher:
             if ticket is not None:
                 self._held.append(ticket)
         return self._held.popleft() if self._held else None
+
+    def _keeps_order(self) -> bool:
+        return self.keeps_order(self.steps.are_in_flight)
 
     def _proposed(self, ticket: Ticket) -> bool:
         """Propose a filled record; False if the log takes none now."""

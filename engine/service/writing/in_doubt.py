@@ -2,7 +2,8 @@
 
 Whether the money is there is known once the cross-group transactions on the account have ended, mostly within
 milliseconds. Until then nothing is logged and the ids stay free. No caller gets a refusal that could turn out false:
-past the deadline the fault names which group is waited for.
+past the deadline the fault names which group is waited for. Later rows of the same call that depend on one in doubt
+wait with it, and are logged again behind it (`engine.core.kernel.in_doubt`).
 
 Steps are asked for again by whoever sent them, as other groups may have a part in them. Each try would be logged, and
 take room from others: so a leader remembers what they wait for, and says the same again while that is open.
@@ -20,6 +21,7 @@ from engine.core.chains.step_answers import IN_DOUBT, StepAnswers, blank_answers
 from engine.core.chains.step_record import StepRecord
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import Kind, Words, kinds_of
+from engine.replication.interface import NEVER_HEARD_S, LogStatus
 from engine.rpc.batch import GRACE_S, PATIENCE_S
 from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
 from engine.service.writing.applier import Applier
@@ -33,6 +35,8 @@ AGAIN_AFTER_S: Final = 0.01
 """How long all that is waited for may take before what has ended by then is worth another try."""
 WAITS_S: Final = 0.5
 """Transfers are judged again once they have waited so long, or as long again as before, though nothing has ended."""
+DUE_SOON_NS: Final = 1_000_000_000
+"""A hold whose deadline is so near may be overdue at the time of the next record."""
 STEPS_KNOWN_MAX: Final = 1 << 14
 """Beyond it all are forgotten, and judged anew."""
 JUDGED_AGAIN_S: Final = 0.05
@@ -63,6 +67,19 @@ class InDoubt:
         """now_ns: the time that a record would get now."""
         self._machine, self._applier, self._batcher, self._ended = machine, applier, batcher, ended
         self._now_ns = now_ns
+
+    def keeps_order(self, status: Callable[[], LogStatus], steps_go: bool) -> bool:
+        """Whether something of the next record may be in doubt, and every replica is known to read one that keeps calls
+        in order. steps_go: some are logged and not answered."""
+        book = self._machine.book
+        if book.settings is None or all(one.group == book.group for one in book.settings.slots):
+            return False
+        log = status()
+        if any(one.is_earlier or one.heard_s >= NEVER_HEARD_S for one in log.peers):
+            return False
+        is_behind = self._machine.head.term != log.term  # an earlier leader's steps may be still to apply
+        soon_ns = max(self._now_ns(), book.last_timestamp_ns) + DUE_SOON_NS
+        return steps_go or is_behind or book.open_chain_count > 0 or book.has_far_due(soon_ns)
 
     async def settle(self, submission: Submission, words: Words, deadline_s: float) -> None:
         """Give every row of `submission`, made of `words`, shape (n, 16), its outcome, or by the deadline a fault.
@@ -114,9 +131,11 @@ def _doubtful(submission: Submission) -> npt.NDArray[np.int64]:
 def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> Words:
     """Return the account of each unit whose limit is in doubt, shape (u, 2).
 
-    words: whole units that are in doubt; their results name the leg, as position, and the reason, as timestamp.
+    words: whole units that are in doubt; their results name the leg, as position, and the reason, as timestamp. One
+    without a reason only waits for an earlier one.
     """
     starts = chain_starts(words)
+    starts = starts[results["timestamp"][starts] != 0]
     return _limited_in(words[starts + results["position"][starts].astype(np.int64)], results["timestamp"][starts])
 
 

@@ -310,6 +310,11 @@ class StepQueue:
         self._in_flight = 0
 
     @property
+    def are_in_flight(self) -> bool:
+        """Whether steps are in a record that has no answer yet."""
+        return self._in_flight > 0
+
+    @property
     def waits(self) -> bool:
         """Whether anything waits to be logged."""
         return bool(self._queue)

@@ -121,6 +121,14 @@ class Submission:
             return not self.packed_results[_FLAGS_AT]
         return self.packed_results[_FLAGS_AT :: RESULT.itemsize].count(0) == self.count  # quicker than an array
 
+    @property
+    def has_order(self) -> bool:
+        """Whether a row might have to wait for an earlier one that is in doubt: none does that makes an account, or is
+        another caller's."""
+        if self.count == 1 or self.caller.is_shared:
+            return False
+        return int(self._words[0, 15] & _KIND_MASK) >> 16 not in (Kind.CREATE_ACCOUNT, Kind.BUCKET)
+
     def take(self, rows_max: int) -> tuple[int, int]:
         """Take the next rows for a log record: (first, count). Never cuts a chain: 0 rows if `rows_max` is too few for
         the next one, unless `rows_max` is that of an empty record (the caller passes at least one row then)."""

@@ -1,4 +1,8 @@
-"""From the admission queue into EVENTS records: many callers' rows, never cutting a chain."""
+"""From the admission queue into EVENTS records: many callers' rows, never cutting a chain.
+
+Nor is a call cut while something of it may be in doubt: its later rows must wait for that, and a record knows nothing
+of what the one before has left in doubt.
+"""
 
 import asyncio
 from collections import deque
@@ -11,7 +15,15 @@ import numpy as np
 
 from engine.config import LimitsConfig
 from engine.core.limits import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
-from engine.core.log_record import CALLER, FORMAT_VERSION, HEADER_BYTES, WITH_LIMITS, RecordKind, encode_log_record
+from engine.core.log_record import (
+    CALLER,
+    FORMAT_VERSION,
+    HEADER_BYTES,
+    RULES_6,
+    WITH_LIMITS,
+    RecordKind,
+    encode_log_record,
+)
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import RECORD_BYTES, Words
 from engine.rpc.faults import CallFailed, Fault, deadline_passed, fate_unknown, overloaded
@@ -174,6 +186,8 @@ class Part(msgspec.Struct, frozen=True):
     first_row: int
     record_row: int
     rows: int
+    is_in_order: bool
+    """Whether none of them is to overtake an earlier one that is in doubt."""
 
 
 class TransferQueue:
@@ -187,8 +201,11 @@ class TransferQueue:
         loop: asyncio.AbstractEventLoop,
         duplicates: DuplicateTally,
         wake: Callable[[], None] = lambda: None,
+        keeps_order: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`clock_ns` is the leader's clock (UTC); `wake` is called when a record may have become due by itself."""
+        """`clock_ns` is the leader's clock (UTC); `wake` is called when a record may have become due by itself;
+        `keeps_order` tells whether the next record has to keep calls in order."""
+        self._keeps_order = keeps_order
         self._clock_ns, self._loop, self._duplicates = clock_ns, loop, duplicates
         self._queue = AdmissionQueue(
             bytes_max=limits.admission_queue_bytes_max,
@@ -203,6 +220,8 @@ class TransferQueue:
         self._returning = Returning(loop, wake)
         self._alone_since_s = 0.0
         """When the record that is on its way by itself was filled."""
+        self._is_in_order: bool | None = None
+        """Of the record that is being filled; None: it has had no call to ask for."""
 
     @property
     def age_s(self) -> float:
@@ -249,7 +268,7 @@ class TransferQueue:
         queue = self._queue
         while (queue.live or queue.bulk) and self._is_ready():
             parts: list[Part] = []
-            rows, target = 0, self._rows_of_next()
+            rows, target, self._is_in_order = 0, self._rows_of_next(), None
             for submissions in queue.queues_in_turn():
                 rows = self._fill(submissions, parts, rows, target) if submissions else rows
             if parts:  # not all that waited had expired
@@ -296,18 +315,28 @@ class TransferQueue:
             rows_max = _rows_max(len(parts) + 1)
             if rows >= rows_max:
                 return target
-            first, taken = submission.take(min(target, rows_max) - rows)
+            room, is_in_order = min(target, rows_max) - rows, self._goes_in_order(submission)
+            if is_in_order and (room := submission.waiting_rows) > min(target, rows_max - rows) and rows:
+                return target  # it begins a record: those in this one would wait for all of it
+            first, taken = submission.take(room)
             if not taken:  # a chain that does not fit behind what is there
                 if rows and rows + submission.first_chain_rows() > rows_max:
                     return target
                 first, taken = submission.take(submission.first_chain_rows())
-            parts.append(Part(submission, first, rows, taken))
+            parts.append(Part(submission, first, rows, taken, is_in_order))
             submission.in_flight += 1
             self._queue.waiting_rows -= taken
             rows += taken
             if submission.next_row == submission.count:
                 submissions.popleft()
         return rows
+
+    def _goes_in_order(self, submission: Submission) -> bool:
+        if not submission.has_order:
+            return False
+        if self._is_in_order is None:
+            self._is_in_order = self._keeps_order()
+        return self._is_in_order
 
     def _encode(self, parts: list[Part]) -> bytes:
         pieces = [part.submission.rows_bytes(part.first_row, part.rows) for part in parts]
@@ -318,12 +347,15 @@ class TransferQueue:
                 part.submission.caller.identity,
                 part.submission.first_seen_ns,
                 part.submission.caller.attempt,
+                part.is_in_order,
             )
             for part in parts
         ]
         rows = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         told = self._duplicates.take()
         version = WITH_LIMITS if any(part.submission.caller.names_limits for part in parts) else FORMAT_VERSION
+        if self._is_in_order and any(part.is_in_order for part in parts):
+            version = RULES_6
         return encode_log_record(
             RecordKind.EVENTS, rows, timestamp_ns=self._clock_ns(), callers=callers, version=version, duplicates=told
         )
