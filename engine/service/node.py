@@ -370,6 +370,7 @@ def _make_recovery_worker(replica: Replica, neighbours: Neighbours) -> RecoveryW
         clock_ns=replica.now_ns,
         grace_ns=replica.place.config.limits.courier_grace_ms * MILLISECOND_NS,
         circles=replica.circles,
+        lacks_cut=replica.chain_pause.lacks_cut,
     )
 
     def drive_on(found: list[Found]) -> None:

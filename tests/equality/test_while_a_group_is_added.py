@@ -11,11 +11,12 @@ from engine.core.settings_change import CutSlots, decode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from router.split.rebalancing import Rebalancing
 from router.split.splitting import Splitting
+from tests.equality import play
 from tests.equality.acts import read_lines
 from tests.equality.cluster import ROUTER, Cluster, Layout, cluster
 from tests.equality.play import LATE, Player
 
-LAYOUT = Layout(3, (("hot", 1), ("h", 0), ("b", 1), ("c", 2)), grows=(0,))
+LAYOUT = Layout(3, (("hot", 1), ("h", 0), ("b", 1), ("c", 2), ("d", 2)), grows=(0,))
 """`h` goes to the new group."""
 ACCOUNTS = """
 account hot limit=debits
@@ -139,3 +140,37 @@ def test_a_split_account_is_closed_though_a_group_comes_while_its_buckets_are_re
     before = "split hot\nupdate hot id=u version=1 frozen"
     told = answers(before, lambda one: grows_before(one, "ReadBuckets", 2), "update hot id=v version=2 frozen closed")
     assert told == ["ACCOUNT_UPDATED"]
+
+
+def test_a_group_that_hears_late_of_a_cut_ends_what_waits_for_it_to_have_heard() -> None:
+    """It logs no cut while `first` is open, and decides nothing with the new group before: so not `second`, which has
+    reserved the money that `first` needs."""
+
+    async def wait_for_each_other(one: Cluster) -> None:
+        call, is_cut, goes_on = one.wire.call, asyncio.Event(), asyncio.Event()
+        late, other = (node.address for node in one.nodes[1:3])
+
+        async def held_up(caller: str, address: str, method: str, request: bytes, *more: Any) -> bytes:
+            change = method.endswith("ChangeLedgers") and ChangeLedgersRequest.FromString(request).change
+            if change and isinstance(decode_change(change), CutSlots) and address == late:
+                is_cut.set()
+                await goes_on.wait()
+            return await call(caller, address, method, request, *more)
+
+        one.wire.call, growing = held_up, asyncio.ensure_future(one.grow())
+        await is_cut.wait()
+        growing.cancel()
+        await asyncio.sleep(3.5)
+        one.wire.cut |= {(ROUTER, other), (late, other)}
+        await Player(one).play_on(read_lines(first))
+        one.wire.cut.remove((ROUTER, other))
+        await Player(one).play_on(read_lines(second))
+        assert [node.replica.machine.book.open_chain_count for node in one.nodes] == [0, 1, 1, 1]
+        one.wire.heal()
+        goes_on.set()
+
+    first, second = "post b c 1 id=x1 + post d c 10 id=x2", "post d h 10 id=y1 + post c b 1 id=y2"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(play, "CALL_S", 2.0)
+        told = answers("account d limit=debits\npost c d 10 id=in", wait_for_each_other, f"wait 30\n{first}\n{second}")
+    assert told[1:] == ["CHAIN_ABORTED replayed, CHAIN_FAILED replayed", "POSTED replayed, POSTED replayed"]

@@ -16,7 +16,7 @@ from engine.core.chains.step_record import StepRecord, steps_of
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind
 from engine.peer.v1.peer_service_pb2 import StepResponse
-from engine.rpc.faults import CallFailed, Reason, overloaded, unavailable
+from engine.rpc.faults import CallFailed, Fault, Reason, invalid, overloaded, stale_placement, unavailable
 from engine.rpc.steps import SentAs
 from engine.service.recovery import neighbours, worker
 from engine.service.recovery.outbox import Errand, Outbox
@@ -512,3 +512,25 @@ def test_a_slow_group_is_asked_to_reserve_though_there_is_always_more_to_commit(
         assert answered[:2] == [Step.COMMIT, Step.RESERVE]
 
     virtually(story())
+
+
+@pytest.mark.parametrize("fault", [stale_placement("moved"), invalid(Reason.STEPS_UNREADABLE, "too new")])
+def test_a_step_that_a_group_never_takes_fails_alone(fault: Fault) -> None:
+    async def work() -> None:
+        delivered, refused, requests = list[int](), list[int](), list[int]()
+        orders = [Order(Step.RESERVE, 1, laid_out(row(f"t{at}"), sides=((1, 0),))) for at in range(64)]
+
+        async def send(record: StepRecord) -> StepAnswers:
+            requests.append(len(record.steps))
+            if orders[5].chain.chain_id in record.steps["chain_id"].tolist():
+                raise CallFailed(fault)
+            return blank_answers(len(record.steps))
+
+        outbox = Outbox(1, send)
+        for at, order in enumerate(orders):
+            outbox.put(Errand(order, 1, lambda *_, at=at: delivered.append(at), lambda _, at=at: refused.append(at)))
+        await asyncio.sleep(1)
+        assert (refused, len(delivered), outbox.answers) == ([5], 63, True)
+        assert len(requests) < 20
+
+    virtually(work())

@@ -74,6 +74,8 @@ async def make_cut(
     if changed(settings, change) is None:
         pause.end(new)
         raise CallFailed(overloaded("this group has not heard yet of a group that was added before; ask again shortly"))
+    if change.cut.source != replica.place.group:
+        pause.told_of = new
     if pause.making is None or pause.making.done():
         pause.making = asyncio.create_task(_make(replica, change, identity, not_before_ns, attempt_ns))
         pause.makes_for = new

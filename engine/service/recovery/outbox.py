@@ -2,7 +2,7 @@
 
 A group that does not answer is tried with a few orders at most until it does, so that the chains that touch it keep
 nobody else waiting. One whose disk is nearly full answers: it refuses what reserves, and takes what frees. So these two
-never share a request.
+never share a request. What it refuses for some step in it is sent again in halves, until that step fails alone.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from engine.core.chains.states import ChainState, Order, Step
 from engine.core.chains.step_answers import IN_DOUBT, SHORT, AnswersDamaged, StepAnswers, answered_states
 from engine.core.chains.step_record import StepRecord, steps_of
 from engine.failpoints import Failpoint
-from engine.rpc.faults import CallFailed, Reason
+from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault, Reason
 
 # Transactions that wait for each other's money are found here, so that one of each circle can end.
 #
@@ -138,6 +138,8 @@ class Outbox:
         self._waiting: deque[Errand] = deque()
         self._reserving: deque[Errand] = deque()
         """What reserves takes turns with what frees, which goes first: to a slow group there is always more of that."""
+        self._orders_max = {False: REQUEST_ORDERS_MAX, True: REQUEST_ORDERS_MAX}
+        """Of the next request, by whether it reserves: halved by one that is refused, doubled by one that is taken."""
         self._sending: asyncio.Task[None] | None = None
         self.answers = True
         """Whether the group answered the last request."""
@@ -162,7 +164,7 @@ class Outbox:
         first, second = self._waiting, self._reserving
         while queue := first or second:
             first, second = second if queue is first else first, queue
-            together = self._next_request(queue)
+            together, reserves = self._next_request(queue), queue is self._reserving
             try:
                 answered = await self._words(together)
             except (CallFailed, AnswersDamaged, ChainDamaged) as failed:
@@ -171,6 +173,8 @@ class Outbox:
                 LOG.log(level, "group %d did not answer the recovery worker: %s", self.group, failed)
                 if isinstance(failed, CallFailed) and failed.fault.reason == Reason.DISK_NEARLY_FULL:
                     self._fail(together, queue)
+                elif isinstance(failed, CallFailed) and _is_of_some(failed.fault):
+                    self._halve(together, queue)
                 else:
                     self._give_up(together)
                 continue
@@ -178,9 +182,16 @@ class Outbox:
                 LOG.exception("steps for group %d could not be sent", self.group)
                 self._give_up(together)
                 continue
-            self.answers = True
+            self.answers, self._orders_max[reserves] = True, min(2 * self._orders_max[reserves], REQUEST_ORDERS_MAX)
             for errand, (logged, hindrance) in zip(together, answered, strict=True):
                 errand.learn(errand, logged, hindrance)
+
+    def _halve(self, together: list[Errand], queue: deque[Errand]) -> None:
+        self.answers, self._orders_max[queue is self._reserving] = True, max(1, len(together) // 2)
+        if len(together) > 1:
+            queue.extendleft(reversed(together))
+        else:
+            self._fail(together)
 
     def _give_up(self, together: list[Errand]) -> None:
         """What waits longer would wait in vain."""
@@ -195,7 +206,7 @@ class Outbox:
             errand.fail(errand)
 
     def _next_request(self, queue: deque[Errand]) -> list[Errand]:
-        orders_max = REQUEST_ORDERS_MAX if self.answers else PROBE_ORDERS_MAX
+        orders_max = self._orders_max[queue is self._reserving] if self.answers else PROBE_ORDERS_MAX
         together = [queue.popleft()]
         rows = together[0].order.chain.legs
         while queue and len(together) < orders_max:
@@ -216,6 +227,11 @@ class Outbox:
         return list(
             zip(answered_states(answers, [order.chain for order in orders], self.group), hindrances, strict=True)
         )
+
+
+def _is_of_some(fault: Fault) -> bool:
+    """Whether a group may take the other steps of a request that it has refused so."""
+    return fault.code == INVALID_ARGUMENT or fault.reason == Reason.PLACEMENT_STALE
 
 
 def _hindrance(answer: np.void) -> Hindrance | None:

@@ -40,7 +40,9 @@ SHORT_AGAIN_S: Final = 0.5
 """Between two tries of a chain that a bucket of a split account is short for."""
 SHORT_ENDS_AFTER_S: Final = 5.0
 """So long a bucket may stay short for a chain, from when the recovery worker first heard of it, and until the chain's
-own deadline, as routers may be bringing money from slow groups; if it is short still, the chain is aborted."""
+own deadline, as routers may be bringing money from slow groups; if it is short still, the chain is aborted. So long,
+too, a chain may stay in doubt while it keeps this group from logging a cut: this group takes no step of a plan with the
+new one before, and that may be what the chain waits for."""
 NONE_BEFORE: Final = -1
 _NS_PER_S: Final = 1_000_000_000
 
@@ -119,8 +121,11 @@ class RecoveryWorker:
         clock_ns: Callable[[], int],
         grace_ns: int,
         circles: Circles | None = None,
+        lacks_cut: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`pages` read one sort of what is open each; `senders` gives the way to a group, the own one included."""
+        """`pages` read one sort of what is open each; `senders` gives the way to a group, the own one included;
+        `lacks_cut` tells whether accounts have moved, and this group is still to log that."""
+        self._lacks_cut = lacks_cut
         self._group, self._pages, self._senders = group, pages, senders
         self._is_leader, self._clock_ns, self._grace_ns = is_leader, clock_ns, grace_ns
         self._circles = circles or Circles(clock_ns)
@@ -245,7 +250,8 @@ class RecoveryWorker:
 
     def _learned(self, drive: _Drive, errand: Errand, logged: ChainState | None, hindrance: Hindrance | None) -> None:
         is_astray = logged is not None and is_followed(logged.chain, errand.order.chain)  # the group will never take it
-        is_short = hindrance is not None and hindrance.short and self._stays_short(errand.order.chain.chain_id, drive)
+        may_stay = hindrance is not None and (hindrance.short or self._lacks_cut())
+        is_short = may_stay and self._stays_short(errand.order.chain.chain_id, drive)
         if is_short or (is_astray and drive.facts.overdue):
             drive.facts = drive.facts._replace(short=True)
         if hindrance is not None and hindrance.ahead is not None:

@@ -57,6 +57,8 @@ class ChainPause:
         """Of the cut that is being logged,"""
         self.makes_for: int | None = None
         """and the new group."""
+        self.told_of: int | None = None
+        """The last new group of which this one was told that it has another group's accounts."""
         self.logging = asyncio.Lock()
         """One thing at a time is logged of accounts that move: what follows goes by it."""
         self._under_way = [[0]]
@@ -174,6 +176,15 @@ class ChainPause:
     def is_making(self) -> bool:
         """Whether a cut is being logged."""
         return self.making is not None and not self.making.done()
+
+    def lacks_cut(self) -> bool:
+        """Whether another group has given accounts away, and this one has not logged that yet."""
+        settings = self._machine.book.settings
+        return (
+            self.told_of is not None
+            and settings is not None
+            and all(one.group != self.told_of for one in settings.cuts)
+        )
 
     def require_free(self, group: int) -> None:
         """Raise `CallFailed` while accounts are about to move to another new group than this: of two that came at once,
