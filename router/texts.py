@@ -12,7 +12,7 @@ import numpy.typing as npt
 from engine.core.chains.step_record import StepRecord
 from engine.core.records import Words
 from engine.rpc.faults import CallFailed
-from engine.rpc.steps import Replies, SentAs
+from engine.rpc.steps import Replies, SentAs, reserves
 from engine.rpc.texts import GroupTexts, Texts, needed
 from router.chains.individual import SenderOf
 from router.chains.sending import Sender
@@ -37,13 +37,13 @@ class CarriedTexts:
         """Return the ways to the groups on which texts go first."""
         return lambda group: _TextsFirst(self, sender_of(group))
 
-    async def bring(self, group: int, rows: Words, deadline_s: float) -> None:
-        """Return once a group has what rows refer to; raises `CallFailed`."""
-        texts = needed(rows, self._texts)
+    async def bring(self, group: int, record: StepRecord, deadline_s: float) -> None:
+        """Return once a group has what steps refer to; raises `CallFailed`."""
+        texts = needed(record.rows, self._texts)
         if self._groups.unknown(group, texts) and group in self._ahead:
             await asyncio.wait((self._ahead[group],))
         if missing := self._groups.unknown(group, texts):
-            await self._groups.keep(group, missing, deadline_s)
+            await self._groups.keep(group, missing, deadline_s, frees=not reserves(record))
 
     async def _try(self, group: int, rows: Words, deadline_s: float) -> None:
         try:
@@ -62,10 +62,10 @@ class _TextsFirst:
 
     async def ask(self, record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
         """As `StepSender.ask`."""
-        await self._texts.bring(self.group, record.rows, deadline_s)
+        await self._texts.bring(self.group, record, deadline_s)
         return await self._sender.ask(record, sent_as, deadline_s)
 
     async def insist(self, record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
         """As `StepSender.insist`."""
-        await self._texts.bring(self.group, record.rows, deadline_s)
+        await self._texts.bring(self.group, record, deadline_s)
         return await self._sender.insist(record, sent_as, deadline_s)

@@ -6,6 +6,7 @@ does so until the deadline.
 
 from typing import Final, NamedTuple
 
+from engine.core.chains.states import Step
 from engine.core.chains.step_answers import AnswersDamaged, StepAnswers, decode_answers
 from engine.core.chains.step_record import StepRecord, encode_steps
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
@@ -34,6 +35,11 @@ class Replies(NamedTuple):
     """One for each step, in order."""
     log_index: int
     """At which all is applied that the answers tell; 0 if they tell no state."""
+
+
+def reserves(record: StepRecord) -> bool:
+    """Whether one of some steps is to reserve something, so that a nearly full group takes none of them."""
+    return bool((record.steps["step"] == Step.RESERVE).any())
 
 
 async def send_steps(

@@ -193,10 +193,13 @@ class GroupTexts:
         known = self._known.get(group, ())
         return {name: value for name, value in texts.items() if name not in known}
 
-    async def keep(self, group: int, texts: Texts, deadline_s: float) -> None:
-        """Give texts to a group, until `deadline_s` on the monotonic clock; raises `CallFailed`."""
+    async def keep(self, group: int, texts: Texts, deadline_s: float, *, frees: bool = False) -> None:
+        """Give texts to a group, until `deadline_s` on the monotonic clock; raises `CallFailed`. frees: as in
+        `KeepTextsRequest`."""
         payload = encode_texts(texts.items())
-        request = KeepTextsRequest(cluster_id=self._cluster_id, group=group, texts=payload).SerializeToString()
+        request = KeepTextsRequest(
+            cluster_id=self._cluster_id, group=group, texts=payload, frees=frees
+        ).SerializeToString()
         try:
             await self._client_of(group).call(KEEP_TEXTS, request, deadline_s)
         except CallFailed as failed:  # of the rows that refer to them nothing was logged

@@ -211,13 +211,13 @@ class Replica:
         """So many transfers came again and were answered from the record: the next log record says so."""
         self.batcher.duplicates.answered(count, max(self.now_ns(), self.machine.book.last_timestamp_ns))
 
-    async def keep_texts(self, texts: Texts, deadline_s: float) -> None:
-        """Return once texts are known to the group, for rows to come; raises `CallFailed`."""
+    async def keep_texts(self, texts: Texts, deadline_s: float, *, frees: bool) -> None:
+        """Return once texts are known to the group, for rows to come (`Batcher.keep`); raises `CallFailed`."""
         if not self.is_leader:
             raise CallFailed(self.not_leading())
         try:
             async with asyncio.timeout_at(deadline_s):
-                await self.batcher.keep(texts)
+                await self.batcher.keep(texts, frees=frees)
         except TimeoutError:
             raise CallFailed(deadline_passed(_LATE)) from None
 

@@ -297,3 +297,21 @@ def test_no_record_is_logged_that_a_replica_may_not_read(
     monkeypatch.setattr(ReplicaLog, "propose", lambda *told: versions.add(version_of(told[1])) or propose(*told))
     assert beside_a_doubt("post hot h 10 id=first ; post a h 1 id=last") == ["POSTED"] * 2
     assert versions == {FORMAT_VERSION}
+
+
+@pytest.mark.parametrize(("line", "outcome", "records"), [("post b a 1 id=t", 0, 0), ("post a b 1 id=t", 1, 2)])
+def test_a_nearly_full_group_keeps_no_description_of_what_it_does_not_take(
+    line: str, outcome: int, records: int
+) -> None:
+    async def pays(one: Cluster) -> None:
+        await Player(one).play(read_lines("account a\naccount b"))
+        full, (payment,) = one.nodes[1].replica, transfers_of(read_lines(line)[0].act.chains[0])
+        full.shortage = "the disk is nearly full"
+        full._refuse_without_room()
+        before, payment.description = full.machine.applied_index, "hotel"
+        request = PostTransfersRequest(transfers=[payment], shared=True)
+        answer = await one.call("PostTransfers", request, PostTransfersResponse, 5)
+        assert (answer.results[0].outcome, full.machine.applied_index - before) == (outcome, records)
+
+    with cluster(1, LAYOUT) as one:
+        one.loop.run_until_complete(pays(one))

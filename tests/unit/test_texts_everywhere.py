@@ -204,7 +204,9 @@ async def test_a_group_that_no_router_reached_has_the_texts_of_what_it_decides(
 
         texts = cluster.router._posting._texts
         keep = texts.keep
-        monkeypatch.setattr(texts, "keep", lambda group, *rest: fail() if group == decider else keep(group, *rest))
+        monkeypatch.setattr(
+            texts, "keep", lambda group, *rest, **how: fail() if group == decider else keep(group, *rest, **how)
+        )
         monkeypatch.setattr(cluster.buckets.senders.sender(decider), "_send", fail)
         with pytest.raises(grpc.aio.AioRpcError, match="on its way"):
             await cluster.node.post(paid, timeout=1)

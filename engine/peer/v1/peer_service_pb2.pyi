@@ -129,14 +129,16 @@ class ComparedIds(_message.Message):
     def __init__(self, group: _Optional[int] = ..., log_index: _Optional[int] = ..., position: _Optional[int] = ...) -> None: ...
 
 class KeepTextsRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "texts")
+    __slots__ = ("cluster_id", "group", "texts", "frees")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TEXTS_FIELD_NUMBER: _ClassVar[int]
+    FREES_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     texts: bytes
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., texts: _Optional[bytes] = ...) -> None: ...
+    frees: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., texts: _Optional[bytes] = ..., frees: _Optional[bool] = ...) -> None: ...
 
 class KeepTextsResponse(_message.Message):
     __slots__ = ()

@@ -106,7 +106,8 @@ class PeerServicer:
     async def KeepTexts(self, request: KeepTextsRequest, context: Context) -> KeepTextsResponse:  # noqa: N802
         """Make texts known through the log."""
         self._require_same_cluster(request)
-        await self._replica.keep_texts(read_texts(request.texts), deadline_s(context, self._default_s))
+        until_s = deadline_s(context, self._default_s)
+        await self._replica.keep_texts(read_texts(request.texts), until_s, frees=request.frees)
         return KeepTextsResponse()
 
     async def ChangeLedgers(self, request: ChangeLedgersRequest, context: Context) -> ChangeLedgersResponse:  # noqa: N802

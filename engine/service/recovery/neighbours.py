@@ -9,12 +9,11 @@ from typing import Final
 from engine.config import group_config
 from engine.core.chains.step_answers import StepAnswers
 from engine.core.chains.step_record import StepRecord
-from engine.core.records import Words
 from engine.core.texts import names_in
 from engine.exit_codes import EngineStopped
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.group_client import GroupClient, client_of
-from engine.rpc.steps import ANY_PLACEMENT, SentAs, send_steps
+from engine.rpc.steps import ANY_PLACEMENT, SentAs, reserves, send_steps
 from engine.rpc.texts import GroupTexts
 from engine.service.api.callers import IDENTITY_KEY
 from engine.service.api.stepping import step
@@ -94,15 +93,15 @@ class Neighbours:
         place = self._replica.place
         if group == place.group:
             return (await step(self._replica, record, self._caller, deadline_s, looks_first=True)).answers
-        await self._give_texts(group, record.rows, deadline_s)
+        await self._give_texts(group, record, deadline_s)
         client = self.client(group)
         return (await send_steps(client, place.config.cluster_id, record, self._sent_as, deadline_s)).answers
 
-    async def _give_texts(self, group: int, rows: Words, deadline_s: float) -> None:
-        """Let a group have what rows refer to: whoever sent them here may not have come so far."""
-        names = names_in(rows)
+    async def _give_texts(self, group: int, record: StepRecord, deadline_s: float) -> None:
+        """Let a group have what steps refer to: whoever sent them here may not have come so far."""
+        names = names_in(record.rows)
         if names:
             replica = self._replica
             texts = await replica.applier.run(lambda: replica.machine.store.texts.kept(names))
             if missing := self._texts.unknown(group, texts):
-                await self._texts.keep(group, missing, deadline_s)
+                await self._texts.keep(group, missing, deadline_s, frees=not reserves(record))

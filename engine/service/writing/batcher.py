@@ -192,10 +192,10 @@ class Batcher:
         if self._replaces or (caller.epoch is not None and caller.epoch < self.placement_epoch()):
             raise CallFailed(stale_placement(_MOVING))
 
-    async def keep(self, texts: Texts) -> None:
-        """Log texts, and return once they are applied; raises `CallFailed`. A nearly full disk takes them: no step that
-        refers to them comes before, and others wait for what that frees."""
-        if self.refusal is not None and self.refusal.reason != Reason.DISK_NEARLY_FULL:
+    async def keep(self, texts: Texts, *, frees: bool) -> None:
+        """Log texts, and return once they are applied; raises `CallFailed`. frees: they are for steps that a nearly
+        full disk takes, and others wait for; it takes no other texts, or refused callers would fill it."""
+        if self.refusal is not None and not (frees and self.refusal.reason == Reason.DISK_NEARLY_FULL):
             raise CallFailed(self.refusal)
         self._texts.put(texts)
         if self._texts.are_on_their_way(texts):

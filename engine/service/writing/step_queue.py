@@ -41,6 +41,7 @@ from engine.core.records import RECORD_BYTES, Flag, as_words
 from engine.core.validation import faults_of
 from engine.failpoints import Failpoint
 from engine.rpc.faults import CallFailed, Fault, Logged, deadline_passed, fate_unknown, overloaded
+from engine.rpc.steps import reserves
 from engine.service.writing.clock import BROUGHT_AHEAD_NS_MAX, StampNs
 from engine.service.writing.submission import FATE_UNKNOWN, Caller, DuplicateTally, Results, Ticket, goes_now
 from engine.storage.journal.step_rows import times_brought
@@ -212,7 +213,7 @@ class StepSubmission:
         """Whether a step is to reserve something."""
         if self.lone is not None:
             return self.lone.step == _RESERVE
-        return bool((self.record.steps["step"] == _RESERVE).any())
+        return reserves(self.record)
 
     @property
     def only_begins(self) -> bool:
