@@ -231,3 +231,14 @@ def test_a_call_fares_as_if_all_of_it_had_waited(seed: int) -> None:
         return [outcomes[one.id] for one in events], [story.balances(one) for one in accounts]
 
     assert play(waits=False) == play(waits=True)
+
+
+def test_an_update_waits_for_an_earlier_one_of_its_account_that_is_in_doubt() -> None:
+    story = Doubts()
+    story.reserve(story.out(10))
+    updates = [(ALICE, 1, AccountFlag.CLOSED), (BOB, 1, AccountFlag.FROZEN), (ALICE, 2, AccountFlag.FROZEN)]
+    events = [
+        Event(id=story.new_id(), kind=Kind.UPDATE_ACCOUNT, ledger=1, debit=name, timeout_or_version=at, flags=flags)
+        for name, at, flags in updates
+    ]
+    assert in_line(story, *events) == [True, False, True]
