@@ -94,6 +94,7 @@ NOT_ANSWERED: Final = frozenset({UNAVAILABLE, DEADLINE_EXCEEDED})
 NOT_YET: Final[dict[str, ExitCode]] = {
     Reason.MERGE_UNFINISHED: ExitCode.REFUSED,
     Reason.BUCKETS_CONTENDED: ExitCode.UNREACHABLE,
+    Reason.MOMENT_UNKNOWN: ExitCode.UNREACHABLE,
     Reason.LEDGER_NOT_IN_USE: ExitCode.UNREACHABLE,
 }
 """Said as UNAVAILABLE by a cluster that is up. What passes within moments ends with the code that scripts retry."""

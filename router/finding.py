@@ -21,8 +21,8 @@ from postingengine.v1.types_pb2 import Consistency
 from router.ask_groups import A_PART_WILL_DO, AWAY, MOVED, TO_THE_END, WHILE_LED, Ask, all_of, answers_of, has_passed
 from router.calls import Handler, ServerContext, parsed
 from router.directory import Directory
-from router.joining import body_of, still_awaited, told_transfer, word_of
-from router.reading import Reading
+from router.joining import body_of, overtaken, still_awaited, told_transfer, word_of
+from router.reading import HOW_LATE, Reading
 from router.split.reading import is_bucket, of_other_moments
 
 A = TypeVar("A")
@@ -39,8 +39,6 @@ FRESH_S: Final = 1.2
 """Who takes a partial answer waits so long for a group that waits for another one, and longer than it takes to find a
 group silent; then it is also asked for what it knows."""
 AS_IT_IS: Final = Consistency(at_least=Consistency.AtLeast())
-_NOBODYS: Final = bytes(15) + b"\1"
-"""An id: whoever is asked for it also says how late it is."""
 
 
 class _Cursor(NamedTuple):
@@ -65,6 +63,15 @@ class _Cursor(NamedTuple):
         elif self.from_ns:
             part.from_time = self.from_ns
         return part
+
+    def ending_at(self, until_ns: int, whole: finding_pb2.ListTransfersRequest) -> "_Cursor":
+        """Return the same place in the list that ends at a moment: a group binds its tokens to what it is asked."""
+        if not self.token:
+            return self
+        before, behind = self.part_of(whole), self.part_of(_bounded(whole, until_ns))
+        settle_reference(before)
+        settle_reference(behind)
+        return self._replace(token=make_token(arguments_of(behind), (*read_token(self.token, arguments_of(before)),)))
 
 
 _END: Final = _Cursor(is_at_end=True)
@@ -100,7 +107,9 @@ class Finding:
         del whole.in_place_of[:]  # who is away is found out here
         size, arguments = page_size_of(whole.page_size), arguments_of(whole)
         whole.reference_text = text  # groups look for its other Unicode forms, too
-        ask = self._asker(whole, context)
+        ask, span = self._asker(whole, context), None
+        if whole.open_holds and (whole.from_time or whole.to_time):  # a group has them by when it learned of them
+            span, whole.from_time, whole.to_time = range(whole.from_time, whole.to_time or 1 << 64), 0, 0
         cursors = _cursors_of(whole.page_token, arguments)
         until = cursors.pop(_UNTIL, _END)
         is_at_home = _is_of_account(whole) and not (is_split or self._reading.is_in_map(whole.account))
@@ -110,15 +119,15 @@ class Finding:
         if may_grow and not (is_at_home and len(cursors) == 1):
             cursors = dict.fromkeys(self._directory.groups, _Cursor()) | cursors
         wanted = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
-        if not until.from_ns and len(cursors) > 1 and not any(cursor.token for cursor in cursors.values()):
+        if not until.from_ns and len(cursors) > 1:
             until = _END._replace(from_ns=await _moment(dict(wanted), whole, ask))
-        if until.from_ns:
-            whole.to_time = min(whole.to_time or until.from_ns + 1, until.from_ns + 1)
+            wanted = [(group, cursor.ending_at(until.from_ns, whole)) for group, cursor in wanted]
+        whole = _bounded(whole, until.from_ns)
         missed = [group for group, cursor in sorted(cursors.items()) if cursor.last == _MISSED]
         pages = await _pages(wanted, whole, size, ask, self._reading.groups.is_led, missed)
         if may_grow and is_at_home and len(cursors) == 1 and await self._is_split_by_now(whole, ask):
             return await self.list_transfers(request, context, is_split=True)
-        if len(cursors) == len(wanted) == 1 and _is_whole(wanted[0][1], pages[0]):
+        if len(cursors) == len(wanted) == 1 and span is None and _is_whole(wanted[0][1], pages[0]):
             return _passed_on(pages[0], *wanted[0], arguments)
         answer = finding_pb2.ListTransfersResponse(
             read_at=[point for page in pages for point in page.read_at],
@@ -130,7 +139,7 @@ class Finding:
         if answer.missing and not _is_of_account(whole):  # several may tell a transfer in place of its coordinator
             found = list({body_of(one): one for one in found if not _was_sent(one, cursors, whole)}.values())
         decided, silent = await self._as_decided(found, whole, context)
-        answer.transfers.extend(decided)
+        answer.transfers.extend(one for one in decided if span is None or one.timestamp in span)
         if whole.return_partial_success:
             answer.missing.extend(sorted(silent - set(answer.missing)))
         after = cursors | {group: one.cursor() for group, one in lists.items()}
@@ -202,6 +211,7 @@ class Finding:
         told = await answers_of(
             {group: ask("GetTransferHistory", group, whole, kind) for group in self._directory.groups}
         )
+        told |= await answers_of({group: ask("GetTransferHistory", group, whole, kind) for group in overtaken(told)})
         found, missing = _lives_in(told)
         events: list[history_pb2.TransferEvent] = [event for one in found for event in one.events]
         events.sort(key=lambda event: (event.timestamp, event.group, event.position))
@@ -330,12 +340,21 @@ async def _moment(groups: Iterable[int], whole: finding_pb2.ListTransfersRequest
         return 0
     if has_passed(whole.to_time - 1):
         return whole.to_time - 1
-    request, kind = posting_service_pb2.GetTransfersRequest(ids=[_NOBODYS]), posting_service_pb2.GetTransfersResponse
-    found = await answers_of({group: ask("GetTransfers", group, request, kind) for group in groups})
+    kind = posting_service_pb2.GetTransfersResponse
+    found = await answers_of({group: ask("GetTransfers", group, HOW_LATE, kind) for group in groups})
     if not whole.return_partial_success:
         all_of(found)
     told = (one for one in found.values() if not isinstance(one, Fault))
     return max((point.as_of for one in told for point in one.read_at), default=0)
+
+
+def _bounded(whole: finding_pb2.ListTransfersRequest, until_ns: int) -> finding_pb2.ListTransfersRequest:
+    """Return a request for what is booked until a moment, if there is one."""
+    bounded = finding_pb2.ListTransfersRequest()
+    bounded.CopyFrom(whole)
+    if until_ns:
+        bounded.to_time = min(whole.to_time or until_ns + 1, until_ns + 1)
+    return bounded
 
 
 async def _pages(

@@ -26,10 +26,10 @@ from postingengine.v1.event_pb2 import (
     SubscribeResponse,
     SubscriptionAction,
 )
-from router.ask_groups import AWAY, answers_of
+from router.ask_groups import AWAY, POSTING, answers_of
 from router.calls import ServerContext, caller_of, deadline_of, parsed
 from router.directory import Directory
-from router.reading import Reading
+from router.reading import HOW_LATE, Reading
 from router.replicas import now_s
 
 # KeepPlace through the router: the first group says who has the subscription, each group keeps its own place.
@@ -95,11 +95,15 @@ class KeptPlaces:
 
 def kept_place(place: GroupPosition, said: DescribeClusterResponse) -> GroupPosition:
     """Return what a place stands for, by what a replica of its group says."""
-    if place.position or not 0 < place.time < NAMED_NS:
+    if not _is_named(place):
         return place
     kept = (one for group in said.groups if group.group == place.group for one in group.subscriptions)
     found = (one for one in kept if _stands_for(one.subscription) == place.time)
     return next((GroupPosition(group=place.group, position=one.position, time=one.time) for one in found), place)
+
+
+def _is_named(place: GroupPosition) -> bool:
+    return not place.position and 0 < place.time < NAMED_NS
 
 
 def _stands_for(subscription: str) -> int:
@@ -262,6 +266,9 @@ class _Source:
         patience_s = min(SILENT_S_MAX * 2 ** (self._silences // len(self._client.addresses)), SLOW_S_MAX)
         try:
             if self._call is None:
+                if self.place is not None and _is_named(self.place):  # one that is behind may lack what was kept
+                    how_late = POSTING + "GetTransfers", HOW_LATE.SerializeToString()
+                    await self._client.call_replica(self._address, *how_late, patience_s, self._caller)
                 # Raises for a replica of another cluster that got the port: its events are none of these.
                 said = await self._client.describe(self._address, patience_s)
                 asked = SubscribeRequest(begin=[] if self.place is None else [kept_place(self.place, said)])

@@ -22,7 +22,7 @@ from postingengine.v1.admin_service_pb2 import (
 )
 from postingengine.v1.day_report_pb2 import GroupDay
 from postingengine.v1.history_pb2 import GetTransferHistoryResponse, TransferStep
-from postingengine.v1.posting_service_pb2 import TransferAnswer
+from postingengine.v1.posting_service_pb2 import GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import (
     ChainState,
     ReservationState,
@@ -245,6 +245,26 @@ def still_awaited(found: Sequence[GetTransferHistoryResponse]) -> list[int]:
         if reserved - booked - decided:
             awaited.update(one.waits_for)
     return sorted(awaited)
+
+
+def overtaken(found: Mapping[int, GetTransfersResponse | GetTransferHistoryResponse | Fault]) -> set[int]:
+    """Return the coordinator groups that answered before they decided what another group tells as done. They are to be
+    asked again: else a reservation would be open beside its commit."""
+    known, done = set[tuple[int, bytes]](), set[tuple[int, bytes]]()
+    for group, one in found.items():
+        if isinstance(one, GetTransfersResponse):
+            stored = [answer.stored for answer in one.transfers if answer.HasField("stored")]
+            known |= {(group, each.transfer.id) for each in stored}
+            done |= {(each.coordinator, each.transfer.id) for each in stored if _is_obeyed(each)}
+        elif isinstance(one, GetTransferHistoryResponse) and one.transfer.HasField("coordinator"):
+            known |= {(group, event.transfer_id) for event in one.events}
+            done |= {(one.transfer.coordinator, event.transfer_id) for event in one.events if event.step in _ENDING}
+    silent = {group for group, one in found.items() if isinstance(one, Fault) and one.code != faults.NOT_FOUND}
+    return {group for group, _ in done - known if group in found and group not in silent}
+
+
+def _is_obeyed(one: StoredTransfer) -> bool:
+    return one.HasField("coordinator") and one.coordinator != one.group and word_of(one).is_posted
 
 
 def ids_to_ask(chain: OpenChain) -> list[bytes]:

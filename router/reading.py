@@ -15,7 +15,7 @@ from postingengine.v1.types_pb2 import Consistency
 from router.ask_groups import MOVED, POSTING, TO_THE_END, Ask, AskGroups, Caller, Patience, answers_of
 from router.calls import Handler, ServerContext, caller_of, deadline_of, parsed
 from router.directory import Directory, Placement
-from router.joining import told_transfer, word_of
+from router.joining import overtaken, told_transfer, word_of
 from router.split.buckets import Buckets
 from router.split.reading import SplitReading, is_bucket, of_other_moments
 from router.split.splitting import SplitUpdates
@@ -25,6 +25,8 @@ UNDECIDED_S_MAX: Final = 1.0
 """How long the outcome of a transfer that is looked up may be waited for;"""
 UNDECIDED_PAUSE_S: Final = 0.004
 """asked for at first after so long, then ever less often."""
+HOW_LATE: Final = posting_service_pb2.GetTransfersRequest(ids=[bytes(15) + b"\1"])
+"""Only a leader answers it, once it has applied all that was committed, and says how late it is."""
 Changed = posting_service_pb2.CreateAccountsResponse | posting_service_pb2.UpdateAccountsResponse
 Change = Callable[[int, Sequence[int]], Awaitable[Sequence[account_pb2.AccountResult | Fault]]]
 """Has a group change some items of a call, and returns their results; raises `CallFailed`."""
@@ -115,7 +117,7 @@ class Reading:
             of_other_moments(answers) if is_of_one_moment else [at for at, one in enumerate(answers) if is_bucket(one)]
         )
         fault = await self.join(whole, answers, items, context)
-        if fault is not None and all(answers[item].HasField("state") for item in items):  # would pass for one moment
+        if fault is not None and all(answers[item].HasField("read_at") for item in items):  # would pass for one moment
             for item in [item for item in items if answers[item].read_at.group == fault.group] or items:
                 answers[item] = account_pb2.AccountAnswer(fault=faults.status_of(faults.at_item(fault, item)))
         return posting_service_pb2.GetAccountsResponse(accounts=answers).SerializeToString()
@@ -179,6 +181,8 @@ class Reading:
             {group: ask("GetTransfers", group, whole, kind) for group in placement.groups},
             lambda found: _joined_transfers(found, placement, partial=partial, is_stale=is_stale) is not None,
         )
+        if not partial:
+            found |= await answers_of({group: ask("GetTransfers", group, whole, kind) for group in overtaken(found)})
         joined = _joined_transfers(found, placement, partial=partial, is_all=True)
         if joined is None:
             raise CallFailed(next(one for one in found.values() if isinstance(one, Fault)))

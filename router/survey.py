@@ -45,6 +45,7 @@ from router.joining import (
 from router.replicas import SILENCE_S_MAX, Replicas, now_s
 
 IDS_A_CALL: Final = 1000
+_NOT_OURS: Final = faults.invalid(Reason.PAGE_TOKEN_INVALID, "the page token is not one of this call's")
 
 
 class Survey:
@@ -98,9 +99,12 @@ class Survey:
             look_s *= 2
 
     async def list_open(self, request: messages.ListOpenRequest, caller: Caller) -> messages.ListOpenResponse:
-        """List group after group; the page token says which group comes next."""
-        chosen = list(dict.fromkeys(request.groups))
-        group, token = await self._place_of(request.page_token, chosen, caller)
+        """List group after group; the page token says which group comes next, and which were added behind it: the next
+        router may not have heard of them."""
+        chosen, (*heard, place) = list(dict.fromkeys(request.groups)), request.page_token.split(":")
+        if not all(one.isdecimal() for one in heard):
+            raise CallFailed(_NOT_OURS)
+        group, token = await self._place_of(place, chosen, caller)
 
         def part(_: int) -> bytes:
             asked = messages.ListOpenRequest(groups=[group], page_size=request.page_size, page_token=token)
@@ -115,7 +119,11 @@ class Survey:
             raise CallFailed(found)
         if request.return_partial_success:
             await self._add_states(answer.chains, caller)
-        answer.next_page_token = self._next_token(group, chosen, answer.next_page_token)
+        groups = chosen or sorted({group, *self._groups, *map(int, heard)})
+        if place := self._next_token(group, groups, answer.next_page_token):
+            behind = () if chosen else (one for one in groups if one > int(place.partition("/")[0]))
+            added = (one for one in behind if one not in self._clients or self._source_of(one) is not None)
+            answer.next_page_token = ":".join((*map(str, added), place))
         return answer
 
     async def audit(self, request: messages.AuditRequest, caller: Caller) -> messages.AuditResponse:
@@ -227,7 +235,7 @@ class Survey:
             await self._learn(caller, int(at))
         groups = chosen or self._groups
         if at and (not at.isdecimal() or int(at) not in groups):
-            raise CallFailed(faults.invalid(Reason.PAGE_TOKEN_INVALID, "the page token is not one of this call's"))
+            raise CallFailed(_NOT_OURS)
         return int(at) if at else groups[0], rest
 
     def _next_token(self, group: int, chosen: Sequence[int], token: str) -> str:

@@ -118,6 +118,8 @@ class Reason(StrEnum):
     """Reservations are still open in other buckets: the rest was moved home, ask again later."""
     BUCKETS_CONTENDED = "BUCKETS_CONTENDED"
     """Other callers drew on the buckets of a split account meanwhile: nothing was refused, try again shortly."""
+    MOMENT_UNKNOWN = "MOMENT_UNKNOWN"
+    """A group cannot tell its accounts as of the same moment as others: try again, and compare the clocks."""
     BALANCING_OUT_OF_REACH = "BALANCING_OUT_OF_REACH"
     """The overdraft of a split account cannot be balanced so: nothing was logged, post the amount itself."""
     FUNDS_IN_ANOTHER_BUCKET = "FUNDS_IN_ANOTHER_BUCKET"

@@ -2,8 +2,9 @@
 
 Each group says how late it is, once all has ended that was under way on the account there
 (`engine.service.reading.whole_reads`). The latest of these times is the moment: all that was answered is booked by
-then, and all groups tell what they had then (`engine.service.reading.moments`). Those that cannot, as they are of an
-earlier release or their clocks are far behind, are asked until all say the same twice."""
+then, and all groups tell what they had then (`engine.service.reading.moments`). Where one cannot, as it is of an
+earlier release, its clock is far behind or an account was updated since, a later moment is tried, until all say the
+same twice."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -37,8 +38,10 @@ COLLECTIONS_MAX: Final = 10
 CLOCK_S: Final = 0.1
 """Groups that take longer to tell of a moment may be waiting for their clocks to get there."""
 
+K = TypeVar("K")
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
+_Answer = AccountAnswer | GetBalanceAtResponse
 _Told = dict[bytes, dict[int, AccountAnswer]]
 """By account, then group."""
 
@@ -72,10 +75,8 @@ class SplitReading:
                 max(_times(one for own in found.values() for one in own.values())),
                 found,
                 partial(_in_groups, wanted, request, ask),
-                lambda found: _times(one for account in split for one in found[account].values()),
-                lambda found: {
-                    (name, at): one.state.balances for name, own in found.items() for at, one in own.items()
-                },
+                lambda found: {(name, at): one for name, own in found.items() for at, one in own.items()},
+                has_split=bool(split),
             )
         joined = [
             self._joined(account, found, shares.get(account, {}))
@@ -142,13 +143,7 @@ class SplitReading:
         if request.basis != Basis.BASIS_VALUE:
             part.time = min(request.time, moment_ns or request.time)
         elif request.consistency.WhichOneof("level") != "stale":
-            return await _of_one_moment(
-                moment_ns,
-                None,
-                read,
-                lambda found: _times(one for _, one in found),
-                lambda found: [(group, one.balance) for group, one in found],
-            )
+            return await _of_one_moment(moment_ns, None, read, dict)
         return await read(0)
 
     def _home(self, request: ListEntriesRequest | GetBalanceAtRequest) -> int:
@@ -401,8 +396,9 @@ def is_bucket(answer: AccountAnswer) -> bool:
 
 def of_other_moments(told: Sequence[AccountAnswer]) -> list[int]:
     """Return which answers have to be read again to be of one moment: none where one group has told all there is."""
-    items = [item for item, one in enumerate(told) if one.HasField("state")]
-    return items if len({told[item].read_at.group for item in items}) > 1 or any(map(is_bucket, told)) else []
+    items = [item for item, one in enumerate(told) if one.HasField("read_at")]  # also that there is no such account
+    is_spread = len({told[item].read_at.group for item in items}) > 1 and any(one.HasField("state") for one in told)
+    return items if is_spread or any(map(is_bucket, told)) else []
 
 
 async def _in_groups(
@@ -423,27 +419,52 @@ async def _of_one_moment(
     moment_ns: int,
     before: T | None,
     read: Callable[[int], Awaitable[T]],
-    times: Callable[[T], set[int]],
-    said: Callable[[T], object],
+    answers: Callable[[T], Mapping[K, _Answer]],
+    *,
+    has_split: bool = True,
 ) -> T:
-    """Read as of a moment; again while groups tell of other times, and not the same as the time before. What is as it
-    was `before` waits for no clock."""
+    """Read as of a moment; again while groups cannot, and do not tell the same as the time before. What is as it was
+    `before` waits for no clock. A group of an earlier release does not say that it cannot: without split accounts, it
+    is believed as it always was."""
+    fault = contended()
     for _ in range(COLLECTIONS_MAX):
         asked = asyncio.ensure_future(read(moment_ns))
         try:
             await asyncio.wait({asked}, timeout=CLOCK_S)
             if before is not None and not asked.done():
                 as_it_is = await read(0)
-                if said(as_it_is) == said(before) and not asked.done():
+                if _has_rested(answers(before), answers(as_it_is)) and not asked.done():
                     return as_it_is
             after = await asked
+            if not has_split or _times(answers(after).values()) <= {moment_ns}:
+                return after
+        except CallFailed as failed:
+            if failed.fault.reason != Reason.MOMENT_UNKNOWN:
+                raise
+            fault, after = failed.fault, await read(0)
         finally:
             asked.cancel()
-        if times(after) <= {moment_ns} or (before is not None and said(before) == said(after)):
+        if before is not None and _said(answers(before)) == _said(answers(after)):
             return after
-        before, moment_ns = after, max(times(after))
-    raise CallFailed(contended())
+        before, moment_ns = after, max(_times(answers(after).values()))
+    raise CallFailed(fault)
 
 
-def _times(answers: Iterable[AccountAnswer | GetBalanceAtResponse]) -> set[int]:
+def _has_rested(before: Mapping[K, _Answer], after: Mapping[K, _Answer]) -> bool:
+    """Whether groups say the same twice, and not by chance: what is posted only grows, but holds come and go. That
+    takes two records; one may have brought a group's time to the moment."""
+    if _said(before) != _said(after):
+        return False
+    held = (one.state.balances for one in after.values() if isinstance(one, AccountAnswer))
+    has_holds = any(unsigned(one.debits_reserved) or unsigned(one.credits_reserved) for one in held)
+    return not has_holds or all(
+        one.read_at.log_index <= before[key].read_at.log_index + 1 for key, one in after.items()
+    )
+
+
+def _said(answers: Mapping[K, _Answer]) -> dict[K, Message]:
+    return {key: one.state if isinstance(one, AccountAnswer) else one.balance for key, one in answers.items()}
+
+
+def _times(answers: Iterable[_Answer]) -> set[int]:
     return {one.read_at.as_of for one in answers}

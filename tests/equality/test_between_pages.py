@@ -3,7 +3,9 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
+from itertools import count
 from typing import Any
+from unittest import mock
 
 import grpc
 import msgspec
@@ -11,6 +13,7 @@ import pytest
 
 from engine.rpc.faults import Reason, fault_of, fault_of_error
 from engine.rpc.group_client import MOMENT_KEY
+from engine.service.reading import transfers
 from engine.service.reading.statements import Statements
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
@@ -39,6 +42,7 @@ from postingengine.v1.posting_service_pb2 import (
     GetBalanceAtRequest,
     GetBalanceAtResponse,
     GetTransfersRequest,
+    GetTransfersResponse,
     ListEntriesRequest,
     ListEntriesResponse,
     UpdateAccountsRequest,
@@ -48,7 +52,18 @@ from postingengine.v1.transfer_pb2 import CHAIN_STATE_REFUSED, RESERVATION_STATE
 from postingengine.v1.types_pb2 import Basis, Consistency
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout, cluster
-from tests.equality.play import CALL_S, DATE, Player, code_of, day_ns, id_of, name_of, outcome_of, signed
+from tests.equality.play import (
+    CALL_S,
+    DATE,
+    Player,
+    account_answer,
+    code_of,
+    day_ns,
+    id_of,
+    name_of,
+    outcome_of,
+    signed,
+)
 
 ALONE = Layout(1, (("h", 0), ("stays", 0), ("a", 0)), grows=(0,))
 TWO = Layout(2, (("h", 0), ("stays", 0), ("a", 0), ("b", 1)), grows=(0,))
@@ -83,6 +98,18 @@ class Caller(Player):
             if sender == router and method.endswith(f"/{rpc}"):
                 self.cluster.wire.call = call  # type: ignore[method-assign]
                 await asyncio.create_task(self.say(lines))
+            return await call(sender, address, method, *rest)
+
+        self.cluster.wire.call = overtaken  # type: ignore[assignment]
+
+    def overtake_at(self, group: int, rpc: str, *lines: str, router: str = OTHER_ROUTER) -> None:
+        """Say something before each of a router's next such calls to one group, once the others have answered."""
+        call, left, at = self.cluster.wire.call, [*lines], self.cluster.nodes[group].address
+
+        async def overtaken(sender: str, address: str, method: str, *rest: Any) -> bytes:
+            if left and (sender, address) == (router, at) and method.endswith(f"/{rpc}"):
+                await asyncio.sleep(0.02)
+                await asyncio.create_task(self.say(left.pop(0)))
             return await call(sender, address, method, *rest)
 
         self.cluster.wire.call = overtaken  # type: ignore[assignment]
@@ -495,3 +522,121 @@ def test_sums_that_are_begun_anew_have_what_was_paid_since_others_were() -> None
         return int.from_bytes((await caller.ask(request, SumEntriesResponse)).accounts[40:], "little")
 
     assert lived(Layout(1), "post a h 5 id=t\npost a b 6 id=u\nclose 1", live) == 3
+
+
+def test_a_list_is_of_one_moment_behind_the_page_before_a_split() -> None:
+    async def live(caller: Caller) -> list[str]:
+        request = ListTransfersRequest(account=id_of("h"), page_size=1)
+        first = await caller.ask(request, ListTransfersResponse, ROUTER)
+        await caller.say("split h")
+        caller.overtake_at(1, "ListTransfers", "post a h 100 id=in\npost h b 100 id=out", router=ROUTER)
+        request.page_token, request.page_size = first.next_page_token, 0
+        return names_in(first, await caller.ask(request, ListTransfersResponse, ROUTER))
+
+    assert lived(TWO, "post a h 1 id=t1\npost a h 1 id=t2", live) == ["t1", "t2"]
+
+
+def test_open_holds_are_found_by_the_time_that_they_bear() -> None:
+    async def live(caller: Caller) -> list[list[str]]:
+        async def holds(**span: Any) -> Any:
+            return await caller.ask(ListTransfersRequest(account=id_of("a"), open_holds=True, **span), kind)
+
+        kind = ListTransfersResponse
+        own_ns, other_ns = (one.timestamp for one in (await holds()).transfers)
+        spans = {"to_time": other_ns + 1}, {"from_time": other_ns + 1}, {"from_time": own_ns, "to_time": other_ns}
+        found = [names_in(await holds(**span)) for span in spans]
+        await caller.say("release a b id=r of=other")
+        return [*found, names_in(await holds(to_time=own_ns))]
+
+    beginning = "reserve a h 5 id=own\nreserve a b 5 id=other"
+    assert lived(TWO, beginning, live) == [["own", "other"], [], ["own"], []]
+
+
+def test_what_is_open_is_listed_in_a_group_that_only_the_router_of_an_earlier_page_has_heard_of() -> None:
+    async def live(caller: Caller) -> set[str]:
+        caller.cluster.nodes[1].crash()
+        request = ListOpenRequest(return_partial_success=True)
+        pages = [await caller.ask(request, ListOpenResponse, ROUTER)]
+        while pages[-1].next_page_token:
+            request.page_token = pages[-1].next_page_token
+            pages.append(await caller.ask(request, ListOpenResponse))
+        return {name_of(one.id) for page in pages[1:] for one in page.reservations}
+
+    assert lived(TWO, "grow 0\nreserve a h 5 id=t", live) == {"t"}
+
+
+def test_a_hold_is_not_open_beside_its_commit_that_another_group_tells_later() -> None:
+    async def live(caller: Caller) -> None:
+        caller.overtake_at(0, "GetTransfers", "commit a b 5 id=paid of=t\nread a")
+        told = await caller.ask(GetTransfersRequest(ids=[id_of("t"), id_of("paid")]), GetTransfersResponse)
+        assert [caller._stored(one.stored) for one in told.transfers] == [committed, "POSTED, moved 5"]
+        caller.overtake_at(0, "GetTransferHistory", "commit a b 5 id=paid2 of=t2\nread a")
+        life = await caller.ask(GetTransferHistoryRequest(id=id_of("t2")), GetTransferHistoryResponse)
+        assert caller._stored(life.transfer) == committed
+
+    committed = "POSTED, moved 5, committed"
+    lived(TWO, "reserve a b 5 id=t\nreserve a b 5 id=t2", live)
+
+
+def test_transfers_of_one_group_are_of_one_moment_however_many(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def live(caller: Caller) -> list[str]:
+        caller.interrupt(monkeypatch, transfers, "_tell_released", "commit a h 5 id=paid of=t\nreverse a h 1 id=v of=p")
+        request = GetTransfersRequest(ids=map(id_of, ("t", "p", "v", "r", "paid")))
+        return [caller._stored(one.stored) for one in (await caller.ask(request, GetTransfersResponse)).transfers]
+
+    beginning = "reserve a h 5 id=t\npost a h 2 id=p\nreserve a h 3 id=t2\nrelease a h id=r of=t2"
+    with mock.patch.object(transfers, "IDS_PER_JOB_MAX", 4):
+        told = lived(Layout(1), beginning, live)
+    assert told[:3] == ["POSTED, moved 5, committed", "POSTED, moved 2, reversed 1", "POSTED, moved 1"]
+
+
+def accounts_in(caller: Caller, told: GetAccountsResponse) -> list[str]:
+    return [caller._fault(one) or account_answer(one) for one in told.accounts]
+
+
+def test_an_account_is_not_missing_beside_what_it_has_paid() -> None:
+    async def live(caller: Caller) -> list[str]:
+        caller.overtake_at(1, "GetAccounts", "account new\npost new b 5 id=t")
+        return accounts_in(caller, await caller.ask(GetAccountsRequest(ids=map(id_of, ("new", "b"))), kind))
+
+    kind = GetAccountsResponse
+    assert lived(TWO, "", live) == ["posted 5/0", "posted 0/5"]
+
+
+def test_an_account_is_not_closed_with_the_money_that_it_had_before() -> None:
+    async def live(caller: Caller) -> list[str]:
+        caller.overtake_at(0, "GetAccounts", "", "post a stays 5 id=out\nupdate a id=u version=1 closed")
+        return accounts_in(caller, await caller.ask(GetAccountsRequest(ids=map(id_of, "ab")), GetAccountsResponse))
+
+    assert lived(TWO, "post b a 5 id=t", live) == ["posted 5/5, closed", "posted 5/0"]
+
+
+@pytest.mark.parametrize(("payments", "told"), [(2, ["posted 2/0", "posted 0/2"]), (30, ["no answer: MOMENT_UNKNOWN"])])
+def test_accounts_are_of_one_moment_or_not_told_where_a_clock_is_far_behind(payments: int, told: list[str]) -> None:
+    async def live(caller: Caller) -> list[str]:
+        caller.cluster.nodes[0].skew_s = 20.0
+        caller.overtake_at(1, "GetAccounts", *(f"post a b 1 id=t{at}" for at in range(payments)))
+        return accounts_in(caller, await caller.ask(GetAccountsRequest(ids=map(id_of, "ab")), GetAccountsResponse))
+
+    assert lived(TWO, "", live)[-len(told) :] == told
+
+
+def test_holds_that_come_and_go_do_not_pass_for_a_quiet_account() -> None:
+    async def live(caller: Caller) -> list[str]:
+        call, holds, (_, late, behind) = caller.cluster.wire.call, count(), caller.cluster.nodes
+
+        async def held_meanwhile(sender: str, address: str, method: str, *rest: Any) -> bytes:
+            is_asked = (sender, address) == (OTHER_ROUTER, late.address) and method.endswith("/GetAccounts")
+            if not is_asked or MOMENT_KEY in dict(rest[-1]):
+                return await call(sender, address, method, *rest)
+            await asyncio.sleep(0.02)
+            await asyncio.create_task(caller.say(f"reserve b a 5 id=h{(at := next(holds))}\nread b"))
+            answer = await call(sender, address, method, *rest)
+            await asyncio.create_task(caller.say(f"release b a id=r{at} of=h{at}\nread b"))
+            return answer
+
+        behind.skew_s, caller.cluster.wire.call = -1.0, held_meanwhile  # type: ignore[assignment]
+        return accounts_in(caller, await caller.ask(GetAccountsRequest(ids=map(id_of, "abc")), GetAccountsResponse))
+
+    told = lived(Layout(3, (("a", 0), ("b", 1), ("c", 2))), "account c", live)
+    assert told[:2] == ["posted 0/0, reserved 0/5", "posted 0/0, reserved 5/0"]

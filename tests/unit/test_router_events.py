@@ -19,8 +19,9 @@ from engine.core.unpacked import Event, unpack
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.group_client import client_of
 from postingengine import AsyncClient, Unavailable, events
+from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, SubscriptionPlace
 from postingengine.v1.event_pb2 import EventKind, GroupPosition, SubscribeRequest, SubscribeResponse
-from router.following import AWAY_S_MAX, Following, _Source
+from router.following import AWAY_S_MAX, Following, _Source, _stands_for
 from tests.running_cluster import GROUPS, Running, routing, running, two_groups, until
 from tests.running_node import cluster as one_group
 from tests.running_node import running_node
@@ -154,6 +155,30 @@ def test_events_that_take_long_come_though_a_replica_says_at_once_where_they_beg
         return [SubscribeResponse.FromString(await source.next()).packed for _ in range(5)]
 
     assert virtually(follow()) == [b"", b"", b"e", b"e", b"e"]
+
+
+def test_a_kept_place_is_looked_up_where_it_is_known_not_at_a_replica_that_catches_up() -> None:
+    kept, asked = SubscriptionPlace(subscription="books", position=7, time=9), list[GroupPosition]()
+
+    async def describe(address: str, _: float) -> DescribeClusterResponse:
+        return DescribeClusterResponse(groups=[GroupDescription(subscriptions=[kept] * (address == "leads"))])
+
+    async def read_fresh(address: str, *_: object) -> None:
+        if address != "leads":
+            raise failed(grpc.StatusCode.UNAVAILABLE, "this replica does not lead its group")
+
+    def stream(_: str, __: str, request: bytes, ___: object) -> SimpleNamespace:
+        asked.extend(SubscribeRequest.FromString(request).begin)
+        return SimpleNamespace(read=lambda: asyncio.sleep(0, b""))
+
+    client: Any = SimpleNamespace(group=0, leader="leads", addresses=("leads", "behind"), stream=stream)
+    client.behind, client.describe, client.call_replica = (
+        {"leads": "behind", "behind": "leads"}.get,
+        describe,
+        read_fresh,
+    )
+    virtually(_Source(client, SubscribeRequest(begin=[GroupPosition(time=_stands_for("books"))]), ()).next())
+    assert asked == [GroupPosition(position=7, time=9)]
 
 
 async def test_who_does_not_wait_for_ever_is_told_that_nobody_answers(tmp_path: Path) -> None:

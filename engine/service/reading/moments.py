@@ -14,12 +14,13 @@ from engine.core.outcomes import took_effect
 from engine.core.records import CREDIT, DEBIT, TIMESTAMP, AccountFlag, Flag, Kind
 from engine.core.split.pools import Counters
 from engine.core.unpacked import Event, unpack
-from engine.rpc.faults import CallFailed, deadline_passed
+from engine.rpc.faults import CallFailed, Reason, deadline_passed, unavailable
 from engine.rpc.typed import words_of_ids
 from engine.service.reading.accounts import get_accounts
 from engine.service.reading.transfers import joined
 from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
+from engine.service.writing.clock import BROUGHT_AHEAD_NS_MAX
 from engine.shown import NS_PER_S
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.day_holds import COMMITS_COUNTED
@@ -32,7 +33,12 @@ from postingengine.v1.types_pb2 import ReadPoint
 ROWS_FIRST: Final = 64
 ROWS_MAX: Final = 4096
 """Looked at in one job of the apply thread, at first and at most."""
+NEXT_NS_MAX: Final = BROUGHT_AHEAD_NS_MAX // 2
+"""Where the next booking is further from a moment, that may be of a clock too far behind to follow this group's: such a
+group books its side of a transfer earlier. Else it is only old, and a newer one will do."""
 _LATE: Final = "this group's clock is behind another one's: ask again with a longer deadline, and set the clocks"
+_APART: Final = "the clocks of groups are far apart, so that busy accounts have no common moment: set the clocks"
+_UPDATED: Final = "accounts were changed while they were read in several groups: ask again"
 
 
 class Change(NamedTuple):
@@ -41,7 +47,8 @@ class Change(NamedTuple):
     stored_ns: int
     value_ns: int
     by: Counters | None
-    """None: it ended a reservation of an engine that did not count what was committed."""
+    """None: it cannot be taken back. It updated the account, or ended a reservation of an engine that did not count
+    what was committed."""
 
 
 async def advance(replica: Replica, to_ns: int, deadline_s: float) -> bool:
@@ -73,19 +80,22 @@ async def advance(replica: Replica, to_ns: int, deadline_s: float) -> bool:
 async def accounts_at(
     replica: Replica, request: GetAccountsRequest, moment_ns: int, deadline_s: float
 ) -> GetAccountsResponse:
-    """Read accounts with the balances of a moment; those whose `read_at` names another time are as they are. Raises
-    `CallFailed`."""
+    """Read accounts as of a moment; raises `CallFailed`, with MOMENT_UNKNOWN where they could only be told as of
+    another one."""
     await advance(replica, moment_ns, deadline_s)
     if replica.machine.book.last_timestamp_ns >= moment_ns:  # whatever a barrier could bring is later
         request.consistency.CopyFrom(AS_IT_IS)
     response = await get_accounts(replica, request, deadline_s)
     later = await booked_after(replica, request.ids, moment_ns, deadline_s)
+    next_ns = min((change.stored_ns for own in later.values() for change in own), default=moment_ns)
     for account, one in zip(request.ids, response.accounts, strict=True):
         changes = [change.by for change in later.get(account, ()) if change.stored_ns <= one.read_at.as_of]
-        if one.read_at.as_of >= moment_ns and None not in changes:
-            one.read_at.as_of = moment_ns
-            if changes and one.HasField("state"):
-                _take_back(one.state, Counters(*map(sum, zip(*filter(None, changes), strict=True))))
+        if one.read_at.as_of < moment_ns or next_ns > moment_ns + NEXT_NS_MAX or None in changes:
+            fault = unavailable(Reason.MOMENT_UNKNOWN, _UPDATED if None in changes else _APART)
+            raise CallFailed(fault._replace(group=replica.place.group))
+        one.read_at.as_of = moment_ns
+        if changes and one.HasField("state"):
+            _take_back(one.state, Counters(*map(sum, zip(*filter(None, changes), strict=True))))
     return response
 
 
@@ -130,7 +140,9 @@ def _look(
         of_rows = rows[which, TIMESTAMP].tolist(), steps.sides.tolist(), steps.given_back.tolist()
         for event, stored_ns, sides, back in zip(booked, *of_rows, strict=True):
             has_effect = took_effect(event.outcome) and event.step != Step.RESERVE and not event.is_account_command
-            if event.timestamp > moment_ns and (has_effect or event.kind == Kind.EXPIRE):
+            if event.kind == Kind.UPDATE_ACCOUNT and took_effect(event.outcome):
+                changes.append((event.debit, Change(stored_ns, stored_ns, None)))
+            elif event.timestamp > moment_ns and (has_effect or event.kind == Kind.EXPIRE):
                 own = zip((event.debit, event.credit), *_effects(machine, event, sides, joined(back)), strict=True)
                 changes += [
                     (account, Change(stored_ns, event.effective_at or event.timestamp, by))

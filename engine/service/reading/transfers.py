@@ -12,7 +12,18 @@ from engine.core.book import Book
 from engine.core.chains.states import State, Step
 from engine.core.known import Ended
 from engine.core.outcomes import took_effect
-from engine.core.records import CALLER_TRANSFER_KINDS, LAST, LEG_SHIFT, RECORD, TIMESTAMP, Kind, Words, kinds_of
+from engine.core.records import (
+    CALLER_TRANSFER_KINDS,
+    FOLLOWED,
+    ID,
+    LAST,
+    LEG_SHIFT,
+    RECORD,
+    TIMESTAMP,
+    Kind,
+    Words,
+    kinds_of,
+)
 from engine.rpc.faults import NOT_FOUND, Fault, Reason, at_item, status_of
 from engine.rpc.typed import words_of_ids
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
@@ -121,13 +132,14 @@ class Known(NamedTuple):
 async def get_transfers(replica: Replica, request: GetTransfersRequest, deadline_s: float) -> GetTransfersResponse:
     """Read transfers; raises `CallFailed` if the request is not valid, or no read that fresh is possible here."""
     require_ids(request.ids)
-    told, read_at = await read_transfers(replica, words_of_ids(request.ids), request.consistency, deadline_s)
+    read = read_transfers if len(request.ids) <= IDS_PER_JOB_MAX else _read_many
+    told, read_at = await read(replica, words_of_ids(request.ids), request.consistency, deadline_s)
     return GetTransfersResponse(
         transfers=[
             TransferAnswer(fault=status_of(at_item(_NOT_FOUND, item))) if one is None else TransferAnswer(stored=one)
             for item, one in enumerate(told)
         ],
-        read_at=read_at[:1],
+        read_at=read_at,
     )
 
 
@@ -145,13 +157,47 @@ async def read_transfers(
             until_s = min(deadline_s, asyncio.get_running_loop().time() + OVERDUE_S_MAX)
             await replica.chains_ended.until_ended(read.overdue, until_s)
             read = await replica.read(AS_IT_IS, deadline_s, job)
-        answers = _answers(read, replica.place.group)
-        if (kinds_of(read.columns.rows[:, LAST]) == Kind.RELEASE).any():
-            await _tell_released(replica, answers, deadline_s)
-        told += answers
+        told += await _told(replica, read, deadline_s)
         points.append(read.read_at)
-    await tell_texts(replica, (one.transfer for one in told if one is not None), deadline_s)
     return told, points
+
+
+async def _read_many(
+    replica: Replica, ids: Words, consistency: Consistency, deadline_s: float
+) -> tuple[list[StoredTransfer | None], list[ReadPoint]]:
+    """As `read_transfers`, at one point: a last job reads again what records have named since the first one."""
+    machine, lows, is_named = replica.machine, np.unique(ids[:, 0]), np.zeros(len(ids), np.bool_)
+
+    def note(rows: Words) -> None:
+        names = rows[:, [ID, FOLLOWED]].reshape(-1)
+        names = names[lows[np.searchsorted(lows, names) % len(lows)] == names]
+        if len(names):
+            is_named[np.isin(ids[:, 0], names)] = True
+
+    def again(is_open: npt.NDArray[np.bool_]) -> tuple[list[int], _Read]:
+        which = np.flatnonzero(is_named | is_open)  # the step that ends a chain need not name each leg
+        return which.tolist(), _read(replica, ids[which], None)
+
+    machine.on_rows = [*machine.on_rows, note]  # another list: the apply thread may be going through this one
+    try:
+        told, _ = await read_transfers(replica, ids, consistency, deadline_s)
+        job = partial(again, np.array([one is not None and not one.outcome for one in told]))
+        is_stale = consistency.WhichOneof("level") == "stale"
+        which, read = await replica.read(consistency if is_stale else AS_IT_IS, deadline_s, job)
+    finally:
+        machine.on_rows = [one for one in machine.on_rows if one is not note]
+    for at, one in zip(which, await _told(replica, read, deadline_s), strict=True):
+        told[at] = one
+    return told, [read.read_at]
+
+
+async def _told(replica: Replica, read: _Read, deadline_s: float) -> list[StoredTransfer | None]:
+    """Return what was read, with all that never changes and is looked up elsewhere."""
+    told = _answers(read, replica.place.group)
+    if (kinds_of(read.columns.rows[:, LAST]) == Kind.RELEASE).any():
+        await _tell_released(replica, told, deadline_s)
+    await tell_texts(replica, (one.transfer for one in told if one is not None), deadline_s)
+    return told
 
 
 async def given_back(replica: Replica, reservations: Iterable[bytes], deadline_s: float) -> dict[bytes, Uint128]:
