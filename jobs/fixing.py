@@ -110,8 +110,9 @@ async def fix(client: AsyncClient, job: Job, told: str, digest: str) -> bool:
 
 
 async def is_alone(client: AsyncClient, jobs: Iterable[Job]) -> bool:
-    """Whether nobody started jobs again until now: then all that is on record was posted by their first start."""
-    return not any(await client.accounts([one.key(AGAIN) for one in jobs]))
+    """Whether nobody started jobs again until now, with their lists or others: then all that is on record was posted
+    by their first start."""
+    return not any(await client.accounts([one.key(what) for one in jobs for what in (AGAIN, REPLACED)]))
 
 
 async def _note(client: AsyncClient, job: Job, what: str, text: str) -> Result:

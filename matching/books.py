@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import date
 from typing import Final, NamedTuple
 
-from matching.deciding import Decision, Item
+from matching.deciding import Decision, Item, State
 from matching.doubting import Open
 from matching.entries import PAGE_ENTRIES, REPAIR, WORDS_MAX, Columns, Entries, ReadPage, keys_of, keys_within, pages_of
 from matching.lines import Refused, Stated, Stored, unspent, with_earlier
@@ -514,6 +514,16 @@ def with_free_id(client: Client, repair: Transfer, entries: Entries) -> Transfer
         spent.add(id)
         id = unspent(id, spent)
     return replace(repair, id=id)
+
+
+def is_tolerated(item: Item, lines: Sequence[Stored], entries: Entries, tolerance: int) -> bool:
+    """Whether a difference is booked unasked: up to a tolerance, minor units, unless the money went the other way, or
+    somebody has reversed its repair."""
+    if item.state is not State.AMOUNT_DIFFERS or abs(item.difference) > tolerance:
+        return False
+    ours = sum(entries.amounts[place] for place in item.entries)
+    repairs = {entries.id(place) for line in item.lines for place in entries.places(lines[line].id)}
+    return ours * (ours + item.difference) >= 0 and not (repairs and repairs & _undone(entries))
 
 
 def _undone(entries: Entries) -> set[bytes]:

@@ -7,7 +7,7 @@ spoils. What else is looked for here stops who has checked, too.
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import date, timedelta
 from typing import Final, NamedTuple
 
@@ -68,7 +68,9 @@ def doubts(
             yield from _last_part(found, lines, entries, line, free)
         else:
             yield from _misnamed(entries, line, free)
-            if 100 * abs(item.difference) > KEPT_PERCENT_MAX * abs(line.amount):  # it may be linked by chance
+            is_its = line.reference and all(entries.keys[place] == line.reference for place in item.entries)
+            percent = CHARGE_PERCENT_MAX if is_its and item.difference < 0 else KEPT_PERCENT_MAX
+            if 100 * abs(item.difference) > percent * abs(line.amount):  # it may be linked by chance
                 asked.append(_of_line(line))
     # What has its very amount on the other side is not repaired, and so is nobody else's.
     unpaired = (
@@ -99,6 +101,16 @@ def untold(
         passed = sum((until - timedelta(days=back)).weekday() < WEEKDAYS for back in range((until - day).days))
         if day > until or passed < grace_days:
             yield Doubt(f"files have told until {until}, and may still tell it: wait for that", is_likely=False)
+
+
+def forgotten(entries: Entries, item: Item, gone: Iterable[Stored], told: Collection[date]) -> Iterator[Doubt]:
+    """Yield why the repair of a line that was taken back may be right still. told: the days that files have now."""
+    if item.lines or item.entries[0] not in entries.repairs:
+        return
+    day = next((one.day for one in gone if item.entries[0] in entries.places(one.id)), None)
+    if day is not None and not min(told, default=date.max) <= day <= max(told, default=date.min):
+        words = f"it repaired a line of {day} that was taken back, and no file tells of that day now"
+        yield Doubt(f"{words}: take one that does", is_likely=False)
 
 
 def is_repaired(found: Decision, lines: Sequence[Stored], entries: Entries, item: Item) -> bool:

@@ -61,6 +61,8 @@ class Line(NamedTuple):
     """What its provider calls it, in each report and language: some of its references."""
     own: str = ""
     """`FEE` or `INTEREST`, where the bank's code says so. Earlier versions did not keep it."""
+    is_no_sale: bool = False
+    """Whether a provider calls it otherwise than its payments, whatever its kind."""
 
 
 FEE, INTEREST = "(the bank's fee)", "(the bank's interest)"

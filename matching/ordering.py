@@ -176,8 +176,9 @@ _BIC: Final = re.compile(r"[A-Z]{6}[0-9A-Z]{2}([0-9A-Z]{3})?")
 
 
 def numbers_in(statements: Iterable[Statement]) -> set[str]:
-    """Return the account's numbers in statements of a bank; those of payment providers have no balance."""
-    return {number for one in statements if one.opening is not None and (number := " ".join(one.number.split()))}
+    """Return the account's numbers in what a bank tells; payment providers have their own."""
+    banks = (one for one in statements if one.opening is not None or one.is_plain)
+    return {number for one in banks if (number := " ".join(one.number.split()))}
 
 
 def new_number(statements: Iterable[Statement], known: Collection[str], *, chosen: bool) -> str | None:

@@ -58,7 +58,7 @@ def _statements(path: Path, wanted: Wanted, told: Told) -> list[Statement]:
     if found == BAI2:
         return list(read_bai2(text, wanted))
     mappings = [ready_mapping(one) for one in READY] if told.mapping is None else [told.mapping]
-    return list(read_settlement(text, mappings, wanted, told.spelling))
+    return list(read_settlement(text, mappings, wanted, told.spelling, told.number))
 
 
 def _statements_of_xml(data: Given, wanted: Wanted, encoding: str | None) -> list[Statement]:
@@ -84,7 +84,8 @@ def _of_one_account(statements: Sequence[Statement], number: str | None) -> list
     if len(numbers) > 1:
         raise Refused(f"it is about the accounts {', '.join(numbers)}: choose one with --number")
     if others := sorted({one.number for one in statements} - set(numbers)):
-        found[0] = found[0]._replace(left_out=f"the statements of {', '.join(others)}")
+        left_out = filter(None, (found[0].left_out, f"the statements of {', '.join(others)}"))
+        found[0] = found[0]._replace(left_out=", ".join(left_out))
     return found
 
 

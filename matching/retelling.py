@@ -29,6 +29,7 @@ from matching.placing import counted_lines, each_line, held_by
 ZONE_DAYS_MAX: Final = 1
 """By how much time zones move a row."""
 MONTHS: Final = 12
+_FORGET: Final = "--forget that file, which takes back all of its days, and take one that has them all"
 _ONCE: Final = re.compile(r"txn_\w+|(?:ch|py|po)_[0-9A-Za-z]{14,}")
 """What Stripe calls a row, or what it is of, in each report: the first or second of its references."""
 
@@ -185,7 +186,7 @@ def require_untold(
         )
         if same and (here <= there if is_alike else 2 * (here & there).total() > len(same)):
             words = f"lines of {same[0].day} with the same amounts were taken from another file, in other words"
-            how = "begin behind them, or take that file back with --forget"
+            how = f"begin behind them, or {_FORGET}"
             raise Refused(f"{words}, and would be there twice: {how}")
     if statements[0].is_plain:
         _require_other_days(new, known, numbers)
@@ -247,7 +248,7 @@ def _require_rows_once(new: Iterable[Stored], known: Iterable[Stored]) -> None:
         raise Refused(f"the row {twice[0]} stands twice in it: take one out")
     if again := next((row for row in named(known if rows else ()) if row in rows), None):
         words = f"the row {again[0]} was taken from another file, with another payout, day or text"
-        raise Refused(f"{words}, and would be there twice: if this one is right, take that back with --forget")
+        raise Refused(f"{words}, and would be there twice: if this one is right, {_FORGET}")
 
 
 def _require_uncorrected(
@@ -275,5 +276,5 @@ def _require_uncorrected(
             is_other = (one.day, one.amount) != (old.day, old.amount)
             if is_like and is_other and abs((one.day - old.day).days) <= NEAR_DAYS:
                 words = f"{old.reference} of {old.day} was taken from another file, and has another day or amount here"
-                how = "take that file back with --forget, or if they are two payments, put both into this one"
+                how = f"if they are two payments, put both into this one; else {_FORGET}"
                 raise Refused(f"{words}, and would be there twice: {how}")

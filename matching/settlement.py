@@ -25,11 +25,11 @@ from matching.tables import Commas, Row, Titles, possible_titles, require_headin
 FOLDER: Final = Path(__file__).parent / "mappings"
 READY: Final = tuple(sorted(path.stem for path in FOLDER.glob("*.toml")))
 STRIPE: Final = "stripe"
-ONE: Final = frozenset({"date", "currency", "gross", "net", "credit", "debit", "side", "type", "batch", "payout_date"})
+AMOUNTS: Final = ("gross", "net", "credit", "debit")
+ONE: Final = frozenset({"account", "date", "currency", *AMOUNTS, "side", "type", "batch", "payout_date"})
 SEVERAL: Final = frozenset({"fees", "references", "text"})
 KEYS: Final = f"{', '.join(sorted(ONE | SEVERAL))}; a signed amount is `net`, or has a `side`; `currency` may be a code"
 """What a mapping may say of columns, for people."""
-AMOUNTS: Final = ("gross", "net", "credit", "debit")
 BESIDE: Final = ("kinds", "skip", "batch_has_payout", "several_currencies")
 KINDS: Final = {"payment": Kind.PAYMENT, "refund": Kind.REFUND, "fee": Kind.FEE, "payout": Kind.PAYOUT}
 MAPPING_BYTES_MAX, MAPPING_LINE_BYTES_MAX = 1 << 16, 1 << 11
@@ -58,6 +58,8 @@ class Mapping(NamedTuple):
     """What a column says -> the titles that it may have instead."""
     currency: str = ""
     """Of all amounts, whatever the file says."""
+    is_of_one_account: bool = False
+    """Whether it says that no column has our account."""
 
     def of_file(self, titles: Collection[str]) -> "Mapping":
         """Return the mapping with those of its titles that a file has, in small letters."""
@@ -127,6 +129,7 @@ def read_mapping(path: Path) -> Mapping:
     one = {name: _titles(title) for name, title in columns.items() if name in ONE}
     if not all(one.values()):
         raise Refused(f"the mapping {path} has a column without a title")
+    is_of_one_account = one.get("account") == ("",) and bool(one.pop("account"))
     currency = one.pop("currency")[0] if CURRENCIES.intersection(one.get("currency", ())[:1]) else ""
     return Mapping(
         path.stem,
@@ -138,6 +141,7 @@ def read_mapping(path: Path) -> Mapping:
         bool(told.get("several_currencies", False)),
         {name: titles[1:] for name, titles in one.items() if titles[1:]},
         currency,
+        is_of_one_account,
     )
 
 
@@ -184,6 +188,11 @@ FAILED: Final = re.compile(
     re.IGNORECASE,
 )
 """In a column of such a title."""
+ACCOUNT: Final = re.compile(
+    r"(?:iban |own |my |bank |source )?(?:account|(?:auftrags)?konto|rekening|compte|cuenta|conto)"
+    r"(?:[ _]?(?:number|no\.?|id|name|iban))?|iban/bban"
+)
+"""The title of a column that may say which of our accounts a row is about. `IBAN` mostly has the other party's."""
 WITH_SIDE: Final = re.compile(r"(.*[0-9]) ?(CR|DR|S|H)")
 
 
@@ -220,9 +229,29 @@ class _Near(NamedTuple):
     titles: list[str]
 
 
-def read_settlement(text: Text, mappings: Sequence[Mapping], wanted: Wanted, spelling: Spelling) -> Iterator[Statement]:
-    """Yield the batches of a file, or all of it where it has none; raises `Refused`."""
+def read_settlement(
+    text: Text, mappings: Sequence[Mapping], wanted: Wanted, spelling: Spelling, number: str | None = None
+) -> Iterator[Statement]:
+    """Yield the batches of a file, or all of it where it has none; raises `Refused`. Where it is about several
+    accounts, all but that of `number` have no lines."""
     mapping, told = _table(text, mappings, wanted)
+    title = mapping.column.get("account")
+    if title is None:
+        yield from _statements(told, mapping, wanted, spelling)
+        return
+    numbers = sorted({row.cell(title) for row in told} - {""})
+    if numbers[1:] and (bare := next((row for row in told if not row.cell(title) and not row.word), None)):
+        raise Refused(f"line {bare.place} has no account under {title}, and the file is about several")
+    for one in numbers or [""]:
+        if numbers[1:] and one != number:
+            yield Statement("the file", one, None, None, [])
+        else:
+            rows = Packed(row for row in told if row.cell(title) == one) if numbers[1:] else told
+            yield from (each._replace(number=one) for each in _statements(rows, mapping, wanted, spelling))
+
+
+def _statements(told: Packed[Row], mapping: Mapping, wanted: Wanted, spelling: Spelling) -> Iterator[Statement]:
+    """Yield what the rows of one account say."""
     is_paypal = mapping.name == paypal.NAME
     ends = {told[at].place for at in range(-END_ROWS, END_ROWS) if -len(told) <= at < len(told)}
     worded = (row for row in told if row.word) if mapping.is_plain else ()
@@ -374,10 +403,11 @@ def _rows(text: Text, found: Titles, titles: list[str], mapping: Mapping) -> Pac
 
 
 def _telling(found: Titles, titles: Sequence[str], mapping: Mapping) -> Iterator[str]:
-    """Yield the columns that may say of a row that it failed, or went out, whatever one's own mapping says."""
+    """Yield the columns that may say of a row that it failed, went out, or is another account's, whatever one's own
+    mapping says."""
     for at, title in enumerate(titles if mapping.name not in READY else ()):
         cells = {row[at].lower() for row in found.below if at < len(row)}
-        if STATUS.fullmatch(title) or (title and cells <= SIDES.keys()):
+        if STATUS.fullmatch(title) or ACCOUNT.fullmatch(title) or (title and cells <= SIDES.keys()):
             yield title
 
 
@@ -391,6 +421,8 @@ def _require_heeded(rows: Sequence[Row], mapping: Mapping, known: _Known) -> Non
     )
     skipped, net = {one.lower() for one in mapping.skipped}, mapping.column.get("gross") or mapping.column.get("net")
     for title in titles:
+        if ACCOUNT.fullmatch(title) and not (title in skipped or "account" in mapping.column):
+            _require_one_account(rows, title, mapping)
         is_status = STATUS.fullmatch(title) and title not in skipped
         for row in rows:
             words = f"line {row.place} has {row.cell(title)!r} under {title!r}, which is not read"
@@ -401,6 +433,16 @@ def _require_heeded(rows: Sequence[Row], mapping: Mapping, known: _Known) -> Non
             )
             if is_out and net and _units(row, net, known) > 0:
                 raise Refused(f"{words}: make that column the mapping's `side`, or if it is none, its `text`")
+
+
+def _require_one_account(rows: Sequence[Row], title: str, mapping: Mapping) -> None:
+    """Raise `Refused` where each row has an account under a title, and not the same: a fee has no other party."""
+    cells = dict.fromkeys(row.cell(title) for row in rows)
+    if len(cells) > 1 and "" not in cells and not mapping.is_of_one_account:
+        first, second, *_ = cells
+        words = f"it has {first!r} and {second!r} under {title!r}, which is not read"
+        how = "if those are accounts of yours, make that column the mapping's `account`, and choose one with --number"
+        raise Refused(f'{words}: {how}; if not, say account = "" there')
 
 
 def _unmoved(rows: Sequence[Row], mapping: Mapping, known: _Known, wanted: Wanted) -> tuple[set[int], list[Row], str]:
@@ -487,13 +529,14 @@ def _batch(batch: str, rows: Sequence[Row], mapping: Mapping, known: _Known) -> 
         references = _references(row, mapping)
         text = " ".join(filter(None, map(row.cell, mapping.columns.get("text", ()))))
         kind = mapping.kinds.get(row.cell(mapping.column.get("type", "")).lower())
-        if kind is None:
+        is_no_sale = kind is None and Kind.PAYMENT in mapping.kinds.values()
+        if kind is None:  # a line's id follows from its kind, so this stays as files were taken
             kind = Kind.PAYMENT if money.gross > 0 and not mapping.kinds.get("payment") else Kind.OTHER
         key = _number(row.cell(paypal.ID)) if mapping.name == paypal.NAME else ""
         if mapping.name == STRIPE and not batch:
             key = " ".join(references[:2])  # one report has the first, one the second, and others both
         if money.gross:
-            lines.extend([Line(day, money.gross, references, text, kind, batch, key=key)])
+            lines.extend([Line(day, money.gross, references, text, kind, batch, key=key, is_no_sale=is_no_sale)])
         if batch:
             fees += money.fee
         elif money.fee:

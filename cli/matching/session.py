@@ -1,7 +1,7 @@
 """An account beside the statements of its bank: takes files, and tells what became of lines and entries."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import date, timedelta
@@ -28,6 +28,7 @@ from matching.books import (
     LEDGER_SUFFIX,
     Books,
     better_accepted,
+    is_tolerated,
     repair_of,
     reserved,
     reserved_for,
@@ -35,7 +36,7 @@ from matching.books import (
     with_free_id,
 )
 from matching.deciding import FREE, Decision, Item, State, decide, taken
-from matching.doubting import Doubt, Open, doubts, is_repaired, turned_of, untold
+from matching.doubting import Doubt, Open, doubts, forgotten, is_repaired, turned_of, untold
 from matching.entries import Entries
 from matching.lines import Kind, Refused, Statement, Stored, Wanted, is_closing, is_fee_of, is_of_bank
 from matching.ordering import Gap, gaps, in_order, new_number, numbers_of, told_until
@@ -113,20 +114,22 @@ def before_first(found: Matched) -> str:
     return f"{words}: payments that were under way then, or earlier statements, may say why"
 
 
-def payouts(lines: Iterable[Stored], batches: Iterable[str]) -> dict[str, dict[str, int]]:
-    """Return what each batch of a provider adds up from, minor units."""
-    wanted = set(batches)
+def payouts(lines: Iterable[Stored], batches: Mapping[str, int]) -> dict[str, dict[str, int]]:
+    """Return what each batch of a provider adds up from, minor units. batches: as `Session.batches`."""
     found: dict[str, dict[str, int]] = defaultdict(lambda: {kind.name.lower(): 0 for kind in PARTS})
     for one in lines:
-        if one.kind in PARTS and one.batch in wanted:
+        if one.kind in PARTS and one.batch in batches:
             found[one.batch][Kind(one.kind).name.lower()] += one.amount
+    for batch, parts in found.items():
+        parts["payment"] -= batches[batch]
+        parts["other"] += batches[batch]
     return {batch: parts | {"rest": sum(parts.values())} for batch, parts in found.items()}
 
 
 PARTS: Final = (Kind.PAYMENT, Kind.REFUND, Kind.FEE, Kind.OTHER, Kind.PAYOUT)
 
 
-def print_matched(found: Matched, batches: Iterable[str], items: Sequence[Item]) -> None:
+def print_matched(found: Matched, batches: Mapping[str, int], items: Sequence[Item]) -> None:
     """Print all of it for people."""
     rows = [(state, str(one["lines"]), str(one["entries"])) for state, one in counts(found).items()]
     print_table(["state", "lines", "entries"], rows, numbers=["lines", "entries"])
@@ -294,8 +297,8 @@ class Session:
         self.wanted = Wanted(server.code(self.ledger), server.scale(self.ledger))
         self.forget_entries()
         self.read_lines()
-        self.batches: dict[str, None] = {}
-        """Of providers, in the files that were taken."""
+        self.batches: dict[str, int] = {}
+        """Of providers, in the files that were taken; with what came in and is no sale, though of that kind."""
 
     def read_lines(self) -> None:
         """Read what was taken of statements, which others may have changed."""
@@ -420,7 +423,10 @@ class Session:
         if number is not None:
             self.books.keep_banks_account(number, self._statements_ledger())
             self.banks_accounts.add(number)
-        self.batches |= dict.fromkeys(line.batch for one in statements for line in one.lines if line.batch)
+        batches = Counter[str]()
+        for line in (line for one in statements for line in one.lines if line.batch):
+            batches[line.batch] += line.amount if line.is_no_sale and line.kind is Kind.PAYMENT else 0
+        self.batches |= batches
         return new
 
     def _keep_stated(self, file: bytes, statements: Sequence[Statement]) -> None:
@@ -552,7 +558,9 @@ class Session:
             until = paid
         is_told = is_repaired(found.decision, found.lines, found.entries, item)
         later = () if is_told else untold(found.entries, item, lacking, until, self._chosen.grace_days)
-        return [*doubts(found.decision, found.lines, found.entries, item, holds), *later]
+        days = {one.day for one in found.lines} | {one.day for one in self.numbers}
+        back = forgotten(found.entries, item, self.books.gone.values(), days)
+        return [*back, *doubts(found.decision, found.lines, found.entries, item, holds), *later]
 
     def _advice(self, found: Matched, line: bytes, entries: Sequence[bytes]) -> str:
         """Say which entries a line may be, and print no command that would tie it to another line's in vain."""
@@ -576,7 +584,7 @@ class Session:
         """Post each difference of linked amounts up to a tolerance, minor units."""
         found = self.matched()
         for item in list(found.decision.items()):
-            is_small = item.state is State.AMOUNT_DIFFERS and abs(item.difference) <= tolerance
+            is_small = is_tolerated(item, found.lines, found.entries, tolerance)
             if is_small and better_accepted(found.decision, found.lines, found.entries, item) is None:
                 self.repair(found, item, other, anyway=True)
                 click.echo(as_text(f"a difference of {found.amount(item.difference)} is booked"), err=True)

@@ -8,6 +8,7 @@ A group that is away gets what it lacks when somebody repeats the request, or cl
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, timedelta, tzinfo
@@ -32,7 +33,17 @@ from engine.core.days import (
     day_text,
     decode_days,
 )
-from engine.rpc.faults import CallFailed, Fault, Reason, invalid, overloaded, refused, status_of
+from engine.rpc.faults import (
+    DEADLINE_EXCEEDED,
+    UNAVAILABLE,
+    CallFailed,
+    Fault,
+    Reason,
+    invalid,
+    overloaded,
+    refused,
+    status_of,
+)
 from engine.settings.ledgers import ROUNDS_MAX, Ask, Changes
 from engine.shown import EPOCH, NS_PER_US, time_text
 from postingengine.v1.admin_service_pb2 import (
@@ -161,6 +172,8 @@ def _zone(name: str) -> tzinfo:
 BEHIND_S_MAX: Final = 10.0
 """So long a group's time is waited for: clocks further apart do not agree (`engine.service.writing.clock`)."""
 PAUSE_S: Final = 0.02
+ANSWERING_S: Final = 1.0
+"""A group that answered within this is not away: it is the caller's deadline that has passed."""
 
 
 class DayChanges(Changes):
@@ -271,14 +284,17 @@ class DayChanges(Changes):
             return known
         if known.calendar.version < days.calendar.version:
             known = await self._changed(group, SetCalendar(days.calendar))
-        until_s = time.monotonic() + BEHIND_S_MAX
+        until_s, behind_s = time.monotonic() + BEHIND_S_MAX, -math.inf
+        behind = overloaded(f"the time of group {group} is behind the day's end: see `posting-engine describe`")
         while not isinstance(known, Fault) and len(known.closed) < len(days.closed):
             before = len(known.closed)
             known = await self._changed(group, CloseDay(days.closed[before]))
-            if not isinstance(known, Fault) and len(known.closed) == before:  # its time is not past the cut yet
-                if time.monotonic() > until_s:
-                    message = f"the time of group {group} is far behind: see `posting-engine describe`, then ask again"
-                    return overloaded(message)
+            if isinstance(known, Fault):
+                is_late = known.code in (UNAVAILABLE, DEADLINE_EXCEEDED) and time.monotonic() < behind_s + ANSWERING_S
+                return behind if is_late else known
+            if len(known.closed) == before:  # its time is not past the cut yet
+                if (behind_s := time.monotonic()) > until_s:
+                    return behind
                 await asyncio.sleep(PAUSE_S)
         return known
 

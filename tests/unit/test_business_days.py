@@ -163,6 +163,23 @@ async def live(seed: int) -> None:
     assert len({one.days for one in groups.settings}) == 1, seed
 
 
+@pytest.mark.parametrize(("answering_s", "words"), [(3600, "the time of group 0 is behind"), (-1, AWAY.message)])
+async def test_a_deadline_that_passes_while_a_group_s_time_is_waited_for_says_so(
+    monkeypatch: pytest.MonkeyPatch, answering_s: float, words: str
+) -> None:
+    monkeypatch.setattr("engine.settings.days.PAUSE_S", 0.0)
+    monkeypatch.setattr("engine.settings.days.ANSWERING_S", answering_s)
+    unchanged = ChangeLedgersResponse(days=encode_days(FIRST.days))
+    closes: list[ChangeLedgersResponse | Fault] = [AWAY, unchanged]
+
+    async def ask(group: int, request: ChangeLedgersRequest) -> ChangeLedgersResponse | Fault:
+        return closes.pop() if request.change else unchanged
+
+    with pytest.raises(CallFailed) as failed:
+        await DayChanges(FIRST.cluster_id, [0], ask, now_ns=lambda: NOON).close(CloseDayRequest(date="2026-12-18"))
+    assert words in failed.value.fault.message
+
+
 async def test_whatever_falls_silent_no_group_closes_another_day_than_the_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from engine.core.records import CREDIT, ID, REFERENCE, Words
-from jobs.fixing import digest_of, fix, is_alone
+from jobs.fixing import digest_of, fix, is_alone, replace_list
 from jobs.paying import Pace, Paid, State, Turns, pay
 from jobs.transfers import Job, another_try, as_amounts, as_ids, transfers
 from matching.lines import Refused
@@ -125,6 +125,8 @@ async def test_only_a_first_start_that_nobody_ran_beside_knows_all_that_is_on_re
     assert not await fix(client, more, "20 payments", "digest")
     assert await is_alone(client, [JOB])
     assert not await is_alone(client, [JOB, more])
+    await replace_list(client, JOB)
+    assert not await is_alone(client, [JOB])
 
 
 async def test_who_could_not_be_served_is_told_and_paid_once_after_that_is_mended(client: AsyncClient) -> None:

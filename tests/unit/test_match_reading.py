@@ -385,6 +385,27 @@ def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None
         amounts('net = "Sum USD"', "Sum USD|5,00")
 
 
+def test_a_bank_s_csv_may_be_about_several_accounts(tmp_path: Path) -> None:
+    mapping, content = tmp_path / "own.toml", "Konto;Day;Sum\nDE01;2027-01-04;-7,00\nDE02;2027-01-04;20,00"
+
+    def amounts(said: str, number: str | None = None, content: str = content) -> list[int]:
+        mapping.write_text(f'[columns]\ndate = "Day"\nnet = "Sum"\n{said}')
+        (found,) = read(tmp_path, content, told=Told(mapping=read_mapping(mapping), number=number))
+        assert number is None or (found.number, found.left_out) == (number, "the statements of DE01")
+        return [one.amount for one in found.lines]
+
+    with pytest.raises(Refused, match="'DE01' and 'DE02' under 'konto', which is not read"):
+        amounts("")
+    with pytest.raises(Refused, match="the accounts DE01, DE02: choose one with --number"):
+        amounts('account = "Konto"')
+    with pytest.raises(Refused, match="line 4 has no account"):
+        amounts('account = "Konto"', "DE02", f"{content}\n;2027-01-04;1,00")
+    assert amounts('account = "Konto"', "DE02") == [2000]
+    assert amounts('account = ""') == amounts('text = "Konto"') == [-700, 2000]
+    for other in ("DE01", ""):
+        assert amounts("", content=content.replace("DE02", other)) == [-700, 2000]
+
+
 def test_a_bank_s_csv_may_have_no_currency_and_a_file_several(tmp_path: Path) -> None:
     mapping = tmp_path / "own.toml"
     mapping.write_text('[columns]\ndate = "Day"\nnet = "Amount (EUR)"\nreferences = "Ref"\n')
@@ -420,7 +441,9 @@ def test_a_file_of_any_other_provider_is_read_by_a_mapping(tmp_path: Path) -> No
     with pytest.raises(Refused, match="does not name the column of 'net'"):
         read_mapping(mapping)
     mapping.write_text('[columns]\ndate = "Day"\ncurrency = "Cur"\namount = "Sum"\n')
-    with pytest.raises(Refused, match=r"'amount', which means nothing: .* may have batch, .*net, .* amount is `net`"):
+    with pytest.raises(
+        Refused, match=r"'amount', which means nothing: .* may have account, batch, .*net, .* amount is `net`"
+    ):
         read_mapping(mapping)
 
 

@@ -16,7 +16,7 @@ from grpc import StatusCode
 
 from cli.matching import session as match_session
 from cli.matching.following import Reporter, follow
-from cli.matching.session import Chosen, Session, balances_of, before_first, skipped_batches
+from cli.matching.session import Chosen, Session, balances_of, before_first, payouts, skipped_batches
 from cli.server import Server
 from cli.values import id_text
 from engine.exit_codes import EngineStopped
@@ -334,6 +334,66 @@ def test_differences_are_booked_up_to_the_tolerance(session: Session, client: Li
     assert states(session) == {State.AMOUNT_DIFFERS: 1}
     session.book_differences(2, OTHER)
     assert states(session) == {State.GROUPED: 1}
+
+
+@pytest.mark.parametrize("is_turned", [True, False])
+def test_no_tolerance_books_what_went_the_other_way_or_was_reversed(
+    session: Session, client: ListedClient, tmp_path: Path, *, is_turned: bool
+) -> None:
+    pay(client, 798, "F-2")
+    told = camt(entry("-8.00", payment("F-2")), closing="92.00") if is_turned else camt(entry("8.00", payment("F-2")))
+    session.take_all([saved(tmp_path, "a.xml", told)])
+    if not is_turned:
+        found = session.matched()
+        repair = session.repair(found, *found.decision.items(), OTHER)
+        client.post_transfer(repair.reverse())
+    session.book_differences(2000, OTHER)
+    assert states(session) == {State.AMOUNT_DIFFERS: 1}
+
+
+def test_charges_on_a_line_with_the_entry_s_own_reference_need_no_flag(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    pay(client, 33856, "INV-303")
+    pay(client, 84685, "DEPOSIT-7")
+    session.take_all([saved(tmp_path, "a.xml", camt(entry("323.56", payment("INV-303")), closing="423.56"))])
+    found = session.matched()
+    assert session.repair(found, *found.decision.linked, OTHER).amount == 1500
+
+
+def test_a_batch_has_paid_only_what_its_provider_calls_so(session: Session, tmp_path: Path) -> None:
+    path = saved(tmp_path, "a.csv", ADYEN.replace("ideal,Settled", "ideal,Balancetransfer"))
+    for _ in range(2):
+        assert session.take_all([path]) == {}
+        parts = payouts(session.lines, session.batches)["7"]
+        assert (parts["payment"], parts["other"], parts["rest"]) == (4000, 110000, 0)
+
+
+def test_a_repair_stays_while_no_file_tells_of_the_day_of_its_line(
+    session: Session, client: ListedClient, tmp_path: Path
+) -> None:
+    told = saved(tmp_path, "own.toml", '[columns]\ndate = "Day"\nnet = "Sum"\ntext = "Text"\naccount = "Konto"')
+    session._told = reading.Told(mapping=read_mapping(told))
+
+    def file(name: str, *rows: str, account: str = "DE01") -> Path:
+        return saved(tmp_path, name, "\n".join(["Day;Sum;Text;Konto", *(f"2027-01-{one};{account}" for one in rows)]))
+
+    first, second = file("a.csv", "01;-700,00;rent", "02;3,00;card"), file("b.csv", "02;3,00;shop", "20;1,00;x")
+    session.take_all([first])
+    found = session.matched()
+    repair = session.repair(found, found.decision.linked[0], OTHER)
+    client.posted[as_id(repair.id)] = replace(repair, effective_at=DAY + DAY_NS)
+    other = file("c.csv", "21;1,00;y", account="DE02")
+    refused = session.take_all([second, other])
+    assert "takes back all of its days" in str(refused[second])
+    assert "about the bank's account DE02" in str(refused[other])
+    session.forget([first])
+    assert session.take_all([second]) == {}
+    found = session.matched()
+    (item,) = (one for one in found.decision.items() if not one.lines)
+    with pytest.raises(Refused, match="2027-01-01 that was taken back, and no file tells of that day"):
+        session.repair(found, item, OTHER)
+    assert session.repair(found, item, OTHER, checked=True).amount == 70000
 
 
 def test_what_somebody_accepted_is_kept(session: Session, client: ListedClient, tmp_path: Path) -> None:
