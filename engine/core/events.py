@@ -57,7 +57,8 @@ _EXPIRY_ROWS: Final = 1024
 _LINE_ROWS: Final = 5
 """Of `Work.line`, for each record: it names two ids and two accounts."""
 _NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
-_AS_ASKED: Final = (np.empty(0, np.uint32), np.empty((0, 2), np.uint64))
+AS_ASKED: Final = (np.empty(0, np.uint32), np.empty((0, 2), np.uint64))
+"""Of rows that all moved what they asked for: those that did not, and their amounts."""
 _SETTINGS_META: Final = (Outcome.POSTED << 32) | (Kind.SETTINGS << 16)
 
 
@@ -165,7 +166,7 @@ def _adopt(book: Book, settings: Settings, time_ns: int) -> Applied:
 
 
 def _answering_nobody(rows: Words, time_ns: int) -> Applied:
-    return Applied(rows, *_AS_ASKED, np.empty(0, RESULT), time_ns)
+    return Applied(rows, *AS_ASKED, np.empty(0, RESULT), time_ns)
 
 
 def replay_rows(book: Book, rows: Words, timestamp_ns: int, origins: Words = NO_ORIGINS) -> None:
@@ -317,7 +318,7 @@ def advance(book: Book, rows: Words, time_ns: int, rules: int) -> None:
 def asked_otherwise(work: Work, stored: int, expired: int) -> tuple[npt.NDArray[np.uint32], Words]:
     """Return the rows whose amount moved is not the one asked for, as `Applied` has them."""
     if not work.counts[ASKED_OTHERWISE]:
-        return _AS_ASKED
+        return AS_ASKED
     differs = np.flatnonzero((work.batch[:stored, 6:8] != work.asked[:stored]).any(axis=1))
     return (differs + expired).astype(np.uint32), work.asked[differs]
 

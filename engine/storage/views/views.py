@@ -16,6 +16,7 @@ from engine import threads
 from engine.core.book import Book
 from engine.core.chains.states import Step
 from engine.core.cuts import EVER
+from engine.core.events import AS_ASKED
 from engine.core.kernel.tables import find_rows
 from engine.core.outcomes import took_effect
 from engine.core.records import RECORD_BYTES, Flag, Kind, Words, as_words
@@ -92,8 +93,6 @@ SMALL_ROWS: Final = 64
 JOINED_ROWS_MAX: Final = 256
 ENTRIES_MAX: Final = 8190
 """Lines of one page."""
-_AS_ASKED: Final = np.empty(0, np.uint32), np.empty((0, 2), np.uint64)
-"""The views look at what moved."""
 _RETRIES_MAX: Final = 100
 RETRY_S_MIN: Final = 1.0
 """After a failure that may pass the views go on so much later, each time twice as late until a run is written,"""
@@ -462,7 +461,7 @@ def joined(blocks: Iterable[Block], rows_max: int) -> Iterator[Block]:
         words = as_words(bytes(rows))
         rows.clear()
         header = last.header._replace(first_position=last.header.end_position - len(words), rows=len(words))
-        return Block(header, last.preamble, words, *_AS_ASKED, b"")
+        return Block(header, last.preamble, words, *AS_ASKED, b"")
 
     for block in blocks:
         is_small = block.header.rows < SMALL_ROWS and not block.extra
