@@ -146,6 +146,30 @@ def test_a_copy_takes_as_much_of_the_time_as_it_needs_to_arrive(arriving: int, s
     assert (saved - copied <= copying.PART_BLOCKS, taken) == (True, share)
 
 
+@pytest.mark.parametrize(("rows", "share"), [(1, 0.1), (8000, 1.0)])
+async def test_single_posts_hurry_no_copy_of_bulk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, share: float
+) -> None:
+    """While three records of 8,000 rows are copied, twenty of so many come."""
+    monkeypatch.setattr(copying, "NEAR_S", 0)
+    head = SimpleNamespace(log_index=5, next_position=50)
+
+    async def call_replica(*_: object) -> bytes:
+        head.log_index, head.next_position = head.log_index + 3, head.next_position + 3 * 8000
+        come = head.log_index // 3 * 20
+        told = ReadJournalResponse(saved_log_index=900 + come, saved_position=900 * 8000 + come * rows)
+        return told.SerializeToString()
+
+    monkeypatch.setattr(copying, "NEAR_BYTES", -1)
+    machine = SimpleNamespace(book=SimpleNamespace(is_copied=True), head=head)
+    replica: Any = SimpleNamespace(place=SimpleNamespace(config=splitting(tmp_path), group=1), machine=machine)
+    others: Any = SimpleNamespace(client=lambda _: SimpleNamespace(call_replica=call_replica))
+    copy = Copying(replica, others, _reader(replica, others, 0))
+    for _ in range(6):
+        await copy._step()
+    assert copy._share == share
+
+
 def test_a_copy_that_rests_saves_little_at_a_time() -> None:
     small, large = [b"s"] * 150, [b"l" * (100 << 10)] * 5
     assert [len(part) for part in Copying._parts(small, rests=True)] == [64, 64, 22]

@@ -676,16 +676,18 @@ class LoggedRecord(_message.Message):
     def __init__(self, log_index: _Optional[int] = ..., term: _Optional[int] = ..., record: _Optional[bytes] = ...) -> None: ...
 
 class ReadJournalResponse(_message.Message):
-    __slots__ = ("blocks", "saved_log_index", "records", "path")
+    __slots__ = ("blocks", "saved_log_index", "records", "path", "saved_position")
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     SAVED_LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     PATH_FIELD_NUMBER: _ClassVar[int]
+    SAVED_POSITION_FIELD_NUMBER: _ClassVar[int]
     blocks: bytes
     saved_log_index: int
     records: _containers.RepeatedCompositeFieldContainer[LoggedRecord]
     path: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, blocks: _Optional[bytes] = ..., saved_log_index: _Optional[int] = ..., records: _Optional[_Iterable[_Union[LoggedRecord, _Mapping]]] = ..., path: _Optional[_Iterable[int]] = ...) -> None: ...
+    saved_position: int
+    def __init__(self, blocks: _Optional[bytes] = ..., saved_log_index: _Optional[int] = ..., records: _Optional[_Iterable[_Union[LoggedRecord, _Mapping]]] = ..., path: _Optional[_Iterable[int]] = ..., saved_position: _Optional[int] = ...) -> None: ...
 
 class NoteBackupRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "as_of")

@@ -111,6 +111,8 @@ class _Answer(NamedTuple):
 def _read(journal: Journal, place: Place, path: tuple[int, ...]) -> _Answer:
     """Put the answer together out of the store itself: each copy of its bytes would be missed by those who post."""
     with open_page(journal, place, PAGE_BYTES_MAX) as page:
-        rest = ReadJournalResponse(saved_log_index=page.saved_log_index, path=path).SerializeToString()
-        data = b"".join((_BLOCKS_TAG, encode_varint(sum(map(len, page.blocks))), *page.blocks, rest))
+        rest = ReadJournalResponse(saved_log_index=page.saved_log_index, saved_position=page.saved_position, path=path)
+        data = b"".join(
+            (_BLOCKS_TAG, encode_varint(sum(map(len, page.blocks))), *page.blocks, rest.SerializeToString())
+        )
         return _Answer(data, not page.blocks, page.saved_log_index)

@@ -63,7 +63,9 @@ NEAR_RECORDS: Final = 64
 PART_BYTES: Final = 256 << 10
 """Saved at a time before that, if blocks are so small: others' syncs wait for it."""
 PART_BLOCKS: Final = 64
-"""Or so many, whose rows are few: each costs the processor as much as a hundred rows."""
+"""Or so many, whose rows are few:"""
+BLOCK_ROWS: Final = 100
+"""each costs the processor as much as so many rows."""
 
 
 class Copied(NamedTuple):
@@ -74,6 +76,7 @@ class Copied(NamedTuple):
     saved_log_index: int
     path: tuple[int, ...] = ()
     """With the beginning: the groups with whose journals the other one's begins, and itself at the end."""
+    saved_position: int = 0
 
 
 ReadJournal = Callable[[Place], Awaitable[Copied | None]]
@@ -90,7 +93,7 @@ class Copying:
         self._task: asyncio.Task[None] | None = None
         self._rest, self._share = b"", SHARE_FIRST
         self._before: tuple[int, int] | None = None
-        """The log indexes of the copy and of the other group, before the last step if that rested."""
+        """The work that was done, and that there was, before the last step if that rested."""
         self.is_near = False
         """Whether next to nothing is left of what the other group had saved a moment ago."""
         self.hurries = False
@@ -159,7 +162,8 @@ class Copying:
             self._begun_s = time.monotonic()
         new = self._cut_off(found.data)
         is_far = len(found.data) > NEAR_BYTES or len(new) > PART_BLOCKS
-        share = self._share_at(head.log_index, found.saved_log_index, is_far=is_far and not self.hurries)
+        copied, saved = _work(head.log_index, head.next_position), _work(found.saved_log_index, found.saved_position)
+        share = self._share_at(copied, saved, is_far=is_far and not self.hurries)
         for blocks in self._parts(new, rests=share < 1):
             began_s = time.monotonic()
             # Behind the cut all is the other group's own.
@@ -174,7 +178,7 @@ class Copying:
             await asyncio.sleep(NEAR_S)
 
     def _share_at(self, copied: int, saved: int, *, is_far: bool) -> float:
-        """Return how much of the time to copy in, from a log index of a journal that is saved up to another one."""
+        """Return how much of the time to copy in, with so much `_work` done of so much."""
         before, self._before = self._before, (copied, saved) if is_far else None
         if before is not None and 2 * (saved - before[1]) > copied - before[0] > 0:
             self._share = min(1.0, 2 * self._share)
@@ -228,3 +232,9 @@ class Copying:
             at = end
         self._rest = whole[at:]
         return found
+
+
+def _work(log_index: int, position: int) -> int:
+    """Return what it takes to copy a journal up to there, in rows. By its records alone, single posts would seem to
+    outrun the copy of any bulk."""
+    return position + BLOCK_ROWS * log_index

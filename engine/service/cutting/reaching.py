@@ -80,7 +80,7 @@ def _reader(replica: Replica, neighbours: Neighbours, source: int) -> ReadJourna
             served = place
         if not page.blocks:  # for as long as it may wait: it may be cut off from its leader
             address = next(addresses)
-        return Copied(page.blocks, page.saved_log_index, tuple(page.path))
+        return Copied(page.blocks, page.saved_log_index, tuple(page.path), page.saved_position)
 
     return read
 

@@ -28,7 +28,9 @@ class Page(NamedTuple):
     blocks: list[memoryview]
     """Good while the page is read."""
     saved_log_index: int
-    """The last one that was saved when this was read."""
+    """The last one that was saved when this was read,"""
+    saved_position: int
+    """and the position behind it."""
 
 
 @contextmanager
@@ -47,7 +49,7 @@ def open_page(journal: Journal, place: Place, bytes_max: int) -> Iterator[Page]:
             if part:
                 parts.append(part)
                 left -= len(part)
-        yield Page(parts, 0 if last is None else last.log_index)
+        yield Page(parts, 0, 0) if last is None else Page(parts, last.log_index, last.end_position)
 
 
 # Reading the saved journal again, a little at a time, so that a damaged byte is known before it is needed.

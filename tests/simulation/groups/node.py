@@ -159,7 +159,7 @@ class Node:
         settings = machine.book.settings
         path = () if place.log_index or settings is None else path_to(settings.cuts, self.journals[0].group)
         with open_page(machine.store.journal, place, 1 << 20) as page:
-            return Copied(b"".join(page.blocks), page.saved_log_index, path)
+            return Copied(b"".join(page.blocks), page.saved_log_index, path, page.saved_position)
 
     def crash(self) -> None:
         """Killed at once: what was not saved is for the log to hand over again."""
