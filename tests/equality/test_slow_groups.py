@@ -191,9 +191,13 @@ def test_what_is_in_doubt_is_paid_from_money_that_comes_meanwhile() -> None:
     played(IN_DOUBT, "post hot b 10 id=open\npost hot a 10 id=out => POSTED", pays_in)
 
 
-@pytest.mark.parametrize(("beside", "its"), [("", ""), (" ; post a hot 1 id=beside", ", POSTED replayed")])
+@pytest.mark.parametrize(
+    ("beside", "its"),
+    [("", ""), (" ; post a h 1 id=beside", ", POSTED replayed"), (" ; post a hot 1 id=behind", ", POSTED")],
+)
 @pytest.mark.long
 def test_what_is_in_doubt_waits_as_long_as_its_caller(beside: str, its: str) -> None:
+    """What has nothing to do with it is posted at once, and so told again; what it could spend waits behind it."""
     after = f"post hot b 10 id=open\npost hot a 10 id=out{beside} => INSUFFICIENT_FUNDS{its}"
 
     def is_cut_off(one: Cluster) -> None:
@@ -201,7 +205,7 @@ def test_what_is_in_doubt_waits_as_long_as_its_caller(beside: str, its: str) -> 
         one.nodes[1].crash()
         one.loop.call_later(17, lambda: asyncio.ensure_future(one.nodes[1].start()))
 
-    played(IN_DOUBT, after, is_cut_off)
+    played("account h" + IN_DOUBT, after, is_cut_off)
 
 
 @pytest.mark.long
