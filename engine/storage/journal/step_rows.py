@@ -269,7 +269,7 @@ def times_brought(record: StepRecord) -> npt.NDArray[np.uint64]:
     brings = brings_time(record.steps)
     if not brings.any():
         return _NO_TIMES
-    steps = record.steps  # field by field: to pick whole steps takes ten times as long
+    steps = record.steps  # field by field: to pick whole steps takes seven times as long
     later = (steps["legs"] - np.uint16(1)) * ((steps["step"] != Step.DECIDE) & (steps["time"] != 0))
     times: npt.NDArray[np.uint64] = (steps["time"] + later)[brings]
     return times
