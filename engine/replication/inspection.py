@@ -12,6 +12,7 @@ from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.raft.boot import LOG_FOLDER, require_fit
 from engine.replication.raft.identity import (
     IDENTITY_FILE,
+    KNOWS,
     DiskFiles,
     Peer,
     decode_identity,
@@ -142,6 +143,8 @@ def begin_logs(
         finally:
             log.close()
         if len(folders) > 1:  # a log without peers needs no more than its segments
-            peers = {one: Peer(its.incarnation, its.made_at_ns) for one, its in identities.items() if one != name}
+            peers = {
+                one: Peer(its.incarnation, its.made_at_ns, len(KNOWS)) for one, its in identities.items() if one != name
+            }
             own = msgspec.structs.replace(identities[name], voter=True, peers=peers)
             DiskFiles(disk, folder, asyncio.to_thread).replace_file(IDENTITY_FILE, encode_identity(own))

@@ -1,5 +1,6 @@
 """Whose folder it is, who may be a peer, and why a wiped replica does not vote."""
 
+import msgspec
 import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
@@ -198,3 +199,34 @@ def test_the_replacement_step_refuses_a_folder_in_use(tmp_path):
     with pytest.raises(EngineStopped) as stopped:
         prepare_replacement(placement, tmp_path / "new")
     assert stopped.value.code is ExitCode.REFUSED
+
+
+def earlier(bench) -> list[str]:
+    return sorted(one.replica for one in bench.log.status().peers if one.is_earlier)
+
+
+@pytest.mark.parametrize("boots", [(NEW, OLD), (OLD, NEW)])
+def test_who_is_away_after_a_restart_is_of_the_release_that_it_greeted_as_last(make_bench, boots):
+    bench = make_bench()
+    for boot in boots:
+        bench.transport.handshake.judge(hello("b", boot=boot))
+    bench.power_cut()
+    bench.voter = False  # nobody greets
+    bench.boot()
+    assert earlier(bench) == (["b"] if boots[-1] == OLD else [])
+
+
+def test_earlier_releases_read_what_is_remembered_of_a_peer_and_theirs_tells_of_no_upgrade(make_bench):
+    class TheirPeer(msgspec.Struct, array_like=True):
+        incarnation: bytes
+        made_at_ns: int
+
+    bench = make_bench()
+    bench.power_cut()
+    stored = bench.disk.content(FOLDER / IDENTITY_FILE)
+    identity = decode_identity(bytes(stored))
+    peers = msgspec.msgpack.decode(msgspec.msgpack.encode(identity.peers), type=dict[str, TheirPeer])
+    stored[:] = encode_identity(msgspec.structs.replace(identity, peers=peers))
+    bench.voter = False  # nobody greets
+    bench.boot()
+    assert earlier(bench) == ["b", "c"]

@@ -18,6 +18,7 @@ lacks acknowledged records. So:
 
 import secrets
 from collections.abc import Awaitable, Callable, Collection
+from itertools import accumulate
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -42,6 +43,7 @@ IDENTITY_FILE: Final = "identity"
 IDENTITY_VERSION: Final = 1
 KNOWS: Final = (COMPARES_CLOCKS, CHANGES_VOTERS, TELLS_ADDRESSES, TELLS_APPLIED)
 """What this release says of itself, from the end of `Hello.boot` on: each release knows what those before it do."""
+_ENDS: Final = tuple(accumulate(KNOWS, lambda end, word: word + end))
 CHECKSUM_BYTES: Final = 4
 _WRONG_PLACE: Final = "correct the peer addresses in the cluster.yml of one of them"
 
@@ -51,6 +53,8 @@ class Peer(msgspec.Struct, array_like=True, frozen=True):
 
     incarnation: bytes
     made_at_ns: int
+    knows: int = 0
+    """How many of `KNOWS` it greeted with last. Earlier releases pass over it, and do not write it."""
 
 
 class Installation(msgspec.Struct, array_like=True, frozen=True):
@@ -140,7 +144,7 @@ class Membership:
         self._members = frozenset(members)
         self._blank = blank
         self._stop = stop
-        self._boot = b"".join(reversed(KNOWS))
+        self._boot = _ENDS[-1]
         self._boots: dict[str, bytes] = {}
         """Of peers' last greetings: it says what they know."""
         self._blank_peers: set[str] = set()
@@ -176,8 +180,11 @@ class Membership:
         return self._knows(peer, TELLS_APPLIED)
 
     def is_earlier(self, peer: str) -> bool:
-        """Whether it has greeted, as a release before this one."""
-        return peer in self._boots and not self.tells_applied(peer)
+        """Whether it greeted last as a release before this one, also if that was before this process started."""
+        if peer in self._boots:
+            return not self.tells_applied(peer)
+        known = self._identity.peers.get(peer)
+        return known is not None and known.knows < len(KNOWS)
 
     def hello(self) -> Hello:
         """See `transport.Handshake`."""
@@ -206,7 +213,7 @@ class Membership:
             self.on_trial[hello.replica] = hello
         else:
             self.on_trial.pop(hello.replica, None)
-        if known is None:
+        if hello.replica not in self.on_trial and (known is None or known.knows != _known_by(hello.boot)):
             self._remember(hello)
         self._note_blank(hello)
         self._boots[hello.replica] = hello.boot
@@ -244,8 +251,7 @@ class Membership:
     # Within.
 
     def _knows(self, peer: str, word: bytes) -> bool:
-        known = KNOWS[: KNOWS.index(word) + 1]
-        return self._boots.get(peer, b"").endswith(b"".join(reversed(known)))
+        return KNOWS.index(word) < _known_by(self._boots.get(peer, b""))
 
     def _stranger(self, hello: Hello) -> str | None:
         me = self._identity
@@ -262,7 +268,10 @@ class Membership:
         return None
 
     def _remember(self, hello: Hello) -> None:
-        peers = {**self._identity.peers, hello.replica: Peer(hello.incarnation, hello.made_at_ns)}
+        peers = {
+            **self._identity.peers,
+            hello.replica: Peer(hello.incarnation, hello.made_at_ns, _known_by(hello.boot)),
+        }
         self._save(msgspec.structs.replace(self._identity, peers=peers))
 
     def _note_blank(self, hello: Hello) -> None:
@@ -280,6 +289,11 @@ class Membership:
     def _save(self, identity: Identity) -> None:
         self._storage.replace_file(IDENTITY_FILE, encode_identity(identity))
         self._identity = identity
+
+
+def _known_by(boot: bytes) -> int:
+    """Return how many of `KNOWS` a greeting ends with."""
+    return sum(map(boot.endswith, _ENDS))
 
 
 def _another_folder(hello: Hello) -> str:
