@@ -13,9 +13,9 @@ from engine.rpc.faults import Fault, Reason
 from postingengine import AsyncClient, DeadlineExceeded, Outcome, Transfer, new_id
 from postingengine import Fault as ClientFault
 from postingengine.sending.endpoints import Endpoint
-from postingengine.sending.stream import NotAnswered
+from postingengine.sending.stream import NotAnswered, Stream
 from postingengine.v1 import posting_service_pb2
-from postingengine.wire import numbered_request, packed_request
+from postingengine.wire import ACCEPTS, ACCEPTS_KEY, numbered_request, packed_request
 from tests.client_fakes import FakePosting, ServingStreams, serving
 from tests.passing_time import let_pass, standing_still
 from tests.unit.conftest import ATTEMPT_S_MAX
@@ -307,3 +307,42 @@ def test_a_request_written_by_hand_is_the_contract_s() -> None:
     read = posting_service_pb2.StreamTransfersRequest.FromString(data)
     assert (read.batch_number, read.timeout_ms, read.batch.attempt) == (300, 70_000, 7)
     assert read.batch.packed == b"x" * 128
+
+
+class SlowToWrite:
+    """A call of gRPC that says only later that a message has left, as on a busy machine."""
+
+    def __init__(self) -> None:
+        self.numbers, self.has_left, self.answers = list[int](), asyncio.Event(), asyncio.Queue[bytes | None]()
+        self.read = self.answers.get
+
+    async def initial_metadata(self) -> tuple[tuple[str, str]]:
+        return ((ACCEPTS_KEY, ACCEPTS),)
+
+    async def write(self, message: bytes) -> None:
+        self.numbers.append(number := posting_service_pb2.StreamTransfersRequest.FromString(message).batch_number)
+        await self.has_left.wait()
+        answer = posting_service_pb2.StreamTransfersResponse(batch_number=number, results={})
+        self.answers.put_nowait(answer.SerializeToString())
+
+    async def done_writing(self) -> None:
+        self.cancel()
+
+    def cancel(self) -> None:
+        self.answers.put_nowait(None)
+        self.has_left.set()
+
+
+@pytest.mark.parametrize("late_s", [100, ATTEMPT_S_MAX + 100])
+async def test_a_batch_that_is_late_before_it_has_left_ends_only_a_silent_stream(late_s: float) -> None:
+    call: Any = SlowToWrite()
+    stream, request = Stream(call), packed_request(bytes(128), 1)
+    leaving, behind, patient = (asyncio.create_task(stream.post(request, one)) for one in (late_s, late_s, 3600))
+    await until(lambda: call.numbers)
+    let_pass(late_s + 1)
+    assert [type(one) for one in await asyncio.gather(leaving, behind, return_exceptions=True)] == [NotAnswered] * 2
+    assert stream.is_ready == (late_s < ATTEMPT_S_MAX)
+    call.has_left.set()
+    await asyncio.wait({patient})
+    assert (call.numbers, patient.exception() is None) == (([1, 3], True) if late_s < ATTEMPT_S_MAX else ([1], False))
+    await stream.close()

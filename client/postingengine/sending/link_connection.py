@@ -52,6 +52,11 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._unanswered = 0
         self._unsent: list[bytes] = []
 
+    @property
+    def has_room(self) -> bool:
+        """Whether `write` returns without waiting."""
+        return self._has_room.is_set()
+
     # -- as gRPC's call
 
     async def initial_metadata(self) -> tuple[tuple[str, str]]:

@@ -74,8 +74,10 @@ class Stream:
         """By number, on the loop's clock: when their time is over."""
         self._timer: asyncio.TimerHandle | None = None
         """Set for the first of these times, or sooner: a timer for each batch would cost several times as much."""
-        self._unsent: set[int] = set()
-        self._writing = asyncio.Lock()
+        self._unsent: dict[int, bytes] = {}
+        """By number: the messages of batches that still wait, behind the one that is being written."""
+        self._writer: asyncio.Task[None] | None = None
+        """Writes them, one at a time as gRPC takes them. A caller who did so could leave only by ending the call."""
         self._number = 0
         self._silent_since_s: float | None = None
         """When the first batch was given to it after the last answer."""
@@ -92,7 +94,6 @@ class Stream:
             return await way.post(request, timeout_s, traceparent, take_part)
         self._number = number = self._number + 1
         answered = self._waiting[number] = self._loop.create_future()
-        self._unsent.add(number)
         if take_part is not None:
             self._takes_part[number] = take_part
         now_s = self._loop.time()
@@ -105,12 +106,17 @@ class Stream:
         try:
             timeout_ms = max(int(timeout_s * 1000), 1)
             in_parts = take_part is not None
-            await self._send(number, numbered_request(number, request, timeout_ms, traceparent, in_parts=in_parts))
+            message = numbered_request(number, request, timeout_ms, traceparent, in_parts=in_parts)
+            if self._writer is None and isinstance(self._call, LinkConnection) and self._call.has_room:
+                await self._write(message)
+            else:
+                self._unsent[number] = message
+                self._writer = self._writer or self._loop.create_task(self._write_unsent())
             response: PostTransfersResponse = await answered
             return response
         finally:
             del self._waiting[number], self._until_s[number]
-            self._unsent.discard(number)
+            self._unsent.pop(number, None)
             self._takes_part.pop(number, None)
 
     async def close(self) -> None:
@@ -121,25 +127,31 @@ class Stream:
             self.is_ready = False
             with contextlib.suppress(TimeoutError, grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 async with asyncio.timeout(CLOSE_S_MAX):
-                    async with self._writing:
-                        await self._call.done_writing()
+                    while self._writer is not None:
+                        await asyncio.wait({self._writer})
+                    await self._call.done_writing()
                     await asyncio.wait({self._running})
         self.end("the client closed it")
         self._running.cancel()
-        await asyncio.wait({self._running}, timeout=CLOSE_S_MAX)
+        await asyncio.wait({self._running, self._writer or self._running}, timeout=CLOSE_S_MAX)
 
-    async def _send(self, number: int, message: bytes) -> None:
+    async def _write_unsent(self) -> None:
+        try:
+            while self._unsent:
+                await self._write(self._unsent.pop(next(iter(self._unsent))))
+        finally:
+            self._writer = None
+
+    async def _write(self, message: bytes) -> None:
         """Write a message; if that fails, the stream ends, and the answer's future says so."""
         try:
-            async with self._writing:  # gRPC takes one write at a time
-                await self._call.write(message)
-            self._unsent.discard(number)
+            await self._call.write(message)
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
             self.end("it was given up")  # gRPC says so of a call that was cancelled here
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError) as error:
+        except Exception as error:
             self.end(f"it took no message: {error}")
 
     async def _run(self) -> None:
@@ -202,8 +214,7 @@ class Stream:
         answered, since_s = self._waiting[number], self._silent_since_s
         if not answered.done():
             answered.set_exception(NotAnswered(LATE))
-        is_silent = since_s is not None and self._loop.time() - since_s >= SILENT_S_MAX
-        if is_silent or number in self._unsent:
+        if since_s is not None and self._loop.time() - since_s >= SILENT_S_MAX:
             self.end("it did not answer")
 
     def end(self, why: str) -> None:
@@ -211,6 +222,7 @@ class Stream:
         if self.ended_s is not None:
             return
         self.is_ready, self.ended_s = False, self._loop.time()
+        self._unsent.clear()
         self._call.cancel()
         if self._ways is not None:
             self._ways.end(why)
