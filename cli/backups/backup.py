@@ -27,7 +27,7 @@ from engine.storage.archive.manifest import (
     newest_archive,
     read_manifest,
 )
-from engine.storage.archive.writing import explained, note_secure
+from engine.storage.archive.writing import explained, is_written, note_secure
 from engine.storage.files import sync_folder
 from postingengine.certificates import Shown
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
@@ -72,6 +72,9 @@ def backup(target: Target, archive: Path, follow: bool, check: bool, keep_days: 
         raise click.UsageError("--follow checks all the time: leave --check out")
     if follow and keep_days:
         raise click.UsageError("--follow goes on with one archive: leave --keep out")
+    for one in archives_in(archive) if keep_days else (archive,):  # now: the cluster and the kernels may take long
+        words = f"another backup writes to {one}: let it end, or name another folder"
+        require(not is_written(one), ExitCode.FOLDER_IN_USE, words)
     shown = target.shown()
     credentials = partial(_credentials, target, shown)
 

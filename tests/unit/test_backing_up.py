@@ -366,3 +366,12 @@ async def test_an_archive_that_follows_says_when_what_happened_and_ends_when_its
     moment = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z"
     assert re.fullmatch(rf"{moment} Following into .+", followed)
     assert re.fullmatch(rf"{moment} nobody answers; trying again", failed)
+
+
+def test_a_second_backup_is_refused_before_it_waits_for_anything(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backup, "cluster_reader", None)
+    with open_archive(tmp_path / "archive", CLUSTER):
+        stopped = CliRunner().invoke(posting_engine, ["backup", str(tmp_path / "archive"), "--server", "a:1"]).exception
+    assert isinstance(stopped, EngineStopped) and stopped.code is ExitCode.FOLDER_IN_USE
