@@ -11,6 +11,7 @@ from typing import Any, Final
 import grpc
 from google.protobuf.message import Message
 
+from cli.server import tls_mismatch
 from engine.config import ClusterConfig, GroupConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import UNAVAILABLE, CallFailed
@@ -130,9 +131,15 @@ class Nodes:
                 if failed.fault.code != UNAVAILABLE:
                     raise EngineStopped(ExitCode.REFUSED, str(failed)) from failed
                 if time.monotonic() + RETRY_PAUSE_S > caller.deadline_s:
-                    words = f"neither a router nor a node answered within {self._deadline_s:g} s; is the cluster up?"
-                    raise EngineStopped(ExitCode.UNREACHABLE, words) from failed
+                    raise EngineStopped(ExitCode.UNREACHABLE, await self._why_silent()) from failed
             await asyncio.sleep(RETRY_PAUSE_S)
+
+    async def _why_silent(self) -> str:
+        """Say why nobody answered: all of a cluster's nodes speak alike, so one group's tell."""
+        addresses = [one.grpc for one in self._config.groups[0].replicas]
+        told = await asyncio.gather(*(asyncio.to_thread(tls_mismatch, one, self._credentials) for one in addresses))
+        words = f"neither a router nor a node answered within {self._deadline_s:g} s; is the cluster up?"
+        return next(filter(None, told), words)
 
     def _renew(self) -> None:
         """Connect anew if what is shown has changed since."""

@@ -84,6 +84,20 @@ def answering(addresses: Sequence[str], credentials: grpc.ChannelCredentials | N
         }
 
 
+def tls_mismatch(address: str, credentials: grpc.ChannelCredentials | None) -> str:
+    """Say in a sentence how TLS keeps a server that gave no answer from this caller; empty if it does not."""
+    if credentials is None:
+        words = "speaks TLS, to callers with a certificate alone: name yours by --ca, --cert and --key"
+        return f"{address} {words}" if speaks_tls(address) else ""
+    try:
+        with open_blocking_channel(address, credentials) as channel:  # gRPC says why only to who waits for none
+            _check(channel)(health_pb2.HealthCheckRequest(), timeout=CHECK_S_MAX)
+    except grpc.RpcError as error:
+        if why := refused_by_grpc(status_of(error).message):
+            return f"{address} {why}"
+    return ""
+
+
 Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
 
@@ -237,14 +251,6 @@ class Server:
         """Return a ledger's code, or its number where it is not known."""
         return self.ledgers[ledger].code if ledger in self.ledgers else str(ledger)
 
-    def _why_refused(self) -> str:
-        """Ask once more without waiting for a connection: only then gRPC says why there is none."""
-        try:
-            _check(self._channel)(health_pb2.HealthCheckRequest(), timeout=CHECK_S_MAX)
-        except grpc.RpcError as error:
-            return refused_by_grpc(status_of(error).message)
-        return ""
-
     def not_told(self, what: str, fault: Status) -> EngineStopped:
         """Return how a command ends for which something that it was asked for has a fault."""
         code = self.without_group if names_missing_group(fault) else ExitCode.REFUSED
@@ -255,11 +261,8 @@ class Server:
             return EngineStopped(self.without_group, f"{self.address} could not tell: {fault.message}")
         if (known := fault_of(fault)) is not None and known.reason in NOT_YET:
             return EngineStopped(NOT_YET[known.reason], f"{self.address} answered: {fault.message}")
-        if fault.code in NOT_ANSWERED and self.credentials is None and speaks_tls(self.address):
-            words = "speaks TLS, to callers with a certificate alone: name yours by --ca, --cert and --key"
-            return EngineStopped(ExitCode.UNREACHABLE, f"{self.address} {words}")
-        if fault.code in NOT_ANSWERED and self.credentials is not None and (why := self._why_refused()):
-            return EngineStopped(ExitCode.UNREACHABLE, f"{self.address} {why}")
+        if fault.code in NOT_ANSWERED and (why := tls_mismatch(self.address, self.credentials)):
+            return EngineStopped(ExitCode.UNREACHABLE, why)
         if fault.code in NOT_ANSWERED:
             sentence = (
                 f"{self.address} gave no answer within {self.deadline_s:g} s ({fault.message}); is the cluster up?"

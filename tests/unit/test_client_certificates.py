@@ -258,6 +258,20 @@ async def test_so_does_who_looks_at_a_cluster_again_and_again(config: ClusterCon
         await asyncio.to_thread(look_twice)
 
 
+@pytest.mark.parametrize(("shows", "said"), [(False, "speaks TLS, to callers with a certificate"), (True, "hung up")])
+async def test_who_asks_the_nodes_is_told_what_is_wrong_with_tls(
+    config: ClusterConfig, tmp_path: Path, shows: bool, said: str
+) -> None:
+    shown = Target(None, tmp_path, 1.0, *Files(config, tmp_path).shown, token=None).shown() if shows else None
+
+    def look() -> None:
+        with Nodes(config, 0.05, shown) as nodes, pytest.raises(EngineStopped, match=said):
+            nodes.ask("DescribeCluster", DescribeClusterRequest(return_partial_success=True))
+
+    async with running(config, shop(config).credentials):
+        await asyncio.to_thread(look)
+
+
 async def test_events_come_by_tls(config: ClusterConfig) -> None:
     known = shop(config)
     async with running(config, known.credentials) as cluster:
