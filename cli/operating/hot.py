@@ -114,7 +114,8 @@ def split(server: Server, account: bytes, buckets: int | None, as_json: bool) ->
     moves the money back to the account's home group.
     """
     if buckets is None:
-        buckets = len(server.ask(server.admin.DescribeCluster, DescribeClusterRequest()).groups)
+        described = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
+        buckets = sum(bool(one.slots) for one in described.groups)  # one that is being added has none yet
     answer = server.ask(server.admin.SplitAccount, SplitAccountRequest(account=account, buckets=buckets))
     if as_json:
         print_json(

@@ -1,8 +1,10 @@
 """Notes are for whoever can do something about them, and are told once."""
 
+import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine
+from cli.operating import hot
 from engine.config import ADDED_SINCE
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import status_of
@@ -43,3 +45,12 @@ def test_a_standby_refuses_a_ledger_in_one_sentence_that_promises_nothing() -> N
         stopped = CliRunner().invoke(posting_engine, ["ledgers", "add", "GBP:2", "--server", address]).exception
     assert isinstance(stopped, EngineStopped)
     assert (stopped.code, str(stopped)) == (ExitCode.REFUSED, STANDBY.message)
+
+
+def test_split_counts_no_group_that_is_still_being_added(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked, request = list[int](), messages.SplitAccountRequest
+    monkeypatch.setattr(hot, "SplitAccountRequest", lambda **fields: asked.append(fields["buckets"]) or request())
+    some = [messages.SlotRange(last=1)]
+    cluster = described(leader(0, slots=some), leader(1, slots=some), leader(2))
+    run("split", {"DescribeCluster": cluster, "SplitAccount": messages.SplitAccountResponse()}, "7")
+    assert asked == [2]
