@@ -1,8 +1,9 @@
 """The one reader of the commands that look at a whole cluster: what the living groups know, and which are missing."""
 
+import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
@@ -13,7 +14,7 @@ from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 
 from cli.cluster.cluster_file import config_of
-from cli.server import NOT_ANSWERED, PAGE_MAX, STALE, Request, Response, Server, answering, missing_sentence
+from cli.server import NOT_ANSWERED, PAGE_MAX, STALE, Request, Response, Server, answering, is_denied, missing_sentence
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND, UNAVAILABLE, Reason, fault_of
 from postingengine.amounts import unsigned
@@ -124,6 +125,8 @@ def _by_id(found: Iterable[Entry]) -> list[list[Entry]]:
     return list(parts.values())
 
 
+DEADLINE_S_DEFAULT: Final = 15.0
+"""Of commands. Half of what one is allowed beyond this is for groups that are silent: they may only be late."""
 GROUPS_AT_ONCE: Final = 64
 LISTINGS_MAX: Final = 5
 """So often a list is read again because accounts moved to another group meanwhile."""
@@ -156,6 +159,19 @@ class ClusterReader:
         self._ask, self.deadline_s = ask, deadline_s
         self.routers = routers or {}
         self.missing: list[UnreachableGroup] = []
+
+    def wait_for_late(self) -> "ClusterReader":
+        """Give silent groups their share of a long deadline: who hears them within it knows how late they are, and
+        waits for them from then on. Return itself; raises `EngineStopped`."""
+        if (patience_ms := int(500 * (self.deadline_s - DEADLINE_S_DEFAULT))) > 0:
+            try:
+                self._ask(
+                    "DescribeCluster", DescribeClusterRequest(return_partial_success=True, patience_ms=patience_ms)
+                )
+            except EngineStopped as stopped:
+                if not is_denied(stopped):
+                    raise
+        return self
 
     @cached_property
     def description(self) -> DescribeClusterResponse:
@@ -296,10 +312,10 @@ def cluster_reader(
         if routers:
             click.echo(f"no router serves at {', '.join(routers)}: asking the nodes themselves", err=True)
         with Nodes(config, deadline_s, credentials) as nodes:
-            yield ClusterReader(nodes.ask, deadline_s, routers)
+            yield ClusterReader(nodes.ask, deadline_s, routers).wait_for_late()
         return
     with Server(address, deadline_s, credentials) as server:
-        yield reader_of(server, routers)
+        yield reader_of(server, routers).wait_for_late()
 
 
 def reader_of(server: Server, routers: Mapping[str, bool] | None = None) -> ClusterReader:
@@ -333,7 +349,8 @@ class AllGroupsServer(Server):
 
 LOOK_AFTER_S: Final = 0.1
 """An answer that takes longer is a reason to look whether a group is away."""
-LOOK_S_MAX: Final = 1.5
+LOOK_S: Final = 1.5
+"""A look that takes longer waits for a late group, and is given up for the answer."""
 REST_S: Final = 0.7
 """Who lives answers within this, where the rest does not."""
 
@@ -423,19 +440,24 @@ class ReadingServer(Server):
         try:
             return asked.result(LOOK_AFTER_S)
         except grpc.FutureTimeoutError:
-            self._missing = self._away(min(left_s, LOOK_S_MAX))
+            self._missing = self._away(asked, left_s)
         if self._missing and not asked.done():
             asked.cancel()
             raise _Away
         return asked.result()
 
-    def _away(self, timeout_s: float) -> tuple[UnreachableGroup, ...]:
-        """Return the groups that cannot come back by themselves, if others are there."""
-        request = DescribeClusterRequest(return_partial_success=True)
-        try:
-            described = self.admin.DescribeCluster(request, timeout=timeout_s)
-        except grpc.RpcError:
+    def _away(self, asked: "grpc.Future[Any]", left_s: float) -> tuple[UnreachableGroup, ...]:
+        """Return the groups that cannot come back by themselves, if others are there, and the answer is not by then."""
+        look = self.admin.DescribeCluster.future(DescribeClusterRequest(return_partial_success=True), timeout=left_s)
+        with suppress(grpc.FutureTimeoutError):
+            look.exception(LOOK_S)
+        either = threading.Event()
+        asked.add_done_callback(lambda _: either.set())
+        look.add_done_callback(lambda _: either.set())
+        either.wait(left_s)
+        if look.cancel() or look.exception() is not None:
             return ()
+        described = look.result()
         away = without_majority(described)
         found = tuple(one for one in described.unreachable if one.group in away)
         return found if len(away) < len(described.groups) else ()

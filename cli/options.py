@@ -12,7 +12,7 @@ import click
 import grpc
 
 from cli.cluster.cluster_file import FILE_NAME, LEDGER_PATTERN, REPLICA_NAMES, config_of
-from cli.cluster_reader import AllGroupsServer, ReadingServer, cluster_reader
+from cli.cluster_reader import DEADLINE_S_DEFAULT, AllGroupsServer, ReadingServer, cluster_reader, reader_of
 from cli.names import TYPED
 from cli.output import member_sentences
 from cli.security.credentials import shown_to
@@ -36,7 +36,6 @@ REPLICAS_DEFAULT: Final = 3
 PORT_MAX: Final = 65_535
 FOLDER_DEFAULT: Final = "data"
 SERVER_VARIABLE: Final = "POSTING_ENGINE_SERVER"
-DEADLINE_S_DEFAULT: Final = 15.0
 DEADLINE_S_MAX: Final = 1e6
 SHOWN: Final = {
     "ca": "Of a secure cluster: its authority's certificate; without it, what lies beside cluster.yml.",
@@ -216,6 +215,7 @@ class Target(NamedTuple):
         """Likewise, for questions of which living groups can answer their part: at the end it says what was lacking."""
         address = self.server or router_of(self.folder)
         with ReadingServer(address, self.deadline, self.shown(), without_group=ExitCode.INCOMPLETE) as connection:
+            reader_of(connection).wait_for_late()
             yield connection
             connection.require_whole()
 
@@ -270,7 +270,7 @@ def server_options(command: Callable[..., Any], *, waits: bool = True) -> Callab
         default=DEADLINE_S_DEFAULT,
         callback=_seconds,
         show_default=True,
-        help="Seconds to wait.",
+        help="Seconds to wait; more than the default also for groups that seem to be silent.",
     )
     options = (
         click.option(

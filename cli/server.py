@@ -31,7 +31,8 @@ from engine.rpc.faults import (
     Reason,
     fault_of,
 )
-from engine.rpc.sockets import open_blocking_channel, open_channel
+from engine.rpc.lateness import Lateness
+from engine.rpc.sockets import GONE_S, open_blocking_channel, open_channel
 from postingengine import NotAllowed
 from postingengine.certificates import Shown, refused_by_grpc
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
@@ -102,6 +103,8 @@ Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
 
 RETRY_PAUSE_S: Final = 0.1
+LEADER_CONNECTS_S: Final = 2.0
+"""A leader that a follower names, and that is not late, may be gone if connecting takes longer."""
 ASK_AGAIN: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED, grpc.StatusCode.RESOURCE_EXHAUSTED})
 """Every request of ours gives the same outcome when it is asked again: ids make it so."""
 NOT_ANSWERED: Final = frozenset({UNAVAILABLE, DEADLINE_EXCEEDED})
@@ -135,10 +138,11 @@ class Server:
         credentials: grpc.ChannelCredentials | Shown | None = None,
         *,
         without_group: ExitCode = ExitCode.UNREACHABLE,
+        connects_s: float = GONE_S,
     ) -> None:
         """Connect to host:port, by TLS given credentials; each request gets `deadline_s` seconds, repetitions included.
-        `without_group`: how a command ends for which a group is missing."""
-        self.without_group = without_group
+        `without_group`: how a command ends for which a group is missing; `connects_s`: how long connecting may take."""
+        self.without_group, self._connects_s, self._leaders = without_group, connects_s, Lateness()
         self.address = address
         self.deadline_s = deadline_s
         self.shown = Shown(credentials) if isinstance(credentials, grpc.ChannelCredentials) else credentials
@@ -149,7 +153,7 @@ class Server:
 
     def _connect(self) -> None:
         self.credentials = None if self.shown is None else self.shown.channel
-        self._channel = open_blocking_channel(self.address, self.credentials)
+        self._channel = open_blocking_channel(self.address, self.credentials, self._connects_s)
         self.posting = PostingServiceStub(self._channel)
         self.admin = AdminServiceStub(self._channel)
 
@@ -191,9 +195,11 @@ class Server:
         """Call a method; ask again within the deadline where a server says that this can help."""
         deadline, said = time.monotonic() + self.deadline_s, Status()
         while True:
+            asked_s = time.monotonic()
             try:
-                return self._call(self._at_leader(method), request, max(deadline - time.monotonic(), 0.001))
+                return self._call(self._at_leader(method), request, max(deadline - asked_s, 0.001))
             except grpc.RpcError as error:
+                self._leaders.missed(time.monotonic() - asked_s)
                 said = worth_telling(status_of(error), said)
                 if self._follow(leader_named(status_of(error))) and time.monotonic() < deadline:
                     continue
@@ -222,7 +228,8 @@ class Server:
     def _follow(self, address: str) -> bool:
         """Ask the leader at this address from now on, or without one this server again; whether it is another one."""
         before = self._leader  # others may still ask it: its connection ends with them
-        self._leader = Server(address, self.deadline_s, self.shown) if address else None
+        connects_s = self._leaders.patience_s(LEADER_CONNECTS_S, GONE_S)
+        self._leader = Server(address, self.deadline_s, self.shown, connects_s=connects_s) if address else None
         return bool(address) and (before is None or before.address != address)
 
     @cached_property

@@ -117,7 +117,9 @@ class AskGroups:
         spent_s, began_s = _SPENT_S.get(), now_s()
         spent_s = defaultdict(float) if spent_s is None else spent_s
         try:
-            answer = await (calling if patience.looks_s is None else self._while_led(client, calling, patience.looks_s))
+            if patience.looks_s is not None:
+                calling = self._while_led(client, calling, patience.looks_s, until_s)
+            answer = await calling
         except CallFailed as failed:
             fault = failed.fault
             spent_s[group if fault.group is None else fault.group] += now_s() - began_s
@@ -176,15 +178,18 @@ class AskGroups:
         message = f"group {client.group} has a leader, which did not answer in time: allow a longer deadline"
         return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=client.group)
 
-    async def _while_led(self, client: GroupClient, calling: Coroutine[None, None, bytes], looks_s: float) -> bytes:
+    async def _while_led(
+        self, client: GroupClient, calling: Coroutine[None, None, bytes], looks_s: float, until_s: float
+    ) -> bytes:
         """Wait for an answer as long as somebody leads the group, or may soon; raises `CallFailed`. Replicas that seem
         to be silent get more time with each look: one of them may lead."""
         answer, look_s = asyncio.create_task(calling), SILENCE_S_MAX
+        half_s = (until_s - now_s()) / 2  # who does without a late group needs time for the others
         try:
             await asyncio.wait({answer}, timeout=LOOK_AFTER_S)
             led_s = now_s()
             while not answer.done():
-                said = await _unless(answer, self._replicas.of_group(client, look_s))
+                said = await _unless(answer, self._replicas.of_group(client, look_s, half_s))
                 if said is None:
                     break
                 alive = sum(one is not None for one in said.values())

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final, TypeVar
 
 import grpc
@@ -17,6 +18,7 @@ from engine.core.settings import FIRST_HASH, Ledger, Settings, SlotRange, group_
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.group_client import GroupClient, client_of
+from engine.rpc.lateness import PATIENCE_S_MAX
 from engine.rpc.security.certificates import Security
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse as Description
 from router.ask_groups import by_one_placement
@@ -55,8 +57,6 @@ class Placement:
 
 
 REFRESH_S: Final = 5.0
-LATE_S_MAX: Final = 60.0
-"""What a replica says of the cluster within this counts, though nobody waits for it so long."""
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
@@ -233,15 +233,16 @@ class Directory:
         """Ask one replica, and wait for a while: what a slow one says is taken over when it comes."""
         if address in self._patient and not self._patient[address].done():
             return await self._said(client, address, SILENCE_S_MAX)
-        asked = self._patient[address] = asyncio.create_task(self._said(client, address, LATE_S_MAX))
+        asked = self._patient[address] = asyncio.create_task(self._said(client, address, PATIENCE_S_MAX))
         await asyncio.wait({asked}, timeout=SILENCE_S_MAX)
         if asked.done():
             return None if asked.cancelled() else asked.result()
-        asked.add_done_callback(self._came_late)
+        asked.add_done_callback(partial(self._came_late, client))
         return None
 
-    def _came_late(self, asked: "asyncio.Task[Description | None]") -> None:
+    def _came_late(self, client: GroupClient, asked: "asyncio.Task[Description | None]") -> None:
         if not asked.cancelled() and (answer := asked.result()) is not None:
+            client.silence.answered(is_call=False)
             self._adopt(answer)
 
     async def _said(self, client: GroupClient, address: str, timeout_s: float) -> Description | None:

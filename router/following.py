@@ -6,6 +6,7 @@ that one falls silent. Of each group at most one answer waits for a caller that 
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import Coroutine, Iterable, Sequence
 from typing import Final, TypeVar
 
@@ -16,6 +17,7 @@ from engine.config import LimitsConfig
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid
 from engine.rpc.group_client import GroupClient
+from engine.rpc.lateness import Lateness
 from engine.rpc.links.frames import Metadata
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 from postingengine.v1.event_pb2 import (
@@ -112,9 +114,9 @@ def _stands_for(subscription: str) -> int:
 
 SUBSCRIBE: Final = "/postingengine.v1.PostingService/Subscribe"
 SILENT_S_MAX: Final = 3.0
-"""A replica tells at least a mark every second. Where none of a group's does, they may be slow: they get twice as long,
-up to"""
+"""A replica tells at least a mark every second. One that does not may be late: the next time it has more,"""
 SLOW_S_MAX: Final = 12.0
+"""up to this, or what its round trip takes."""
 AWAY_S_MAX: Final = 1.0
 """A group that does not say within this where to begin does not keep the others waiting."""
 CLOCKS_APART_NS: Final = 1_000_000_000
@@ -140,6 +142,8 @@ class Following:
         sources = [
             _Source(self._directory.client(group), request, caller_of(context)) for group in self._groups_of(request)
         ]
+        if context.time_remaining() is None:  # a deadline of the caller's would end the subscription
+            deadline_s += max(source.begins_s for source in sources)
         added = self._directory.added
         if request.begin and not request.HasField("from_time"):
             for source in sources:  # whoever goes on has missed all of a group that was added meanwhile
@@ -204,7 +208,7 @@ class _Source:
         self._request.CopyFrom(request)
         del self._request.groups[:], self._request.begin[:]
         self._call: grpc.aio.UnaryStreamCall[bytes, bytes] | None = None
-        self._pause_s, self._silences = PAUSE_S_MIN, 0
+        self._pause_s, self._lateness = PAUSE_S_MIN, defaultdict[str, Lateness](Lateness)
         self._fault: Fault | None = None
         needs_leader = self.place is None and not request.HasField("from_time")
         self._address = client.leader if needs_leader else client.behind(client.leader)
@@ -215,6 +219,11 @@ class _Source:
         if self._last is not None:
             self._place, self._last = SubscribeResponse.FromString(self._last).next[0], None
         return self._place
+
+    @property
+    def begins_s(self) -> float:
+        """What lateness adds to finding out where to begin: two round trips each, at a follower and the leader."""
+        return 2 * max(self._client.patience_s(one, 0.0) for one in self._client.addresses)
 
     def begin_at_first(self) -> None:
         """Begin at the group's first own event, unless the request says where."""
@@ -263,7 +272,8 @@ class _Source:
     async def _read(self) -> bytes | None:
         """Return the next answer of the replica that is followed; None if it gave none, and another is to be asked."""
         fault, began_s, is_first = None, now_s(), self._call is None
-        patience_s = min(SILENT_S_MAX * 2 ** (self._silences // len(self._client.addresses)), SLOW_S_MAX)
+        lateness = self._lateness[self._address]
+        patience_s = self._client.patience_s(self._address, lateness.patience_s(SILENT_S_MAX, SLOW_S_MAX))
         try:
             if self._call is None:
                 if self.place is not None and _is_named(self.place):  # one that is behind may lack what was kept
@@ -277,8 +287,8 @@ class _Source:
             data = await asyncio.wait_for(self._call.read(), patience_s)
             if isinstance(data, bytes):  # else gRPC's mark of the end
                 self._last = data
-                if not is_first and now_s() - began_s < SILENT_S_MAX / 2:  # the first has no events, which take longer
-                    self._silences = 0
+                if not is_first:  # that has no events, which take longer
+                    lateness.answered(now_s() - began_s)
                 return data
         except grpc.aio.AioRpcError as error:
             fault = faults.fault_of_error(error)
@@ -289,7 +299,7 @@ class _Source:
             if task is None or task.cancelling():
                 raise
             # else gRPC says so of a call whose channel was closed here, as for new certificates
-        self._silences += patience_s < SLOW_S_MAX and now_s() - began_s > patience_s / 2
+        lateness.missed(now_s() - began_s)
         self._leave(fault)
         return None
 

@@ -19,7 +19,8 @@ from postingengine.v1.admin_service_pb2 import (
 )
 
 SILENCE_S_MAX: Final = 1.0
-"""A replica that has not described itself within this is silent. For as long again, callers get that answer at once."""
+"""A replica that has not described itself within this is silent, unless it is known to be late. For as long again,
+callers get that answer at once."""
 
 STARTS_S_MAX: Final = 0.3
 """So long a replica is asked again where nobody listens; its connection may still be to be made anew."""
@@ -86,10 +87,18 @@ class Replicas:
                     return None
             await asyncio.sleep(AGAIN_S)
 
-    async def of_group(self, client: GroupClient, timeout_s: float) -> dict[str, DescribeClusterResponse | None]:
-        """Ask all replicas of a group at once; by address, None for those that are silent."""
+    async def of_group(
+        self, client: GroupClient, least_s: float, most_s: float = 0.0
+    ) -> dict[str, DescribeClusterResponse | None]:
+        """Ask all replicas of a group at once; by address, None for those that are silent. One that is late has more
+        than `least_s`, where `most_s` is enough for it."""
+
+        def within_s(address: str) -> float:
+            patience_s = client.patience_s(address, least_s)
+            return patience_s if patience_s <= most_s else least_s
+
         addresses = client.addresses  # they may be others by the time that all have answered
-        found = await asyncio.gather(*(self._describe(client, address, timeout_s) for address in addresses))
+        found = await asyncio.gather(*(self._describe(client, address, within_s(address)) for address in addresses))
         return dict(zip(addresses, found, strict=True))
 
     def last(self, address: str) -> Heard | None:

@@ -42,7 +42,7 @@ from router.joining import (
     not_in_file,
     unreachable_group,
 )
-from router.replicas import SILENCE_S_MAX, Replicas, now_s
+from router.replicas import SILENCE_S_MAX, Replicas, leads, now_s
 
 IDS_A_CALL: Final = 1000
 _NOT_OURS: Final = faults.invalid(Reason.PAGE_TOKEN_INVALID, "the page token is not one of this call's")
@@ -79,13 +79,21 @@ class Survey:
         """Ask every replica about itself; one that does not answer is in the description with a fault.
 
         Raises `CallFailed` if none answers, unless a partial answer will do and one ever answered. Until then they get
-        more time with each look: all may be slow.
+        more time with each look: all may be slow. A group that shows no leader has the request's patience.
         """
         groups, look_s, until_s = sorted(self._clients), SILENCE_S_MAX, caller.answer_by_s
+        patient_s = min(until_s, now_s() + request.patience_ms / 1000)
+
+        async def look(group: int, least_s: float) -> dict[str, messages.DescribeClusterResponse | None]:
+            said = await self._replicas.of_group(self._clients[group], least_s, until_s - now_s())
+            if patient_s - now_s() <= least_s or any(leads(one, group, at) for at, one in said.items()):
+                return said
+            return await self._replicas.of_group(self._clients[group], patient_s - now_s())
+
         while True:
             began_s = now_s()
             look_s = min(look_s, max(0.0, until_s - began_s))
-            found = await asyncio.gather(*(self._replicas.of_group(self._clients[group], look_s) for group in groups))
+            found = await asyncio.gather(*(look(group, look_s) for group in groups))
             answers = [
                 Answered(group, address, said, self._replicas.last(address))
                 for group, of_group in zip(groups, found, strict=True)

@@ -74,7 +74,8 @@ def events(
     asked["codes"] = codes
     require_there(server, chosen["accounts"])
     begin = 0 if chosen["begin"] is None and not follow else chosen["begin"]
-    away, names = reader_of(server).elsewhere, None if as_json else _Names(server)
+    cluster = reader_of(server) if follow else reader_of(server).wait_for_late()
+    away, names = cluster.elsewhere, None if as_json else _Names(server)
     for one in away if follow else ():
         click.echo(f"some events are not told: {one.fault.message}", err=True)
     with (
@@ -83,7 +84,7 @@ def events(
         closing(
             _followed(client, begin, asked, limit, names)
             if follow
-            else events_until_now(client, begin, asked, away, server.deadline_s)
+            else events_until_now(client, cluster, begin, asked, away)
         ) as told,
     ):
         for event, more_follow in _limited(told, limit, names, follow=follow):

@@ -9,6 +9,7 @@ from typing import Any, Final, TypedDict
 
 import click
 
+from cli.cluster_reader import ClusterReader
 from cli.options import ID, Command, Parsed
 from cli.server import Server, fault_behind
 from cli.values import parse_time
@@ -229,12 +230,21 @@ def explained(server: Server) -> Iterator[None]:
 
 
 def events_until_now(
-    client: Client, begin: Begin, wanted: Wanted, away: list[UnreachableGroup], patience_s: float
+    client: Client, cluster: ClusterReader, begin: Begin, wanted: Wanted, away: list[UnreachableGroup]
 ) -> Generator[Event, None, None]:
     """Yield events by time, up to those of this moment; before the first, `away` gets the groups that are missing.
-    Raises `EngineStopped` where one falls silent meanwhile, for so long."""
-    with closing(client.event_batches(ledgers=wanted.get("ledgers", ()))) as batches:  # the caller may read no others
-        places = next(batches).places
+    Raises `EngineStopped` where one falls silent meanwhile, for as long as the cluster's deadline."""
+
+    def ends(*groups: int) -> dict[int, Place]:
+        ledgers = wanted.get("ledgers", ())  # the caller may read no others
+        with closing(client.event_batches(groups=groups, ledgers=ledgers)) as batches:
+            return dict(next(batches).places)
+
+    places, patience_s = ends(), cluster.deadline_s
+    for group in [group for group, place in places.items() if place.was_away]:
+        if all(one.group != group for one in cluster.lacking):  # it is only late: asked alone, it is waited for
+            with suppress(Fault):
+                places |= ends(group)
     away += [UnreachableGroup(group=group) for group, place in places.items() if place.was_away]
     end = {group: place.position for group, place in places.items()}
     for group, (position, _) in places_of(begin).items() if isinstance(begin, str) else ():

@@ -17,7 +17,7 @@ from cli.books.following import client_of, events_until_now, explained
 from cli.cluster.cluster_file import FILE_NAME, REPLICA_NAMES, config_of, free_ports, group_lines, loopback
 from cli.cluster.kernels import compile_in_sight
 from cli.cluster.running import write_atomically
-from cli.cluster_reader import ClusterReader, cluster_reader
+from cli.cluster_reader import ClusterReader, cluster_reader, reader_of
 from cli.operating.ledgers import unfinished
 from cli.options import TIME, Target, server_options, with_cluster, with_server
 from cli.output import json_option, print_json, print_table, say
@@ -221,8 +221,9 @@ def advise(server: Server, begin: int | None, most: int, as_json: bool) -> None:
     """
     begin = time.time_ns() - HOUR_NS if begin is None else begin
     kinds, away = [EventKind.POST, EventKind.RESERVE], list[UnreachableGroup]()
+    cluster = reader_of(server).wait_for_late()
     with explained(server), client_of(server) as client:
-        with closing(events_until_now(client, begin, Wanted(kinds=kinds), away, server.deadline_s)) as told:
+        with closing(events_until_now(client, cluster, begin, Wanted(kinds=kinds), away)) as told:
             pairs = [(bytes(one.debit), bytes(one.credit)) for one in islice(told, most)]
         counted = _count(client, pairs, _places(server))
     if as_json:

@@ -30,6 +30,8 @@ LOG: Final = logging.getLogger(__name__)
 
 SILENT_S_MAX: Final = 5.0
 """Servers tell how far they are every second or two: one that says nothing for so long is left."""
+BEGINS_S_MAX: Final = 40.0
+"""Where all of them were, the groups may be late: each has twice as long for its first words, up to this."""
 UNTOLD_S: Final = 10.0
 """Who waits on for longer than this says why, once."""
 _AWAY: Final = "group %s does not answer: its events are missing until it does"
@@ -209,14 +211,16 @@ class Following:
         places: Mapping[int, Place] = {}
         failures, until_s = 0, self._now_s() + max(self._timeout_s, wait_s if was_answered else 0.0)
         heard_s, has_warned, silences = self._now_s(), False, _Silences()
+        begins_s = SILENT_S_MAX
         while True:
             endpoint = self._endpoints.current
             told, begun, asked_s = _ENDED, False, self._now_s()
             try:
-                async with aclosing(_answers(endpoint, request)) as answers:
+                async with aclosing(_answers(endpoint, request, begins_s)) as answers:
                     async for answer, packed in answers:
                         batch = EventBatch(answer, packed, places)
-                        failures = 0 if begun else failures  # one may say where it begins, and fail again at once
+                        if begun:  # one may say where it begins, and fail again at once
+                            failures, begins_s = 0, SILENT_S_MAX
                         if begun and has_warned:
                             has_warned = False
                             LOG.warning("events are told again")
@@ -231,6 +235,8 @@ class Following:
             except NotAnswered as failed:
                 told = failed.told
             failures += 1
+            if told is _SILENT and failures >= len(self._endpoints):
+                begins_s = max(begins_s, min(2 * begins_s, BEGINS_S_MAX))
             pause = pause_s(told, failures, len(self._endpoints))
             if self._coalescer.is_closed:
                 raise Unavailable(CLOSED, outcome_unknown=False)
@@ -281,13 +287,15 @@ def _parts(batch: EventBatch, wanted: Wanted) -> Iterable[EventBatch]:
 
 
 async def _answers(
-    endpoint: Endpoint, request: SubscribeRequest
+    endpoint: Endpoint, request: SubscribeRequest, begins_s: float
 ) -> AsyncGenerator[tuple[SubscribeResponse, bytes], None]:
-    """Yield what a server tells, as `read_answer`; raises `NotAnswered`."""
+    """Yield what a server tells, as `read_answer`; raises `NotAnswered`. begins_s: how long it may take to say where it
+    begins, and to tell something."""
+    patience_s = itertools.chain((begins_s, begins_s), itertools.repeat(SILENT_S_MAX))
     call = await endpoint.subscribe(request.SerializeToString())
     shown = endpoint.version
     try:
-        while isinstance(data := await asyncio.wait_for(call.read(), SILENT_S_MAX), bytes):  # else gRPC's mark
+        while isinstance(data := await asyncio.wait_for(call.read(), next(patience_s)), bytes):  # else gRPC's mark
             yield read_answer(data)
     except grpc.aio.AioRpcError as error:
         told = endpoint.refused(told_by_error(error), shown)

@@ -9,6 +9,7 @@ import logging
 import math
 import re
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
@@ -18,6 +19,7 @@ import grpc
 from engine.config import ClusterConfig, GroupConfig
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
+from engine.rpc.lateness import PATIENCE_S_MAX, Lateness
 from engine.rpc.links.client import LinkFailed, Links
 from engine.rpc.links.frames import Metadata, greeting
 from engine.rpc.process.logs import REFUSED
@@ -37,7 +39,8 @@ REPLICA_SILENT_S: Final = 0.25
 take, and about as long as an election."""
 LOOK_S: Final = 0.1
 """How often somebody looks whether a replica is silent, as long as calls wait, and asks again."""
-ASK_S_MAX: Final = 0.5
+ASK_S: Final = 0.5
+"""For a replica that is not late to say who leads."""
 
 
 class LeaderClaim(NamedTuple):
@@ -101,14 +104,25 @@ class LeaderWatch:
         }
 
     async def _ask_others(self, silent: set[str]) -> None:
-        claims = await asyncio.gather(*(self._ask(one) for one in self.addresses if one not in silent))
-        newest = max((claim for claim in claims if claim is not None and claim.address), default=None)
+        newest = max((claim for claim in await self._claims(silent) if claim.address), default=None)
         if newest is None or newest.address in silent or newest.address not in self.addresses:
             return
         self._moved(newest.address)
         for waiting in [one for one, (address, _) in self._waiting.items() if address in silent]:
             del self._waiting[waiting]
             waiting.reschedule(0.0)
+
+    async def _claims(self, silent: set[str]) -> list[LeaderClaim]:
+        """Return what the other replicas say; one that is late is waited for only while none has said anything."""
+        asked = [asyncio.ensure_future(self._ask(one)) for one in self.addresses if one not in silent]
+        try:
+            waiting = (await asyncio.wait(asked, timeout=ASK_S))[1] if asked else set()
+            while not (claims := [claim for one in asked if one.done() and (claim := one.result())]) and waiting:
+                _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+            return claims
+        finally:
+            for one in asked:
+                one.cancel()
 
 
 def claim_in(described: DescribeClusterResponse, group: int, address: str) -> LeaderClaim | None:
@@ -132,8 +146,9 @@ SILENT_S_MIN: Final = 1.0
 class Silence:
     """Whether one group answers whoever asks it here."""
 
-    def __init__(self, group: int) -> None:
-        self._group = group
+    def __init__(self, group: int, patience_s: Callable[[float], float] = lambda least_s: least_s) -> None:
+        """patience_s: how long the group takes to answer at most, if that is more than it is given."""
+        self._group, self._patience_s = group, patience_s
         self._since_s: float | None = None
         """When what had no answer was sent, on the monotonic clock; None: the last one was answered."""
         self._is_told = self._is_of_calls = False
@@ -148,7 +163,7 @@ class Silence:
         if self._since_s is None:
             self._since_s = since_s
         self._is_of_calls = self._is_of_calls or is_call
-        if not self._is_told and time.monotonic() - self._since_s >= SILENT_S_MIN:
+        if not self._is_told and time.monotonic() - self._since_s >= self._patience_s(SILENT_S_MIN):
             self._is_told = True
             LOG.warning("group %d does not answer", self._group, extra={"silent_group": self._group})
 
@@ -165,9 +180,8 @@ class Silence:
 
 DESCRIBE_CLUSTER: Final = "/postingengine.v1.AdminService/DescribeCluster"
 ATTEMPT_S_MAX: Final = 5.0
-"""The first attempt's share of the deadline: a replica that is stopped, not dead, must not eat it all. The next one has
-twice as long, and so has the first one where the group's last answer took longer than half of this. Reads have all of
-the time: they would begin anew."""
+"""The first attempt's share of the deadline, where the group is not late: a replica that is stopped, not dead, must not
+eat it all. Reads have all of the time: they would begin anew."""
 PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.2
 RETIRE_S_MAX: Final = 30.0
@@ -200,8 +214,6 @@ class GroupClient:
     """Whose replicas these are, where that is known: then nobody else is asked anything."""
     _due, _served_s = 0, 0.0
     """Answers that are due (`answers_soon`); when one came last, or the first of them was asked for."""
-    _took_s = 0.0
-    """Of the last answer, or of the longest attempt since."""
 
     def __init__(
         self,
@@ -211,7 +223,12 @@ class GroupClient:
         credentials: grpc.ChannelCredentials | None = None,
     ) -> None:
         """Open one channel to each replica, in plain text without credentials; nothing is sent yet."""
-        self.group, self.silence = group, Silence(group)
+        self.group, self.silence = group, Silence(group, lambda least_s: self.patience_s(self._leader, least_s))
+        self._calls = Lateness()
+        """Of the leader with calls, for which it may have to wait itself;"""
+        self._round_trips = defaultdict[str, Lateness](Lateness)
+        """by address, of a replica with what it answers at once."""
+        self._measuring = dict[str, asyncio.Task[None]]()
         self._links = links
         self.addresses = tuple(addresses)
         self._channels = {one: open_channel(one, credentials) for one in self.addresses}
@@ -239,8 +256,8 @@ class GroupClient:
         self._watch.close()
         if self._asking is not None:
             self._asking.cancel()
-        for retiring in self._retiring:
-            retiring.cancel()
+        for task in (*self._retiring, *self._measuring.values()):
+            task.cancel()
         if self._links is not None:
             await self._links.close()
         await asyncio.gather(*(channel.close() for channel in self._channels.values()))
@@ -293,7 +310,8 @@ class GroupClient:
         whether anything may have been logged.
         """
         pause_s, unknown, least_s, began_s = PAUSE_S_MIN, False, 0.0, time.monotonic()
-        attempt_s = math.inf if only_reads(method) else max(ATTEMPT_S_MAX, 2 * self._took_s)
+        is_read = only_reads(method)
+        attempt_s = math.inf if is_read else self._calls.patience_s(ATTEMPT_S_MAX, math.inf)
         late: Fault | None = None
         while True:
             is_sent, sent_s = True, time.monotonic()
@@ -307,7 +325,7 @@ class GroupClient:
             asked = self._leader
             try:
                 answer = await self._watch.answer_of(asked, self._send(asked, method, request, timeout_s, metadata))
-                self._took_s = time.monotonic() - sent_s
+                self._calls.answered(time.monotonic() - sent_s)
                 if self.silence.is_suspected:
                     self.silence.answered()
                 return Answer(answer, unknown)
@@ -319,9 +337,9 @@ class GroupClient:
             except TimeoutError:  # it is silent, and another one leads
                 unknown = True
                 continue
-            self._took_s = max(self._took_s, time.monotonic() - sent_s)  # who asks again has more time, too
-            attempt_s = max(attempt_s, 2 * self._took_s)
-            if unknown and fault is not None:
+            self._calls.missed(time.monotonic() - sent_s)  # who asks again has more time, too
+            attempt_s = self._calls.patience_s(attempt_s, math.inf)
+            if unknown and fault is not None and not (is_read and fault.reason == Reason.PLACEMENT_STALE):
                 fault = faults.after_unknown(fault)
             if fault is not None and fault.reason == Reason.DEADLINE_PASSED:
                 if timeout_s == left_s or time.monotonic() - sent_s < timeout_s / 2:
@@ -356,10 +374,18 @@ class GroupClient:
         """The address of the replica that probably leads."""
         return self._leader
 
+    def patience_s(self, address: str, least_s: float) -> float:
+        """Return how long to wait for what a replica answers at once. least_s: if it is not known to be late."""
+        return self._round_trips[address].patience_s(least_s)
+
     async def describe(self, address: str, timeout_s: float) -> DescribeClusterResponse:
         """Ask one replica how it sees the cluster; raises `grpc.aio.AioRpcError`, also for one of another cluster."""
-        answer = await self.call_replica(address, DESCRIBE_CLUSTER, b"", timeout_s)
-        described = DescribeClusterResponse.FromString(answer)
+        try:
+            described = DescribeClusterResponse.FromString(await self._round_trip(address, timeout_s))
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                self._missed(address, timeout_s)
+            raise
         if self.cluster_id and described.cluster_id not in ("", self.cluster_id):
             self._others.add(address)
             words = f"what answers at {address} belongs to another cluster, and is left alone: compare cluster.yml"
@@ -376,8 +402,27 @@ class GroupClient:
         """Hear from any replica where all of them serve."""
         for address in sorted(self.addresses, key=lambda one: one != self._leader):
             with suppress(grpc.aio.AioRpcError):
-                await self.describe(address, ASK_S_MAX)
+                await self.describe(address, self.patience_s(address, ASK_S))
                 return
+
+    async def _round_trip(self, address: str, timeout_s: float) -> bytes:
+        asked_s = time.monotonic()
+        answer = await self.call_replica(address, DESCRIBE_CLUSTER, b"", timeout_s)
+        self._round_trips[address].answered(time.monotonic() - asked_s)
+        return answer
+
+    def _missed(self, address: str, waited_s: float) -> None:
+        """Find out whether a replica is late or gone, by one question that has all the time. Until that is answered it
+        is gone, and holds nobody up."""
+        if waited_s >= self.patience_s(address, 0.0):
+            self._round_trips.pop(address)
+        if address not in self._measuring or self._measuring[address].done():
+            self._measuring[address] = asyncio.get_running_loop().create_task(self._measure(address))
+
+    async def _measure(self, address: str) -> None:
+        with suppress(grpc.aio.AioRpcError):
+            for _ in range(2):  # the first may have waited for a connection, or for the end of a standstill
+                await self._round_trip(address, PATIENCE_S_MAX)
 
     def _channel(self, address: str) -> grpc.aio.Channel:
         """Return the channel to an address. That of one where no replica is any more stays, as some may still wait."""
@@ -408,14 +453,14 @@ class GroupClient:
         """Return once no other cluster answers at an address any more, which would take posts for its own callers';
         raises `LinkFailed`: nothing was sent."""
         try:
-            await self.describe(address, min(timeout_s, ASK_S_MAX))
+            await self.describe(address, min(timeout_s, self.patience_s(address, ASK_S)))
         except grpc.aio.AioRpcError as error:
             words = f"another cluster has the address {address} of a replica: compare cluster.yml"
             raise LinkFailed(faults.unavailable(Reason.NOT_READY, words)) from error
 
     async def _ask_who_leads(self, address: str) -> LeaderClaim | None:
         try:
-            return claim_in(await self.describe(address, ASK_S_MAX), self.group, address)
+            return claim_in(await self.describe(address, self.patience_s(address, ASK_S)), self.group, address)
         except grpc.aio.AioRpcError:
             return None
 

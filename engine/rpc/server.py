@@ -31,7 +31,7 @@ from engine.rpc.faults import (
 from engine.rpc.line import Line, line_of
 from engine.rpc.process import process as open_files
 from engine.rpc.security.both_ports import BothPorts
-from engine.rpc.sockets import HANDSHAKE_S_MAX, address_in_use
+from engine.rpc.sockets import GONE_S, HANDSHAKE_S_MAX, address_in_use
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -42,8 +42,6 @@ MESSAGE_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX
 CONCURRENT_STREAMS_MAX: Final = 8192
 """Of one connection; above `calls_max`, so that it is our own refusal, with its ErrorInfo, that a caller meets."""
 KEEPALIVE_MS: Final = 10_000
-PING_MS_MAX: Final = 5_000
-"""How long a caller may leave a ping unanswered."""
 PINGS_APART_MS_MIN: Final = 5_000
 """A caller that pings more often is disconnected."""
 CALLERS_FEW: Final = 800
@@ -54,7 +52,7 @@ OPTIONS: Final = (
     ("grpc.server.max_pending_requests", CONCURRENT_STREAMS_MAX),
     ("grpc.server.max_pending_requests_hard_limit", 2 * CONCURRENT_STREAMS_MAX),
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
-    ("grpc.http2.ping_timeout_ms", PING_MS_MAX),
+    ("grpc.http2.ping_timeout_ms", int(1000 * GONE_S)),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.min_ping_interval_without_data_ms", PINGS_APART_MS_MIN),
     ("grpc.keepalive_permit_without_calls", 1),

@@ -16,8 +16,11 @@ SOCKET_BUFFER_BYTES: Final = 4 << 20
 UNANSWERED_MS_MAX: Final = 5000
 """What the other machine's kernel has not acknowledged for so long: the machine is gone."""
 
-HANDSHAKE_S_MAX: Final = 5.0
-"""How long a caller may take to agree on TLS."""
+GONE_S: Final = 20.0
+"""A connection is given up where nothing is agreed on, or a ping has no answer, for so long: a new one takes three
+round trips, and all that was asked by the old one is lost. It is set before the peer is heard, so it cannot be learned.
+Nobody waits for it to turn to another replica (`LeaderWatch`)."""
+HANDSHAKE_S_MAX: Final = GONE_S
 
 
 class Listening(Protocol):
@@ -105,10 +108,8 @@ def address_in_use(address: str) -> EngineStopped:
 
 # How the processes of a cluster and its commands connect by gRPC: every channel is opened here.
 
-CONNECT_MS_MAX: Final = 2000
 KEEPALIVE_MS: Final = 10_000
 """Servers allow a ping every 5 s."""
-PING_MS_MAX: Final = 3000
 MESSAGE_BYTES_MAX: Final = 16 << 20
 """More than any server takes or sends, so that it is the server's bound that counts."""
 
@@ -117,11 +118,11 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 500),
     # Not a pause: the least time that connecting may take.
-    ("grpc.min_reconnect_backoff_ms", CONNECT_MS_MAX),
+    ("grpc.min_reconnect_backoff_ms", int(1000 * GONE_S)),
     # What a host without power leaves is a connection that is silent for ever. grpcio heeds no
     # `grpc.keepalive_timeout_ms`, and by itself stops to ping where nothing is under way.
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
-    ("grpc.http2.ping_timeout_ms", PING_MS_MAX),
+    ("grpc.http2.ping_timeout_ms", int(1000 * GONE_S)),
     ("grpc.http2.max_pings_without_data", 0),
     # `http_proxy` in the environment is for the web: it leads to no replica.
     ("grpc.enable_http_proxy", 0),
@@ -137,8 +138,13 @@ def open_channel(address: str, credentials: grpc.ChannelCredentials | None = Non
     return grpc.aio.secure_channel(address, credentials, options=CHANNEL_OPTIONS)
 
 
-def open_blocking_channel(address: str, credentials: grpc.ChannelCredentials | None = None) -> grpc.Channel:
-    """Open a channel to host:port for a thread that waits for its answers; in plain text without credentials."""
+def open_blocking_channel(
+    address: str, credentials: grpc.ChannelCredentials | None = None, connects_s: float = GONE_S
+) -> grpc.Channel:
+    """Open a channel to host:port for a thread that waits for its answers; in plain text without credentials.
+
+    connects_s: how long connecting may take."""
+    options = tuple((dict(CHANNEL_OPTIONS) | {"grpc.min_reconnect_backoff_ms": int(1000 * connects_s)}).items())
     if credentials is None:
-        return grpc.insecure_channel(address, options=CHANNEL_OPTIONS)
-    return grpc.secure_channel(address, credentials, options=CHANNEL_OPTIONS)
+        return grpc.insecure_channel(address, options=options)
+    return grpc.secure_channel(address, credentials, options=options)

@@ -533,7 +533,7 @@ class Outages:
             raise NotAnswered(Told(grpc.StatusCode.FAILED_PRECONDITION, "taken", subscriptions.TAKEN))
         return KeepPlaceResponse(places=self.kept).SerializeToString()
 
-    async def answers(self, _: object) -> AsyncIterator[tuple[SubscribeResponse, bytes]]:
+    async def answers(self, *_: object) -> AsyncIterator[tuple[SubscribeResponse, bytes]]:
         await self.call()
         yield SubscribeResponse(next=[GroupPosition(position=7, time=70)]), b""
 

@@ -129,7 +129,7 @@ def test_a_slow_group_is_followed_by_whoever_waits(late_s: float) -> None:
 
     call = SimpleNamespace(read=read, cancel=lambda: None)
     client = SimpleNamespace(group=0, leader="a", addresses=("a",), behind=str, describe=describe)
-    client.stream = lambda *_: call
+    client.stream, client.patience_s = lambda *_: call, lambda _, least_s: least_s
     directory: Any = SimpleNamespace(groups=[0], added=set(), client=lambda _: client)
     directory.up_to_now = lambda _: asyncio.sleep(0)
     context: Any = SimpleNamespace(time_remaining=lambda: 30.0, invocation_metadata=tuple, peer=str, write=write)
@@ -150,7 +150,7 @@ def test_events_that_take_long_come_though_a_replica_says_at_once_where_they_beg
 
     async def follow() -> list[bytes]:
         client: Any = SimpleNamespace(group=0, leader="a", addresses=("a",), behind=str, stream=stream)
-        client.describe = lambda *_: asyncio.sleep(0)
+        client.describe, client.patience_s = lambda *_: asyncio.sleep(0), lambda _, least_s: least_s
         source = _Source(client, SubscribeRequest(), ())
         return [SubscribeResponse.FromString(await source.next()).packed for _ in range(5)]
 
@@ -172,6 +172,7 @@ def test_a_kept_place_is_looked_up_where_it_is_known_not_at_a_replica_that_catch
         return SimpleNamespace(read=lambda: asyncio.sleep(0, b""))
 
     client: Any = SimpleNamespace(group=0, leader="leads", addresses=("leads", "behind"), stream=stream)
+    client.patience_s = lambda _, least_s: least_s
     client.behind, client.describe, client.call_replica = (
         {"leads": "behind", "behind": "leads"}.get,
         describe,

@@ -42,6 +42,9 @@ class Group:
         self.outcomes: dict[bytes, int] = {}
         self.linked: set[bytes] = set()
 
+    def patience_s(self, _: str, least_s: float) -> float:
+        return least_s
+
     async def describe(self, address: str, timeout_s: float) -> messages.DescribeClusterResponse:
         role = self.roles[self.addresses.index(address)]
         if role == "-":

@@ -158,10 +158,12 @@ class UnreachableGroup(_message.Message):
     def __init__(self, group: _Optional[int] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., last_heard_ms: _Optional[int] = ..., last_accounts: _Optional[int] = ..., last_open_reservations: _Optional[int] = ..., last_applied_index: _Optional[int] = ...) -> None: ...
 
 class DescribeClusterRequest(_message.Message):
-    __slots__ = ("return_partial_success",)
+    __slots__ = ("return_partial_success", "patience_ms")
     RETURN_PARTIAL_SUCCESS_FIELD_NUMBER: _ClassVar[int]
+    PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     return_partial_success: bool
-    def __init__(self, return_partial_success: _Optional[bool] = ...) -> None: ...
+    patience_ms: int
+    def __init__(self, return_partial_success: _Optional[bool] = ..., patience_ms: _Optional[int] = ...) -> None: ...
 
 class DescribeClusterResponse(_message.Message):
     __slots__ = ("cluster_id", "placement_epoch", "hash_seed", "groups", "ledgers", "differences", "placement_hash", "unreachable", "roles", "router_version", "has_certificates")

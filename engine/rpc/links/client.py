@@ -28,6 +28,7 @@ from postingengine.certificates import why
 LOG: Final = logging.getLogger(__name__)
 
 DIAL_S_MAX: Final = 1.0
+"""A replica that is later than this gets no link: gRPC, which waits, costs nothing beside such a round trip."""
 DIAL_PAUSE_S_MIN: Final = 0.05
 DIAL_PAUSE_S_MAX: Final = 1.0
 SILENT_S_MAX: Final = 4.0

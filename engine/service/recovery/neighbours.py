@@ -3,6 +3,7 @@ process."""
 
 import asyncio
 import time
+from collections import defaultdict
 from functools import partial
 from typing import Final
 
@@ -13,6 +14,7 @@ from engine.core.texts import names_in
 from engine.exit_codes import EngineStopped
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.group_client import GroupClient, client_of
+from engine.rpc.lateness import Lateness
 from engine.rpc.steps import ANY_PLACEMENT, SentAs, reserves, send_steps
 from engine.rpc.texts import GroupTexts
 from engine.service.api.callers import IDENTITY_KEY
@@ -23,9 +25,7 @@ from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
 
 CALL_S: Final = 2.0
-"""A group that has not answered a recovery worker by then is left alone until the next scan, and has twice as long"""
-CALL_S_MAX: Final = 60.0
-"""up to this."""
+"""A group that has not answered a recovery worker by then is left alone until the next scan, and is late."""
 LOOK_AROUND_S: Final = 60.0
 """How often each group is asked where its replicas serve: one may move at a time, and be missed by nobody."""
 AGAIN: Final = 2
@@ -40,8 +40,7 @@ class Neighbours:
         self._caller = Caller(f"courier of group {replica.place.group}", AGAIN)
         self._sent_as = SentAs(((IDENTITY_KEY, self._caller.identity),), ANY_PLACEMENT, AGAIN)
         self._clients: dict[int, GroupClient] = {}
-        self._patience_s = dict[int, float]()
-        """By group, where it is more than `CALL_S`."""
+        self._lateness = defaultdict[int, Lateness](Lateness)
         self._texts = GroupTexts(replica.place.config.cluster_id, self.client)
         self._looking: asyncio.Task[None] | None = None
 
@@ -79,14 +78,13 @@ class Neighbours:
         await asyncio.gather(*(client.close() for client in self._clients.values()))
 
     async def _send(self, group: int, record: StepRecord) -> StepAnswers:
-        begun_s, patience_s = time.monotonic(), self._patience_s.get(group, CALL_S)
+        begun_s, lateness = time.monotonic(), self._lateness[group]
         try:
-            answers = await self._answers(group, record, begun_s + patience_s)
+            answers = await self._answers(group, record, begun_s + lateness.patience_s(CALL_S))
         except CallFailed:
-            if time.monotonic() - begun_s >= patience_s / 2:
-                self._patience_s[group] = min(2 * patience_s, CALL_S_MAX)
+            lateness.missed(time.monotonic() - begun_s)
             raise
-        self._patience_s[group] = max(CALL_S, 2 * (time.monotonic() - begun_s))
+        lateness.answered(time.monotonic() - begun_s)
         return answers
 
     async def _answers(self, group: int, record: StepRecord, deadline_s: float) -> StepAnswers:

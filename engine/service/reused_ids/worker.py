@@ -35,12 +35,13 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadReusedIdsResponse,
 )
 from engine.rpc.faults import CallFailed, Reason, invalid
+from engine.rpc.lateness import PATIENCE_S_MAX
 from engine.rpc.typed import ID_BYTES
 from engine.service.background import Turns
 from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.reading.statements import Statements
 from engine.service.reading.transfers import get_transfers
-from engine.service.recovery.neighbours import CALL_S_MAX, Neighbours
+from engine.service.recovery.neighbours import Neighbours
 from engine.service.replica import Replica
 from engine.service.reused_ids.findings import Findings, Reached, stands
 from engine.storage.files import write_durably
@@ -346,7 +347,7 @@ class ReachedGroups:
         """Ask the group's leader, or this one."""
         request = GetTransfersRequest(ids=ids)
         if group == self._group:
-            found = await get_transfers(self._replica, request, asyncio.get_running_loop().time() + CALL_S_MAX)
+            found = await get_transfers(self._replica, request, asyncio.get_running_loop().time() + PATIENCE_S_MAX)
         else:
             found = await self._ask(group, GET_TRANSFERS, request, GetTransfersResponse)
         return {one.stored.transfer.id: one.stored for one in found.transfers if one.HasField("stored")}
@@ -358,7 +359,9 @@ class ReachedGroups:
 
     async def _ask(self, group: int, method: str, request: Message, answer: type[M]) -> M:
         client = self._neighbours.client(group)
-        return answer.FromString(await client.call(method, request.SerializeToString(), time.monotonic() + CALL_S_MAX))
+        return answer.FromString(
+            await client.call(method, request.SerializeToString(), time.monotonic() + PATIENCE_S_MAX)
+        )
 
 
 async def find_ids(replica: Replica, ids: bytes, deadline_s: float) -> npt.NDArray[np.int64]:

@@ -1,0 +1,195 @@
+"""No patience on the way to a group is fixed: one that is late is heard by whoever waits, in virtual time."""
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, closing
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import grpc
+import pytest
+
+from cli.cluster_reader import ClusterReader
+from engine.config import LimitsConfig
+from engine.rpc import faults, server, sockets
+from engine.rpc.faults import CallFailed, Reason
+from engine.rpc.group_client import DESCRIBE_CLUSTER, GroupClient
+from postingengine import following
+from postingengine.v1 import admin_service_pb2 as messages
+from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
+from router.ask_groups import ADMIN, Caller
+from router.following import Following
+from router.replicas import Replicas, now_s
+from router.survey import Survey
+from tests.simulation.groups.virtual_time import virtual_time
+from tests.simulation.groups.wire import failed
+from tests.simulation.virtual_loop import VirtualLoop
+
+LATEST_S = 5.5
+LATE = pytest.mark.parametrize("late_s", [1.2, 3.2, LATEST_S])
+PART = messages.AuditRequest(return_partial_success=True)
+WHOLE = messages.AuditResponse(groups=[messages.GroupAudit(balanced=True)]).SerializeToString()
+
+
+class Group(GroupClient):
+    """The real client of replicas, each of which answers after a time of its own; the first one leads."""
+
+    def __init__(self, group: int, *late_s: float) -> None:
+        self.late_s = {f"{name}{group}:1": one for name, one in zip("abc", late_s, strict=False)}
+        self.leads = next(iter(self.late_s))
+        with mock.patch("engine.rpc.group_client.open_channel", lambda *_: None):
+            super().__init__(group, list(self.late_s))
+
+    async def call_replica(self, address: str, method: str, request: bytes, timeout_s: float, *_: object) -> bytes:
+        await asyncio.sleep(min(late_s := self.late_s[address], timeout_s))
+        if late_s > timeout_s:
+            raise failed(grpc.StatusCode.DEADLINE_EXCEEDED, "deadline")
+        if method != DESCRIBE_CLUSTER:
+            return WHOLE
+        roles = {self.leads: messages.REPLICA_ROLE_LEADER}
+        replicas = [messages.ReplicaDescription(replica=at, address=at, role=roles.get(at)) for at in self.addresses]
+        own = messages.GroupDescription(group=self.group, leader=self.leads, replicas=replicas)
+        return messages.DescribeClusterResponse(groups=[own]).SerializeToString()
+
+    def stream(self, address: str, *_: object) -> Any:
+        told = SubscribeResponse(next=[GroupPosition(position=7)]).SerializeToString()
+        return SimpleNamespace(read=lambda: asyncio.sleep(self.late_s[address], told), cancel=lambda: None)
+
+
+def play(work: Callable[[], Awaitable[None]]) -> None:
+    async def to_the_end() -> None:
+        try:
+            await work()
+        finally:
+            left = asyncio.all_tasks() - {asyncio.current_task()}
+            for task in left:
+                task.cancel()
+            await asyncio.gather(*left, return_exceptions=True)
+
+    with closing(VirtualLoop()) as loop, virtual_time(loop):
+        loop.run_until_complete(to_the_end())
+
+
+def survey_of(*groups: Group) -> Survey:
+    return Survey({one.group: one for one in groups}, Replicas())
+
+
+async def missing(survey: Survey, within_s: float = 45.0) -> list[int]:
+    return [one.group for one in (await survey.audit(PART, Caller(now_s() + within_s))).unreachable]
+
+
+@LATE
+def test_a_late_group_is_left_out_once_and_then_waited_for(late_s: float) -> None:
+    async def work() -> None:
+        survey = survey_of(Group(0, 0.001), Group(1, late_s, late_s, late_s))
+        assert await missing(survey) == [1]
+        await asyncio.sleep(late_s)
+        assert await missing(survey) == []
+        assert not (await survey.describe(messages.DescribeClusterRequest(), Caller(now_s() + 15))).unreachable
+        assert await missing(survey, 2.0) == [1], "who has no time for it is told of the others"
+
+    play(work)
+
+
+def test_a_group_that_was_late_and_hangs_holds_up_one_question() -> None:
+    async def work() -> None:
+        survey = survey_of(Group(0, 0.001), late := Group(1, LATEST_S))
+        await late.describe(late.leads, 60)
+        late.late_s[late.leads] = math.inf
+        assert await missing(survey) == [1]
+        assert late.patience_s(late.leads, 1.0) == 1.0
+
+    play(work)
+
+
+@LATE
+def test_a_command_with_a_long_deadline_hears_a_late_group_the_first_time(late_s: float) -> None:
+    asked = list[Any]()
+    ClusterReader(lambda _, request: asked.append(request), 15.0).wait_for_late()
+    assert not asked
+    ClusterReader(lambda _, request: asked.append(request), 45.0).wait_for_late()
+
+    async def work() -> None:
+        survey = survey_of(Group(0, 0.001, 0.001, math.inf), Group(1, late_s))
+        assert not (await survey.describe(asked[0], Caller(now_s() + 45))).unreachable
+        assert now_s() <= 1.1 + late_s, "in virtual time: nobody waits for a follower"
+        assert await missing(survey) == []
+
+    play(work)
+
+
+@pytest.mark.parametrize(("others_s", "within_s"), [((LATEST_S, LATEST_S), 25.0), ((0.001, LATEST_S), 1.0)])
+def test_a_silent_leader_is_left_as_soon_as_any_other_replica_can_tell(
+    others_s: tuple[float, float], within_s: float
+) -> None:
+    async def work() -> None:
+        group = Group(0, math.inf, *others_s)
+        group.leads = group.addresses[1]
+        if within_s < LATEST_S:
+            await group.describe(group.addresses[2], 60)
+        assert await group.call(ADMIN + "Audit", b"", now_s() + within_s) == WHOLE
+
+    play(work)
+
+
+def test_a_read_that_lost_an_attempt_hears_that_its_placement_is_old() -> None:
+    stale = faults.status_of(faults.stale_placement("old")).SerializeToString()
+    errors = [failed(grpc.StatusCode.UNAVAILABLE, "connection reset")]
+
+    async def refuses(*_: object) -> bytes:
+        raise errors.pop() if errors else failed(grpc.StatusCode.ABORTED, "old", [(faults.DETAILS_KEY, stale)])
+
+    async def work() -> None:
+        group: Any = Group(0, 0.0)
+        group.call_replica = refuses
+        with pytest.raises(CallFailed) as told:
+            await group.call(ADMIN + "Audit", b"", now_s() + 5)
+        assert told.value.fault.reason == Reason.PLACEMENT_STALE
+
+    play(work)
+
+
+@LATE
+def test_a_subscription_to_a_late_group_begins_if_it_is_asked_for_again(late_s: float) -> None:
+    async def write(_: bytes) -> None:
+        raise EOFError
+
+    async def work() -> None:
+        group = Group(0, late_s)
+        directory: Any = SimpleNamespace(groups=[0], added=set(), client=lambda _: group)
+        directory.up_to_now = lambda _: asyncio.sleep(0)
+        context: Any = SimpleNamespace(time_remaining=lambda: None, invocation_metadata=tuple, peer=str, write=write)
+        with pytest.raises(EOFError):
+            for _ in range(3):
+                with pytest.raises(CallFailed):
+                    await Following(directory, LimitsConfig()).tell(SubscribeRequest(), context)
+
+    play(work)
+
+
+def test_a_client_gives_a_router_more_time_that_has_only_a_late_group_to_tell_of() -> None:
+    told = SubscribeResponse(next=[GroupPosition(position=7, time=7)]).SerializeToString()
+
+    async def subscribe(_: bytes) -> Any:
+        return SimpleNamespace(read=lambda: asyncio.sleep(2 * LATEST_S, told), cancel=lambda: None)
+
+    class Endpoints(list[Any]):
+        current, leave = SimpleNamespace(subscribe=subscribe, version=0), staticmethod(lambda _: None)
+
+    async def work() -> None:
+        parts: Any = Endpoints([None]), SimpleNamespace(is_closed=False), None
+        batches: AsyncIterator[Any]
+        async with aclosing(following.Following(*parts, 45.0).batches(None, {})) as batches:
+            assert (await anext(batches)).places[0].position == 7
+
+    play(work)
+
+
+def test_no_connection_is_given_up_for_being_late() -> None:
+    """Connecting takes three round trips: TCP, TLS, HTTP/2."""
+    bounds = [value for name, value in (*sockets.CHANNEL_OPTIONS, *server.OPTIONS) if name.endswith("timeout_ms")]
+    bounds += [dict(sockets.CHANNEL_OPTIONS)["grpc.min_reconnect_backoff_ms"], 1000 * sockets.HANDSHAKE_S_MAX]
+    assert len(bounds) == 4
+    assert min(bounds) > 3000 * LATEST_S
