@@ -88,6 +88,7 @@ class RecordKind(IntEnum):
 
 
 _KINDS: Final = {int(kind): kind for kind in RecordKind}
+_UNKNOWN_VERSION: Final = f"log record format {{}} is unknown to this engine, which reads up to {READS[-1]}"
 _UNKNOWN_KIND: Final = "log records of kind {} are unknown to this engine: upgrade it"
 
 
@@ -188,7 +189,7 @@ def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:
         view
     )
     if version not in READS:
-        raise LogRecordDamaged(f"log record format {version} is unknown to this engine, which reads up to {READS[-1]}")
+        raise LogRecordDamaged(_UNKNOWN_VERSION.format(version))
     names_at = HEADER_BYTES + callers * CALLER.size
     rows_at = names_at + names_bytes + padding
     extra_at = rows_at + count * RECORD_BYTES
@@ -211,7 +212,9 @@ def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:
 
 def kind_of(preamble: bytes | memoryview) -> RecordKind:
     """Return the kind of the record that a preamble was taken from; raise `LogRecordDamaged` for a later engine's."""
-    kind = HEADER.unpack_from(preamble)[2]
+    _, version, kind, *_ = HEADER.unpack_from(preamble)
+    if version not in READS:
+        raise LogRecordDamaged(_UNKNOWN_VERSION.format(version))
     if kind not in _KINDS:
         raise LogRecordDamaged(_UNKNOWN_KIND.format(kind))
     return _KINDS[kind]

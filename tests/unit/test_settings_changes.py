@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from engine.core.log_record import LogRecordDamaged, RecordKind, decode_log_record, kind_of
+from engine.core.log_record import READS, LogRecordDamaged, RecordKind, decode_log_record, encode_log_record, kind_of
 from engine.core.settings import Ledger, Settings, decode_settings, encode_settings
 from engine.core.settings_change import (
     AnnounceLedger,
@@ -157,3 +157,9 @@ def test_an_engine_stops_at_a_kind_of_record_that_it_does_not_know(
     ):
         pass
     assert stopped.value.code is ExitCode.DATA_DAMAGED
+
+
+def test_a_stored_block_of_later_rules_is_not_replayed_by_these() -> None:
+    record = encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=1, callers=[], version=READS[-1] + 1)
+    with pytest.raises(LogRecordDamaged, match="is unknown to this engine"):
+        kind_of(record)
