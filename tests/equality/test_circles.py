@@ -6,7 +6,7 @@ import pytest
 
 from engine.service.api import stepping
 from tests.equality.acts import read_lines
-from tests.equality.cluster import cluster
+from tests.equality.cluster import Layout, cluster
 from tests.equality.play import LATE, Player, play
 from tests.equality.scripts import places
 
@@ -100,3 +100,30 @@ def test_a_circle_is_found_behind_many_that_wait_for_a_group(monkeypatch):
     & post q y 10 id=b1 + post p y 10 id=b2
     """
     assert open_beside_an_absent_group(asked, monkeypatch) == [1, 1]
+
+
+def test_there_is_no_circle_where_an_absent_group_may_free_enough() -> None:
+    """The first chain needs what the second one brings; that needs what waits for group 2, and nothing of the first."""
+    before = """
+    account bank
+    account p limit=debits
+    account q limit=debits
+    account x
+    account y
+    account far frozen
+    post bank p 11 id=f1
+    """
+    both = "post p x 1 id=a2 + post q x 10 id=aa2\n& post y q 10 id=bb2 + post p y 10 id=bbb2"
+    homes = ("bank", 0), ("p", 0), ("y", 0), ("q", 1), ("x", 1), ("far", 2)
+    with cluster(1, Layout(3, homes)) as one:
+
+        async def live() -> list[str]:
+            await Player(one).play(read_lines(before))
+            one.nodes[2].crash()
+            one.wire.late = {node.address: 0.03 for node in one.nodes[:2]}
+            await Player(one).play_on(read_lines(f"post p far 10 id=stays\n{both}"))
+            await one.nodes[2].start()
+            await asyncio.sleep(2)
+            return await Player(one).play_on(read_lines(f"{both}\nread p"))
+
+        assert one.loop.run_until_complete(live())[-1] == "posted 11/11, available 0"

@@ -162,23 +162,22 @@ async def _end_overdue(replica: Replica, accounts: Words) -> None:
 async def _ahead_on(replica: Replica, accounts: Words) -> list[Ahead | None]:
     """Return, for each pair of accounts, shape (n, 4), the greatest transaction that is waited for there: see
     `engine.service.recovery.outbox`. None is left out, or a circle behind others that wait would never be found."""
-    machine, found = replica.machine, list[Ahead | None]()
+    machine, circles, found = replica.machine, replica.circles, list[Ahead | None]()
 
-    def blocking(pairs: Words) -> list[list[bytes]]:
+    def blocking(pairs: Words) -> list[dict[bytes, bytes]]:
         opened = (machine.chains_on(machine.book.find_accounts(pair.reshape(2, 2))) for pair in pairs)
         return [_digests(machine.book, one) for one in opened]
 
     for first in range(0, len(accounts), DOUBTS_MAX):
-        found += map(
-            replica.circles.ahead, await replica.applier.run(partial(blocking, accounts[first : first + DOUBTS_MAX]))
-        )
+        for chains in await replica.applier.run(partial(blocking, accounts[first : first + DOUBTS_MAX])):
+            found.append(None if any(map(circles.waited_for, chains.values())) else circles.ahead(chains))
     return found
 
 
-def _digests(book: Book, opened: OpenAt) -> list[bytes]:
-    """Return those of the oldest of some open chains."""
+def _digests(book: Book, opened: OpenAt) -> dict[bytes, bytes]:
+    """Return those of the oldest of some open chains, each with its id."""
     oldest = opened[np.argsort(opened[:, RESERVED_NS], kind="stable")[:BLOCKING_MAX], 0]
-    return [digest.tobytes() for digest in book.tables.chains[oldest, 2:4]]
+    return {chain[2:].tobytes(): chain[:2].tobytes() for chain in book.tables.chains[oldest, :4]}
 
 
 def _accepts(found: StepAnswers, steps: npt.NDArray[np.uint8]) -> npt.NDArray[np.bool_]:

@@ -31,7 +31,8 @@ from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault, Reason
 #     A's worker drives y, and hears from B: x.   B's worker drives x, and hears from A: y.
 #     A's worker drives y again, and hears from B: y, for x waits for that.   So y ends, and x goes on.
 #
-# A transaction that waits for a group that is down is in no circle by that, and goes on waiting.
+# A transaction that waits for a group that is down is in no circle by that, and goes on waiting. Nor is who waits on
+# one of its accounts: what it gives back may be enough.
 
 HEARD_MAX: Final = 4096
 """Transactions remembered at a time."""
@@ -67,6 +68,8 @@ class Circles:
         """Nothing is heard yet."""
         self._clock_ns = clock_ns
         self._heard: dict[bytes, _Heard] = {}
+        self.waited_for: Callable[[bytes], frozenset[int]] = lambda _: frozenset()
+        """The worker's: the silent groups that a transaction waits for, by its id."""
 
     def hear(self, digest: bytes, ahead: Ahead, took_ns: int = 0) -> None:
         """Take in what a transaction waits for, which took so long to find out."""

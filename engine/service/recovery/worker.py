@@ -129,6 +129,7 @@ class RecoveryWorker:
         self._group, self._pages, self._senders = group, pages, senders
         self._is_leader, self._clock_ns, self._grace_ns = is_leader, clock_ns, grace_ns
         self._circles = circles or Circles(clock_ns)
+        self._circles.waited_for = self.waited_for
         self._outboxes: dict[int, Outbox] = {}
         self._tried, self._tried_before = set[int](), set[int]()
         """Groups for which there were orders since this scan began, and in the one before."""
