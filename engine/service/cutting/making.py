@@ -70,7 +70,7 @@ async def make_cut(
     pause, new = replica.chain_pause, change.cut.group
     if any(one.group == new for one in settings.cuts):
         pause.end(new)
-        return
+        return _require_made(replica, change)
     if changed(settings, change) is None:
         pause.end(new)
         raise CallFailed(overloaded("this group has not heard yet of a group that was added before; ask again shortly"))
@@ -82,6 +82,14 @@ async def make_cut(
     elif pause.makes_for != new:
         raise CallFailed(overloaded("accounts are just moving to another new group: ask again shortly"))
     await asyncio.shield(pause.making)
+    return _require_made(replica, change)
+
+
+def _require_made(replica: Replica, change: CutSlots) -> None:
+    """Who is answered tells the other groups of the cut that it asked for, and an earlier leader of the new group may
+    have asked for another one."""
+    if any(one.group == change.cut.group and one.slots != change.cut.slots for one in replica.settings().cuts):
+        raise CallFailed(overloaded(f"group {change.cut.group} has got other accounts: refresh the placement"))
 
 
 async def _make(replica: Replica, change: CutSlots, identity: str, not_before_ns: int, attempt_ns: int) -> None:

@@ -51,6 +51,8 @@ class ChainPause:
         self._machine, self._applier = machine, applier
         self._until_s = self._settles_until_s = self._ask_from_s = 0.0
         self._times = 1.0
+        self._oldest: int | None = None
+        """Position of the oldest open chain when that was last waited for in vain."""
         self._new: int | None = None
         """The group for which it was begun last."""
         self.making: asyncio.Task[None] | None = None
@@ -129,7 +131,7 @@ class ChainPause:
     def await_anew(self, patience_s: float = 0.0) -> None:
         """Wait before it is asked whether what is awaited is over: it has just been announced, or this leader has taken
         over from one that awaited it. patience_s: of the new group, which has found out how slow groups are."""
-        self._times = min(max(1.0, patience_s / ASKED_S), TIMES_MAX)
+        self._times, self._oldest = min(max(1.0, patience_s / ASKED_S), TIMES_MAX), None
         self._ask_from_s = asyncio.get_running_loop().time() + self._times * PAUSE_S_MAX
 
     def due(self) -> Awaited | None:
@@ -208,9 +210,18 @@ class ChainPause:
         while any(one for (one,) in self._under_way[:-1]) or await self._are_open():
             if loop.time() >= until_s:
                 self.resume()
+                await self._learn_patience()
                 raise CallFailed(overloaded("transactions with other groups stay open: is a group away? ask again"))
             await asyncio.sleep(LOOK_S)
         self._under_way = self._under_way[-1:]
+
+    async def _learn_patience(self) -> None:
+        """Wait twice as long next time, unless the same one keeps it waiting as before: then a group is away, not slow,
+        and callers would pause for nothing."""
+        ages = await self._applier.run(self._machine.open_ages)
+        before, self._oldest = self._oldest, int(ages[:, 0].min()) if len(ages) else None
+        if before not in (None, self._oldest):
+            self._times = min(2 * self._times, TIMES_MAX)
 
     async def _are_open(self) -> int:
         return await self._applier.run(lambda: self._machine.book.open_chain_count)
