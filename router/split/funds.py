@@ -14,6 +14,7 @@ Where holds stand in the way of that, the home keeps what the others owe.
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
 from itertools import count
@@ -29,6 +30,7 @@ from engine.core.split.pools import (
     debts_paid,
     limited_side,
     next_pulls,
+    only_got,
     pool_of,
     sum_of,
 )
@@ -88,6 +90,10 @@ class Late:
         """By group."""
         self._heard = dict[int, Any]()
         """By group, its last answer since all were heard."""
+        self._asked_s, self._heard_s = dict[int, float](), dict[int, float]()
+        """By group, when its question went, and that of its last answer; on the loop's clock."""
+        self.since_s = math.inf
+        """No answer that was returned last is to an earlier question."""
         self._epoch = 0
 
     async def answers(
@@ -98,13 +104,17 @@ class Late:
         if epoch != self._epoch:
             self.drop()
         self._epoch, asked = epoch, {group: one for group, one in self.asked.items() if not _has_failed(one)}
+        now_s = asyncio.get_running_loop().time()
+        self._asked_s |= {group: now_s for group in groups if group not in asked}
         self.asked = asked = {group: asked.get(group) or asyncio.ensure_future(ask(group)) for group in groups}
         waited_for = {group: _going_on(one) for group, one in asked.items()}
         found = await answers_of(waited_for, lambda told: any(map(is_of_use, _said(told).values())))
         self._heard |= (said := _said(found))
+        self._heard_s |= {group: self._asked_s[group] for group in said}
         self.asked = {group: one for group, one in asked.items() if group not in said and not _has_failed(one)}
         if len(self._heard) == len(found):
             found, self._heard = {group: self._heard[group] for group in groups}, {}
+        self.since_s = min((self._heard_s[group] for group in _said(found)), default=now_s)
         return found
 
     def drop(self) -> None:
@@ -191,7 +201,9 @@ class Need(NamedTuple):
     ticket: int
     """Callers are served by ascending ticket (`Funds.ticket`)."""
     chain_id: bytes = b""
-    """Of a chain that may have reserved a part of the account in other groups."""
+    """Of a chain that may have reserved a part of the account in other groups,"""
+    has_part: bool = False
+    """and whether it has."""
 
 
 class _Waiting(NamedTuple):
@@ -350,12 +362,15 @@ class Funds:
         side = waiting[0].need.side  # an account has one limit; callers of other sides are balancing ones, and wait
         heard = {bucket.group for bucket in state.buckets}
 
-        def is_due(need: Need) -> bool:
+        def is_due(each: _Waiting) -> bool:
+            need = each.need
+            if each.since_s > one.late.since_s and any(want.is_balancing for want in need.wants):
+                return False  # it takes what there is, so it must see all that was answered before it came
             return need.side is side and (state.silent is None or need.group in heard)  # else nothing can go there
 
-        one.waiting += [each for each in waiting if not is_due(each.need)]
+        one.waiting += [each for each in waiting if not is_due(each)]
         # What is granted to somebody who has left meanwhile would never be free again.
-        waiting = [each for each in waiting if is_due(each.need) and not each.rulings.done()]
+        waiting = [each for each in waiting if is_due(each) and not each.rulings.done()]
         plan = _Plan(state, side, self._granted.setdefault(account, {}))
         served = [(each, plan.serve(each.need)) for each in waiting]
         if state.silent is None:
@@ -422,11 +437,15 @@ class Funds:
 
     async def _proof(self, account: bytes, one: _Account, waiting: list[_Waiting]) -> None:
         """Collect once more. What some chain has reserved, and its callers know to be free or paid in by now, must
-        count. Who joins, as `waiting` grows, is told with the others."""
+        count. Who joins, as `waiting` grows, is told with the others.
+
+        A chain that waits here is not waited for, and may give its part back: so nothing is proven for others."""
         stuck_s = STUCK_S
         while True:
             if (first := one.first) is None:
                 raise AssertionError("nobody lacks what was never collected")
+            if one.pulling and any(want.is_balancing for each in waiting for want in each.need.wants):
+                await asyncio.wait(one.pulling, timeout=stuck_s)  # all there was
             deadline_s = max(each.deadline_s for each in waiting)
             asking = [each.need.chain_id for each in waiting if each.need.chain_id]
             second = asyncio.ensure_future(self._collect(account, deadline_s, whole=asking))
@@ -436,8 +455,11 @@ class Funds:
                         break
                 else:
                     proofs = {side: _Short(first, second.result(), side) for side in Side}
+                    alone = min((each.need.ticket for each in waiting if each.need.has_part), default=None)
                     for each in waiting:
-                        each.tell([proofs[each.need.side].verdict(each.need.group, want) for want in each.need.wants])
+                        need = each.need
+                        rulings = [proofs[need.side].verdict(need.group, want) for want in need.wants]
+                        each.tell(rulings if alone in (None, need.ticket) else [LATER] * len(rulings))
                     return
             finally:
                 second.cancel()
@@ -509,6 +531,9 @@ class _Short:
         self._bound = bound_of(first.buckets, second.buckets, side)
         """At least what the account could spend at one moment between them."""
         self._agree, self._second, self._side = agree(first.buckets, second.buckets), second, side
+        is_kept = only_got(first.buckets, second.buckets, side)
+        self._was_there = bound_of(first.buckets, first.buckets, side) if is_kept else 0
+        """What the first one found, if nobody has spent any of it: what was paid in since may stay."""
         self._there = max(0, sum_of(first.buckets, side), sum_of(second.buckets, side))
         """Less than that while money is on its way between buckets: nothing could take it yet."""
 
@@ -519,10 +544,11 @@ class _Short:
         amount = min(want.amount, self._bound)
         if amount <= 0:
             return Ruling(Verdict.MOVE, 0)
+        here = sum(pool_of(one, self._side) for one in self._second.buckets if one.group == group)
         if not self._agree or amount > self._there:
-            return LATER
+            amount = 0 if self._agree else min(amount, self._was_there)
+            return Ruling(Verdict.MOVE, amount) if 0 < amount <= here and not self._second.owes(self._side) else LATER
         if not can_gather(self._second.buckets, self._side, group, amount):
-            here = sum(pool_of(one, self._side) for one in self._second.buckets if one.group == group)
             if group != self._second.home or here < amount:
                 return Ruling(Verdict.OUT_OF_REACH)
             return Ruling(Verdict.MOVE, amount, max(0, here - self._bound))

@@ -15,7 +15,7 @@ from engine.config import LimitsConfig
 from engine.core.outcomes import Outcome
 from engine.core.records import AccountFlag
 from engine.core.split.buckets import Presence, is_internal_id
-from engine.core.split.pools import Side, balance_of, drains_to, held_of, limited_side, pool_of
+from engine.core.split.pools import Side, balance_of, drains_to, held_of, limited_side, pool_of, sum_of
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, unavailable
 from engine.rpc.typed import ID_BYTES
@@ -81,9 +81,12 @@ class Splitting:
         self._check_home(at_home, known)
         epoch = await self._made(home, row_of(account, at_home), deadline_s, placed_by)  # now it moves no more
         again = partial(self._buckets.at_home, [account], deadline_s)  # an update until now was told to no other group
-        row = row_of(account, (await self._directory.placed(again, deadline_s))[account])
-        if home != DIRECTORY_GROUP:
-            epoch = await self._made(DIRECTORY_GROUP, row, deadline_s)
+        try:
+            row = row_of(account, (await self._directory.placed(again, deadline_s))[account])
+            if home != DIRECTORY_GROUP:
+                epoch = await self._made(DIRECTORY_GROUP, row, deadline_s)
+        except CallFailed as failed:  # routers finish what is half done
+            raise CallFailed(faults.after_unknown(failed.fault)) from failed
         others = sorted(set(self._directory.groups) - {home, DIRECTORY_GROUP})
         reached = await asyncio.gather(
             *(self._made(group, row, deadline_s) for group in others), return_exceptions=True
@@ -250,7 +253,7 @@ class SplitUpdates:
 
     async def _prepared(self, update: AccountUpdate, held: Held | None, ticket: int, deadline_s: float) -> Fault | None:
         """Bring home what a split account's home needs to judge an update for all; return why that cannot be."""
-        if held is None:
+        if held is None or update.expected_version < held.version:  # its home has the answer, or refuses it
             return None
         work = partial(self._drained, update.account) if update.closed else partial(self._covered, update, held, ticket)
         try:
@@ -312,7 +315,10 @@ class SplitUpdates:
         )
         await self._buckets.background.sent(deadline_s)
         state = await self._buckets.collect(account, deadline_s)
-        return None if _is_at_home(state) else unavailable(Reason.MERGE_UNFINISHED, _NOT_HOME)
+        if _is_at_home(state):
+            return None
+        is_held = any(held_of(one, held) for one in state.buckets for held in Side)
+        return _OVERDRAWN if side and not is_held and sum_of(state.buckets, side) < 0 else _NOT_HOME
 
 
 def _not_everywhere(failed: CallFailed) -> Fault:
@@ -330,4 +336,10 @@ def _is_at_home(state: SplitState) -> bool:
     return not any(balance_of(one) or held_of(one, Side.DEBIT) or held_of(one, Side.CREDIT) for one in others)
 
 
-_NOT_HOME = "reservations are open on the account, or moves between its buckets are on their way; try again shortly"
+_NOT_HOME: Final = unavailable(
+    Reason.MERGE_UNFINISHED,
+    "reservations are open on the account, or moves between its buckets are on their way; try again shortly",
+)
+_OVERDRAWN: Final = faults.refused(
+    Reason.MERGE_UNFINISHED, "the account is beyond its limit by FORCE: bring it to zero, then close it"
+)

@@ -15,7 +15,6 @@ from engine.core.split.pools import (
     held_of,
     next_pulls,
     pool_of,
-    proves_short,
     sum_of,
 )
 
@@ -53,7 +52,7 @@ def test_what_came_in_between_two_collections_counts_and_what_went_out_does_not(
     first = [bucket(0, credits=100, debits=90), bucket(1)]
     second = [bucket(0, credits=100, debits=100), bucket(1, credits=5)]
     assert bound_of(first, second, Side.DEBIT) == 15
-    assert proves_short(first, second, 16, Side.DEBIT) and not proves_short(first, second, 15, Side.DEBIT)
+    assert bound_of(first, second, Side.DEBIT) < 16 and bound_of(first, second, Side.DEBIT) >= 15
 
 
 def test_a_release_between_two_collections_counts_as_money_that_came_in() -> None:
@@ -66,7 +65,7 @@ def test_a_debit_seen_in_one_bucket_and_the_credit_before_it_missed_in_another_p
     """The groups answer at different moments: 10 came to group 1 and 10 were spent in group 0, never both at once."""
     first = [bucket(0, credits=10, debits=10), bucket(1)]
     second = [bucket(0, credits=10, debits=10), bucket(1, credits=10)]
-    assert not proves_short(first, second, 10, Side.DEBIT)
+    assert bound_of(first, second, Side.DEBIT) >= 10
 
 
 def test_collections_agree_if_nothing_external_happened_whatever_was_moved() -> None:

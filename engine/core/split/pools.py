@@ -99,14 +99,18 @@ def given_of(bucket: Bucket, side: Side) -> int:
     return _out(bucket.head, side) + bucket.given_back
 
 
-def proves_short(first: Collection, second: Collection, amount: int, side: Side) -> bool:
-    """Whether two collections prove that at one moment between them the account could not spend `amount`."""
-    return bound_of(first, second, side) < amount
-
-
 def agree(first: Collection, second: Collection) -> bool:
     """Whether nothing external happened between two collections: then what they say held at one moment."""
     return _external(first) == _external(second)
+
+
+def only_got(first: Collection, second: Collection, side: Side) -> bool:
+    """Whether callers spent, held and gave back nothing on that side between two collections."""
+    before, after = (
+        sorted((one.group, _out(one.head, side), one.given_back, one.overdraft) for one in collection)
+        for collection in (first, second)
+    )
+    return before == after
 
 
 class Pull(NamedTuple):
