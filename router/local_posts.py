@@ -37,6 +37,8 @@ class Closed(NamedTuple):
     data: bytes
     message: PostTransfersResponse
     """The same, read."""
+    follows_lost: bool = False
+    """An earlier attempt was not answered, and may still arrive."""
 
 
 class Epochs(NamedTuple):
@@ -68,10 +70,10 @@ async def post_local(
     if epochs.splits:
         metadata = (*metadata, (SPLIT_EPOCH_KEY, str(epochs.splits)))
     with client.answers_soon() if is_shared else nullcontext():
-        response = (await post_until_closed(client, request, deadline_s, metadata)).message
+        _, response, follows_lost = await post_until_closed(client, request, deadline_s, metadata)
     found = [_fault_of(one.index, faults.fault_of(one.status)) for one in response.faults]
     log_index = max((one.log_index for one in response.log_indexes), default=0)
-    return LocalAnswers(np.frombuffer(response.packed_results, RESULT), found, log_index)
+    return LocalAnswers(np.frombuffer(response.packed_results, RESULT), found, log_index, follows_lost)
 
 
 async def post_until_closed(client: GroupClient, request: bytes, deadline_s: float, metadata: Metadata) -> Closed:
@@ -93,7 +95,7 @@ async def post_until_closed(client: GroupClient, request: bytes, deadline_s: flo
                 raise
             if failed.fault.logged is not Logged.NO:  # what was denied before may be logged by now
                 _doubt(_faults_of(closed.message), ())
-                return Closed(closed.message.SerializeToString(), closed.message)
+                return Closed(closed.message.SerializeToString(), closed.message, follows_lost=True)
             return closed  # it says of each item what is known
         message = PostTransfersResponse.FromString(answer)
         found = _faults_of(message)
@@ -103,7 +105,7 @@ async def post_until_closed(client: GroupClient, request: bytes, deadline_s: flo
         denied = told if denied is None else told & denied
         if _doubt(found, denied):
             answer = message.SerializeToString()
-        closed = Closed(answer, message)
+        closed = Closed(answer, message, follows_lost or (closed is not None and closed.follows_lost))
         again = [one.fault for one in found if one.fault.reason in AGAIN or _waits_on(one.fault, sent_s, deadline_s)]
         if not again:
             return closed

@@ -155,12 +155,13 @@ class Posting:
     ) -> BatchAnswers:
         """Post rows under today's placement; those that it was too old for, again under a newer one."""
         epochs, began_s = self._epochs(), time.monotonic()
-        run = self._run(words, batch, deadline_s, caller, self._recent)
+        run = self._run(words, batch, deadline_s, caller)
         answers = await (run.run_shared(self._unfinished, tell) if batch.is_shared else run.run())
         until_s, given_up = deadline_s - STALE_PAUSE_S, _STALE
         if batch.is_shared and len(answers.stale) < len(words):  # others wait for this who have their answers
             now_s = time.monotonic()
             until_s, given_up = min(until_s, now_s + max(GRACE_S, GRACE_TIMES * (now_s - began_s))), MOVING
+        sides = run.sides.copy() if answers.stale else run.sides
         while answers.stale:
             rows = np.array(answers.stale)
             with suppress(TimeoutError):
@@ -172,16 +173,16 @@ class Posting:
                     break
                 await asyncio.sleep(STALE_PAUSE_S)
             epochs = self._epochs()
-            again = self._run(words[rows], batch, deadline_s, caller, None)
+            again = self._run(words[rows], batch, deadline_s, caller)
+            again.go_on_from(sides[rows])
+            sides[rows] = again.sides
             answers.take_over(rows, await (again.run_shared(self._unfinished) if batch.is_shared else again.run()))
         return answers
 
     def _epochs(self) -> tuple[int, int]:
         return self._directory.placement.epoch, self._buckets.map.epoch
 
-    def _run(
-        self, words: Words, batch: Batch, deadline_s: float, caller: Metadata, recent: RecentIds | None
-    ) -> BatchRun:
+    def _run(self, words: Words, batch: Batch, deadline_s: float, caller: Metadata) -> BatchRun:
         placement = self._directory.placement
 
         async def local(group: int, rows: Words, until_s: float, split_epoch: int) -> LocalAnswers:
@@ -200,7 +201,7 @@ class Posting:
             carried.begin(words, network.homes_of(words), deadline_s)
             network = network._replace(sender_of=carried.senders(sender_of))
         sent_as = SentAs(caller, placement.epoch, batch.attempt)
-        return BatchRun(words, network, sent_as, deadline_s, recent, self._claims, self._unfinished)
+        return BatchRun(words, network, sent_as, deadline_s, self._recent, self._claims, self._unfinished)
 
 
 def _telling(tell: TellPart) -> TellRows:

@@ -176,8 +176,7 @@ def hashes_of(ids: npt.NDArray[np.uint64], seed: int) -> npt.NDArray[np.uint64]:
 PLACES: Final = 1 << 16
 """Half a megabyte: it stays in the processor's cache, and bulk loads are through it in a moment."""
 _MASK: Final = np.uint64(PLACES - 1)
-_GROUP_BITS: Final = np.uint64(16)
-_GROUP: Final = np.uint64(0xFFFF)
+_GROUP: Final = np.uint64(0x3FF)
 _SEED: Final = np.uint64(0)
 
 
@@ -192,8 +191,8 @@ def _note(
         hashed = hash_id(words[row, 0], words[row, 1], _SEED)
         at = np.int64(hashed & _MASK)
         known, group = places[at], np.uint64(sides[row, 1])
-        if known >> _GROUP_BITS != hashed >> _GROUP_BITS:
-            places[at] = (hashed & ~_GROUP) | group
+        if (known ^ hashed) & _ID_PART != _NOTHING:
+            places[at] = hashed & _ID_PART | np.uint64(sides[row, 0]) << _DEBIT | group
         elif known & _GROUP != group and known & _GROUP != np.uint64(sides[row, 0]):
             found[count] = row
             count += 1
@@ -201,27 +200,30 @@ def _note(
 
 
 class RecentIds:
-    """The group of the credit account of recent transfers, by id."""
+    """The groups of recent transfers, by id."""
 
     def __init__(self) -> None:
         """Nothing went anywhere yet."""
         self._places = np.zeros(PLACES, np.uint64)
 
-    def note(self, words: Words, sides: npt.NDArray[np.uint16]) -> dict[int, int]:
-        """Note where rows, shape (n, 16), go; return, by row, the group that an id went to first and does not now.
+    def note(self, words: Words, sides: npt.NDArray[np.uint16]) -> dict[int, set[int]]:
+        """Note where rows, shape (n, 16), go; return, by row, the groups that an id went to first and does not now,
+        unless it goes to the one that decided then.
 
         sides: shape (n, 2), the groups of each row's accounts.
         """
         found = np.empty(len(words), np.int64)
         writable = words if words.flags.writeable else words.copy()  # the compiled loop is typed for writable arrays
         count = _note(writable, np.ascontiguousarray(sides), self._places, found)
-        return {row: self._group_of(words[row]) for row in found[:count].tolist()} if count else {}
+        return {row: self._groups_of(words[row]).difference(sides[row].tolist()) for row in found[:count].tolist()}
 
     def move(self, words: Words, sides: npt.NDArray[np.uint16]) -> None:
         """Note where rows go, wherever their ids went before."""
         hashed = hashes_of(words[:, :2], 0)
-        self._places[(hashed & _MASK).astype(np.int64)] = (hashed & ~_GROUP) | sides[:, 1]
+        self._places[(hashed & _MASK).astype(np.int64)] = (
+            hashed & _ID_PART | sides[:, 0].astype(np.uint64) << _DEBIT | sides[:, 1]
+        )
 
-    def _group_of(self, row: npt.NDArray[np.uint64]) -> int:
-        hashed = int(hash_id(row[0], row[1], _SEED))
-        return int(self._places[hashed & (PLACES - 1)]) & 0xFFFF
+    def _groups_of(self, row: npt.NDArray[np.uint64]) -> set[int]:
+        known = self._places[int(hash_id(row[0], row[1], _SEED)) & (PLACES - 1)]
+        return {int(known & _GROUP), int(known >> _DEBIT & _GROUP)}

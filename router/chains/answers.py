@@ -101,6 +101,7 @@ class BatchAnswers:
     def take_local(self, group: int, rows: Rows, found: LocalAnswers) -> "ToldLocally":
         """Take a group's answers over."""
         self.results[rows] = found.results
+        self.recorded.update(rows.tolist() if found.follows_lost else ())
         for row in rows.tolist() if self.faults else ():
             self.faults.pop(row, None)
         self._note(rows, ((fault.item or 0, fault) for fault in found.faults))

@@ -41,11 +41,6 @@ class Sorted(NamedTuple):
     individual: list[Rows]
     """One for each chain of several legs over several groups."""
 
-    @property
-    def only_group(self) -> int | None:
-        """The group that the whole batch lies in, if there is one."""
-        return next(iter(self.local)) if len(self.local) == 1 and not self.batched and not self.individual else None
-
 
 def sort_chains(words: Words, sides: npt.NDArray[np.uint16]) -> Sorted:
     """Sort a batch, shape (n, 16), whose accounts lie in `sides`, shape (n, 2) (`engine.core.chains.plan.sides_of`)."""

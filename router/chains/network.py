@@ -96,6 +96,8 @@ class LocalAnswers(NamedTuple):
     faults: list[Fault]
     """Each with its item, a row number among those sent."""
     log_index: int
+    follows_lost: bool = False
+    """An earlier attempt was not answered, and may still arrive."""
 
 
 PostLocal = Callable[[int, Words, float, int], Awaitable[LocalAnswers]]
@@ -156,7 +158,7 @@ class Errand(NamedTuple):
     deadline_s: float
     """On the loop's clock."""
     deadline_ns: int
-    """The same, UTC."""
+    """UTC, from when on recovery workers of three groups or more may abort."""
 
 
 def errand(words: Words, network: Network, sent_as: SentAs, deadline_s: float, deadline_ns: int) -> Errand:

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -21,7 +21,7 @@ from engine.rpc.steps import SentAs
 from router.chains.answers import BatchAnswers
 from router.chains.batch import BatchedPart, Rows, Sorted, balancing, sort_chains, whole_chains, without
 from router.chains.batched import BatchedRun, Ways
-from router.chains.claims import Claim, Claims, find_taken
+from router.chains.claims import Claim, Claims, Sides, find_taken
 from router.chains.individual import (
     IndividualChain,
     Layout,
@@ -77,18 +77,29 @@ class BatchRun:
         claims: Claims | None = None,
         unfinished: Unfinished | None = None,
     ) -> None:
-        """`deadline_s` is on the loop's clock. recent: None where these rows were sent elsewhere in vain. claims,
-        unfinished: the router's."""
+        """`deadline_s` is on the loop's clock. recent, claims, unfinished: the router's."""
         left_s = deadline_s - asyncio.get_running_loop().time()
         self._deadline_s = deadline_s
         self._deadline_ns = time.time_ns() + int(max(left_s, ABORTS_AFTER_S) * NS_PER_S)
         self._words, self._network, self._sent_as = words, network, sent_as
         self._recent, self._claims = recent, claims or Claims()
         self._unfinished, self._is_apart = unfinished or Unfinished(lambda _: False), False
+        self._is_shared = False
         self._errand = posted = errand(words, network, sent_as, deadline_s, self._deadline_ns)
         self._sides, self._answers = posted.sides, BatchAnswers(len(words))
         self._balancing = balancing(words)
         self._local = LocalPosts(posted, self._answers, self._redirect, self._relieve_local, self._balance_at_homes)
+
+    @property
+    def sides(self) -> Sides:
+        """The groups that each row goes to."""
+        return self._sides
+
+    def go_on_from(self, sides: Sides) -> None:
+        """Note that these rows were sent to those groups in vain; ids that others have used since stay theirs."""
+        if self._recent:
+            own = np.delete(np.arange(len(sides)), list(self._recent.note(self._words, sides)))
+            self._recent.move(self._words[own], self._sides[own])
 
     async def run(self) -> BatchAnswers:
         """Give every row an outcome, or a fault, or call it stale."""
@@ -107,7 +118,7 @@ class BatchRun:
     async def run_shared(self, unfinished: Unfinished, tell: TellRows | None = None) -> BatchAnswers:
         """The same for the rows of several callers: what is held up has a fault for now. tell: called with the answers
         so far, and which rows have theirs, where others take longer."""
-        self._unfinished = unfinished
+        self._unfinished, self._is_shared = unfinished, True
         return await self._run_parts(unfinished.again(self._words, self._sent_as.attempt), tell, None)
 
     async def _run_parts(self, earlier: dict[int, Left], tell: TellRows | None, until_s: float | None) -> BatchAnswers:
@@ -180,7 +191,7 @@ class BatchRun:
         if not went_to and not rivals:
             return claim, {}, _NO_ROWS
         asked = {
-            row: {*rivals.get(row, ()), *_one(went_to, row)} for row in {*went_to, *rivals}.difference(known.tolist())
+            row: {*rivals.get(row, ()), *went_to.get(row, ())} for row in {*went_to, *rivals}.difference(known.tolist())
         }
         late = whole_chains(self._words, np.array(sorted(asked), np.int64))
         claim.end(late)
@@ -195,7 +206,7 @@ class BatchRun:
             claim, rivals = self._claims.claim(words, sides)
             went_to = self._recent.note(words, sides) if self._recent else {}
             for at in {*went_to, *rivals}:
-                asked.setdefault(int(late[at]), set()).update(rivals.get(at, ()), _one(went_to, at))
+                asked.setdefault(int(late[at]), set()).update(rivals.get(at, ()), went_to.get(at, ()))
             waiting = whole_chains(words, np.array(sorted(rivals), np.int64)) if rivals else _NO_ROWS
             claim.end(waiting)
             try:
@@ -260,13 +271,13 @@ class BatchRun:
 
     async def _post_balancing(self, group: int, rows: Rows) -> None:
         """Post rows that lie in one group, of which some may balance: those that it cannot judge by itself last."""
-        rows, splits = await self._not_split_since(rows), self._network.splits
+        rows, splits = await self._not_split_since(rows, in_order=not self._is_shared), self._network.splits
         asked, units = np.intersect1d(rows, self._balancing), list[Unit]()
         try:
             units = await owing_units(self._words, asked, group, splits, self._deadline_s)
         except CallFailed as failed:
-            self._answers.fail(asked, failed.fault)
-            rows = _but(rows, asked)
+            self._answers.fail(put_off := self._put_off(rows, asked, not self._is_shared), failed.fault)
+            rows = _but(rows, put_off)
         if len(rows := _but(rows, np.concatenate([_NO_ROWS, *(unit.rows for unit in units)]))):
             await self._local.post(group, rows)
         if units:
@@ -287,19 +298,27 @@ class BatchRun:
         self._network.background.send(len(rows), driven.to_the_end)
         self._answers.take_individual(rows, driven, decided, replayed=False)
 
-    async def _not_split_since(self, rows: Rows) -> Rows:
+    async def _not_split_since(self, rows: Rows, *, in_order: bool = False) -> Rows:
         """Return rows but for those that balance, and have an account that was split since the map was read, or of
         which that cannot be told: by this map they would move what one bucket has. Those are stale, or have a fault."""
         asked = np.intersect1d(rows, self._balancing)
         try:
             newest, own = await self._newest_map(self._words[asked]), self._network.splits.map
         except CallFailed as failed:
-            self._answers.fail(asked, failed.fault)
-            return _but(rows, asked)
+            self._answers.fail(put_off := self._put_off(rows, asked, in_order), failed.fault)
+            return _but(rows, put_off)
         new = {one.account for one in newest.splits[len(own) :]}
         stale = [row for row in asked.tolist() if any(self._words[row, at : at + 2].tobytes() in new for at in (2, 4))]
-        self._answers.stale += stale
-        return _but(rows, np.array(stale, np.int64))
+        put_off = self._put_off(rows, np.array(stale, np.int64), in_order)
+        self._answers.stale += put_off.tolist()
+        return _but(rows, put_off)
+
+    def _put_off(self, rows: Rows, some: Rows, in_order: bool) -> Rows:
+        """Return the rows that cannot go without some of them: their chains; in_order: and all behind these."""
+        if not len(some):
+            return some
+        chains = whole_chains(self._words, some)
+        return rows[rows >= chains[0]] if in_order else chains
 
     async def _newest_map(self, words: Words) -> SplitMap:
         """Return a map that has the accounts of these rows that are split by now; raises `CallFailed`."""
@@ -508,10 +527,6 @@ class BatchRun:
 
 def _but(rows: Rows, others: Rows) -> Rows:
     return np.setdiff1d(rows, others) if len(rows) and len(others) else rows
-
-
-def _one(groups: Mapping[int, int], row: int) -> tuple[int, ...]:
-    return (groups[row],) if row in groups else ()
 
 
 def _cut(part: BatchedPart) -> list[BatchedPart]:

@@ -1,6 +1,8 @@
 """What balances a split account moves what the account has, whatever its buckets have, and `verify` judges it alike."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 
@@ -155,3 +157,100 @@ def test_nothing_is_measured_while_a_replica_would_stop_at_it_and_the_id_stays_f
         return told
 
     assert after_overdraft(story)[1:] == [f"no answer: {Reason.BALANCING_OUT_OF_REACH}", "POSTED"]
+
+
+THREE = Layout(3, (("hot", 0), ("a", 0), ("p", 0), ("b", 1), ("c", 2)))
+
+
+async def said(one: Cluster, text: str) -> list[str]:
+    return [answer.removesuffix(LATE) for answer in await Player(one).play_on(read_lines(text))]
+
+
+@pytest.mark.parametrize("limit", ["limit=debits", ""])
+def test_an_account_is_swept_while_money_keeps_coming(limit: str) -> None:
+    async def live(one: Cluster) -> list[str]:
+        before = (
+            f"account a\naccount b\naccount c\naccount hot {limit}\nsplit hot\npost b hot 500 id=x\npost c hot 500 id=y"
+        )
+        await Player(one).play(read_lines(before))
+        one.be_late(2, 0.05)
+
+        async def pay() -> None:
+            for number in range(1000):
+                await said(one, f"post b hot 1 id=p{number}")
+                await asyncio.sleep(0.02)
+
+        paying = asyncio.create_task(pay())
+        await asyncio.sleep(0.1)
+        told = await said(one, "post hot a 1000000 id=sweep flags=BALANCING_DEBIT\nread a")
+        paying.cancel()
+        return told
+
+    with cluster(1, THREE) as one:
+        outcome, balance = one.loop.run_until_complete(live(one))
+    assert outcome.startswith("POSTED")
+    assert 1000 < int(balance.rpartition("/")[2]) < 1100
+
+
+def test_a_sweep_that_is_placed_anew_is_not_overtaken_by_the_rest_of_its_batch() -> None:
+    history = """
+    account hot
+    account p limit=debits
+    account a
+    post a p 10 id=in
+    split hot by=other
+    post p hot 99 id=sweep flags=BALANCING_DEBIT ; post a p 500 id=salary
+    read p
+    """
+    with cluster(1, THREE) as one:
+        assert one.loop.run_until_complete(Player(one).play(read_lines(history)))[-1] == "posted 10/510, available 500"
+
+
+@pytest.mark.parametrize("after_s", [0.0, 0.008])
+def test_nobody_is_refused_for_what_a_chain_holds_that_is_refused_itself(after_s: float) -> None:
+    before = """
+    account a
+    account b
+    account c
+    account hot limit=debits
+    split hot
+    post b hot 100 id=in1 + post a b 1 id=z
+    post b hot 80 id=in2
+    post hot b 80 id=out
+    wait 1
+    read hot
+    """
+
+    async def live(one: Cluster) -> list[str]:
+        await Player(one).play(read_lines(before))
+        chain = asyncio.create_task(said(one, "reverse b hot 100 id=x1 of=in1 + reverse b hot 80 id=x2 of=in2"))
+        await asyncio.sleep(after_s)
+        return await said(one, "post hot c 100 id=y") + await chain
+
+    with cluster(1, THREE) as one:
+        payment, chain = one.loop.run_until_complete(live(one))
+    assert payment == "POSTED"
+    assert "INSUFFICIENT_FUNDS" in chain
+
+
+def test_what_balances_is_not_served_by_a_late_answer_from_before_it() -> None:
+    async def live(one: Cluster) -> list[str]:
+        accounts = "account a\naccount b\naccount c\naccount hot"
+        await Player(one).play(read_lines(f"{accounts}\nsplit hot\npost b hot 100 id=in"))
+        call = one.wire.call
+
+        async def late_once(caller: str, address: str, method: str, *more: Any) -> bytes:
+            answer = await call(caller, address, method, *more)
+            if address == one.nodes[2].address and method.endswith("/ReadBuckets"):
+                one.wire.call = call
+                await asyncio.sleep(0.9)
+            return answer
+
+        one.wire.call = late_once
+        first = asyncio.create_task(said(one, "post hot b 1 id=first flags=BALANCING_DEBIT"))
+        told = await said(one, "wait 0.1\npost hot c 100 id=all\npost hot b 50 id=t flags=BALANCING_DEBIT\ntransfer t")
+        await first
+        return told
+
+    with cluster(1, THREE) as one:
+        assert one.loop.run_until_complete(live(one))[-1] == "POSTED, moved 0"

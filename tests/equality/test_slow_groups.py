@@ -6,12 +6,22 @@ import re
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
+import grpc
 import pytest
 
 from engine.core.log_record import FORMAT_VERSION, version_of
 from engine.replication.interface import NEVER_HEARD_S, ReplicaStatus, Role
-from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
+from engine.rpc.faults import CallFailed, Logged, Reason, fault_of, fault_of_error, unavailable
+from postingengine.v1.account_pb2 import AccountUpdate
+from postingengine.v1.admin_service_pb2 import SplitAccountRequest, SplitAccountResponse
+from postingengine.v1.posting_service_pb2 import (
+    PostTransfersRequest,
+    PostTransfersResponse,
+    UpdateAccountsRequest,
+    UpdateAccountsResponse,
+)
 from router.split.rebalancing import Rebalancing
 from router.split.splitting import Splitting
 from tests.equality import cluster as clusters
@@ -20,9 +30,10 @@ from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import LATE, Player, id_of, transfers_of
 from tests.equality.seen_histories import DELAYS
+from tests.equality.test_between_pages import Caller
 from tests.simulation.groups.shared_log import ReplicaLog
 
-LAYOUT = Layout(3, (("hot", 0), ("h", 0), ("a", 0), ("b", 1), ("c", 2), ("new", 1)), grows=(0,))
+LAYOUT = Layout(3, (("hot", 0), ("h", 0), ("a", 0), ("b", 1), ("c", 2), ("d", 2), ("new", 1)), grows=(0,))
 SPREAD = """
 account hot limit=debits
 account a
@@ -319,3 +330,70 @@ def test_a_nearly_full_group_keeps_no_description_of_what_it_does_not_take(
 
     with cluster(1, LAYOUT) as one:
         one.loop.run_until_complete(pays(one))
+
+
+def test_a_batch_waits_behind_a_row_whose_bucket_its_group_lacks() -> None:
+    async def missed_the_split(one: Cluster) -> None:
+        one.nodes[2].crash()
+        await Player(one).play_on(read_lines("split hot"))
+        await one.nodes[2].start()
+        await asyncio.sleep(0.5)
+
+    played(
+        "account hot\naccount c limit=debits\naccount d",
+        "post hot c 10 id=salary ; post c d 10 id=rent => POSTED, POSTED",
+        lambda one: one.loop.run_until_complete(missed_the_split(one)),
+    )
+
+
+def test_an_id_stays_taken_that_is_reserved_while_its_coordinator_is_away() -> None:
+    async def live(one: Cluster) -> list[str]:
+        player = Player(one)
+        await player.play(read_lines("account a\naccount b\naccount c\naccount d"))
+        one.nodes[1].crash()
+        await Player(one).play_on(read_lines("post a b 5 id=x"))
+        await asyncio.sleep(6)
+        other = asyncio.create_task(Player(one).play_on(read_lines("post c d 7 id=x")))
+        await asyncio.sleep(4.03)
+        one.wire.cut.add((one.nodes[0].address, one.nodes[1].address))  # the router reaches it first
+        one.loop.call_later(1, one.wire.heal)
+        await one.nodes[1].start()
+        await other
+        return await player.play_on(read_lines("wait 8\nread b\nread d"))
+
+    with cluster(1, LAYOUT) as one:
+        assert one.loop.run_until_complete(live(one))[1:] == ["posted 0/5", "posted 0/0"]
+
+
+def test_a_split_that_is_half_done_does_not_say_that_nothing_was_logged() -> None:
+    with cluster(1, LAYOUT) as one:
+        one.loop.run_until_complete(Player(one).play(read_lines("account b")))
+        made = Splitting._made
+
+        async def at_home_only(splitting: Splitting, group: int, *more: Any) -> int:
+            if group != 1:
+                raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "it is down", logged=Logged.NO))
+            return await made(splitting, group, *more)
+
+        request = SplitAccountRequest(account=id_of("b"), buckets=3)
+        with patch.object(Splitting, "_made", at_home_only), pytest.raises(grpc.aio.AioRpcError) as raised:
+            one.loop.run_until_complete(Caller(one).ask(request, SplitAccountResponse))
+    assert fault_of_error(raised.value).logged is Logged.UNKNOWN
+
+
+def test_closing_a_split_account_that_force_took_beyond_its_limit_is_not_worth_another_try() -> None:
+    before = "account b\naccount hot limit=debits\nsplit hot\npost hot b 50 id=f flags=FORCE"
+    with cluster(1, LAYOUT) as one:
+        one.loop.run_until_complete(Player(one).play(read_lines(f"{before}\nupdate hot version=1 id=u frozen")))
+        closing = AccountUpdate(id=id_of("v"), account=id_of("hot"), expected_version=2, frozen=True, closed=True)
+        asking = Caller(one).ask(UpdateAccountsRequest(updates=[closing]), UpdateAccountsResponse)
+        fault = fault_of(one.loop.run_until_complete(asking).results[0].fault)
+    assert (fault.retry_after_ms, "bring it to zero" in fault.message) == (None, True)
+
+
+def test_a_refused_closing_of_a_split_account_keeps_its_outcome_once_that_is_thawed() -> None:
+    closing = "update hot version=2 id=v frozen closed => ACCOUNT_NOT_EMPTY"
+    played(
+        "account b\naccount hot\nsplit hot\npost b hot 5 id=f\nupdate hot version=1 id=u frozen",
+        f"{closing}\nupdate hot version=2 id=w => ACCOUNT_UPDATED\n{closing}",
+    )

@@ -7,10 +7,14 @@ from typing import Any
 
 import pytest
 
+from engine.core.settings import Cut
 from engine.core.settings_change import CutSlots, decode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
+from engine.rpc.faults import CallFailed
+from engine.service.cutting.making import make_cut
 from router.split.rebalancing import Rebalancing
 from router.split.splitting import Splitting
+from tests.equality import cluster as clusters
 from tests.equality import play
 from tests.equality.acts import read_lines
 from tests.equality.cluster import ROUTER, Cluster, Layout, cluster
@@ -174,3 +178,85 @@ def test_a_group_that_hears_late_of_a_cut_ends_what_waits_for_it_to_have_heard()
         patch.setattr(play, "CALL_S", 2.0)
         told = answers("account d limit=debits\npost c d 10 id=in", wait_for_each_other, f"wait 30\n{first}\n{second}")
     assert told[1:] == ["CHAIN_ABORTED replayed, CHAIN_FAILED replayed", "POSTED replayed, POSTED replayed"]
+
+
+def before_cuts(one: Cluster, act: Callable[[str, CutSlots], Awaitable[object]]) -> None:
+    """Let something happen whenever a cut is on its way to a replica's address."""
+    call = one.wire.call
+
+    async def held_up(caller: str, address: str, method: str, request: bytes, *more: Any) -> bytes:
+        change = method.endswith("ChangeLedgers") and ChangeLedgersRequest.FromString(request).change
+        if change and isinstance(cut := decode_change(change), CutSlots):
+            await act(address, cut)
+        return await call(caller, address, method, request, *more)
+
+    one.wire.call = held_up
+
+
+def test_an_id_is_not_posted_twice_while_its_first_transfer_waits_for_the_new_placement() -> None:
+    async def live(one: Cluster) -> list[str]:
+        await Player(one).play(read_lines("account h\naccount a\naccount b\naccount c\naccount d"))
+        is_near = asyncio.Event()
+
+        async def slowly(*_: object) -> None:
+            if not is_near.is_set():
+                is_near.set()
+                await asyncio.sleep(0.5)
+
+        before_cuts(one, slowly)
+        growing = asyncio.create_task(one.grow())
+        await is_near.wait()
+        first = asyncio.create_task(Player(one).play_on(read_lines("post b a 5 id=x + post b a 1 id=y")))
+        await asyncio.sleep(0.1)
+        await Player(one).play_on(read_lines("post c d 7 id=x"))
+        await asyncio.gather(first, growing)
+        return await Player(one).play_on(read_lines("read b\nread d"))
+
+    with cluster(1, Layout(3, (("h", 0), ("a", 0), ("b", 1), ("c", 2), ("d", 2)), grows=(0,))) as one:
+        assert one.loop.run_until_complete(live(one)) == ["posted 0/0", "posted 0/7"]
+
+
+def test_a_new_leader_finds_out_how_long_a_slow_group_keeps_it_from_a_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clusters, "GROWS_S_MAX", 1000)
+    monkeypatch.setattr(play, "CALL_S", 60.0)
+
+    async def live(one: Cluster) -> list[str]:
+        await Player(one).play(read_lines("account h\naccount b\naccount c\nslow 2 by=1.4"))
+        is_cut, goes_on = asyncio.Event(), asyncio.Event()
+
+        async def pay() -> None:
+            async with asyncio.TaskGroup() as payments:
+                for number in range(1000):
+                    payments.create_task(Player(one).play_on(read_lines(f"post b c 1 id=t{number}")))
+                    await asyncio.sleep(0.5)
+
+        async def not_yet(address: str, _: CutSlots) -> None:
+            if address == one.nodes[1].address:
+                is_cut.set()
+                await goes_on.wait()
+
+        before_cuts(one, not_yet)
+        paying, growing = asyncio.create_task(pay()), asyncio.create_task(one.grow())
+        await is_cut.wait()
+        growing.cancel()
+        one.nodes[1].crash()
+        await one.nodes[1].start()
+        await asyncio.sleep(1)
+        goes_on.set()
+        told = await Player(one).play_on(read_lines("post b h 1 id=moved"))
+        paying.cancel()
+        return told
+
+    with cluster(1, LAYOUT) as one:
+        assert one.loop.run_until_complete(live(one))[0].startswith("POSTED")
+
+
+def test_who_asks_for_another_cut_than_was_made_does_not_hear_that_it_was() -> None:
+    with cluster(1, LAYOUT) as one:
+        one.loop.run_until_complete(Player(one).play(read_lines("account h\ngrow 0")))
+        source = one.nodes[0].replica
+        (cut,) = source.settings().cuts
+        one.loop.run_until_complete(make_cut(source, CutSlots(cut), "its leader"))
+        other = CutSlots(Cut(cut.source, cut.group, ((cut.slots[0][0], cut.slots[0][0]),)))
+        with pytest.raises(CallFailed, match="other accounts"):
+            one.loop.run_until_complete(make_cut(source, other, "an earlier leader"))

@@ -3,8 +3,14 @@
 import numpy as np
 import pytest
 
+from engine.core.outcomes import ResultFlag
 from engine.core.records import Flag, Kind, Words
+from engine.rpc.answers import no_results
+from engine.rpc.faults import Logged
+from router.chains.answers import BatchAnswers
 from router.chains.batch import Sorted, sort_chains
+from router.chains.network import LocalAnswers
+from router.split.funds import contended
 
 
 def batch(*linked: bool) -> Words:
@@ -47,11 +53,14 @@ def test_a_chain_that_reaches_another_group_is_driven_by_itself(legs: tuple[tupl
     assert rows_of(found) == {"local": {0: [0], 1: [3]}, "batched": {}, "individual": [[1, 2]]}
 
 
-def test_a_batch_of_one_group_is_seen_as_such() -> None:
-    assert sort_chains(batch(True, False, False), sides((3, 3), (3, 3), (3, 3))).only_group == 3
-    assert sort_chains(batch(False, False), sides((3, 3), (2, 2))).only_group is None
-    assert sort_chains(batch(False, False), sides((3, 3), (3, 2))).only_group is None
-
-
 def test_no_rows_are_no_chains() -> None:
     assert rows_of(sort_chains(batch(), sides())) == {"local": {}, "batched": {}, "individual": []}
+
+
+@pytest.mark.parametrize(("follows_lost", "logged"), [(True, Logged.UNKNOWN), (False, Logged.NO)])
+def test_a_row_that_was_short_is_not_denied_while_an_attempt_is_lost(follows_lost: bool, logged: Logged) -> None:
+    answers, rows, short = BatchAnswers(1), np.arange(1), no_results(1)
+    short["flags"] = ResultFlag.SHORT
+    answers.take_local(0, rows, LocalAnswers(short, [], 0, follows_lost))
+    answers.fail(rows, contended())
+    assert answers.faults[0].logged is logged

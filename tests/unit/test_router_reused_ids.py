@@ -112,4 +112,5 @@ def test_the_first_group_of_an_id_is_remembered() -> None:
     recent, words = RecentIds(), as_words(bytearray(row("t1") + row("t2")))
     assert recent.note(words, np.array([[0, 1], [2, 2]], np.uint16)) == {}
     assert recent.note(words, np.array([[1, 3], [2, 2]], np.uint16)) == {}
-    assert recent.note(words, np.array([[0, 0], [2, 5]], np.uint16)) == {0: 1}
+    assert recent.note(words, np.array([[0, 0], [2, 5]], np.uint16)) == {0: {1}}
+    assert recent.note(words, np.array([[3, 4], [2, 2]], np.uint16)) == {0: {0, 1}}

@@ -177,15 +177,18 @@ def _states_at(book: Book, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.void]:
     return words.view(BUCKET_STATE).reshape(-1)
 
 
-def missing_buckets(book: Book, words: Words) -> list[Fault]:
+def missing_buckets(book: Book, words: Words, *, is_shared: bool) -> list[Fault]:
     """Return a fault for each transfer, rows of shape (n, 16), one of whose accounts this group lacks: it is another's
-    by its hash, and has no bucket here. With a chain's leg, all of that chain.
+    by its hash, and has no bucket here. With a chain's leg, all of that chain; and unless the batch is shared,
+    all behind it, which must not go first.
 
     Any thread may look: what an apply thread makes meanwhile may be missed, and is then asked for again.
     """
     away = np.zeros(len(words), np.bool_)
     for first in (2, 4):
         away |= book.place_accounts(words[:, first : first + 2]) < -1
+    if not is_shared and away.any():
+        away[away.argmax() :] = True
     return [at_item(_MISSING, int(item)) for item in np.flatnonzero(spread_over_chains(words, away))]
 
 

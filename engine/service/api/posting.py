@@ -170,8 +170,10 @@ class Freezes:
 
         def split_and_open() -> list[int]:
             rows = machine.book.place_accounts(np.ascontiguousarray(accounts))
-            flags = machine.book.account_rows()[rows[rows >= 0]].reshape(-1).view(ACCOUNT)["flags"]
-            return list(map(int, items[rows >= 0][flags & (_ENDS | AccountFlag.BUCKET) == AccountFlag.BUCKET]))
+            here, found = items[rows >= 0], machine.book.account_rows()[rows[rows >= 0]].reshape(-1).view(ACCOUNT)
+            may_pass = found["version"] <= words[here].view(RECORD).reshape(-1)["timeout_s"]  # the expected version
+            is_open = found["flags"] & (_ENDS | AccountFlag.BUCKET) == AccountFlag.BUCKET
+            return list(map(int, here[may_pass & is_open]))
 
         return [at_item(NOT_FROZEN, item) for item in await replica.applier.run(split_and_open)]
 
@@ -335,7 +337,8 @@ class PostingServicer:
         batch = read_batch(data)
         refuse_commands(batch.words)
         faults = batch.faults
-        away = missing_buckets(self._replica.machine.book, batch.words) if sender.uses_directory else []
+        book = self._replica.machine.book
+        away = missing_buckets(book, batch.words, is_shared=batch.is_shared) if sender.uses_directory else []
         if more := away or denied_transfers(context, batch.words):
             faults = sorted({**by_item(more), **by_item(faults)}.values(), key=item_of)
         caller = Caller(sender.identity or address_of(context), batch.attempt, priority, batch.is_shared, epoch)
