@@ -26,7 +26,7 @@ history t1 => POSTED, moved 10; t1 10
 statement b page=1 => t1 +10 a = 10, t2 -3 c = 7
 close 1 => closed 1
 sums a => 2023-11-14 -10
-day 1 => 1/0 0 0 3 3 0, 1/1 0 10 0 -10 0, 1/2 0 3 10 7 0, held 1 since 0
+day 1 => 1/0 0 0 3 3 0, 1/1 0 10 0 -10 0, 1/2 0 3 10 7 0, 3 took effect, held 1 since 0
 slow 1 by=0.3
 list b newest => t3 POSTED, moved 3, open; t2 POSTED, moved 3; t1 POSTED, moved 10
 back 1
@@ -46,7 +46,7 @@ list a => t1 POSTED, moved 3, expired; t2 POSTED, moved 2
 transfer t1 => POSTED, moved 3, expired
 history t1 => POSTED, moved 3, expired; t1 3
 accounts 1 => a posted 2/0; b posted 0/2
-day 1 => 1/1 0 2 0 -2 0, 1/2 0 0 2 2 0
+day 1 => 1/1 0 2 0 -2 0, 1/2 0 0 2 2 0, 3 took effect
 """
 
 

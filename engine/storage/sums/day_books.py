@@ -14,8 +14,22 @@ import numpy.typing as npt
 from engine.core.book import Book
 from engine.core.chains.states import Step
 from engine.core.days import DAY_NS, ClosedDay
+from engine.core.kernel.u128 import FULL
 from engine.core.log_record import RecordKind, duplicates_of, kind_of
-from engine.core.records import LAST, LEDGER, TIMESTAMP, TURN, AccountFlag, Kind, Words, kinds_of, outcomes_of, signed
+from engine.core.records import (
+    CREDIT,
+    DEBIT,
+    LAST,
+    LEDGER,
+    TIMESTAMP,
+    TURN,
+    AccountFlag,
+    Kind,
+    Words,
+    kinds_of,
+    outcomes_of,
+    signed,
+)
 from engine.exit_codes import ExitCode, require
 from engine.storage.compiled import HALF, SHIFT_32
 from engine.storage.journal.block import Block
@@ -255,8 +269,8 @@ class _Sums:
         return DayBooks([one for one in lines if any(one[2:])], self._counts, late, later, self._duplicates.total())
 
     def _decided(self, block: Block) -> npt.NDArray[np.uint64]:
-        """Return kinds, outcomes and ledgers, in one number, of the transfers that this group decided in the day, and
-        of the reservations that expired."""
+        """Return kinds, outcomes and ledgers, in one number, of callers' transfers that this group decided in the day,
+        and of the reservations that expired."""
         rows, window = block.rows, self._window
         begin, cut = np.uint64(window.before.cut_ns), np.uint64(window.day.cut_ns)
         within = (rows[:, TIMESTAMP] > begin) & (rows[:, TIMESTAMP] <= cut)
@@ -269,7 +283,8 @@ class _Sums:
         if record is not None:
             deciders = np.repeat(record.steps["decider"], record.steps["rows"])
             decided[aborted] = deciders[aborted - (len(rows) - len(record.rows))] == self._group
-        chosen = decided & within
+        is_move = (rows[:, DEBIT] == FULL) & (rows[:, CREDIT] == FULL)  # between buckets: no caller knows of it
+        chosen = decided & within & ~is_move
         ledgers = rows[chosen, LEDGER] & HALF
         ledgers[~np.isin(ledgers, self._ledgers)] = 0
         told: npt.NDArray[np.uint64] = (
