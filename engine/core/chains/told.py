@@ -77,12 +77,15 @@ def told(words: Sequence[Word], silent: Collection[int] = ()) -> Told:
     has_expired, ending = word.hold is State.EXPIRED, Ending.AS_SAID
     if not word.is_posted and (word.outcome == Outcome.SECURED or not word.is_final):
         ending = Ending.OPEN if word.outcome in UNDECIDED else Ending.REFUSED
+    is_second = is_conflict(word.outcome) and bool(silent)  # another group has the first one, which may be posted
+    if is_second:
+        ending = Ending.OPEN
     holder = None
     if has_expired:  # a group that has not heard of it still holds the money, and a silent one may
         holder = None if set(word.homes).isdisjoint(silent) else best
         of_it = (at for at, one in enumerate(words) if one.body == word.body and one.group in word.homes)
         holder = next((at for at in of_it if words[at].hold is State.HELD), holder)
-    needed = set(word.homes) if has_expired else set[int]()
+    needed = set(word.homes) if has_expired else set(silent if is_second else ())
     if word.decider is not None and (word.hold is not None or not word.is_posted):
         needed.add(word.decider)
     others = (at for at, one in enumerate(words) if one.is_final and one.is_posted and one.body != word.body)
