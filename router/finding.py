@@ -23,7 +23,7 @@ from router.calls import Handler, ServerContext, parsed
 from router.directory import Directory
 from router.joining import body_of, overtaken, still_awaited, told_transfer, word_of
 from router.reading import HOW_LATE, Reading
-from router.split.reading import is_bucket, of_other_moments
+from router.split.reading import is_bucket
 
 A = TypeVar("A")
 Q = TypeVar(
@@ -39,6 +39,7 @@ FRESH_S: Final = 1.2
 """Who takes a partial answer waits so long for a group that waits for another one, and longer than it takes to find a
 group silent; then it is also asked for what it knows."""
 AS_IT_IS: Final = Consistency(at_least=Consistency.AtLeast())
+_OPEN: Final = transfer_pb2.RESERVATION_STATE_OPEN
 
 
 class _Cursor(NamedTuple):
@@ -119,12 +120,14 @@ class Finding:
         if may_grow and not (is_at_home and len(cursors) == 1):
             cursors = dict.fromkeys(self._directory.groups, _Cursor()) | cursors
         wanted = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
+        is_now = not until.from_ns and not has_passed(whole.to_time - 1)  # else transfers are told as they stand today
         if not until.from_ns and len(cursors) > 1:
             until = _END._replace(from_ns=await _moment(dict(wanted), whole, ask))
             wanted = [(group, cursor.ending_at(until.from_ns, whole)) for group, cursor in wanted]
         whole = _bounded(whole, until.from_ns)
         missed = [group for group, cursor in sorted(cursors.items()) if cursor.last == _MISSED]
-        pages = await _pages(wanted, whole, size, ask, self._reading.groups.is_led, missed)
+        ask_then = _at_moment(ask, until.from_ns * is_now)
+        pages = await _pages(wanted, whole, size, ask_then, self._reading.groups.is_led, missed)
         if may_grow and is_at_home and len(cursors) == 1 and await self._is_split_by_now(whole, ask):
             return await self.list_transfers(request, context, is_split=True)
         if len(cursors) == len(wanted) == 1 and span is None and _is_whole(wanted[0][1], pages[0]):
@@ -138,7 +141,7 @@ class Finding:
         found = list(_merged(lists.values(), size, newest_first=whole.newest_first))
         if answer.missing and not _is_of_account(whole):  # several may tell a transfer in place of its coordinator
             found = list({body_of(one): one for one in found if not _was_sent(one, cursors, whole)}.values())
-        decided, silent = await self._as_decided(found, whole, context)
+        decided, silent = await self._as_decided(found, whole, context, is_now=is_now and _is_exact(whole))
         answer.transfers.extend(one for one in decided if span is None or one.timestamp in span)
         if whole.return_partial_success:
             answer.missing.extend(sorted(silent - set(answer.missing)))
@@ -169,11 +172,14 @@ class Finding:
         found: list[transfer_pb2.StoredTransfer],
         whole: finding_pb2.ListTransfersRequest,
         context: ServerContext,
+        *,
+        is_now: bool,
     ) -> tuple[list[transfer_pb2.StoredTransfer], set[int]]:
         """Return transfers with what the groups that decide say of them, and which of these are silent where nobody
         else knows that; without refusals of what had taken effect before, and was sent again. When a refusal was booked
         is not theirs to say: each group notes that by itself, lists it by its own time, and whoever goes on from the
-        last one told must miss none."""
+        last one told must miss none. is_now: the list has all that was committed and released until its moment, and
+        what was since is not told."""
         elsewhere, again = [at for at, one in enumerate(found) if one.coordinator != one.group], set[int]()
         if not elsewhere:
             return found, set()
@@ -194,6 +200,8 @@ class Finding:
             found[at] = next((one for one in (answer.stored, *answer.duplicates) if body_of(one) == own), listed)
             if not took_effect(found[at].outcome):
                 found[at].timestamp = listed.timestamp
+            if is_now and found[at] is not listed:
+                _hold_as(listed, found[at])
             is_anothers = found[at] is listed and answer.HasField("stored")  # a conflict stores nothing
             if word_of(listed).is_refusal and (is_anothers or took_effect(found[at].outcome)):
                 again.add(at)
@@ -201,7 +209,7 @@ class Finding:
         silent -= {point.group for point in told.read_at}
         found = [one for at, one in enumerate(found) if at not in again]
         if whole.open_holds:
-            found = [one for one in found if one.reservation_state == transfer_pb2.RESERVATION_STATE_OPEN]
+            found = [one for one in found if one.reservation_state == _OPEN]
         return found, silent
 
     async def get_history(self, request: bytes, context: ServerContext) -> bytes:
@@ -227,56 +235,66 @@ class Finding:
     # ---- accounts ----
 
     async def list_accounts(self, request: bytes, context: ServerContext) -> bytes:
-        """List one group's accounts after another's."""
+        """List one group's accounts after another's; where several have a part in a page, again as of one moment."""
         whole = parsed(finding_pb2.ListAccountsRequest, request)
         size, arguments = page_size_of(whole.page_size), arguments_of(whole)
-        ask = self._asker(whole, context)
-        left = self._left(whole.page_token, arguments)
-        answer = finding_pb2.ListAccountsResponse()
-        while left and len(answer.accounts) < size:
-            group = min(left)
-            part = finding_pb2.ListAccountsRequest()
-            part.CopyFrom(whole)
-            part.page_token, part.page_size = left.pop(group), size - len(answer.accounts)
-            page = await _accounts_of(group, part, ask, self._reading.groups.is_led)
-            answer.missing.extend(page.missing)
-            answer.accounts.extend(page.accounts)
-            if page.next_page_token:
-                left[group] = page.next_page_token
-                break
-        if left:
-            first = min(left)
-            answer.next_page_token = make_token(arguments, (first, left.pop(first), list(left.items())))
-        told = await self._joined(list(answer.accounts), whole, context)
-        del answer.accounts[:]
-        answer.accounts.extend(told)
+        ask, asked = self._asker(whole, context), set[int]()
+
+        async def listed(moment_ns: int) -> finding_pb2.ListAccountsResponse:
+            left, answer = self._left(whole.page_token, arguments), finding_pb2.ListAccountsResponse()
+            while left and len(answer.accounts) < size:
+                asked.add(group := min(left))
+                part = finding_pb2.ListAccountsRequest()
+                part.CopyFrom(whole)
+                part.page_token, part.page_size = left.pop(group), size - len(answer.accounts)
+                page = await _accounts_of(group, part, _at_moment(ask, moment_ns), self._reading.groups.is_led)
+                answer.missing.extend(page.missing)
+                answer.accounts.extend(page.accounts)
+                if page.next_page_token:
+                    left[group] = page.next_page_token
+                    break
+            if left:
+                first = min(left)
+                answer.next_page_token = make_token(arguments, (first, left.pop(first), list(left.items())))
+            return answer
+
+        answer = await listed(0)
+        split = [item for item, one in enumerate(answer.accounts) if is_bucket(one)]
+        if _is_exact(whole) and answer.accounts and (split or len(asked) > 1):
+            try:
+                return (await self._reading.split.listed(answer, listed, ask)).SerializeToString()
+            except CallFailed as failed:
+                if failed.fault.reason != Reason.BUCKETS_CONTENDED:  # of groups that know of no moments
+                    raise
+        if split:
+            told = await self._joined(list(answer.accounts), split, whole, context)
+            for item in split:
+                answer.accounts[item].CopyFrom(told[item])
         return answer.SerializeToString()
 
     async def _joined(
-        self, told: list[AccountAnswer], whole: finding_pb2.ListAccountsRequest, context: ServerContext
+        self,
+        told: list[AccountAnswer],
+        split: list[int],
+        whole: finding_pb2.ListAccountsRequest,
+        context: ServerContext,
     ) -> list[AccountAnswer]:
-        """Return the accounts of a page as of one moment; where a part or a stale answer will do, each split one."""
+        """Return the accounts of a page that need not be of one moment, each split one as one, or with a fault."""
         request = posting_service_pb2.GetAccountsRequest(
             ids=[one.state.account.id for one in told], consistency=whole.consistency
         )
-        split = [item for item, one in enumerate(told) if is_bucket(one)]
-        if whole.return_partial_success:
-
-            async def joined(request: posting_service_pb2.GetAccountsRequest) -> list[AccountAnswer] | None:
-                own = [*told]
-                fault = await self._reading.join(request, own, split, context, A_PART_WILL_DO)
-                answered[:] = own
-                return own if fault is None else None
-
-            answered = [*told]
-            return (await _at_least_stale(request, joined))[0] or answered
-        if whole.consistency.WhichOneof("level") == "stale":
+        if not whole.return_partial_success:
             await self._reading.join(request, told, split, context)
-        else:
-            fault = await self._reading.join(request, told, of_other_moments(told), context)
-            if fault is not None and fault.reason != Reason.BUCKETS_CONTENDED:  # of groups that know of no moments
-                raise CallFailed(fault)
-        return told
+            return told
+
+        async def joined(request: posting_service_pb2.GetAccountsRequest) -> list[AccountAnswer] | None:
+            own = [*told]
+            fault = await self._reading.join(request, own, split, context, A_PART_WILL_DO)
+            answered[:] = own
+            return own if fault is None else None
+
+        answered = [*told]
+        return (await _at_least_stale(request, joined))[0] or answered
 
     def _left(self, token: str, arguments: tuple[object, ...]) -> dict[int, str]:
         """Return which groups' accounts are still to be listed, each from which of its pages on."""
@@ -295,6 +313,16 @@ class Finding:
             if group > first and group not in found and (source := self._directory.source_of(group)) in found:
                 found[group] = found[source]  # it came since, with the source's list up to where they parted
         return found
+
+
+def _is_exact(whole: finding_pb2.ListTransfersRequest | finding_pb2.ListAccountsRequest) -> bool:
+    """Whether neither a stale nor a partial answer will do."""
+    return not whole.return_partial_success and whole.consistency.WhichOneof("level") != "stale"
+
+
+def _at_moment(ask: Ask, moment_ns: int) -> Ask:
+    """Return what asks as of a moment, if there is one."""
+    return lambda rpc, group, request, kind, _=0, /: ask(rpc, group, request, kind, moment_ns)
 
 
 async def _accounts_of(
@@ -334,7 +362,7 @@ def _lives_in(
 
 async def _moment(groups: Iterable[int], whole: finding_pb2.ListTransfersRequest, ask: Ask) -> int:
     """Return until when several groups list: all that was answered by now is booked until then. 0: each until a time of
-    its own, as a single one may, and stale ones."""
+    its own, as a single one may, stale ones, and while one is silent."""
     groups = list(groups)
     if len(groups) == 1 or whole.consistency.WhichOneof("level") == "stale":
         return 0
@@ -342,10 +370,9 @@ async def _moment(groups: Iterable[int], whole: finding_pb2.ListTransfersRequest
         return whole.to_time - 1
     kind = posting_service_pb2.GetTransfersResponse
     found = await answers_of({group: ask("GetTransfers", group, HOW_LATE, kind) for group in groups})
-    if not whole.return_partial_success:
-        all_of(found)
-    told = (one for one in found.values() if not isinstance(one, Fault))
-    return max((point.as_of for one in told for point in one.read_at), default=0)
+    if whole.return_partial_success and any(isinstance(one, Fault) for one in found.values()):
+        return 0  # it may be back for its page, and have more than the others' time lets it tell
+    return max((point.as_of for one in all_of(found).values() for point in one.read_at), default=0)
 
 
 def _bounded(whole: finding_pb2.ListTransfersRequest, until_ns: int) -> finding_pb2.ListTransfersRequest:
@@ -444,6 +471,16 @@ async def _unless_away(answer: Awaitable[A]) -> A | None:
         if failed.fault.code not in AWAY:
             raise
         return None
+
+
+def _hold_as(listed: transfer_pb2.StoredTransfer, told: transfer_pb2.StoredTransfer) -> None:
+    """Tell a hold as open as it was when it was listed, unless it has expired: no list has that."""
+    if listed.reservation_state != _OPEN or told.reservation_state == transfer_pb2.RESERVATION_STATE_EXPIRED:
+        return
+    told.reservation_state = listed.reservation_state
+    told.remaining.CopyFrom(listed.remaining)
+    told.committed.CopyFrom(listed.committed)
+    told.ClearField("given_back")
 
 
 def _was_sent(

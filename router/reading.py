@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 from engine.config import LimitsConfig
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
+from engine.rpc.typed import ID_BYTES
 from postingengine.v1 import account_pb2, posting_service_pb2
 from postingengine.v1.types_pb2 import Consistency
 from router.ask_groups import MOVED, POSTING, TO_THE_END, Ask, AskGroups, Caller, Patience, answers_of
@@ -39,7 +40,7 @@ class Reading:
         """Ask the groups of `directory`."""
         self._directory, self._limits, self._buckets = directory, limits, buckets
         self._updates = SplitUpdates(directory, buckets)
-        self._split = SplitReading(buckets, lambda: directory.groups)
+        self.split = SplitReading(buckets, lambda: directory.groups)
         self.groups = AskGroups(directory.client, directory.replicas)
 
     def handlers(self) -> dict[str, Handler]:
@@ -95,6 +96,8 @@ class Reading:
         """Read each account in its group; then, where all groups answer, as of one moment."""
         whole, caller = parsed(posting_service_pb2.GetAccountsRequest, request), self._caller(context)
         chosen, ask = self._by_group(whole.ids), self.groups.asker(caller)
+        if any(len(one) != ID_BYTES for one in whole.ids):  # for one group to refuse all
+            chosen = {min(chosen): [*range(len(whole.ids))]}
 
         async def read(group: int) -> Sequence[account_pb2.AccountAnswer]:
             part = type(whole)(ids=[whole.ids[item] for item in chosen[group]], consistency=whole.consistency)
@@ -139,7 +142,7 @@ class Reading:
         )
         ask, deadline_s = self.asker(context, patience), self._caller(context).deadline_s
         try:
-            found = await self._split.accounts(part, [answers[item] for item in items], ask, deadline_s)
+            found = await self.split.accounts(part, [answers[item] for item in items], ask, deadline_s)
         except CallFailed as failed:
             if failed.fault.reason in MOVED:
                 raise
@@ -192,15 +195,13 @@ class Reading:
         """Ask the account's group."""
         whole = parsed(posting_service_pb2.ListEntriesRequest, request)
         found = await self._unless_split("ListEntries", whole.account, request, context)
-        return (await self._split.entries(whole, self.asker(context))).SerializeToString() if found is None else found
+        return (await self.split.entries(whole, self.asker(context))).SerializeToString() if found is None else found
 
     async def get_balance_at(self, request: bytes, context: ServerContext) -> bytes:
         """Ask the account's group."""
         whole = parsed(posting_service_pb2.GetBalanceAtRequest, request)
         found = await self._unless_split("GetBalanceAt", whole.account, request, context)
-        return (
-            (await self._split.balance_at(whole, self.asker(context))).SerializeToString() if found is None else found
-        )
+        return (await self.split.balance_at(whole, self.asker(context))).SerializeToString() if found is None else found
 
     async def _ask_any(self, rpc: str, request: bytes, context: ServerContext) -> bytes:
         """Ask any group: all log the same settings."""

@@ -19,6 +19,7 @@ from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavai
 from engine.rpc.page_tokens import make_token, not_ours, page_size_of, read_token
 from postingengine.amounts import int128, signed, uint128, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, Balances, BucketState
+from postingengine.v1.finding_pb2 import ListAccountsResponse
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
     GetAccountsResponse,
@@ -37,6 +38,7 @@ COLLECTIONS_MAX: Final = 10
 """How often the groups are asked for two collections that agree."""
 CLOCK_S: Final = 0.1
 """Groups that take longer to tell of a moment may be waiting for their clocks to get there."""
+_NOW: Final = GetAccountsRequest()
 
 K = TypeVar("K")
 M = TypeVar("M", bound=Message)
@@ -71,13 +73,8 @@ class SplitReading:
         found = {account: {one.read_at.group: one} for account, one in zip(request.ids, told, strict=True)}
         found |= await _in_groups(slices, request, ask)
         if not is_stale:
-            found = await _of_one_moment(
-                max(_times(one for own in found.values() for one in own.values())),
-                found,
-                partial(_in_groups, wanted, request, ask),
-                lambda found: {(name, at): one for name, own in found.items() for at, one in own.items()},
-                has_split=bool(split),
-            )
+            moment_ns, read = max(_times(_flat(found).values())), partial(_in_groups, wanted, request, ask)
+            found = await _of_one_moment(moment_ns, found, read, _flat, has_split=bool(split))
         joined = [
             self._joined(account, found, shares.get(account, {}))
             if is_bucket(one)
@@ -86,6 +83,25 @@ class SplitReading:
         ]
         is_split_since = sum(map(is_bucket, joined)) > len(split)
         return await self.accounts(request, joined, ask, deadline_s) if is_split_since else joined
+
+    async def listed(
+        self, first: ListAccountsResponse, again: Callable[[int], Awaitable[ListAccountsResponse]], ask: Ask
+    ) -> ListAccountsResponse:
+        """Return a page as of one moment, which accounts it has as well as their balances, and each split one as one.
+        first: what their homes listed a moment ago; again: has them list as of a moment. Raises `CallFailed`."""
+
+        async def read(moment_ns: int, page: ListAccountsResponse | None = None) -> tuple[ListAccountsResponse, _Told]:
+            page = await again(moment_ns) if page is None else page
+            split = [one.state.account.id for one in page.accounts if is_bucket(one)]
+            homes = {one.state.account.id: {one.read_at.group: one} for one in page.accounts}
+            return page, homes | await _in_groups(dict.fromkeys(self._groups(), split), _NOW, ask, moment_ns)
+
+        before = await read(0, first)
+        moment_ns, has_split = max(_times(_flat(before[1]).values())), any(map(is_bucket, first.accounts))
+        page, found = await _of_one_moment(moment_ns, before, read, lambda one: _flat(one[1]), has_split=has_split)
+        for one in filter(is_bucket, page.accounts):
+            one.CopyFrom(self._joined(one.state.account.id, found, {}))
+        return page
 
     async def _shares(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, Mapping[int, bytes]]:
         """Return the ids of the share accounts of each, by group: they are read as any other account."""
@@ -428,7 +444,7 @@ async def _of_one_moment(
     is believed as it always was."""
     fault = contended()
     for _ in range(COLLECTIONS_MAX):
-        asked = asyncio.ensure_future(read(moment_ns))
+        asked, is_same = asyncio.ensure_future(read(moment_ns)), _says_the_same
         try:
             await asyncio.wait({asked}, timeout=CLOCK_S)
             if before is not None and not asked.done():
@@ -441,10 +457,10 @@ async def _of_one_moment(
         except CallFailed as failed:
             if failed.fault.reason != Reason.MOMENT_UNKNOWN:
                 raise
-            fault, after = failed.fault, await read(0)
+            fault, after, is_same = failed.fault, await read(0), _has_rested
         finally:
             asked.cancel()
-        if before is not None and _said(answers(before)) == _said(answers(after)):
+        if before is not None and is_same(answers(before), answers(after)):
             return after
         before, moment_ns = after, max(_times(answers(after).values()))
     raise CallFailed(fault)
@@ -453,7 +469,7 @@ async def _of_one_moment(
 def _has_rested(before: Mapping[K, _Answer], after: Mapping[K, _Answer]) -> bool:
     """Whether groups say the same twice, and not by chance: what is posted only grows, but holds come and go. That
     takes two records; one may have brought a group's time to the moment."""
-    if _said(before) != _said(after):
+    if not _says_the_same(before, after):
         return False
     held = (one.state.balances for one in after.values() if isinstance(one, AccountAnswer))
     has_holds = any(unsigned(one.debits_reserved) or unsigned(one.credits_reserved) for one in held)
@@ -462,8 +478,16 @@ def _has_rested(before: Mapping[K, _Answer], after: Mapping[K, _Answer]) -> bool
     )
 
 
-def _said(answers: Mapping[K, _Answer]) -> dict[K, Message]:
-    return {key: one.state if isinstance(one, AccountAnswer) else one.balance for key, one in answers.items()}
+def _flat(found: _Told) -> dict[tuple[bytes, int], AccountAnswer]:
+    return {(account, group): one for account, own in found.items() for group, one in own.items()}
+
+
+def _says_the_same(before: Mapping[K, _Answer], after: Mapping[K, _Answer]) -> bool:
+    first, second = (
+        {key: one.state if isinstance(one, AccountAnswer) else one.balance for key, one in answers.items()}
+        for answers in (before, after)
+    )
+    return first == second
 
 
 def _times(answers: Iterable[_Answer]) -> set[int]:

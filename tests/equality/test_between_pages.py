@@ -1,6 +1,7 @@
 """Answers stay true, and come, where a router has not heard what changed, or groups are slow or away."""
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from itertools import count
@@ -13,7 +14,7 @@ import pytest
 
 from engine.rpc.faults import Reason, fault_of, fault_of_error
 from engine.rpc.group_client import MOMENT_KEY
-from engine.service.reading import transfers
+from engine.service.reading import history, transfers
 from engine.service.reading.statements import Statements
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
@@ -45,6 +46,8 @@ from postingengine.v1.posting_service_pb2 import (
     GetTransfersResponse,
     ListEntriesRequest,
     ListEntriesResponse,
+    PostTransfersRequest,
+    PostTransfersResponse,
     UpdateAccountsRequest,
     UpdateAccountsResponse,
 )
@@ -61,8 +64,10 @@ from tests.equality.play import (
     day_ns,
     id_of,
     name_of,
+    number,
     outcome_of,
     signed,
+    transfers_of,
 )
 
 ALONE = Layout(1, (("h", 0), ("stays", 0), ("a", 0)), grows=(0,))
@@ -621,7 +626,8 @@ def test_accounts_are_of_one_moment_or_not_told_where_a_clock_is_far_behind(paym
     assert lived(TWO, "", live)[-len(told) :] == told
 
 
-def test_holds_that_come_and_go_do_not_pass_for_a_quiet_account() -> None:
+@pytest.mark.parametrize("skew_s", [-1.0, -30.0])
+def test_holds_that_come_and_go_do_not_pass_for_a_quiet_account(skew_s: float) -> None:
     async def live(caller: Caller) -> list[str]:
         call, holds, (_, late, behind) = caller.cluster.wire.call, count(), caller.cluster.nodes
 
@@ -635,8 +641,75 @@ def test_holds_that_come_and_go_do_not_pass_for_a_quiet_account() -> None:
             await asyncio.create_task(caller.say(f"release b a id=r{at} of=h{at}\nread b"))
             return answer
 
-        behind.skew_s, caller.cluster.wire.call = -1.0, held_meanwhile  # type: ignore[assignment]
+        behind.skew_s, caller.cluster.wire.call = skew_s, held_meanwhile  # type: ignore[assignment]
         return accounts_in(caller, await caller.ask(GetAccountsRequest(ids=map(id_of, "abc")), GetAccountsResponse))
 
-    told = lived(Layout(3, (("a", 0), ("b", 1), ("c", 2))), "account c", live)
-    assert told[:2] == ["posted 0/0, reserved 0/5", "posted 0/0, reserved 5/0"]
+    with cluster(1, Layout(3, (("a", 0), ("b", 1), ("c", 2)))) as one:
+        caller, one.nodes[2].skew_s = Caller(one), skew_s if skew_s < -10 else 0.0  # time never runs back so far
+        one.loop.run_until_complete(caller.play(read_lines(f"{ACCOUNTS}account c")))
+        told = one.loop.run_until_complete(live(caller))
+    if skew_s < -10:
+        assert told[2] == "no answer: MOMENT_UNKNOWN"
+    else:
+        assert told[:2] == ["posted 0/0, reserved 0/5", "posted 0/0, reserved 5/0"]
+
+
+@pytest.mark.parametrize("skew_s", [0.0, -0.05])
+def test_a_hold_that_expires_is_on_both_accounts_or_on_none(skew_s: float) -> None:
+    async def live(caller: Caller) -> list[int]:
+        caller.cluster.nodes[0].skew_s = skew_s
+        await caller.say("wait 1\nreserve a b 7 id=t timeout=1\nwait 0.9")
+        caller.overtake_at(1, "GetAccounts", "wait 0.1")
+        told = await caller.ask(GetAccountsRequest(ids=map(id_of, "ab")), GetAccountsResponse)
+        payer, payee = (one.state.balances for one in told.accounts)
+        return [number(payer.debits_reserved), number(payee.credits_reserved)]
+
+    assert lived(TWO, "", live) == [0, 0]
+
+
+def test_a_hold_is_not_listed_as_open_while_its_expiry_is_on_its_way() -> None:
+    async def live(caller: Caller) -> list[bytes]:
+        return [one.id for one in (await caller.ask(ListOpenRequest(groups=[0]), ListOpenResponse)).reservations]
+
+    assert lived(TWO, "reserve a b 7 id=t timeout=1\nslow 1 by=0.3\nwait 1.05", live) == []
+
+
+def test_a_partial_list_does_not_lack_what_a_group_has_that_was_silent_at_first() -> None:
+    async def live(caller: Caller) -> list[str]:
+        caller.cluster.be_late(1, math.inf)
+        caller.cluster.loop.call_later(0.9, caller.cluster.be_late, 1, 0)
+        request = ListTransfersRequest(reference=id_of("r"), return_partial_success=True)
+        return [name_of(one.transfer.id) for one in (await caller.ask(request, ListTransfersResponse)).transfers]
+
+    layout = Layout(2, (("b", 1), ("h", 1)))
+    assert lived(layout, "wait 1\npost b h 5 id=t ref=r", live) == ["t"]
+
+
+@pytest.mark.parametrize("again", ["post b a 1 id=t", "post b h 1 id=n + post stays a 5 id=t"])
+def test_what_was_posted_is_not_told_as_a_conflict_because_its_group_is_slow(again: str) -> None:
+    async def live(caller: Caller) -> list[str]:
+        rows = [row for chain in read_lines(again)[0].act.chains for row in transfers_of(chain)]
+        await caller.ask(PostTransfersRequest(transfers=rows), PostTransfersResponse)
+        return await caller.say("wait 3\nslow 1 by=0.7\ntransfer t")
+
+    assert lived(Layout(2, (("b", 1), ("h", 1))), "post b h 5 id=t", live)[-1] == "POSTED, moved 5"
+
+
+def test_a_days_report_counts_no_move_between_buckets() -> None:
+    beginning = "account poor limit=debits\nsplit poor\npost a poor 9 id=in\npost poor b 9 id=out"
+    assert lived(TWO, beginning, lambda caller: caller.say("close 1\nday 1"))[-1].endswith(", 2 took effect")
+
+
+def test_an_id_of_another_length_fails_the_call_and_no_other_account() -> None:
+    request = GetAccountsRequest(ids=[id_of("b"), id_of("a"), b"short"])
+    with pytest.raises(grpc.aio.AioRpcError, match=r"ids\[2\] has 5 bytes"):
+        lived(TWO, "", lambda caller: caller.ask(request, GetAccountsResponse))
+
+
+def test_a_long_history_has_its_first_events_whatever_they_followed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "EVENTS_MAX", 4)
+    first, *commits = (f"commit a b 1 id=k{at} of=t flags=KEEP_REST" for at in range(4))
+    beginning = "\n".join(("reserve a b 9 id=t", first, "reverse a b 1 id=v of=k0", *commits))
+    request = GetTransferHistoryRequest(id=id_of("t"))
+    told = lived(Layout(1), beginning, lambda caller: caller.ask(request, GetTransferHistoryResponse))
+    assert [name_of(one.transfer_id) for one in told.events] == ["t", "k0", "v", "k1"]

@@ -9,7 +9,12 @@ import pytest
 
 from engine.rpc.group_client import MOMENT_KEY
 from engine.service.api import callers
-from postingengine.v1.finding_pb2 import ListAccountsRequest, ListAccountsResponse
+from postingengine.v1.finding_pb2 import (
+    ListAccountsRequest,
+    ListAccountsResponse,
+    ListTransfersRequest,
+    ListTransfersResponse,
+)
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
     GetAccountsResponse,
@@ -17,6 +22,12 @@ from postingengine.v1.posting_service_pb2 import (
     GetBalanceAtResponse,
     ListEntriesRequest,
     ListEntriesResponse,
+)
+from postingengine.v1.transfer_pb2 import (
+    RESERVATION_STATE_OPEN,
+    TRANSFER_KIND_COMMIT,
+    TRANSFER_KIND_RELEASE,
+    TRANSFER_KIND_RESERVE,
 )
 from postingengine.v1.types_pb2 import Basis
 from tests.equality.acts import read_lines
@@ -70,7 +81,8 @@ def while_busy(
 
         async def pay() -> None:
             for turn in count():
-                assert all(told.startswith("POSTED") for told in await say(player, lines.replace("#", str(turn))))
+                answers = await say(player, lines.replace("#", str(turn)))
+                assert all(told.startswith(("POSTED", "ACCOUNT_CREATED")) for told in answers)
 
         async def live() -> None:
             await player.play(read_lines(f"{BEGINNING}{beginning}{EXPIRING}\nwait 0.7"))
@@ -214,3 +226,61 @@ def test_a_busy_split_account_tells_buckets_that_add_up() -> None:
             assert any(signed(one.moved_in) for one in told.buckets)
 
     while_busy(read, "post poor a 900 id=d#\npost b poor 900 id=back#", beginning=POOR)
+
+
+def test_a_page_of_accounts_lacks_none_that_has_its_money() -> None:
+    async def read(player: Player) -> None:
+        for _ in range(2):
+            page = await ask(player, "ListAccounts", ListAccountsRequest(), ListAccountsResponse)
+            assert sum(signed(one.state.balances.balance) for one in page.accounts) == 0
+
+    while_busy(read, "account new#\npost c new# 7 id=t#")
+
+
+def test_what_counts_against_limits_over_time_is_of_the_moment_of_the_balances() -> None:
+    async def read(player: Player) -> None:
+        for _ in range(4):
+            request = GetAccountsRequest(ids=map(id_of, ("thrifty", "b")))
+            has = (await ask(player, "GetAccounts", request, GetAccountsResponse)).accounts[0].state.balances
+            debits, credits, held, _ = sums_of(has)
+            allowance = has.debit_allowance
+            assert number(allowance.spent_today) == number(allowance.spent_this_month) == debits + held - credits
+
+    lines = """post thrifty a 30 id=t# + post thrifty c 20 id=u#
+    reserve thrifty c 9 id=h#
+    commit thrifty c 2 id=k# of=h#
+    reverse thrifty c 1 id=v# of=k#
+    reserve thrifty a 7 id=r#
+    release thrifty a id=f# of=r#
+    reverse thrifty a 3 id=w# of=t#"""
+    while_busy(read, lines, beginning="account thrifty most=-/100000/-\n")
+
+
+@pytest.mark.parametrize("found_by", ["reference", "account"])
+def test_nothing_has_followed_the_transfers_of_a_page_that_it_lacks(found_by: str) -> None:
+    async def read(player: Player) -> None:
+        request = ListTransfersRequest(**{found_by: id_of("r" if found_by == "reference" else "a")})
+        for _ in range(3):
+            page = (await ask(player, "ListTransfers", request, ListTransfersResponse)).transfers
+            for one in page:
+                followers = [other for other in page if other.transfer.followed == one.transfer.id]
+                moved = sum(number(other.moved) for other in followers if other.transfer.kind != TRANSFER_KIND_RELEASE)
+                if one.transfer.kind == TRANSFER_KIND_RESERVE and not one.transfer.timeout_s:
+                    is_open = all(
+                        other.transfer.kind == TRANSFER_KIND_COMMIT and other.transfer.flags for other in followers
+                    )
+                    assert (one.reservation_state == RESERVATION_STATE_OPEN) == is_open
+                    assert (number(one.committed), number(one.remaining)) == (
+                        moved,
+                        (number(one.moved) - moved) * is_open,
+                    )
+                elif found_by == "reference":
+                    assert number(one.reversed) == moved
+
+    lines = """reserve a b 9 id=h# ref=r
+    commit a b 1 id=j# of=h# ref=r flags=KEEP_REST
+    commit a b 2 id=k# of=h# ref=r
+    reverse a b 1 id=v# of=k# ref=r
+    reserve a b 7 id=r# ref=r
+    release a b id=f# of=r# ref=r"""
+    while_busy(read, lines)

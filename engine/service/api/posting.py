@@ -311,11 +311,13 @@ class PostingServicer:
 
     async def ListTransfers(self, request: ListTransfersRequest, context: Context) -> ListTransfersResponse:  # noqa: N802
         """Find transfers in the views."""
-        return await list_transfers(self._replica, self._statements, request, deadline_s(context, self._read_s))
+        until_s, moment_ns = deadline_s(context, self._read_s), sender_of(context).moment_ns
+        return await list_transfers(self._replica, self._statements, request, until_s, moment_ns)
 
     async def ListAccounts(self, request: ListAccountsRequest, context: Context) -> ListAccountsResponse:  # noqa: N802
         """Find accounts in the book and the views."""
-        return await list_accounts(self._replica, self._statements, request, deadline_s(context, self._read_s))
+        until_s, moment_ns = deadline_s(context, self._read_s), sender_of(context).moment_ns
+        return await list_accounts(self._replica, self._statements, request, until_s, moment_ns)
 
     async def ListLedgers(self, request: ListLedgersRequest, context: Context) -> ListLedgersResponse:  # noqa: N802
         """Read the ledgers from the settings."""

@@ -15,8 +15,9 @@ import numpy.typing as npt
 
 from engine.core import allowances
 from engine.core.book import Book, allowances_of
-from engine.core.records import ACCOUNT, AccountFlag, Words
+from engine.core.records import ACCOUNT, TURN, AccountFlag, Words
 from engine.core.split.buckets import is_share_id
+from engine.core.split.pools import Counters
 from engine.core.unpacked import unpack
 from engine.rpc.batch import require_count
 from engine.rpc.faults import FAILED_PRECONDITION, NOT_FOUND, CallFailed, Fault, Reason, at_item, invalid, status_of
@@ -40,7 +41,7 @@ _RESERVED: Final = 6
 _COUNTERS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")
 
 
-class _Read(NamedTuple):
+class Read(NamedTuple):
     """Some accounts at one moment."""
 
     found: npt.NDArray[np.int64]
@@ -52,21 +53,30 @@ class _Read(NamedTuple):
     creations: Words
     """The CREATE_ACCOUNT rows of those that are told next, shape (k, 16)."""
     read_at: ReadPoint
-    allowances: dict[int, list[list[int]]]
-    """Of those of `rows` that have any: the words of both."""
+    allowances: dict[int, list[allowances.Allowance]]
+    """Of those of `rows` that have any: both."""
     times: tuple[int, int, int]
     """If there are such: now, and when day and month end, ns."""
 
 
 async def get_accounts(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> GetAccountsResponse:
     """Read accounts; raises `CallFailed` if the request is not valid, or no read that fresh is possible here."""
+    return await tell_accounts(replica, await read_accounts(replica, request, deadline_s), deadline_s)
+
+
+async def read_accounts(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> Read:
+    """Copy all that changes of accounts, in one job; raises `CallFailed`."""
     require_ids(request.ids)
     ids, is_stale = words_of_ids(request.ids), request.consistency.WhichOneof("level") == "stale"
     placed = partial(_places, replica, request, ids)
     job = partial(_read, replica, placed, is_stale=is_stale)
-    read = await read_whole(replica, request.consistency, deadline_s, placed, job, is_short=len(ids) <= SHORT_IDS_MAX)
+    return await read_whole(replica, request.consistency, deadline_s, placed, job, is_short=len(ids) <= SHORT_IDS_MAX)
+
+
+async def tell_accounts(replica: Replica, read: Read, deadline_s: float) -> GetAccountsResponse:
+    """Return what was copied, with what never changes; raises `CallFailed`."""
     response = GetAccountsResponse(accounts=_answers(read, 0, replica.place.group))
-    for first in range(IDS_PER_JOB_MAX, len(ids), IDS_PER_JOB_MAX):  # all balances are copied; the rest never changes
+    for first in range(IDS_PER_JOB_MAX, len(read.found), IDS_PER_JOB_MAX):
         more = partial(_creations, replica.machine, read.rows, read.found[first : first + IDS_PER_JOB_MAX])
         read = read._replace(creations=await replica.read(AS_IT_IS, deadline_s, more))
         response.accounts.extend(_answers(read, first, replica.place.group))
@@ -82,6 +92,13 @@ def require_ids(ids: Sequence[bytes]) -> None:
         if len(identity) != ID_BYTES:
             message = f"ids[{item}] has {len(identity)} bytes; an id has {ID_BYTES}"
             raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="ids", item=item))
+
+
+def take_out(read: Read, at: int, by: Counters) -> None:
+    """Take a change out of the copy of an account."""
+    for name, change in by._asdict().items():
+        high, low = divmod((_amount(read.rows[at], name) - change) % TURN, 1 << 64)
+        read.rows[name + "_high"][at], read.rows[name + "_low"][at] = high, low
 
 
 def _balances_of(row: npt.NDArray[np.void], under_way: Words | None) -> Balances:
@@ -133,7 +150,7 @@ def _places(replica: Replica, request: GetAccountsRequest, ids: Words) -> npt.ND
     return placed
 
 
-def _read(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], *, is_stale: bool) -> _Read:
+def _read(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], *, is_stale: bool) -> Read:
     """Copy what is asked for. On the apply thread."""
     machine, placed = replica.machine, find()
     here = np.flatnonzero(placed >= 0)
@@ -143,26 +160,41 @@ def _read(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], *, is_sta
     book, pairs, times = machine.book, {}, (0, 0, 0)
     if book.allowance_count and len(counted := np.flatnonzero(rows["flags"] & sum(allowances.COUNTED))):
         words = book.tables.allowances[allowances_of(rows.view(np.uint64).reshape(len(rows), -1))]
-        pairs = dict(zip(counted.tolist(), words.reshape(len(counted), 2, -1).tolist(), strict=True))
+        for at, both in zip(counted.tolist(), words.reshape(len(counted), 2, -1).tolist(), strict=True):
+            pairs[at] = [own if is_stale else _decided(own) for own in map(allowances.allowance_in, both)]
         now_ns = max(replica.now_ns(), book.last_timestamp_ns)
         times = (now_ns, *book.periods_at(now_ns))
     creations = _creations(machine, rows, placed[:IDS_PER_JOB_MAX])
-    return _Read(placed, rows, under_way, creations, replica.read_point(), pairs, times)
+    return Read(placed, rows, under_way, creations, replica.read_point(), pairs, times)
+
+
+def _decided(own: allowances.Allowance) -> allowances.Allowance:
+    """Return an allowance without what is under way, as balances are told: that has begun since the read came."""
+    return uncounted(own, own.undecided, own.day.since_ns)
+
+
+def uncounted(own: allowances.Allowance, amount: int, since_ns: int) -> allowances.Allowance:
+    """Return an allowance without an amount, in its day and month if they had begun when that came to count."""
+    day, month = (
+        one._replace(spent=max(0, one.spent - amount)) if since_ns >= one.since_ns else one
+        for one in (own.day, own.month)
+    )
+    return own._replace(day=day, month=month)
 
 
 def _creations(machine: StateMachine, rows: npt.NDArray[np.void], found: npt.NDArray[np.int64]) -> Words:
     return account_rows_at(machine, rows["position"][found[found >= 0]])
 
 
-def _answers(read: _Read, first_item: int, group: int) -> "list[AccountAnswer]":
+def _answers(read: Read, first_item: int, group: int) -> "list[AccountAnswer]":
     answers, creations = [], iter(read.creations)
     for number, at in enumerate(read.found[first_item : first_item + IDS_PER_JOB_MAX].tolist()):
         if at >= 0:
             under_way = None if read.under_way is None else read.under_way[at]
             state = _state(read.rows[at], under_way, next(creations))
-            for side, words in enumerate(read.allowances.get(at, ())):
+            for side, own in enumerate(read.allowances.get(at, ())):
                 if int(read.rows[at]["flags"]) & allowances.COUNTED[side]:
-                    _tell_allowance(state, side, allowances.allowance_in(words), *read.times)
+                    _tell_allowance(state, side, own, *read.times)
             answers.append(AccountAnswer(state=state, read_at=read.read_at))
         else:
             fault = at_item(not_here(group, "ids") if at < -1 else _NOT_FOUND, first_item + number)

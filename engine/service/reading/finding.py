@@ -17,7 +17,8 @@ from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.page_tokens import arguments_of, make_token, not_ours, page_size_of, read_token
 from engine.rpc.texts import settle_reference
 from engine.rpc.typed import ID_BYTES, words_of_ids
-from engine.service.reading.accounts import get_accounts
+from engine.service.reading.accounts import IDS_PER_JOB_MAX, get_accounts
+from engine.service.reading.moments import accounts_at, advance, transfers_at
 from engine.service.reading.statements import Statements
 from engine.service.reading.transfers import RELEASE, Known, read_transfers
 from engine.service.reading.whole_reads import AS_IT_IS
@@ -46,9 +47,10 @@ NO_ACCOUNT: Final = "side and open_holds are an account's: name one"
 
 
 async def list_transfers(
-    replica: Replica, statements: Statements, request: ListTransfersRequest, deadline_s: float
+    replica: Replica, statements: Statements, request: ListTransfersRequest, deadline_s: float, moment_ns: int = 0
 ) -> ListTransfersResponse:
-    """Read a page; raises `CallFailed`."""
+    """Read a page; raises `CallFailed`. One that goes until now, or until a moment that a router has just taken for
+    now, tells its transfers as they stood then: nothing has followed them that a list until then lacks."""
     forms = settle_reference(request)
     wanted = wanted_of(request)._replace(reference_forms=forms)
     del request.in_place_of[:]  # other groups may be away when the next page is asked for
@@ -59,12 +61,13 @@ async def list_transfers(
         stretch = stretch._replace(behind=(time_ns, position))
     account = None if wanted.is_by_reference else wanted.account
     read = partial(_find, wanted=wanted, stretch=stretch)
-    found = await statements.read_views(account, wanted.to_ns - 1, request.consistency, deadline_s, read)
+    found, until_ns = await statements.read_views(account, wanted.to_ns - 1, request.consistency, deadline_s, read)
     covered = found.covered
     point = ReadPoint(group=replica.place.group, log_index=covered.log_index, as_of=covered.timestamp_ns)
     statements.tell_age(point, request.consistency)
+    is_now = bool(moment_ns) or until_ns < wanted.to_ns - 1  # never of a stale read
     return ListTransfersResponse(
-        transfers=await _stored(replica, found, wanted, deadline_s),
+        transfers=await _stored(replica, found, wanted, until_ns if is_now else TIME_MAX, deadline_s),
         next_page_token="" if found.behind is None else make_token(arguments, found.behind),
         read_at=[point],
     )
@@ -137,24 +140,30 @@ def _fault_in(request: ListTransfersRequest) -> Fault | None:
     )
 
 
-def _find(views: Views, moment_ns: int, wanted: Wanted, stretch: Stretch) -> Found | None:
-    """Find a page of what is final: nothing is booked before it any more, which the next page would lack."""
+def _find(views: Views, moment_ns: int, wanted: Wanted, stretch: Stretch) -> tuple[Found, int] | None:
+    """Find a page of what is final, and say until when that is: nothing is booked before it any more, which the next
+    page would lack."""
     try:
-        return views.find(wanted._replace(to_ns=min(wanted.to_ns, moment_ns + 1)), stretch)
+        found = views.find(wanted._replace(to_ns=min(wanted.to_ns, moment_ns + 1)), stretch)
+        return None if found is None else (found, moment_ns)
     except StillListing as error:
         raise still_listing(error) from error
 
 
-async def _stored(replica: Replica, listed: Found, wanted: Wanted, deadline_s: float) -> list[StoredTransfer]:
-    """Return transfers as they stand now, each with the time at which it is booked; without refusals under ids that
-    were on record before, and were sent again in another chain."""
+async def _stored(
+    replica: Replica, listed: Found, wanted: Wanted, moment_ns: int, deadline_s: float
+) -> list[StoredTransfer]:
+    """Return transfers as they stood at a moment, or stand now, each with the time at which it is booked; without
+    refusals under ids that were on record before, and were sent again in another chain."""
     rows = listed.rows
     if not len(rows):
         return []
     steps = steps_of_rows(rows)
     known = Known(np.where(steps == Step.NONE, listed.positions.astype(np.int64), -1), listed.stored)
     ids = np.ascontiguousarray(rows[:, ID : ID + 2])
-    told, _ = await read_transfers(replica, ids, AS_IT_IS, deadline_s, known)
+    told, points = await read_transfers(replica, ids, AS_IT_IS, deadline_s, known)
+    read = [(one, points[at // IDS_PER_JOB_MAX].as_of) for at, one in enumerate(told) if one is not None]
+    await transfers_at(replica, read, moment_ns, deadline_s)
     found, tells = list[StoredTransfer](), {replica.place.group, *wanted.in_place_of}
     refused_at = np.where((outcomes_of(rows[:, LAST]) > EFFECT_MAX) & (steps != Step.RELEASE), listed.positions, 0)
     for one, booked_ns, position in zip(told, rows[:, TIMESTAMP].tolist(), refused_at.tolist(), strict=True):
@@ -191,9 +200,10 @@ class _Found(NamedTuple):
 
 
 async def list_accounts(
-    replica: Replica, statements: Statements, request: ListAccountsRequest, deadline_s: float
+    replica: Replica, statements: Statements, request: ListAccountsRequest, deadline_s: float, moment_ns: int = 0
 ) -> ListAccountsResponse:
-    """Read a page; raises `CallFailed`."""
+    """Read a page; with a moment, of all accounts that there were by then, with the balances that they had. Raises
+    `CallFailed`."""
     forms = settle_reference(request)
     fault = name_fault(request.reference, "reference") or codes_fault(list(request.codes))
     if fault is not None:
@@ -207,13 +217,19 @@ async def list_accounts(
     else:
         (behind,) = place_in(state, 1) if state else (-1,)
         job = partial(_find_accounts, replica, request, forms, behind, page_size_of(request.page_size))
+    await advance(replica, moment_ns, deadline_s)
     ids, following = await statements.read_views(None, TIME_MAX - 1, request.consistency, deadline_s, job)
     response = ListAccountsResponse(next_page_token="" if following is None else make_token(arguments, (following,)))
     if ids:
         is_stale = request.consistency.WhichOneof("level") == "stale"
         consistency = request.consistency if is_stale else AS_IT_IS
-        told = await get_accounts(replica, GetAccountsRequest(ids=ids, consistency=consistency), deadline_s)
-        response.accounts.extend(told.accounts)
+        asked = GetAccountsRequest(ids=ids, consistency=consistency)
+        told = (
+            accounts_at(replica, asked, moment_ns, deadline_s)
+            if moment_ns
+            else get_accounts(replica, asked, deadline_s)
+        )
+        response.accounts.extend((await told).accounts)
     return response
 
 

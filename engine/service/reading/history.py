@@ -3,6 +3,7 @@
 The read models know what followed what; the idempotency index, where the steps of each stand."""
 
 import asyncio
+import heapq
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Final, NamedTuple, cast
@@ -119,19 +120,21 @@ async def get_history(
 
 
 def _follow(views: Views, _: int, transfer: bytes) -> _Followed:
-    """Find what followed a transfer, what followed that, and so on. On a thread of the statements'."""
-    found, at = _Followed([transfer], []), 0
-    while at < len(found.ids) and len(found.ids) < EVENTS_MAX:
+    """Find what followed a transfer, what followed that, and so on, the earliest first. On a thread of the
+    statements'."""
+    found, seen, left = _Followed([], []), {transfer}, [(0, transfer)]
+    while left and len(found.ids) < EVENTS_MAX:
+        found.ids.append(heapq.heappop(left)[1])
         try:
-            rows, positions = views.followers(found.ids[at], EVENTS_MAX)  # a payment may be reversed in any parts
+            rows, positions = views.followers(found.ids[-1], EVENTS_MAX)  # a payment may be reversed in any parts
         except StillListing as error:
             raise still_listing(error) from error
         for event, position in zip(unpack(rows.tobytes()), positions.tolist(), strict=True):
             if event.kind == Kind.EXPIRE:
                 found.expired.append((event.id, position))
-            elif event.id not in found.ids:  # each step of a cross-group transaction names it
-                found.ids.append(event.id)
-        at += 1
+            elif event.id not in seen:  # each step of a cross-group transaction names it
+                seen.add(event.id)
+                heapq.heappush(left, (position, event.id))
     return found
 
 

@@ -1,9 +1,11 @@
-"""Accounts as of a moment that has just passed, which a router asks all groups for: as they are, but for what the
-journal's last rows booked later. That costs as much as was logged since, however long the accounts' past is."""
+"""Accounts and transfers as of a moment that has just passed, which a router asks all groups for: as they are, but for
+what the journal's last rows booked later. That costs as much as was logged since, however long their past is.
+
+All groups book a transfer when it was decided, and an expiry at its hold's deadline, whenever they store it."""
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -11,23 +13,23 @@ import numpy as np
 
 from engine.core.chains.states import Step
 from engine.core.outcomes import took_effect
-from engine.core.records import CREDIT, DEBIT, TIMESTAMP, AccountFlag, Flag, Kind
+from engine.core.records import CREDIT, DEBIT, TIMESTAMP, Flag, Kind
 from engine.core.split.pools import Counters
 from engine.core.unpacked import Event, unpack
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, unavailable
 from engine.rpc.typed import words_of_ids
-from engine.service.reading.accounts import get_accounts
-from engine.service.reading.transfers import joined
+from engine.service.reading.accounts import Read, read_accounts, take_out, tell_accounts, uncounted
+from engine.service.reading.transfers import as_decided, joined
 from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
 from engine.service.writing.clock import BROUGHT_AHEAD_NS_MAX
 from engine.shown import NS_PER_S
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.day_holds import COMMITS_COUNTED
-from postingengine.amounts import int128, signed, uint128, unsigned
-from postingengine.v1.account_pb2 import AccountState
+from postingengine.amounts import int128, uint128, unsigned
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from postingengine.v1.statement_pb2 import PostedBalance
+from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer
 from postingengine.v1.types_pb2 import ReadPoint
 
 ROWS_FIRST: Final = 64
@@ -45,10 +47,15 @@ class Change(NamedTuple):
     """What one row did to one account."""
 
     stored_ns: int
-    value_ns: int
+    event: Event
+    """As it is booked."""
+    side: int
+    """0: the account is its debit account; 1: its credit account."""
     by: Counters | None
     """None: it cannot be taken back. It updated the account, or ended a reservation of an engine that did not count
     what was committed."""
+    counts_ns: int = 0
+    """Of an account with limits over time: since when the payment counts that the row is, or follows."""
 
 
 async def advance(replica: Replica, to_ns: int, deadline_s: float) -> bool:
@@ -82,26 +89,57 @@ async def accounts_at(
 ) -> GetAccountsResponse:
     """Read accounts as of a moment; raises `CallFailed`, with MOMENT_UNKNOWN where they could only be told as of
     another one."""
+    book, group = replica.machine.book, replica.place.group
     await advance(replica, moment_ns, deadline_s)
-    if replica.machine.book.last_timestamp_ns >= moment_ns:  # whatever a barrier could bring is later
-        request.consistency.CopyFrom(AS_IT_IS)
-    response = await get_accounts(replica, request, deadline_s)
-    later = await booked_after(replica, request.ids, moment_ns, deadline_s)
+    if book.last_timestamp_ns >= moment_ns and (book.next_deadline_ns() or 1 << 64) > moment_ns:
+        request.consistency.CopyFrom(AS_IT_IS)  # whatever a barrier could bring is later
+    read = await read_accounts(replica, request, deadline_s)
+    limited = {read.rows[at]["id"].tobytes() for at in read.allowances}
+    later, point = await booked_after(replica, request.ids, moment_ns, deadline_s, limited), read.read_at
     next_ns = min((change.stored_ns for own in later.values() for change in own), default=moment_ns)
-    for account, one in zip(request.ids, response.accounts, strict=True):
-        changes = [change.by for change in later.get(account, ()) if change.stored_ns <= one.read_at.as_of]
-        if one.read_at.as_of < moment_ns or next_ns > moment_ns + NEXT_NS_MAX or None in changes:
-            fault = unavailable(Reason.MOMENT_UNKNOWN, _UPDATED if None in changes else _APART)
-            raise CallFailed(fault._replace(group=replica.place.group))
-        one.read_at.as_of = moment_ns
-        if changes and one.HasField("state"):
-            _take_back(one.state, Counters(*map(sum, zip(*filter(None, changes), strict=True))))
-    return response
+    if point.as_of < moment_ns or next_ns > moment_ns + NEXT_NS_MAX:
+        raise CallFailed(unavailable(Reason.MOMENT_UNKNOWN, _APART)._replace(group=group))
+    for account, at in zip(request.ids, read.found.tolist(), strict=True):
+        for change in (one for one in later.get(account, ()) if one.stored_ns <= point.as_of and at >= 0):
+            if change.by is None:
+                raise CallFailed(unavailable(Reason.MOMENT_UNKNOWN, _UPDATED)._replace(group=group))
+            _take_back(read, at, change, change.by)
+    point.as_of = moment_ns
+    return await tell_accounts(replica, read, deadline_s)
+
+
+async def transfers_at(
+    replica: Replica, told: Sequence[tuple[StoredTransfer, int]], moment_ns: int, deadline_s: float
+) -> None:
+    """Take out of transfers, each with the time at which it was read, what followed them after a moment; raises
+    `CallFailed`. A hold that has only expired since stays so: a quiet group's moment may be older than the call."""
+    followed = {
+        one.transfer.id: (one, read_ns)
+        for one, read_ns in told
+        if read_ns > moment_ns and (unsigned(one.reversed) or unsigned(one.committed) or one.HasField("given_back"))
+    }
+    accounts = {
+        name for one, _ in followed.values() for name in (one.transfer.debit_account, one.transfer.credit_account)
+    }
+    later = await booked_after(replica, accounts, moment_ns, deadline_s) if accounts else {}
+    for event, stored_ns in {(one.event, one.stored_ns) for own in later.values() for one in own}:
+        one, read_ns = followed.get(event.followed, (None, 0))
+        if one is None or stored_ns > read_ns:
+            continue
+        if event.kind == Kind.REVERSE and one.HasField("reversed"):
+            one.reversed.CopyFrom(uint128(unsigned(one.reversed) - event.amount))
+        elif event.kind in (Kind.COMMIT, Kind.RELEASE):
+            committed = unsigned(one.committed) - event.amount * (event.kind == Kind.COMMIT)
+            one.committed.CopyFrom(uint128(committed))
+            one.remaining.CopyFrom(uint128(unsigned(one.moved) - committed))
+            one.reservation_state, one.expired_everywhere = ReservationState.RESERVATION_STATE_OPEN, False
+            one.ClearField("given_back")
 
 
 def leave_out(later: Collection[Change], until_ns: int, balance: PostedBalance, point: ReadPoint) -> None:
     """Take what was booked after a moment out of a balance by value date, which is true at a point."""
-    told = [one.by for one in later if one.by and one.stored_ns <= point.as_of and one.value_ns <= until_ns]
+    dated = (one for one in later if (one.event.effective_at or one.event.timestamp) <= until_ns)
+    told = [one.by for one in dated if one.by and one.stored_ns <= point.as_of]
     debits = unsigned(balance.debits_posted) - sum(one.debits_posted for one in told)
     credits = unsigned(balance.credits_posted) - sum(one.credits_posted for one in told)
     balance.CopyFrom(
@@ -110,13 +148,14 @@ def leave_out(later: Collection[Change], until_ns: int, balance: PostedBalance, 
 
 
 async def booked_after(
-    replica: Replica, accounts: Collection[bytes], moment_ns: int, deadline_s: float
+    replica: Replica, accounts: Collection[bytes], moment_ns: int, deadline_s: float, limited: Collection[bytes] = ()
 ) -> dict[bytes, list[Change]]:
-    """Return what was booked on accounts after a moment, so far; raises `CallFailed`."""
+    """Return what was booked on accounts after a moment, so far; raises `CallFailed`. limited: those of them that have
+    limits over time."""
     found, names = defaultdict[bytes, list[Change]](list), frozenset(accounts)
     end, count = replica.machine.book.next_position, ROWS_FIRST
     while end:
-        job = partial(_look, replica.machine, names, moment_ns, max(0, end - count), end)
+        job = partial(_look, replica.machine, names, limited, moment_ns, max(0, end - count), end)
         changes, end = await replica.read(AS_IT_IS, deadline_s, job, is_short=count == ROWS_FIRST)
         for account, change in changes:
             found[account].append(change)
@@ -125,7 +164,7 @@ async def booked_after(
 
 
 def _look(
-    machine: StateMachine, accounts: frozenset[bytes], moment_ns: int, first: int, end: int
+    machine: StateMachine, accounts: frozenset[bytes], limited: Collection[bytes], moment_ns: int, first: int, end: int
 ) -> tuple[list[tuple[bytes, Change]], int]:
     """Return what rows between two positions booked after a moment, and before which one there may be more, else 0:
     nothing is booked later than it is stored. On the apply thread."""
@@ -141,15 +180,42 @@ def _look(
         for event, stored_ns, sides, back in zip(booked, *of_rows, strict=True):
             has_effect = took_effect(event.outcome) and event.step != Step.RESERVE and not event.is_account_command
             if event.kind == Kind.UPDATE_ACCOUNT and took_effect(event.outcome):
-                changes.append((event.debit, Change(stored_ns, stored_ns, None)))
-            elif event.timestamp > moment_ns and (has_effect or event.kind == Kind.EXPIRE):
+                changes.append((event.debit, Change(stored_ns, event, 0, None)))
+            elif (_deadline(machine, event) if event.kind == Kind.EXPIRE else event.timestamp * has_effect) > moment_ns:
                 own = zip((event.debit, event.credit), *_effects(machine, event, sides, joined(back)), strict=True)
                 changes += [
-                    (account, Change(stored_ns, event.effective_at or event.timestamp, by))
-                    for account, group, by in own
+                    (
+                        account,
+                        Change(stored_ns, event, side, by, _counts_since(machine, event) if account in limited else 0),
+                    )
+                    for side, (account, group, by) in enumerate(own)
                     if group == machine.book.group and account in accounts
                 ]
     return changes, first if is_later[0] else 0
+
+
+def _deadline(machine: StateMachine, expiry: Event) -> int:
+    """Return when a hold was over, by the time of the group that decided it."""
+    loader = machine.loader
+    position = loader.positions_of(words_of_ids([expiry.id])).astype(np.uint64)
+    rows = loader.stored_at(position).rows
+    steps = loader.chain_states.step_rows(rows, position)
+    decided = as_decided(loader, rows, steps, loader.chain_states.states(rows, steps), machine.book.group)
+    (hold,) = unpack(decided.tobytes())
+    return hold.timestamp + hold.timeout_s * NS_PER_S
+
+
+def _counts_since(machine: StateMachine, event: Event) -> int:
+    """Return the time of the first row here of the POST or RESERVE that a row is of, or goes back to."""
+    if event.kind in (Kind.POST, Kind.RESERVE) and event.step in (Step.NONE, Step.DECIDE):
+        return event.timestamp
+    name = event.id if event.kind in (Kind.POST, Kind.RESERVE) else event.followed
+    while (position := machine.loader.positions_of(words_of_ids([name])))[0] >= 0:
+        (event,) = unpack(machine.loader.stored_at(position.astype(np.uint64)).rows.tobytes())
+        if event.kind != Kind.COMMIT:
+            break
+        name = event.followed
+    return event.timestamp
 
 
 def _effects(
@@ -178,13 +244,9 @@ def _effects(
     return sides, (Counters(posted, 0, held, 0), Counters(0, posted, 0, held))
 
 
-def _take_back(state: AccountState, by: Counters) -> None:
-    """Take changes out of an account's balances."""
-    balances, flags = state.balances, sum(state.account.flags)
-    for name, change in by._asdict().items():
-        getattr(balances, name).CopyFrom(uint128(unsigned(getattr(balances, name)) - change))
-    gained = by.credits_posted - by.debits_posted
-    is_turned = flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
-    freed = -gained - by.credits_reserved if is_turned else gained - by.debits_reserved
-    balances.balance.CopyFrom(int128(signed(balances.balance) - gained))
-    balances.available.CopyFrom(int128(signed(balances.available) - freed))
+def _take_back(read: Read, at: int, change: Change, by: Counters) -> None:
+    """Take a change out of an account's balances, and of what counts against its limits over time."""
+    take_out(read, at, by)
+    if both := read.allowances.get(at):
+        counted = -sum(by) if change.event.kind == Kind.REVERSE else sum(by)
+        both[change.side] = uncounted(both[change.side], counted, change.counts_ns)

@@ -16,9 +16,9 @@ from engine.core.unpacked import Event, unpack
 from engine.rpc.page_tokens import PAGE_SIZE_MAX, make_token, not_ours, page_size_of, read_token
 from engine.rpc.typed import id_if_any
 from engine.service.reading.accounts import IDS_PER_JOB_MAX
-from engine.service.reading.whole_reads import tell_texts
+from engine.service.reading.whole_reads import AS_IT_IS, tell_texts, until_expired
 from engine.service.replica import Replica
-from engine.storage.chains.open_chains import OpenChain, holds_behind
+from engine.storage.chains.open_chains import OpenAt, OpenChain, holds_behind
 from postingengine.amounts import uint128
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse, OpenLeg, OpenReservation
 from postingengine.v1.admin_service_pb2 import OpenChain as OpenChainMessage
@@ -31,11 +31,11 @@ _TIMESTAMP: Final = 11
 _POSITION: Final = 12
 _NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
 LINEARIZABLE: Final = Consistency(linearizable=Consistency.Linearizable())
-_AS_IT_IS: Final = Consistency(stale=Consistency.Stale())
-"""Enough for what never changes."""
 ROWS_PER_JOB_MAX: Final = 1 << 17
 """Of the table of reservations: with more, a page is found by several jobs, as posts wait for each."""
 _OPEN: Final = 15
+DUE_NS_MAX: Final = 3 * 10**9
+"""A group that is well tells another one of an expiry sooner."""
 
 
 WaitsFor = Callable[[bytes], frozenset[int]]
@@ -63,7 +63,8 @@ async def list_open(
     begin = _place(read_token(request.page_token, arguments)) if request.page_token else (CHAINS, -1)
     if request.groups and group not in request.groups:
         return ListOpenResponse()
-    page = await replica.read(LINEARIZABLE, deadline_s, lambda: _page(replica, *begin, size))
+    await until_expired(replica, await replica.read(LINEARIZABLE, deadline_s, partial(_just_due, replica)), deadline_s)
+    page = await replica.read(AS_IT_IS, deadline_s, lambda: _page(replica, *begin, size))
     if page.wanted is not None:
         page = await _with_reservations(replica, page, *page.wanted, deadline_s)
     bodies = await _bodies(replica, page.reservations[:, _POSITION], deadline_s)
@@ -80,6 +81,13 @@ async def list_open(
     legs = (leg for one in response.chains for leg in one.legs)
     await tell_texts(replica, (*response.reservations, *legs), deadline_s)
     return response
+
+
+def _just_due(replica: Replica) -> OpenAt:
+    """Return the holds that another group has just let expire; none while older ones show that a group is away. On the
+    apply thread."""
+    machine, now_ns = replica.machine, replica.now_ns()
+    return machine.overdue(0 if machine.book.has_far_due(now_ns - DUE_NS_MAX) else now_ns)
 
 
 def _page(replica: Replica, which: int, after: int, size: int) -> _Page:
@@ -105,14 +113,14 @@ async def _with_reservations(replica: Replica, page: _Page, after: int, count: i
     found, first = np.empty((2, 0), np.int64), 0
     while True:
         job = partial(_oldest_among, replica.machine.book, first, after, count + 1)
-        part, is_last = await replica.read(_AS_IT_IS, deadline_s, job)
+        part, is_last = await replica.read(AS_IT_IS, deadline_s, job)
         found = np.concatenate((found, part), axis=1)
         found = found[:, np.argsort(found[0], kind="stable")[: count + 1]]
         first += ROWS_PER_JOB_MAX
         if is_last:
             break
     chosen = found[:, :count]
-    rows = await replica.read(_AS_IT_IS, deadline_s, partial(_still_open, replica.machine.book, chosen))
+    rows = await replica.read(AS_IT_IS, deadline_s, partial(_still_open, replica.machine.book, chosen))
     going_on = (RESERVATIONS, int(chosen[0, -1]) if count else -1) if found.shape[1] > count else None
     return page._replace(reservations=rows, next=going_on, wanted=None)
 
@@ -141,7 +149,7 @@ async def _bodies(replica: Replica, positions: Words, deadline_s: float) -> Iter
     for first in range(0, len(positions), IDS_PER_JOB_MAX):
         part = positions[first : first + IDS_PER_JOB_MAX]
         job = partial(replica.machine.loader.stored_at, part)
-        rows.append((await replica.read(_AS_IT_IS, deadline_s, job)).rows)
+        rows.append((await replica.read(AS_IT_IS, deadline_s, job)).rows)
     return unpack(np.concatenate(rows).tobytes())
 
 

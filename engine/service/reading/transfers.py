@@ -1,6 +1,5 @@
 """GetTransfers: stored transfers with their outcomes, from the journal."""
 
-import asyncio
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
@@ -28,7 +27,7 @@ from engine.rpc.faults import NOT_FOUND, Fault, Reason, at_item, status_of
 from engine.rpc.typed import words_of_ids
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
 from engine.service.reading.packed_transfers import Columns, stored_transfers
-from engine.service.reading.whole_reads import AS_IT_IS, tell_texts
+from engine.service.reading.whole_reads import AS_IT_IS, tell_texts, until_expired
 from engine.service.replica import Replica
 from engine.storage.chains.open_chains import OpenAt
 from engine.storage.ids.index import IdempotencyIndex
@@ -96,8 +95,6 @@ def joined(words: Words | Sequence[int]) -> int:
 
 
 RELEASE: Final = TransferKind.TRANSFER_KIND_RELEASE
-OVERDUE_S_MAX: Final = 1.0
-"""So long a read waits for the end of holds past their time; if the group that decides is away, they are open still."""
 _OBEYED: Final = np.array([State.COMMITTED, State.HELD], np.uint8)
 """Words by which a group did what another one decided."""
 
@@ -154,8 +151,7 @@ async def read_transfers(
         job = partial(_read, replica, ids[part], None if known is None else known.part(part))
         read = await replica.read(consistency, deadline_s, job, is_short=len(ids) <= SHORT_IDS_MAX)
         if len(read.overdue) and consistency.WhichOneof("level") != "stale":
-            until_s = min(deadline_s, asyncio.get_running_loop().time() + OVERDUE_S_MAX)
-            await replica.chains_ended.until_ended(read.overdue, until_s)
+            await until_expired(replica, read.overdue, deadline_s)
             read = await replica.read(AS_IT_IS, deadline_s, job)
         told += await _told(replica, read, deadline_s)
         points.append(read.read_at)
@@ -231,7 +227,7 @@ def _read(replica: Replica, ids: Words, known: Known | None) -> _Read:
     states, rows = np.zeros(len(positions), np.uint8), stored.rows
     if steps.step.any() or machine.book.relaid is not None:
         states = loader.chain_states.states(rows, steps)
-        rows = _as_decided(loader, rows, steps, states, replica.place.group)
+        rows = as_decided(loader, rows, steps, states, replica.place.group)
     found = np.full(len(ids), -1, np.int64)
     found[at >= 0] = index
     holds = holds_among(rows, positions, states, became.ended, machine.book, loader.ids, machine.store.journal)
@@ -255,7 +251,7 @@ def _read(replica: Replica, ids: Words, known: Known | None) -> _Read:
     )
 
 
-def _as_decided(loader: Loader, rows: Words, steps: StepRows, states: npt.NDArray[np.uint8], group: int) -> Words:
+def as_decided(loader: Loader, rows: Words, steps: StepRows, states: npt.NDArray[np.uint8], group: int) -> Words:
     """Return the rows with what another group decided, as far as this one was told: when, and what moves where more was
     secured."""
     which = np.flatnonzero(np.isin(states, _OBEYED) & (steps.decider != group) & (steps.step == Step.RESERVE))

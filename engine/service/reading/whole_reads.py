@@ -8,6 +8,7 @@ the read waits until it has ended. What begins later is not waited for. A stale 
     the caller reads its balance in group B             the read waits for B's commit, then shows the money
 """
 
+import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
 
@@ -24,6 +25,8 @@ T = TypeVar("T")
 
 AS_IT_IS: Final = Consistency(at_least=Consistency.AtLeast())
 """For what is read on once a fresh read has been waited for."""
+OVERDUE_S_MAX: Final = 1.0
+"""See `until_expired`."""
 
 
 async def read_whole(
@@ -71,7 +74,15 @@ async def read_after(
 
 def under_way(replica: Replica, accounts: npt.NDArray[np.int64]) -> OpenAt:
     """Return what another group decides, or has let expire, on accounts. On the apply thread."""
-    return replica.machine.under_way(accounts[accounts >= 0], replica.now_ns())
+    now_ns = max(replica.now_ns(), replica.machine.book.last_timestamp_ns)  # another group may have brought its time
+    return replica.machine.under_way(accounts[accounts >= 0], now_ns)
+
+
+async def until_expired(replica: Replica, overdue: OpenAt, deadline_s: float) -> None:
+    """Return once holds past their time have ended here, too, or soon: a read that tells holds one by one can say that
+    they are open still, and so does not fail while the group that decides is away."""
+    now_s = asyncio.get_running_loop().time()
+    await replica.chains_ended.until_ended(overdue, now_s + min(OVERDUE_S_MAX, (deadline_s - now_s) / 2))
 
 
 # Texts in answers: looked up once the rest is there, as they never change.
