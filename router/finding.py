@@ -19,7 +19,7 @@ from postingengine.v1 import finding_pb2, history_pb2, posting_service_pb2, tran
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.types_pb2 import Consistency
 from router.ask_groups import A_PART_WILL_DO, AWAY, MOVED, TO_THE_END, WHILE_LED, Ask, all_of, answers_of, has_passed
-from router.calls import Handler, ServerContext, parsed
+from router.calls import Handler, ServerContext, deadline_of, parsed
 from router.directory import Directory
 from router.joining import body_of, overtaken, still_awaited, told_transfer, word_of
 from router.reading import HOW_LATE, Reading
@@ -261,8 +261,9 @@ class Finding:
         answer = await listed(0)
         split = [item for item, one in enumerate(answer.accounts) if is_bucket(one)]
         if _is_exact(whole) and answer.accounts and (split or len(asked) > 1):
+            deadline_s = deadline_of(context, self._limits.read_deadline_ms_default)
             try:
-                return (await self._reading.split.listed(answer, listed, ask)).SerializeToString()
+                return (await self._reading.split.listed(answer, listed, ask, deadline_s)).SerializeToString()
             except CallFailed as failed:
                 if failed.fault.reason != Reason.BUCKETS_CONTENDED:  # of groups that know of no moments
                     raise

@@ -7,6 +7,7 @@ earlier release, its clock is far behind or an account was updated since, a late
 same twice."""
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -14,11 +15,12 @@ from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
+from engine.core.split.buckets import CARRIED_FLAGS
 from engine.core.split.pools import Counters
 from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
 from engine.rpc.page_tokens import make_token, not_ours, page_size_of, read_token
 from postingengine.amounts import int128, signed, uint128, unsigned
-from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, Balances, BucketState
+from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, AccountState, Balances, BucketState
 from postingengine.v1.finding_pb2 import ListAccountsResponse
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
@@ -75,6 +77,7 @@ class SplitReading:
         if not is_stale:
             moment_ns, read = max(_times(_flat(found).values())), partial(_in_groups, wanted, request, ask)
             found = await _of_one_moment(moment_ns, found, read, _flat, has_split=bool(split))
+            await self._level(found, deadline_s)
         joined = [
             self._joined(account, found, shares.get(account, {}))
             if is_bucket(one)
@@ -85,7 +88,11 @@ class SplitReading:
         return await self.accounts(request, joined, ask, deadline_s) if is_split_since else joined
 
     async def listed(
-        self, first: ListAccountsResponse, again: Callable[[int], Awaitable[ListAccountsResponse]], ask: Ask
+        self,
+        first: ListAccountsResponse,
+        again: Callable[[int], Awaitable[ListAccountsResponse]],
+        ask: Ask,
+        deadline_s: float,
     ) -> ListAccountsResponse:
         """Return a page as of one moment, which accounts it has as well as their balances, and each split one as one.
         first: what their homes listed a moment ago; again: has them list as of a moment. Raises `CallFailed`."""
@@ -99,9 +106,25 @@ class SplitReading:
         before = await read(0, first)
         moment_ns, has_split = max(_times(_flat(before[1]).values())), any(map(is_bucket, first.accounts))
         page, found = await _of_one_moment(moment_ns, before, read, lambda one: _flat(one[1]), has_split=has_split)
+        await self._level(found, deadline_s)
         for one in filter(is_bucket, page.accounts):
             one.CopyFrom(self._joined(one.state.account.id, found, {}))
         return page
+
+    async def _level(self, found: _Told, deadline_s: float) -> None:
+        """Finish updates that some buckets lack, before their home's word is told: who reads that an account is thawed
+        may pay at once. Raises `CallFailed`."""
+        behind = defaultdict[int, list[bytes]](list)
+        for account, heads in found.items():
+            buckets = {group: one.state for group, one in heads.items() if is_bucket(one)}
+            newest = max(buckets.values(), key=lambda one: one.version, default=AccountState())
+            for group, one in buckets.items():
+                if (
+                    one.version < newest.version
+                    and (sum(one.account.flags) ^ sum(newest.account.flags)) & CARRIED_FLAGS
+                ):
+                    behind[group].append(account)
+        await asyncio.gather(*(self._buckets.make(group, own, deadline_s) for group, own in behind.items()))
 
     async def _shares(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, Mapping[int, bytes]]:
         """Return the ids of the share accounts of each, by group: they are read as any other account."""

@@ -713,3 +713,16 @@ def test_a_long_history_has_its_first_events_whatever_they_followed(monkeypatch:
     request = GetTransferHistoryRequest(id=id_of("t"))
     told = lived(Layout(1), beginning, lambda caller: caller.ask(request, GetTransferHistoryResponse))
     assert [name_of(one.transfer_id) for one in told.events] == ["t", "k0", "v", "k1"]
+
+
+@pytest.mark.parametrize("read", ["read h", "accounts 9"])
+def test_a_split_account_that_is_read_as_thawed_takes_payments(read: str) -> None:
+    async def live(caller: Caller) -> list[str]:
+        thaw = AccountUpdate(id=id_of("thaw"), account=id_of("h"), ledger=1, expected_version=2)
+        request, home = UpdateAccountsRequest(updates=[thaw]).SerializeToString(), caller.cluster.nodes[0].address
+        method = "/postingengine.v1.PostingService/UpdateAccounts"
+        await caller.cluster.wire.call("", home, method, request, CALL_S, ())  # as by a router that fell behind it
+        return await caller.say(f"{read}\npost b h 5 id=t")
+
+    told, paid = lived(TWO, "split h\nupdate h id=u version=1 frozen", live)
+    assert "frozen" not in told and paid == "POSTED"
