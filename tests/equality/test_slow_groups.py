@@ -397,3 +397,37 @@ def test_a_refused_closing_of_a_split_account_keeps_its_outcome_once_that_is_tha
         "account b\naccount hot\nsplit hot\npost b hot 5 id=f\nupdate hot version=1 id=u frozen",
         f"{closing}\nupdate hot version=2 id=w => ACCOUNT_UPDATED\n{closing}",
     )
+
+
+@pytest.mark.parametrize(
+    ("before", "first", "then"),
+    [
+        ("wait 0", "reserve hot b 10 id=hold", "commit hot b 10 id=paid of=hold"),
+        ("reserve hot b 10 id=hold", "release hot b id=freed of=hold", "post hot c 10 id=spent"),
+    ],
+)
+def test_a_retry_behind_a_split_is_not_answered_before_both_groups_have_obeyed(
+    before: str, first: str, then: str
+) -> None:
+    async def live(one: Cluster) -> list[str]:
+        accounts = "account hot limit=debits\naccount a\naccount b\naccount c\npost a hot 10 id=in"
+        await Player(one).play(read_lines(f"{accounts}\n{before}"))
+        call, is_decided = one.wire.call, asyncio.Event()
+
+        async def lost_behind_the_decision(caller: str, address: str, method: str, *more: Any) -> bytes:
+            answer = await call(caller, address, method, *more)
+            if address == one.nodes[1].address and method.endswith("/Step"):
+                one.wire.call = call
+                is_decided.set()
+                await asyncio.sleep(5)
+            return answer
+
+        one.wire.call = lost_behind_the_decision
+        lost = asyncio.create_task(Player(one).play_on(read_lines(first)))
+        await is_decided.wait()
+        told = await Player(one).play_on(read_lines(f"split hot\n{first}\n{then}"))
+        await lost
+        return [answer.removesuffix(LATE) for answer in told[1:]]
+
+    with cluster(1, LAYOUT) as one:
+        assert one.loop.run_until_complete(live(one)) == ["POSTED replayed", "POSTED"]

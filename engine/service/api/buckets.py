@@ -7,11 +7,15 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.book import Book
+from engine.core.chains.states import Step
+from engine.core.known import NO_POSITION
 from engine.core.limits import BATCH_TRANSFERS_MAX
-from engine.core.records import RECORD, RECORD_BYTES, AccountFlag, Words
+from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.records import RECORD, RECORD_BYTES, AccountFlag, Words, kinds_of
 from engine.core.records import Kind as RecordKind
 from engine.core.split.buckets import BUCKET_STATE, CARRIED_FLAGS, Presence
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest, ReadBucketsResponse
+from engine.rpc.answers import Answered
 from engine.rpc.batch import require_count
 from engine.rpc.checks import spread_over_chains
 from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, at_item, invalid
@@ -20,6 +24,7 @@ from engine.service.reading.whole_reads import AS_IT_IS, read_after
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, Submission
 from engine.storage.chains.open_chains import OpenAt
+from engine.storage.journal.step_rows import steps_of_rows
 from postingengine.v1.types_pb2 import Consistency
 
 BUCKETS_PAGE_MAX: Final = 4096
@@ -190,6 +195,23 @@ def missing_buckets(book: Book, words: Words, *, is_shared: bool) -> list[Fault]
     if not is_shared and away.any():
         away[away.argmax() :] = True
     return [at_item(_MISSING, int(item)) for item in np.flatnonzero(spread_over_chains(words, away))]
+
+
+async def left_to_drivers(replica: Replica, words: Words, answered: Answered) -> Answered:
+    """Take back the outcomes of repeated transfers, rows of shape (n, 16), that ran between groups before their account
+    was split. The other group may not have obeyed yet, which all but a POST wait for: their router sees to that."""
+    results = answered.results
+    if not (results["flags"] & ResultFlag.REPLAYED).any():
+        return answered
+    is_again = (results["flags"] & ResultFlag.REPLAYED != 0) & (results["outcome"] == Outcome.POSTED)
+    again = np.flatnonzero(is_again & (kinds_of(words[:, 15]) != RecordKind.POST))
+    if not len(again):
+        return answered
+    rows = await replica.applier.run(lambda: replica.machine.store.journal.rows_at(results["position"][again]))
+    results = results.copy()
+    driven = again[steps_of_rows(rows) == Step.DECIDE]
+    results[driven] = NO_POSITION, 0, Outcome.UNSPECIFIED, ResultFlag.DECIDED_ELSEWHERE, replica.place.group
+    return Answered(results, answered.faults, answered.log_indexes)
 
 
 def _checked(packed: bytes) -> Words:

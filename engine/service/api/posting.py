@@ -22,7 +22,7 @@ from engine.rpc.server import Context, deadline_s
 from engine.rpc.streams import NumberedBatch, Streams
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.rpc.typed import words_of_accounts, words_of_updates
-from engine.service.api.buckets import missing_buckets
+from engine.service.api.buckets import left_to_drivers, missing_buckets
 from engine.service.api.callers import address_of, identity_of, placed_by, require_placement, sender_of
 from engine.service.api.ledgers import keep_day_ends, not_in_use
 from engine.service.beside import note_created, note_updated, require_upgraded
@@ -345,6 +345,8 @@ class PostingServicer:
             faults = sorted({**by_item(more), **by_item(faults)}.values(), key=item_of)
         caller = Caller(sender.identity or address_of(context), batch.attempt, priority, batch.is_shared, epoch)
         answered = await post(self._replica, batch.words, faults, caller, until_s, batch.texts)
+        if sender.uses_directory:
+            answered = await left_to_drivers(self._replica, batch.words, answered)
         count(answered.results, answered.faults)
         return post_response(answered, is_packed=batch.is_packed)
 
