@@ -14,6 +14,7 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import RECORD, RECORD_BYTES, AccountFlag, Words, kinds_of
 from engine.core.records import Kind as RecordKind
 from engine.core.split.buckets import BUCKET_STATE, CARRIED_FLAGS, Presence
+from engine.core.validation import faults_of
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.answers import Answered
 from engine.rpc.batch import require_count
@@ -193,7 +194,7 @@ def missing_buckets(book: Book, words: Words, *, is_shared: bool) -> list[Fault]
     for first in (2, 4):
         away |= book.place_accounts(words[:, first : first + 2]) < -1
     if not is_shared and away.any():
-        away[away.argmax() :] = True
+        away |= np.maximum.accumulate(away) & (faults_of(words) == 0)
     return [at_item(_MISSING, int(item)) for item in np.flatnonzero(spread_over_chains(words, away))]
 
 
