@@ -134,6 +134,8 @@ _OUTCOME_MASK: Final = 0xFFFF
 _NO_POSITIONS: Final = np.empty(0, np.uint64)
 DECIDED: Final = np.array([Step.NONE, Step.DECIDE], np.uint8)
 """Steps whose rows stand for a transfer in one group alone."""
+_IS_DECIDED: Final = np.isin(np.arange(256), DECIDED)
+"""The same by step: to ask `isin` for each block takes as long as to read it."""
 
 Totals = npt.NDArray[np.object_]
 """Whole numbers of any size, by key."""
@@ -277,7 +279,7 @@ class _Sums:
         if not within.any():
             return _NO_POSITIONS
         kinds, steps = kinds_of(rows[:, LAST]), steps_of_rows(rows)
-        decided = np.isin(steps, DECIDED) & ((kinds <= Kind.REVERSE) | (kinds == Kind.EXPIRE))
+        decided = _IS_DECIDED[steps] & ((kinds <= Kind.REVERSE) | (kinds == Kind.EXPIRE))
         aborted = np.flatnonzero(steps == Step.ABORT)
         record = steps_of_block(block) if len(aborted) else None
         if record is not None:
@@ -285,10 +287,8 @@ class _Sums:
             decided[aborted] = deciders[aborted - (len(rows) - len(record.rows))] == self._group
         is_move = (rows[:, DEBIT] == FULL) & (rows[:, CREDIT] == FULL)  # between buckets: no caller knows of it
         chosen = decided & within & ~is_move
-        ledgers = rows[chosen, LEDGER] & HALF
-        ledgers[~np.isin(ledgers, self._ledgers)] = 0
         told: npt.NDArray[np.uint64] = (
-            ledgers << SHIFT_32 | outcomes_of(rows[chosen, LAST]) << _KIND_BITS | kinds[chosen]
+            rows[chosen, LEDGER] << SHIFT_32 | outcomes_of(rows[chosen, LAST]) << _KIND_BITS | kinds[chosen]
         )
         return told
 
@@ -310,7 +310,9 @@ class _Sums:
         self._credits += self._added(self._numbers[found.credited[shown]], found.amounts[shown])
         self._late_at.append(positions[within & _is_dated(found, window.before)])
         self._later_at.append(positions[later])
-        told, counts = np.unique(np.concatenate([_NO_POSITIONS, *self._told]), return_counts=True)
+        told = np.concatenate([_NO_POSITIONS, *self._told])
+        told[~np.isin(told >> SHIFT_32, self._ledgers)] &= HALF
+        told, counts = np.unique(told, return_counts=True)
         for one, count in zip(told.tolist(), counts.tolist(), strict=True):
             self._counts[one & _KIND_MASK, one >> int(_KIND_BITS) & _OUTCOME_MASK, one >> int(SHIFT_32)] += count
         self._told = []
