@@ -15,6 +15,7 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.page_tokens import arguments_of, make_token, not_ours, page_size_of, read_token
 from engine.rpc.texts import settle_reference
+from postingengine.amounts import uint128, unsigned
 from postingengine.v1 import finding_pb2, history_pb2, posting_service_pb2, transfer_pb2
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.types_pb2 import Consistency
@@ -141,7 +142,8 @@ class Finding:
         found = list(_merged(lists.values(), size, newest_first=whole.newest_first))
         if answer.missing and not _is_of_account(whole):  # several may tell a transfer in place of its coordinator
             found = list({body_of(one): one for one in found if not _was_sent(one, cursors, whole)}.values())
-        decided, silent = await self._as_decided(found, whole, context, is_now=is_now and _is_exact(whole))
+        moment_ns = max((point.as_of for point in answer.read_at), default=0) * (is_now and _is_exact(whole))
+        decided, silent = await self._as_decided(found, whole, context, moment_ns)
         answer.transfers.extend(one for one in decided if span is None or one.timestamp in span)
         if whole.return_partial_success:
             answer.missing.extend(sorted(silent - set(answer.missing)))
@@ -172,14 +174,12 @@ class Finding:
         found: list[transfer_pb2.StoredTransfer],
         whole: finding_pb2.ListTransfersRequest,
         context: ServerContext,
-        *,
-        is_now: bool,
+        moment_ns: int,
     ) -> tuple[list[transfer_pb2.StoredTransfer], set[int]]:
         """Return transfers with what the groups that decide say of them, and which of these are silent where nobody
         else knows that; without refusals of what had taken effect before, and was sent again. When a refusal was booked
         is not theirs to say: each group notes that by itself, lists it by its own time, and whoever goes on from the
-        last one told must miss none. is_now: the list has all that was committed and released until its moment, and
-        what was since is not told."""
+        last one told must miss none. moment_ns: if there is one, what has followed them since is not told."""
         elsewhere, again = [at for at, one in enumerate(found) if one.coordinator != one.group], set[int]()
         if not elsewhere:
             return found, set()
@@ -191,6 +191,8 @@ class Finding:
             ids=ids, consistency=AS_IT_IS if partial and not is_stale else whole.consistency
         )
         told = await self._reading.transfers(request, self._asker(whole, context), partial=partial)
+        if moment_ns and _is_of_account(whole):
+            await _as_they_were([found[at] for at in elsewhere], told, whole, moment_ns, self._asker(whole, context))
         for at, answer in zip(elsewhere, told.transfers, strict=True):
             fault = faults.fault_of(answer.fault) if answer.HasField("fault") else None
             if fault is not None and fault.code in AWAY and not partial:
@@ -200,8 +202,6 @@ class Finding:
             found[at] = next((one for one in (answer.stored, *answer.duplicates) if body_of(one) == own), listed)
             if not took_effect(found[at].outcome):
                 found[at].timestamp = listed.timestamp
-            if is_now and found[at] is not listed:
-                _hold_as(listed, found[at])
             is_anothers = found[at] is listed and answer.HasField("stored")  # a conflict stores nothing
             if word_of(listed).is_refusal and (is_anothers or took_effect(found[at].outcome)):
                 again.add(at)
@@ -474,14 +474,35 @@ async def _unless_away(answer: Awaitable[A]) -> A | None:
         return None
 
 
-def _hold_as(listed: transfer_pb2.StoredTransfer, told: transfer_pb2.StoredTransfer) -> None:
-    """Tell a hold as open as it was when it was listed, unless it has expired: no list has that."""
-    if listed.reservation_state != _OPEN or told.reservation_state == transfer_pb2.RESERVATION_STATE_EXPIRED:
-        return
-    told.reservation_state = listed.reservation_state
-    told.remaining.CopyFrom(listed.remaining)
-    told.committed.CopyFrom(listed.committed)
-    told.ClearField("given_back")
+async def _as_they_were(
+    listed: list[transfer_pb2.StoredTransfer],
+    told: posting_service_pb2.GetTransfersResponse,
+    whole: finding_pb2.ListTransfersRequest,
+    moment_ns: int,
+    ask: Ask,
+) -> None:
+    """Take what came after the moment of an account's list out of what coordinator groups tell of its transfers, by the
+    word of the account's groups, which run a side of it. An expiry stays: no list has it. Raises `CallFailed`."""
+    read_ns, reversed_ = (
+        {point.group: point.as_of for point in told.read_at},
+        dict[bytes, transfer_pb2.StoredTransfer](),
+    )
+    groups = set[int]()
+    for own, now in zip(listed, (answer.stored for answer in told.transfers), strict=True):
+        if unsigned(now.reversed):
+            reversed_[now.transfer.id] = now
+            groups.add(own.group)
+        if own.reservation_state == _OPEN and now.reservation_state not in (0, transfer_pb2.RESERVATION_STATE_EXPIRED):
+            now.reservation_state = _OPEN
+            now.remaining.CopyFrom(own.remaining)
+            now.committed.CopyFrom(own.committed)
+            now.ClearField("given_back")
+    kinds, kind = [transfer_pb2.TRANSFER_KIND_REVERSE], finding_pb2.ListTransfersResponse
+    since = finding_pb2.ListTransfersRequest(account=whole.account, kinds=kinds, from_time=moment_ns + 1)
+    for page in all_of(await answers_of({at: ask("ListTransfers", at, since, kind) for at in groups})).values():
+        for one in page.transfers:
+            if (of := reversed_.get(one.transfer.followed)) and one.timestamp <= read_ns.get(of.group, 0):
+                of.reversed.CopyFrom(uint128(max(0, unsigned(of.reversed) - unsigned(one.moved))))
 
 
 def _was_sent(

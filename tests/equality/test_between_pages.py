@@ -726,3 +726,13 @@ def test_a_split_account_that_is_read_as_thawed_takes_payments(read: str) -> Non
 
     told, paid = lived(TWO, "split h\nupdate h id=u version=1 frozen", live)
     assert "frozen" not in told and paid == "POSTED"
+
+
+@pytest.mark.parametrize("split", ["", "split a"])
+def test_an_accounts_list_tells_no_reversal_that_it_lacks_by_the_word_of_another_group(split: str) -> None:
+    async def live(caller: Caller) -> list[tuple[str, int]]:
+        caller.overtake_at(1, "GetTransfers", *[""] * bool(split), "reverse a b 2 id=late of=t")
+        page = await caller.ask(ListTransfersRequest(account=id_of("a")), ListTransfersResponse)
+        return [(name_of(one.transfer.id), number(one.reversed)) for one in page.transfers]
+
+    assert lived(TWO, f"post a b 9 id=t\nreverse a b 1 id=v of=t\n{split}\nwait 2", live) == [("t", 1), ("v", 0)]

@@ -274,7 +274,7 @@ def test_nothing_has_followed_the_transfers_of_a_page_that_it_lacks(found_by: st
                         moved,
                         (number(one.moved) - moved) * is_open,
                     )
-                elif found_by == "reference":
+                else:
                     assert number(one.reversed) == moved
 
     lines = """reserve a b 9 id=h# ref=r

@@ -66,6 +66,7 @@ async def list_transfers(
     point = ReadPoint(group=replica.place.group, log_index=covered.log_index, as_of=covered.timestamp_ns)
     statements.tell_age(point, request.consistency)
     is_now = bool(moment_ns) or until_ns < wanted.to_ns - 1  # never of a stale read
+    point.as_of = until_ns if is_now else point.as_of
     return ListTransfersResponse(
         transfers=await _stored(replica, found, wanted, until_ns if is_now else TIME_MAX, deadline_s),
         next_page_token="" if found.behind is None else make_token(arguments, found.behind),
