@@ -5,6 +5,7 @@ take it once that was silent for `HELD_S`. A new leader remembers nobody, and le
 two have it for a moment nonetheless, events are told twice, and none is missed."""
 
 import asyncio
+import math
 from typing import Final, NamedTuple
 
 from engine.core.settings_change import (
@@ -48,7 +49,7 @@ class _Move:
 
     def __init__(self) -> None:
         self.logging = asyncio.Lock()
-        self.logged_s = 0.0
+        self.logged_s = -math.inf
         self.wanted: KeptPlace | None = None
 
 
