@@ -130,7 +130,7 @@ class AskGroups:
                 raise CallFailed(
                     faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=slowest)
                 ) from None
-            raise CallFailed(await self._why(client, fault, caller, patience)) from None
+            raise CallFailed(await self._why(client, fault, caller, patience, began_s)) from None
         spent_s[group] += now_s() - began_s
         return answer
 
@@ -161,7 +161,9 @@ class AskGroups:
         said = await self._replicas.of_group(self.client_of(group), SILENCE_S_MAX)
         return any(leads(one, group, address) for address, one in said.items())
 
-    async def _why(self, client: GroupClient, fault: Fault, caller: Caller, patience: Patience) -> Fault:
+    async def _why(
+        self, client: GroupClient, fault: Fault, caller: Caller, patience: Patience, began_s: float
+    ) -> Fault:
         """Say why there is no answer: what only reads has no unknown fate."""
         if patience is TO_THE_END:
             if fault.reason != Reason.FATE_UNKNOWN:
@@ -173,6 +175,9 @@ class AskGroups:
         if fault.reason not in (Reason.FATE_UNKNOWN, Reason.DEADLINE_PASSED):
             return fault
         said = await self._replicas.of_group(client, max(0.0, caller.deadline_s - now_s()) / 2)
+        for address, one in said.items():  # so short a look misses who is late or busy
+            if one is None and (heard := self._replicas.last(address)) is not None and heard.at_s > began_s:
+                said[address] = heard.said
         if not any(leads(one, client.group, address) for address, one in said.items()):
             return _leaderless(client, said)
         message = f"group {client.group} has a leader, which did not answer in time: allow a longer deadline"

@@ -253,6 +253,9 @@ class Told:
     def behind(self, address: str) -> str:
         return address
 
+    def patience_s(self, _: str, least_s: float) -> float:
+        return least_s
+
     async def describe(self, *_: object) -> None:
         """It is of this cluster."""
 

@@ -134,6 +134,11 @@ class SlowLeader(Group):
         return await super().describe(address, timeout_s)
 
 
+def test_a_busy_leader_that_was_heard_meanwhile_is_not_called_silent() -> None:
+    with pytest.raises(CallFailed, match="allow a longer deadline"):
+        surveyed(lambda survey, caller: survey.report_day(ReportDayRequest(), caller), SlowLeader(0, "l", 60.0))
+
+
 def test_a_slow_leader_is_not_taken_for_none_because_its_followers_are_quick() -> None:
     told, _ = surveyed(lambda survey, caller: survey.report_day(ReportDayRequest(), caller), SlowLeader(0, "lff", 6.0))
     assert len(told.groups) == 1
