@@ -128,6 +128,7 @@ class Following:
             wait_s,
             is_closed=lambda: self._coalescer.is_closed,
             was_answered=was_answered,
+            timeout_s=self._timeout_s,
         ) as kept:
             self._kept.add(kept)
             try:

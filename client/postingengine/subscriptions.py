@@ -24,6 +24,8 @@ KEPT_S: Final = 1.0
 """Between two looks at how far the work is."""
 CALL_S: Final = 8.0
 """Within this a call has to succeed, or the next one does: servers wait 10 s for whoever has a subscription."""
+CALL_S_MAX: Final = 16.0
+"""For a client that allows more, as a late group needs: its attempts are less than 10 s apart all the same."""
 WAIT_S: Final = 1.0
 """Between two attempts to take what another instance has."""
 TAKEN: Final = "SUBSCRIPTION_TAKEN"
@@ -46,9 +48,11 @@ class Subscription:
         *,
         is_closed: Callable[[], bool] = lambda: False,
         was_answered: bool = False,
+        timeout_s: float = 0.0,
     ) -> None:
         """Nothing is asked before `__aenter__`, which waits for another instance for `wait_s`; as long for a server,
-        once one has answered, but not once the client `is_closed`."""
+        once one has answered, but not once the client `is_closed`. timeout_s: the client's, for one call."""
+        self._call_s = max(CALL_S, min(timeout_s, CALL_S_MAX))
         self._is_closed, self._was_answered = is_closed, was_answered
         self._endpoints, self._name, self._ledgers, self._wait_s = endpoints, name, tuple(ledgers), wait_s
         self._instance = new_id_bytes()
@@ -148,6 +152,7 @@ class Subscription:
             places=[GroupPosition(group=group, position=at, time=time) for group, (at, time) in places.items()],
             ledgers=self._ledgers,
         ).SerializeToString()
-        attempts = Attempts(self._endpoints, asyncio.get_running_loop().time() + CALL_S, changes=False)
+        call_s = CALL_S if action == _LEAVE else self._call_s
+        attempts = Attempts(self._endpoints, asyncio.get_running_loop().time() + call_s, changes=False)
         answer = KeepPlaceResponse.FromString(await attempts.call(wire.KEEP_PLACE, request))
         return {one.group: Place(one.position, one.time) for one in answer.places}

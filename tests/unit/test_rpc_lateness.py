@@ -16,7 +16,9 @@ from engine.config import LimitsConfig
 from engine.rpc import faults, server, sockets
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.group_client import DESCRIBE_CLUSTER, GroupClient
-from postingengine import following
+from postingengine import following, subscriptions
+from postingengine.faults import Told, fault_of
+from postingengine.sending import retry
 from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
 from router.ask_groups import ADMIN, Caller
@@ -184,6 +186,26 @@ def test_a_client_gives_a_router_more_time_that_has_only_a_late_group_to_tell_of
         async with aclosing(following.Following(*parts, 45.0).batches(None, {})) as batches:
             assert (await anext(batches)).places[0].position == 7
 
+    play(work)
+
+
+def test_a_named_subscription_is_taken_where_the_first_group_is_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    def attempts(_: object, until_s: float, **__: object) -> Any:
+        async def call(*_: object) -> bytes:
+            """The first attempt is in vain, and the second one has the rest."""
+            await asyncio.sleep(min(retry.ATTEMPT_S_MAX + LATEST_S, left_s := until_s - now_s()))
+            if left_s < retry.ATTEMPT_S_MAX + LATEST_S:
+                raise fault_of(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "late"), outcome_unknown=False, attempts=2)
+            return b""
+
+        return SimpleNamespace(call=call)
+
+    async def work() -> None:
+        async with subscriptions.Subscription(mock.Mock(), "books", timeout_s=10.0):
+            pass
+
+    monkeypatch.setattr(subscriptions, "Attempts", attempts)
+    monkeypatch.setattr(retry, "ATTEMPT_S_MAX", 3.0)
     play(work)
 
 
