@@ -359,10 +359,9 @@ class Player:
         held = Counter[int]()
         for age in (age for group in answer.groups for age in group.open_reservations):
             held[age.days] += age.count
-        counts = Counter[str]()
-        for count in (count for group in answer.groups for count in group.counts):
-            counts["took effect" if took_effect(count.outcome) else "refused"] += count.count
-        told += [f"{count} {how}" for how, count in sorted(counts.items())]
+        # Not refusals: between groups a leg whose id was used before has a row, and counts; within one it has none.
+        counts = [one.count for group in answer.groups for one in group.counts if took_effect(one.outcome)]
+        told += [f"{sum(counts)} took effect"] if counts else []
         return ", ".join(told + [f"held {count} since {days}" for days, count in sorted(held.items())])
 
     def _entry(self, entry: statement_pb2.Entry) -> str:
