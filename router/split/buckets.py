@@ -29,7 +29,7 @@ from engine.peer.v1.peer_service_pb2 import (
 from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
 from engine.rpc.group_client import by_epoch
 from engine.rpc.links.frames import Metadata
-from engine.rpc.steps import SentAs
+from engine.rpc.steps import ANY_PLACEMENT, SentAs
 from postingengine.amounts import unsigned
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
@@ -326,7 +326,7 @@ class Buckets:
         if isinstance(chain, ChainFault):
             return False
         left_ns = int(max(0.0, deadline_s - time.monotonic()) * NS_PER_S)
-        sent_as = SentAs(CALLER, self._directory.placement.epoch)
+        sent_as = SentAs(CALLER, ANY_PLACEMENT if state.ends_open else self._directory.placement.epoch)
         driven = IndividualChain(chain, self.senders.sender, sent_as, time.time_ns() + left_ns)
         try:
             decided = await driven.until_answered(deadline_s)

@@ -71,6 +71,9 @@ class SplitState(NamedTuple):
     """By group: what its bucket is true at."""
     silent: Fault | None = None
     """What to tell of a group that is left out, as it did not answer; None: all are here."""
+    ends_open: bool = False
+    """An open transaction waits for the moves that are made by it. A group that is being added waits for that in turn,
+    so they begin while nothing else does: share accounts stay where they are."""
 
     def is_limited(self, side: Side) -> bool:
         """Whether that side of the account has a limit."""
@@ -204,6 +207,8 @@ class Need(NamedTuple):
     """Of a chain that may have reserved a part of the account in other groups,"""
     has_part: bool = False
     """and whether it has."""
+    is_open: bool = False
+    """Whether some group has reserved anything for it."""
 
 
 class _Waiting(NamedTuple):
@@ -376,7 +381,7 @@ class Funds:
         if state.silent is None:
             one.lacking += [each for each, rulings in served if not any(rulings)]
             self._prove(account, one)
-        pulls = plan.pulls()
+        pulls, state = plan.pulls(), state._replace(ends_open=any(each.need.is_open for each in waiting))
         pulling = asyncio.create_task(self._pull(one, state, side, pulls, served, deadline_s))
         one.pulling.add(pulling)
         is_news = pulls or state.silent is None  # else the same again would follow at once, where a group fails at once

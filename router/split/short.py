@@ -268,8 +268,9 @@ class ChainRelief:
 
     async def _ruling(self, draw: Draw, group: int, want: Want, deadline_s: float) -> Ruling:
         self._pulled_to[draw.account] = group
-        has_part = bool(self._driven.states) and draw.account in spread(self._driven.on_its_way())
-        need = Need(draw.account, draw.side, group, (want,), self._ticket, self._driven.own.chain_id, has_part)
+        is_open = bool(self._driven.states)
+        has_part = is_open and draw.account in spread(self._driven.on_its_way())
+        need = Need(*draw, group, (want,), self._ticket, self._driven.own.chain_id, has_part, is_open)
         return (await self._funds.relieve(need, deadline_s))[0]
 
     async def is_out_of_reach(self, splits: Splits, is_known: Callable[[], Awaitable[bool]], deadline_s: float) -> bool:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -12,6 +13,7 @@ from engine.core.settings_change import CutSlots, decode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from engine.rpc.faults import CallFailed
 from engine.service.cutting.making import make_cut
+from engine.service.writing.chain_pause import ChainPause
 from router.split.rebalancing import Rebalancing
 from router.split.splitting import Splitting
 from tests.equality import cluster as clusters
@@ -260,3 +262,29 @@ def test_who_asks_for_another_cut_than_was_made_does_not_hear_that_it_was() -> N
         other = CutSlots(Cut(cut.source, cut.group, ((cut.slots[0][0], cut.slots[0][0]),)))
         with pytest.raises(CallFailed, match="other accounts"):
             one.loop.run_until_complete(make_cut(source, other, "an earlier leader"))
+
+
+def test_money_is_still_brought_for_a_chain_whose_end_the_new_group_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    in_vain = AsyncMock()
+    monkeypatch.setattr(ChainPause, "_learn_patience", in_vain)
+
+    async def live(one: Cluster) -> list[str]:
+        await Player(one).play(read_lines(f"{ACCOUNTS}account d\nsplit hot\npost c hot 30 id=in"))
+        call, is_short, pause = one.wire.call, asyncio.Event(), one.nodes[2].replica.chain_pause
+
+        async def once_paused(caller: str, address: str, method: str, *more: Any) -> bytes:
+            if method.endswith("/ReadBuckets") and one.nodes[2].replica.machine.book.open_chain_count:
+                is_short.set()
+                while not pause.is_on:
+                    await asyncio.sleep(0.01)
+            return await call(caller, address, method, *more)
+
+        one.wire.call = once_paused
+        paying = asyncio.create_task(Player(one).play_on(read_lines("post c d 1 id=t1 + post hot b 30 id=t2")))
+        await is_short.wait()
+        await one.grow()
+        return await paying
+
+    with cluster(1, LAYOUT) as one:
+        assert one.loop.run_until_complete(live(one))[0].startswith("POSTED, POSTED")
+    in_vain.assert_not_called()
