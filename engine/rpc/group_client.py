@@ -190,6 +190,8 @@ SILENT_S: Final = 0.4
 """A group that leaves what it answers soon without an answer for so long is silent: longer than `PATIENCE_S`."""
 _NOT_SENT: Final = re.compile("failed to connect to all addresses.*Connection refused", re.DOTALL)
 """What gRPC says of a call that it had nowhere to send to."""
+_OLD_EPOCH: Final = re.compile(r"placement epoch \d+ is old")
+"""What groups of all releases say once accounts have moved; while they are only about to, that may be given up."""
 LAST_S_MIN: Final = 0.01
 """With less time left than this, one more attempt would only make the outcome unknown."""
 ELSEWHERE: Final = frozenset({Reason.NOT_LEADER, Reason.NOT_READY, Reason.STOPPING})
@@ -339,8 +341,8 @@ class GroupClient:
                 continue
             self._calls.missed(time.monotonic() - sent_s)  # who asks again has more time, too
             attempt_s = self._calls.patience_s(attempt_s, math.inf)
-            if unknown and fault is not None and not (is_read and fault.reason == Reason.PLACEMENT_STALE):
-                fault = faults.after_unknown(fault)
+            if unknown and fault is not None:
+                fault = _after_lost_attempt(fault, is_read=is_read)
             if fault is not None and fault.reason == Reason.DEADLINE_PASSED:
                 if timeout_s == left_s or time.monotonic() - sent_s < timeout_s / 2:
                     raise CallFailed(self._too_late(fault, began_s))
@@ -535,6 +537,16 @@ def client_of(
     for one in section.replicas:
         client.know(one.id, ServedAt(api=one.grpc, link=one.link or "", callers=one.callers or ""))
     return client
+
+
+def _after_lost_attempt(fault: Fault, *, is_read: bool) -> Fault:
+    """Return what a fault means where an earlier attempt may be logged. Raises `CallFailed` for a placement that is
+    old: the same request would be told so until its deadline, and its caller is placed anew when it asks again."""
+    if is_read and fault.reason == Reason.PLACEMENT_STALE:
+        return fault
+    if fault.reason == Reason.PLACEMENT_STALE and _OLD_EPOCH.match(fault.message):
+        raise CallFailed(faults.after_unknown(fault)._replace(retry_after_ms=None))
+    return faults.after_unknown(fault)
 
 
 def _worth_another_try(fault: Fault) -> bool:

@@ -16,6 +16,7 @@ from engine.config import LimitsConfig
 from engine.rpc import faults, server, sockets
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.group_client import DESCRIBE_CLUSTER, GroupClient
+from engine.service.api.callers import require_epoch
 from postingengine import following, subscriptions
 from postingengine.faults import Told, fault_of
 from postingengine.sending import retry
@@ -136,8 +137,11 @@ def test_a_silent_leader_is_left_as_soon_as_any_other_replica_can_tell(
     play(work)
 
 
-def test_a_read_that_lost_an_attempt_hears_that_its_placement_is_old() -> None:
-    stale = faults.status_of(faults.stale_placement("old")).SerializeToString()
+@pytest.mark.parametrize(("rpc", "reason"), [("Audit", Reason.PLACEMENT_STALE), ("Step", Reason.FATE_UNKNOWN)])
+def test_who_lost_an_attempt_does_not_ask_on_by_an_old_placement(rpc: str, reason: Reason) -> None:
+    with pytest.raises(CallFailed) as old:
+        require_epoch(1, mock.Mock(settings=lambda: SimpleNamespace(placement_epoch=2)))
+    stale = faults.status_of(old.value.fault).SerializeToString()
     errors = [failed(grpc.StatusCode.UNAVAILABLE, "connection reset")]
 
     async def refuses(*_: object) -> bytes:
@@ -147,8 +151,9 @@ def test_a_read_that_lost_an_attempt_hears_that_its_placement_is_old() -> None:
         group: Any = Group(0, 0.0)
         group.call_replica = refuses
         with pytest.raises(CallFailed) as told:
-            await group.call(ADMIN + "Audit", b"", now_s() + 5)
-        assert told.value.fault.reason == Reason.PLACEMENT_STALE
+            await group.call(ADMIN + rpc, b"", now_s() + 5)
+        assert told.value.fault.reason == reason
+        assert now_s() < 1, "in virtual time"
 
     play(work)
 

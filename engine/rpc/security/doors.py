@@ -19,6 +19,8 @@ UNFINISHED_MAX: Final = 128
 ACCEPTED_AT_ONCE: Final = 64
 BACKLOG: Final = 1024
 NO_FILES_PAUSE_S: Final = 0.5
+HELLO_S_MAX: Final = 5.0
+"""For a caller's first words: they come with its connection, however far away it is."""
 TLS_BEGINS: Final = b"\x16"
 """A handshake's first byte; what is plain here begins with a letter, or with the length of a frame."""
 
@@ -88,10 +90,11 @@ class Door:
     async def _greet(self, connection: socket.socket) -> None:
         try:
             async with asyncio.timeout(self._handshake_s_max):
-                first = await self._first_byte(connection)
-                if first:
+                async with asyncio.timeout(HELLO_S_MAX):
+                    first = await self._first_byte(connection)
                     if first == TLS_BEGINS:
                         await self._whole_hello(connection)
+                if first:
                     await self._take(connection, first == TLS_BEGINS)
                     return
         except (OSError, TimeoutError) as error:
