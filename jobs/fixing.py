@@ -4,6 +4,7 @@ It is the text of an account that holds no money, and that nobody can post to: m
 starts the job from another machine finds it.
 """
 
+import asyncio
 import hashlib
 from collections.abc import Iterable
 from datetime import date
@@ -29,6 +30,8 @@ ENDED: Final = "ended"
 REPLACED: Final = "replaced"
 """What the notes of a job are about: its first start, a second one, that a payroll has ended, or has another list."""
 
+REPEATED_S: Final = 1.0
+"""A new note that takes so long was sent again: "replayed" tells of this very start then, not of one beside it."""
 AWAY_DAYS_MAX: Final = 31
 """So long before its day, or after it, a job begins without a question."""
 
@@ -91,8 +94,10 @@ async def fix(client: AsyncClient, job: Job, told: str, digest: str) -> bool:
     told: the list in a few words, such as its length and sum.
     """
     described = f"{job}: {told}, list {digest}"
+    is_new, now_s = not await is_begun(client, job), asyncio.get_running_loop().time
+    asked_s = now_s()
     result = await _note(client, job, LIST, described)
-    if result.posted and not result.replayed:
+    if result.posted and (not result.replayed or (is_new and now_s() - asked_s >= REPEATED_S)):
         return True
     if result.conflict:
         known = (await client.account(job.key(LIST))).description

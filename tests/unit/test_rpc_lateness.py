@@ -17,6 +17,7 @@ from engine.rpc import faults, server, sockets
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.group_client import DESCRIBE_CLUSTER, GroupClient
 from engine.service.api.callers import require_epoch
+from jobs.fixing import fix
 from postingengine import following, subscriptions
 from postingengine.faults import Told, fault_of
 from postingengine.sending import retry
@@ -220,3 +221,19 @@ def test_no_connection_is_given_up_for_being_late() -> None:
     bounds += [dict(sockets.CHANNEL_OPTIONS)["grpc.min_reconnect_backoff_ms"], 1000 * sockets.HANDSHAKE_S_MAX]
     assert len(bounds) == 4
     assert min(bounds) > 3000 * LATEST_S
+
+
+@pytest.mark.parametrize(
+    ("was_there", "took_s", "is_first"), [(False, LATEST_S, True), (True, LATEST_S, False), (False, 0.01, False)]
+)
+def test_a_job_takes_its_own_repeat_for_no_earlier_start(was_there: bool, took_s: float, is_first: bool) -> None:
+    replayed = SimpleNamespace(posted=True, replayed=True, conflict=False)
+    client: Any = SimpleNamespace(accounts=lambda _: asyncio.sleep(0, [replayed if was_there else None]))
+    client.create_account = lambda _: asyncio.sleep(took_s, replayed)
+
+    async def work() -> None:
+        assert (
+            await fix(client, mock.Mock(kind="payroll", ledger=1, key=lambda _: bytes(15) + b"7"), "", "") is is_first
+        )
+
+    play(work)
