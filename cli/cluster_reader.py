@@ -17,6 +17,7 @@ from cli.cluster.cluster_file import config_of
 from cli.server import NOT_ANSWERED, PAGE_MAX, STALE, Request, Response, Server, answering, is_denied, missing_sentence
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND, UNAVAILABLE, Reason, fault_of
+from engine.rpc.lateness import spare_s
 from postingengine.amounts import unsigned
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import (
@@ -125,8 +126,6 @@ def _by_id(found: Iterable[Entry]) -> list[list[Entry]]:
     return list(parts.values())
 
 
-DEADLINE_S_DEFAULT: Final = 15.0
-"""Of commands. Half of what one is allowed beyond this is for groups that are silent: they may only be late."""
 GROUPS_AT_ONCE: Final = 64
 LISTINGS_MAX: Final = 5
 """So often a list is read again because accounts moved to another group meanwhile."""
@@ -163,7 +162,7 @@ class ClusterReader:
     def wait_for_late(self) -> "ClusterReader":
         """Give silent groups their share of a long deadline: who hears them within it knows how late they are, and
         waits for them from then on. Return itself; raises `EngineStopped`."""
-        if (patience_ms := int(500 * (self.deadline_s - DEADLINE_S_DEFAULT))) > 0:
+        if patience_ms := int(1000 * spare_s(self.deadline_s)):
             try:
                 self._ask(
                     "DescribeCluster", DescribeClusterRequest(return_partial_success=True, patience_ms=patience_ms)

@@ -12,7 +12,7 @@ import click
 import grpc
 
 from cli.cluster.cluster_file import FILE_NAME, LEDGER_PATTERN, REPLICA_NAMES, config_of
-from cli.cluster_reader import DEADLINE_S_DEFAULT, AllGroupsServer, ReadingServer, cluster_reader, reader_of
+from cli.cluster_reader import AllGroupsServer, ReadingServer, cluster_reader, reader_of
 from cli.names import TYPED
 from cli.output import member_sentences
 from cli.security.credentials import shown_to
@@ -21,6 +21,7 @@ from cli.values import id_text, parse_id, parse_time
 from engine.config import ROUTERS_MAX, split_address
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.lateness import USUAL_S
 from postingengine.certificates import Shown
 from postingengine.ids import NAME_PREFIX
 from postingengine.v1.outcomes import Outcome
@@ -36,6 +37,7 @@ REPLICAS_DEFAULT: Final = 3
 PORT_MAX: Final = 65_535
 FOLDER_DEFAULT: Final = "data"
 SERVER_VARIABLE: Final = "POSTING_ENGINE_SERVER"
+DEADLINE_S_DEFAULT: Final = USUAL_S
 DEADLINE_S_MAX: Final = 1e6
 SHOWN: Final = {
     "ca": "Of a secure cluster: its authority's certificate; without it, what lies beside cluster.yml.",

@@ -16,7 +16,8 @@ from google.protobuf.message import Message
 
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
-from engine.rpc.group_client import LAST_S_MIN, MOMENT_KEY, GroupClient, by_epoch
+from engine.rpc.group_client import LAST_S_MIN, MOMENT_KEY, GroupClient, by_epoch, only_reads
+from engine.rpc.lateness import spare_s
 from engine.rpc.links.frames import Metadata
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 from router.replicas import SILENCE_S_MAX, Replicas, leads, now_s, own_words, without_leader
@@ -86,7 +87,9 @@ class Patience(NamedTuple):
 TO_THE_END: Final = Patience(None)
 """For what the caller cannot do without: the group has all of its time."""
 WHILE_LED: Final = Patience(8.0)
-"""The same, but nobody waits for minutes for a group that is down."""
+"""The same, but nobody waits for minutes for a group that is down:"""
+RESTART_S_MAX: Final = 20.0
+"""who reads does for so long, if the deadline has that to spare."""
 A_PART_WILL_DO: Final = Patience(SILENCE_S_MAX)
 """The group is left out if it does not show soon that somebody leads it."""
 
@@ -118,7 +121,8 @@ class AskGroups:
         spent_s = defaultdict(float) if spent_s is None else spent_s
         try:
             if patience.looks_s is not None:
-                calling = self._while_led(client, calling, patience.looks_s, until_s)
+                waits_s = spare_s(until_s - began_s) if patience is WHILE_LED and only_reads(method) else 0.0
+                calling = self._while_led(client, calling, patience.looks_s, until_s, min(waits_s, RESTART_S_MAX))
             answer = await calling
         except CallFailed as failed:
             fault = failed.fault
@@ -184,10 +188,10 @@ class AskGroups:
         return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=client.group)
 
     async def _while_led(
-        self, client: GroupClient, calling: Coroutine[None, None, bytes], looks_s: float, until_s: float
+        self, client: GroupClient, calling: Coroutine[None, None, bytes], looks_s: float, until_s: float, down_s: float
     ) -> bytes:
         """Wait for an answer as long as somebody leads the group, or may soon; raises `CallFailed`. Replicas that seem
-        to be silent get more time with each look: one of them may lead."""
+        to be silent get more time with each look: one of them may lead. down_s: how long nobody may, at least."""
         answer, look_s = asyncio.create_task(calling), SILENCE_S_MAX
         half_s = (until_s - now_s()) / 2  # who does without a late group needs time for the others
         try:
@@ -202,7 +206,7 @@ class AskGroups:
                     led_s = now_s()
                 elif alive < len(said) and look_s < looks_s:
                     look_s *= 2
-                elif 2 * alive <= len(said) or now_s() - led_s > ELECTION_S_MAX:
+                elif now_s() - led_s >= max(down_s, ELECTION_S_MAX if 2 * alive > len(said) else 0.0):
                     raise CallFailed(_leaderless(client, said))
                 await asyncio.wait({answer}, timeout=LOOK_EVERY_S)
             return await answer

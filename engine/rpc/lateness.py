@@ -7,6 +7,13 @@ is taken; whatever gives a question up, and asks it again, goes by a `Lateness`.
 from typing import Final
 
 PATIENCE_S_MAX: Final = 60.0
+USUAL_S: Final = 15.0
+"""Who allows no more than this hears soon that a group is away."""
+
+
+def spare_s(allowed_s: float) -> float:
+    """Return how much of a caller's time is for groups that are silent: they may only be late, or be starting."""
+    return max(0.0, allowed_s - USUAL_S) / 2
 
 
 class Lateness:

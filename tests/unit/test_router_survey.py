@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
@@ -19,10 +20,11 @@ from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfe
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Uint128
 from router.ask_groups import Caller
-from router.replicas import Placed, Replicas
+from router.replicas import Placed, Replicas, now_s
 from router.settings import LoggedSettings
 from router.survey import Survey
 from tests.equality.cluster import Layout, config_of
+from tests.simulation.groups.wire import failed
 from tests.simulation.virtual_loop import virtually
 
 T = TypeVar("T")
@@ -213,6 +215,21 @@ def test_a_group_has_the_time_of_an_election() -> None:
     group = Elects(0, "-ff")
     answer, _ = surveyed(ask, group)
     assert answer.groups[0].balanced
+
+
+@pytest.mark.parametrize(("deadline_s", "is_told"), [(DEADLINE_S, False), (60.0, True)])
+def test_who_allows_more_than_the_usual_time_waits_for_a_restart(deadline_s: float, is_told: bool) -> None:
+    class Restarts(Group):
+        async def describe(self, address: str, timeout_s: float) -> messages.DescribeClusterResponse:
+            if now_s() < 10:
+                raise failed(grpc.StatusCode.UNAVAILABLE, "connection refused")
+            return await super().describe(address, timeout_s)
+
+    async def ask(survey: Survey, _: Caller) -> ReportDayResponse:
+        return await survey.report_day(ReportDayRequest(), Caller(deadline_s))
+
+    with nullcontext() if is_told else pytest.raises(CallFailed, match="start what is down"):
+        surveyed(ask, Restarts(0, answer_s=11.0))
 
 
 def test_a_minority_elects_nobody() -> None:
