@@ -1,5 +1,7 @@
 """The idempotency index: through runs, merges and restarts all that is known is found, and nothing else."""
 
+import mmap
+import resource
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -329,3 +331,16 @@ def test_a_block_larger_than_the_table_makes_it_grow_and_the_next_run_shrinks_it
     assert newest.take().tolist() == sorted(entries.tolist())
     newest.insert(entries, 3)
     assert newest.take().tolist() == sorted(entries[:3].tolist())
+
+
+def test_the_filters_next_segment_is_in_memory_before_it_is_needed() -> None:
+    room = 1 << 16
+    ids, keys = IdFilter(0, room), np.random.default_rng(1).integers(1, 1 << 63, room + 512, np.uint64)
+    faults = []
+    for part in np.split(keys, len(keys) // 512):
+        before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+        ids.meet(part)
+        faults.append(resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before)
+    pages = 2 * room * 4 // mmap.PAGESIZE
+    assert ids.segments == 2 and len(ids.maybe(keys)) == len(keys)
+    assert max(faults[len(faults) // 2 :]) < pages // 2

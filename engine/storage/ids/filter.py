@@ -30,6 +30,11 @@ _AHEAD: Final = 32
 _WORD_BYTES: Final = 8
 _HUGE_PAGE_BYTES: Final = 2 << 20
 
+_BLOCKS_A_PAGE: Final = mmap.PAGESIZE // (_WORDS * _WORD_BYTES)
+_PREPARED_ONE_IN: Final = 8
+"""While so small a part of a segment is free, the memory of the next one is asked for, a little with each key. Else the
+first record to use it would wait for all of it, on all replicas at once: 2 ms a mebibyte."""
+
 _SEGMENT: Final = "u8[:, ::1]"
 _KEYS: Final = "u8[::1]"
 
@@ -111,6 +116,9 @@ class IdFilter:
         self._capacity = max(first_segment_keys, expected_keys + expected_keys // 2)
         self._segments = [_new_segment(self._capacity)]
         self._free = self._capacity
+        self._next: npt.NDArray[np.uint64] | None = None
+        self._prepared = 0
+        """Blocks of the next segment that are in memory."""
 
     @property
     def segments(self) -> int:
@@ -122,11 +130,11 @@ class IdFilter:
         while len(keys) > self._free:
             _insert(self._segments[-1], keys[: self._free])
             keys = keys[self._free :]
+            self._segments.append(self._following())
             self._capacity *= 2
-            self._segments.append(_new_segment(self._capacity))
-            self._free = self._capacity
+            self._free, self._next, self._prepared = self._capacity, None, 0
         _insert(self._segments[-1], keys)
-        self._free -= len(keys)
+        self._take(len(keys))
 
     def maybe(self, keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
         """Return the indices of those keys, shape (n,), that may have been inserted; the key 0 never was."""
@@ -145,8 +153,23 @@ class IdFilter:
         maybe = np.zeros(len(keys), np.bool_)
         for segment in self._segments[:-1]:
             _probe(segment, keys, maybe)
-        self._free -= _meet(self._segments[-1], keys, maybe)
+        self._take(_meet(self._segments[-1], keys, maybe))
         return maybe.nonzero()[0]
+
+    def _take(self, keys: int) -> None:
+        self._free -= keys
+        if self._free < (last := self._capacity // _PREPARED_ONE_IN):
+            following = self._following()
+            due = len(following) * (last - self._free) // last
+            if due > self._prepared:
+                pages = following[self._prepared : due : _BLOCKS_A_PAGE, 0]
+                pages[:] = _NONE
+                self._prepared += len(pages) * _BLOCKS_A_PAGE
+
+    def _following(self) -> npt.NDArray[np.uint64]:
+        if self._next is None:
+            self._next = _new_segment(2 * self._capacity)
+        return self._next
 
 
 def _new_segment(keys: int) -> npt.NDArray[np.uint64]:
