@@ -35,7 +35,6 @@ from engine.service.api.journal import RAW_JOURNAL, JournalServicer
 from engine.service.api.peers import PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.background import begun, ended
-from engine.service.cutting.copying import step_aside
 from engine.service.cutting.reaching import takers_of
 from engine.service.data_watch import FolderWatch, Rereading
 from engine.service.following.feed import Feed
@@ -61,6 +60,7 @@ from engine.storage.chains.open_chains import OpenChain as Found
 from engine.storage.folder import DataFolder, Identity, fatal_errors_noted, open_folder
 from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
+from engine.threads import step_aside
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 
 # Callers who post to a leader itself, by links as routers have them: a lone post is spared a process and two wake-ups.

@@ -97,7 +97,7 @@ class Saver:
 
     def __init__(self) -> None:
         """Nothing is written yet."""
-        self._thread = threads.pool("save")
+        self._thread = threads.pool("save", gives_way=True)
         self._save: Save | None = None
         self._written: Future[None] = Future()
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import os
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -15,7 +16,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.writing import applier as applier_module
 from engine.service.writing import applier as delayed
 from engine.service.writing import applier as small_records
-from engine.service.writing.applier import DELAYED_BYTES_MAX, Applier
+from engine.service.writing.applier import BULK_BYTES_MAX, DELAYED_BYTES_MAX, Applier
 from engine.service.writing.submission import Answer
 from tests.scripted_log import ScriptedLog
 
@@ -426,9 +427,28 @@ async def test_a_follower_applies_at_once_what_a_read_or_leadership_waits_for_an
         bench.applier.hurry(True)
         assert bench.applier._queued == 3
         bench.applier.hurry(False)
-        bench.put(bytes(DELAYED_BYTES_MAX + 1))
+        bench.put(bytes(BULK_BYTES_MAX + 1))
         assert bench.applier._queued == 4
-        await bench.told_all(3)
+        bench.applier.is_followed = True
+        bench.put(bytes(DELAYED_BYTES_MAX + 1))
+        assert bench.applier._queued == 5
+        await bench.told_all(4)
+
+
+async def test_a_follower_lets_its_leader_apply_bulk_first(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(delayed, "DELAY_S_MAX", 3600.0)
+    async with running(leads=False) as bench:
+        bench.put(SMALL)
+        bench.put(bytes(DELAYED_BYTES_MAX + 1))
+        assert bench.applier._queued == 0
+        await bench.told_all(2)
+
+
+@pytest.mark.parametrize("leads", [True, False])
+async def test_only_a_leaders_apply_thread_interrupts_others(leads: bool):
+    async with running(leads=leads) as bench:
+        policy = await bench.applier.run(lambda: os.sched_getscheduler(0))
+    assert policy == (os.SCHED_OTHER if leads else os.SCHED_BATCH)
 
 
 @pytest.mark.parametrize(

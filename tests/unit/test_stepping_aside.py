@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from engine.service.cutting.copying import step_aside, step_back
+from engine.threads import pool, step_aside, step_back
 
 
 @pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="only Linux has it")
@@ -20,3 +20,10 @@ def test_all_threads_step_aside_and_back() -> None:
     finally:
         ends.set()
         thread.join()
+
+
+def test_what_nobody_waits_for_gives_way_also_once_its_process_has_stepped_back() -> None:
+    with pool("save", gives_way=True) as saving:
+        assert saving.submit(os.sched_getscheduler, 0).result() == os.SCHED_BATCH
+        step_back()
+        assert saving.submit(os.sched_getscheduler, 0).result() == os.SCHED_BATCH

@@ -5,12 +5,9 @@ is served before the cut: until then this can be given up, and the other group k
 """
 
 import asyncio
-import contextlib
 import logging
-import os
 import time
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from engine.config import group_config
@@ -21,30 +18,7 @@ from engine.service.replica import Replica
 from engine.service.snapshots import take_over
 from engine.storage.journal.block import HEADER_BYTES, BlockDamaged, peek_length
 from engine.storage.journal.pages import Place
-
-# A process that gives way: a new group copies another one's journal beside those whom callers wait for, often on the
-# same machine. What it does takes as long, but it interrupts nobody (`SCHED_BATCH`, sched(7)).
-
-_THREADS: Final = Path("/proc/self/task")
-
-
-def step_aside() -> None:
-    """Let others go first, from now on: all threads of this process. Elsewhere than on Linux it has no effect."""
-    _schedule("SCHED_BATCH")
-
-
-def step_back() -> None:
-    """Be like all others again."""
-    _schedule("SCHED_OTHER")
-
-
-def _schedule(policy: str) -> None:
-    if hasattr(os, policy):  # on Linux
-        with contextlib.suppress(OSError):
-            for thread in _THREADS.iterdir():
-                with contextlib.suppress(OSError):  # it has ended
-                    os.sched_setscheduler(int(thread.name), getattr(os, policy), os.sched_param(0))
-
+from engine.threads import step_aside, step_back
 
 LOG: Final = logging.getLogger(__name__)
 PAUSE_S: Final = 0.2

@@ -35,7 +35,11 @@ DELAY_S_MAX: Final = 0.1
 SOON_S_MAX: Final = 0.005
 """and where somebody follows what this replica applies."""
 DELAYED_BYTES_MAX: Final = 64 << 10
-"""With more, they wait no longer."""
+"""With more, they wait"""
+BULK_S_MAX: Final = 0.012
+"""until a leader on the same machine has applied them, whose caller waits,"""
+BULK_BYTES_MAX: Final = 2 << 20
+"""and with more than this no longer."""
 
 
 class Sized(Protocol):
@@ -62,9 +66,13 @@ class DelayedRecords(Generic[Record]):
     def add(self, record: Record, *, is_followed: bool = False) -> None:
         """Let a record wait; it may be released from here. is_followed: somebody wants to hear of it soon."""
         self._records.append(record)
-        self._bytes += len(record.record)
-        if self._bytes > DELAYED_BYTES_MAX:
+        before, self._bytes = self._bytes, self._bytes + len(record.record)
+        if self._bytes > (DELAYED_BYTES_MAX if is_followed else BULK_BYTES_MAX):
             self.release()
+        elif before <= DELAYED_BYTES_MAX < self._bytes:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._loop.call_later(BULK_S_MAX, self.release)
         elif self._timer is None:
             self._timer = self._loop.call_later(SOON_S_MAX if is_followed else DELAY_S_MAX, self.release)
 
@@ -385,7 +393,7 @@ class Applier:
             applied=self._note_small,
         )
         self._delayed = DelayedRecords[Committed](loop, self._hand_over)
-        self._hurries = False
+        self._hurries = self._gives_way = False
         self._queued_bytes = 0
         self._paused = False
         self._unsaved, self._unsaved_bytes, self._handled_bytes = 0, 0, 0
@@ -504,6 +512,9 @@ class Applier:
     def _turn(self) -> bool:
         """Apply and answer what is queued, or run a job; save when it is time. False once it is to stop."""
         item = self._next()
+        if self._gives_way == self._hurries:
+            self._gives_way = not self._gives_way
+            threads.give_way(self._gives_way)
         with self._turn_lock:
             return self._work_on(item)
 

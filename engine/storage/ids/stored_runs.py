@@ -81,7 +81,7 @@ class StoredRuns:
         self._written_parts = 0
         self._merges: list[Merge] = []
         """Those of lower levels first: they are short, and what they leave would else wait for those of millions."""
-        self._executor = threads.pool("merge-ids")
+        self._executor = threads.pool("merge-ids", gives_way=True)
         self.written(read)
 
     @property

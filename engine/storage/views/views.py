@@ -128,7 +128,7 @@ class Views:
         self._apart_s = RETRY_S_MIN
         self.failure: EngineStopped | None = None
         """Why nothing is read at present."""
-        self._thread = threads.thread("views", self._run)
+        self._thread = threads.thread("views", self._run, gives_way=True)
 
     def _begin_with(self, manifest: Manifest) -> None:
         """Stand behind the runs that are stored."""
