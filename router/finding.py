@@ -5,6 +5,7 @@ merged by time. A transfer that another group decided is then told as that group
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 from typing import Annotated, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -498,9 +499,13 @@ async def _as_they_were(
             now.committed.CopyFrom(own.committed)
             now.ClearField("given_back")
     kinds, kind = [transfer_pb2.TRANSFER_KIND_REVERSE], finding_pb2.ListTransfersResponse
-    since = finding_pb2.ListTransfersRequest(account=whole.account, kinds=kinds, from_time=moment_ns + 1)
-    for page in all_of(await answers_of({at: ask("ListTransfers", at, since, kind) for at in groups})).values():
-        for one in page.transfers:
+    since = partial(finding_pb2.ListTransfersRequest, account=whole.account, kinds=kinds, from_time=moment_ns + 1)
+    tokens = dict.fromkeys(groups, "")
+    while tokens:
+        asked = {at: ask("ListTransfers", at, since(page_token=token), kind) for at, token in tokens.items()}
+        pages = all_of(await answers_of(asked))
+        tokens = {at: page.next_page_token for at, page in pages.items() if page.next_page_token}
+        for one in (one for page in pages.values() for one in page.transfers):
             if (of := reversed_.get(one.transfer.followed)) and one.timestamp <= read_ns.get(of.group, 0):
                 of.reversed.CopyFrom(uint128(max(0, unsigned(of.reversed) - unsigned(one.moved))))
 

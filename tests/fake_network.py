@@ -94,7 +94,7 @@ class FakeNetwork:
             return known if list(split) == self.split else _map(self.split)
 
         known = _map(split)
-        return Splits(known, Funds(never, never), never, there, find, never)
+        return Splits(known, Funds(never, never), there, find, never)
 
     async def settle(self) -> None:
         """Wait for what is late."""

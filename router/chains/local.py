@@ -105,7 +105,7 @@ class LocalPosts:
         accounts = {words[row, at : at + 2].tobytes() for row in rows.tolist() for at in (2, 4)}
         try:
             wanted = [one for one in sorted(accounts) if one in splits.map]
-            await splits.make(group, wanted, self._errand.deadline_s)
+            await splits.complete(group, wanted, self._errand.deadline_s)
         except CallFailed as failed:
             self._answers.fail(rows, failed.fault)
             return False

@@ -115,9 +115,8 @@ class Splits(NamedTuple):
 
     map: SplitMap
     funds: Funds
-    make: MakeBuckets
     complete: MakeBuckets
-    """As `make`, but for those that the group has."""
+    """Those that the group lacks."""
     find: Callable[[Sequence[bytes], float], Awaitable[SplitMap]]
     """Returns a map that has each of these accounts that is split by now, `map` itself where nothing was split since:
     (accounts, deadline). Raises `CallFailed`."""

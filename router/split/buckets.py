@@ -95,7 +95,7 @@ class Buckets:
 
     def splits(self) -> Splits:
         """Return what posting a batch needs, by the map as it is now."""
-        return Splits(self.map, self.funds, self.make, self.complete, self.find, self.read_rests)
+        return Splits(self.map, self.funds, self.complete, self.find, self.read_rests)
 
     # ---- the directory ----
 

@@ -294,6 +294,8 @@ class Funds:
         """An account is there while its worker runs."""
         self._granted: dict[bytes, dict[int, tuple[int, int]]] = {}
         """By account and ticket: (group, amount) that was pulled for somebody who has not come back yet."""
+        self._waited = set[tuple[bytes, int]]()
+        """Accounts and tickets for which a proof has waited: later collections have all that was decided before."""
         self.rounds = 0
         self.pulls = 0
         """Moves that were posted."""
@@ -462,15 +464,22 @@ class Funds:
                     proofs = {side: _Short(first, second.result(), side) for side in Side}
                     alone = min((each.need.ticket for each in waiting if each.need.has_part), default=None)
                     for each in waiting:
-                        need = each.need
-                        rulings = [proofs[need.side].verdict(need.group, want) for want in need.wants]
-                        each.tell(rulings if alone in (None, need.ticket) else [LATER] * len(rulings))
+                        rulings = self._rulings(proofs[each.need.side], each.need)
+                        each.tell(rulings if alone in (None, each.need.ticket) else [LATER] * len(rulings))
                     return
             finally:
                 second.cancel()
             waiting += one.lacking
             one.lacking.clear()
             stuck_s *= 2
+
+    def _rulings(self, proof: "_Short", need: Need) -> list[Ruling]:
+        has_waited = (need.account, need.ticket) in self._waited
+        if any(want.is_balancing for want in need.wants):
+            if len(self._waited) >= TICKETS_MAX:
+                self._waited.clear()
+            self._waited.add((need.account, need.ticket))
+        return [proof.verdict(need.group, want, is_first_whole=has_waited) for want in need.wants]
 
 
 class _Plan:
@@ -542,8 +551,9 @@ class _Short:
         self._there = max(0, sum_of(first.buckets, side), sum_of(second.buckets, side))
         """Less than that while money is on its way between buckets: nothing could take it yet."""
 
-    def verdict(self, group: int, want: Want) -> Ruling:
-        """Judge one unit of which the first collection did not have enough."""
+    def verdict(self, group: int, want: Want, *, is_first_whole: bool) -> Ruling:
+        """Judge one unit of which the first collection did not have enough. is_first_whole: that has all which was
+        decided before the unit came."""
         if not want.is_balancing:
             return _REFUSE if want.is_exact and self._bound < want.amount else LATER
         amount = min(want.amount, self._bound)
@@ -551,7 +561,7 @@ class _Short:
             return Ruling(Verdict.MOVE, 0)
         here = sum(pool_of(one, self._side) for one in self._second.buckets if one.group == group)
         if not self._agree or amount > self._there:
-            amount = 0 if self._agree else min(amount, self._was_there)
+            amount = min(amount, self._was_there) if is_first_whole and not self._agree else 0
             return Ruling(Verdict.MOVE, amount) if 0 < amount <= here and not self._second.owes(self._side) else LATER
         if not can_gather(self._second.buckets, self._side, group, amount):
             if group != self._second.home or here < amount:

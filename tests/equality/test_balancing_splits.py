@@ -254,3 +254,30 @@ def test_what_balances_is_not_served_by_a_late_answer_from_before_it() -> None:
 
     with cluster(1, THREE) as one:
         assert one.loop.run_until_complete(live(one))[-1] == "POSTED, moved 0"
+
+
+def test_a_sweep_takes_what_was_decided_before_it_and_is_still_on_its_way() -> None:
+    async def live(one: Cluster) -> list[str]:
+        accounts = "account a\naccount b\naccount c\naccount hot limit=debits"
+        await Player(one).play(read_lines(f"{accounts}\nsplit hot\npost b hot 50 id=x\nwait 6"))
+        call, is_decided = one.wire.call, asyncio.Event()
+
+        async def commits_late(caller: str, address: str, method: str, *more: Any) -> bytes:
+            if is_decided.is_set() and address == one.nodes[0].address and method.endswith("/Step"):
+                one.wire.call = call
+                await asyncio.sleep(0.2)
+            answer = await call(caller, address, method, *more)
+            if address == one.nodes[2].address and method.endswith("/Step"):
+                is_decided.set()
+            return answer
+
+        one.wire.call = commits_late
+        paying = asyncio.create_task(said(one, "post a hot 100 id=in + post a c 1 id=z"))
+        await is_decided.wait()
+        await asyncio.sleep(0.01)
+        told = await said(one, "post hot b 1000 id=sweep flags=BALANCING_DEBIT\ntransfer sweep")
+        await paying
+        return told
+
+    with cluster(1, THREE) as one:
+        assert one.loop.run_until_complete(live(one))[-1] == "POSTED, moved 150"

@@ -736,3 +736,12 @@ def test_an_accounts_list_tells_no_reversal_that_it_lacks_by_the_word_of_another
         return [(name_of(one.transfer.id), number(one.reversed)) for one in page.transfers]
 
     assert lived(TWO, f"post a b 9 id=t\nreverse a b 1 id=v of=t\n{split}\nwait 2", live) == [("t", 1), ("v", 0)]
+
+
+def test_an_accounts_list_tells_none_of_more_than_a_page_of_later_reversals() -> None:
+    async def live(caller: Caller) -> list[int]:
+        caller.overtake_at(1, "GetTransfers", " ; ".join(f"reverse a b 1 id=late{at} of=t" for at in range(1001)))
+        page = await caller.ask(ListTransfersRequest(account=id_of("a")), ListTransfersResponse)
+        return [number(one.reversed) for one in page.transfers]
+
+    assert lived(TWO, "post a b 9000 id=t\nreverse a b 1 id=v of=t\nwait 2", live) == [1, 0]

@@ -431,3 +431,17 @@ def test_a_retry_behind_a_split_is_not_answered_before_both_groups_have_obeyed(
 
     with cluster(1, LAYOUT) as one:
         assert one.loop.run_until_complete(live(one)) == ["POSTED replayed", "POSTED"]
+
+
+def test_a_missing_bucket_is_made_without_the_homes_of_other_split_accounts() -> None:
+    async def missed_a_split(one: Cluster) -> None:
+        one.nodes[2].crash()
+        await Player(one).play_on(read_lines("split hot"))
+        await one.nodes[2].start()
+        await asyncio.sleep(0.5)
+
+    played(
+        "account hot\naccount b\naccount c\nsplit b",
+        "away 1\npost c hot 5 id=x ; post c b 5 id=y => POSTED, POSTED\nback 1",
+        lambda one: one.loop.run_until_complete(missed_a_split(one)),
+    )
