@@ -332,17 +332,19 @@ def test_a_nearly_full_group_keeps_no_description_of_what_it_does_not_take(
         one.loop.run_until_complete(pays(one))
 
 
-def test_a_batch_waits_behind_a_row_whose_bucket_its_group_lacks() -> None:
-    async def missed_the_split(one: Cluster) -> None:
-        one.nodes[2].crash()
-        await Player(one).play_on(read_lines("split hot"))
-        await one.nodes[2].start()
-        await asyncio.sleep(0.5)
+def misses_the_split(one: Cluster) -> None:
+    """Let group 2 be down while `hot` is split."""
+    one.nodes[2].crash()
+    one.loop.run_until_complete(Player(one).play_on(read_lines("split hot")))
+    one.loop.run_until_complete(one.nodes[2].start())
+    one.loop.run_until_complete(asyncio.sleep(0.5))
 
+
+def test_a_batch_waits_behind_a_row_whose_bucket_its_group_lacks() -> None:
     played(
         "account hot\naccount c limit=debits\naccount d",
         "post hot c 10 id=salary ; post c d 10 id=rent => POSTED, POSTED",
-        lambda one: one.loop.run_until_complete(missed_the_split(one)),
+        misses_the_split,
     )
 
 
@@ -434,14 +436,8 @@ def test_a_retry_behind_a_split_is_not_answered_before_both_groups_have_obeyed(
 
 
 def test_a_missing_bucket_is_made_without_the_homes_of_other_split_accounts() -> None:
-    async def missed_a_split(one: Cluster) -> None:
-        one.nodes[2].crash()
-        await Player(one).play_on(read_lines("split hot"))
-        await one.nodes[2].start()
-        await asyncio.sleep(0.5)
-
     played(
         "account hot\naccount b\naccount c\nsplit b",
         "away 1\npost c hot 5 id=x ; post c b 5 id=y => POSTED, POSTED\nback 1",
-        lambda one: one.loop.run_until_complete(missed_a_split(one)),
+        misses_the_split,
     )
