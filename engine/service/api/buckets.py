@@ -19,7 +19,7 @@ from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest, ReadBucketsRespo
 from engine.rpc.answers import Answered
 from engine.rpc.batch import require_count
 from engine.rpc.checks import spread_over_chains
-from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, at_item, invalid
+from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, after_unknown, at_item, invalid
 from engine.rpc.typed import ID_BYTES
 from engine.service.reading.whole_reads import AS_IT_IS, read_after
 from engine.service.replica import Replica
@@ -198,9 +198,10 @@ def missing_buckets(book: Book, words: Words, *, is_shared: bool) -> list[Fault]
     return [at_item(_MISSING, int(item)) for item in np.flatnonzero(spread_over_chains(words, away))]
 
 
-async def left_to_drivers(replica: Replica, words: Words, answered: Answered) -> Answered:
+async def left_to_drivers(replica: Replica, words: Words, answered: Answered, deadline_s: float) -> Answered:
     """Take back the outcomes of repeated transfers, rows of shape (n, 16), that ran between groups before their account
-    was split. The other group may not have obeyed yet, which all but a POST wait for: their router sees to that."""
+    was split. The other group may not have obeyed yet, which all but a POST wait for: their router sees to that.
+    Raises `CallFailed` at the deadline, on the loop's clock."""
     results = answered.results
     if not (results["flags"] & ResultFlag.REPLAYED).any():
         return answered
@@ -208,7 +209,11 @@ async def left_to_drivers(replica: Replica, words: Words, answered: Answered) ->
     again = np.flatnonzero(is_again & (kinds_of(words[:, 15]) != RecordKind.POST))
     if not len(again):
         return answered
-    rows = await replica.applier.run(lambda: replica.machine.store.journal.rows_at(results["position"][again]))
+    positions = results["position"][again]
+    try:
+        rows = await replica.read(AS_IT_IS, deadline_s, lambda: replica.machine.store.journal.rows_at(positions))
+    except CallFailed as failed:  # the batch is logged
+        raise CallFailed(after_unknown(failed.fault)) from failed
     results = results.copy()
     driven = again[steps_of_rows(rows) == Step.DECIDE]
     results[driven] = NO_POSITION, 0, Outcome.UNSPECIFIED, ResultFlag.DECIDED_ELSEWHERE, replica.place.group

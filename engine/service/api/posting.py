@@ -346,7 +346,7 @@ class PostingServicer:
         caller = Caller(sender.identity or address_of(context), batch.attempt, priority, batch.is_shared, epoch)
         answered = await post(self._replica, batch.words, faults, caller, until_s, batch.texts)
         if sender.uses_directory:
-            answered = await left_to_drivers(self._replica, batch.words, answered)
+            answered = await left_to_drivers(self._replica, batch.words, answered, until_s)
         count(answered.results, answered.faults)
         return post_response(answered, is_packed=batch.is_packed)
 
