@@ -277,6 +277,14 @@ class SecurityConfig(_Section, frozen=True):
     """PREFERRED on one process after the other, then ACCEPTED, then REFUSED: so no caller misses an answer."""
     revoked: str | None = None
     """A file with the certificates that the authority revoked, a CRL; without it `revoked.pem` in `folder`, if any."""
+    token_issuer: str | None = None
+    """The exact `iss` claim that every token must have. Identity providers sign the tokens of all their tenants with
+    the same keys, so a valid signature alone does not show that a token comes from this operator's tenant."""
+
+    def __post_init__(self) -> None:
+        """Refuse an empty issuer, which is usually a template variable that was never filled in."""
+        if self.token_issuer is not None and not self.token_issuer.strip():
+            raise ValueError("token_issuer must not be empty")
 
 
 class ClusterConfig(_Section, frozen=True):
@@ -544,6 +552,16 @@ ROLES_COUNT_FOR_NOTHING: Final = (
     "`security: {}` and `posting-engine certs` has made certificates"
 )
 
+TOKEN_ISSUER_MISSING: Final = (
+    "cluster.yml does not set security.token_issuer, so tokens of your identity provider's other tenants may be "
+    "accepted: set it to the `iss` claim of your tokens, then restart the routers, the nodes and the console"
+)
+
+
+def _accepts_tokens_without_issuer(config: ClusterConfig) -> bool:
+    has_token_port = any(router.tokens for router in config.routers)
+    return has_token_port and isinstance(config.security, SecurityConfig) and config.security.token_issuer is None
+
 
 def settings_differences(config: ClusterConfig, logged: Settings) -> list[str]:
     """Name each initial setting of the file that differs from the logged one, and what to do about it: to be reported,
@@ -559,6 +577,7 @@ def settings_differences(config: ClusterConfig, logged: Settings) -> list[str]:
     goes_by_names = logged.roles.policy is not Policy.OFF and not isinstance(config.security, SecurityConfig)
     return [
         *([ROLES_COUNT_FOR_NOTHING] if goes_by_names else []),
+        *([TOKEN_ISSUER_MISSING] if _accepts_tokens_without_issuer(config) else []),
         *(f"cluster.yml lacks group {one}, which has accounts: bring it up to date, and reload it" for one in lacking),
         *(f"{key} in cluster.yml differs from the cluster's logged setting, which holds" for key in differing),
         *_ledger_differences({one.ledger: one for one in wanted.ledgers}, {one.ledger: one for one in logged.ledgers}),

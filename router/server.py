@@ -183,11 +183,9 @@ def _token_port(config: ClusterConfig, section: RouterConfig, security: Security
     """Read the keys of tokens, where the cluster's file has a port for them; raises `EngineStopped`."""
     if security is None or section.tokens is None:
         return None
-    from router.tokens import Tokens  # noqa: PLC0415 - most routers take none
+    from router.tokens import load_tokens  # noqa: PLC0415 - most routers take none
 
-    tokens = Tokens(config.cluster_id, security.folder)
-    security.on_look.append(tokens.look)
-    return TokenPort(section.tokens, tokens)
+    return TokenPort(section.tokens, load_tokens(config, security))
 
 
 async def run_router(

@@ -2,18 +2,26 @@
 
 A token names its caller (`sub`), this cluster (`aud`: its id) and when it expires (`exp`). Who signs tokens decides on
 names as an authority does, but for those of nodes and routers.
+
+The issuer (`iss`) must equal `security.token_issuer` of cluster.yml (RFC 8725, section 3.8). Without that setting, a
+token is refused only if it names a different issuer than the `issuer` member of the key that signed it.
 """
 
 import json
+import logging
 import time
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import jwt
 
+from engine.config import TOKEN_ISSUER_MISSING, ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import UNAUTHENTICATED, CallFailed, Fault, Reason
 from engine.rpc.security.callers import Proven
+from engine.rpc.security.certificates import Security
+
+logger = logging.getLogger(__name__)
 
 KEYS_FILE: Final = "token-keys.json"
 """In the folder of the certificates: a JWKS, as identity providers publish it."""
@@ -31,6 +39,7 @@ _WHY: Final[dict[type[Exception], str]] = {
     jwt.ExpiredSignatureError: "has expired: get a new one",
     jwt.ImmatureSignatureError: "is not valid yet: compare the clocks",
     jwt.InvalidAudienceError: "is for somebody else: its `aud` must have this cluster's id",
+    jwt.InvalidIssuerError: "is not from the issuer that this cluster trusts: check its `iss` claim",
     jwt.MissingRequiredClaimError: "lacks one of `sub`, `aud` and `exp`",
     jwt.InvalidSignatureError: "was not signed by a key that this cluster knows",
 }
@@ -42,13 +51,16 @@ class _Key(NamedTuple):
     id: str | None
     public: Any
     algorithms: tuple[str, ...]
+    issuer: str | None
+    """The only issuer that uses this key, if the key set names one."""
 
 
 class Tokens:
     """Knows the keys of one cluster. A file that changes counts within seconds, as certificates do."""
 
-    def __init__(self, cluster_id: str, folder: Path) -> None:
-        """Read the keys; raises `EngineStopped(CONFIG_INVALID)`."""
+    def __init__(self, cluster_id: str, folder: Path, issuer: str | None = None) -> None:
+        """Read the keys, and log a warning if `issuer` is None; raises `EngineStopped(CONFIG_INVALID)`."""
+        self._issuer = issuer
         self._cluster_id, self._path = cluster_id, folder / KEYS_FILE
         self._remembered: dict[str, Proven] = {}
         self._read_as = b""
@@ -56,6 +68,8 @@ class Tokens:
             self.look()
         except ValueError as error:
             raise EngineStopped(ExitCode.CONFIG_INVALID, str(error)) from error
+        if issuer is None:
+            logger.warning(TOKEN_ISSUER_MISSING)
 
     def look(self) -> None:
         """Take over changed keys; raises ValueError, and leaves the old ones, for what has none."""
@@ -114,12 +128,30 @@ class Tokens:
                     leeway=CLOCKS_APART_S,
                     options={"require": ["sub", "aud", "exp"]},
                 )
+                self._check_issuer(found, key)
                 return found
             except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
                 continue
             except jwt.PyJWTError as error:
                 refused = error
         raise refused
+
+    def _check_issuer(self, claims: dict[str, Any], key: _Key) -> None:
+        """Raise `jwt.InvalidIssuerError` unless the token comes from the trusted issuer."""
+        if self._issuer is not None:
+            is_trusted = claims.get("iss") == self._issuer
+        else:  # Tokens without `iss` stay valid, because configurations without the setting may rely on them.
+            is_trusted = key.issuer is None or claims.get("iss") in (None, key.issuer)
+        if not is_trusted:
+            raise jwt.InvalidIssuerError
+
+
+def load_tokens(config: ClusterConfig, security: Security) -> Tokens:
+    """Return the cluster's token verifier, which reloads its keys with the certificates; raises `EngineStopped`."""
+    issuer = config.security.token_issuer if isinstance(config.security, SecurityConfig) else None
+    tokens = Tokens(config.cluster_id, security.folder, issuer)
+    security.on_look.append(tokens.look)
+    return tokens
 
 
 def _key_in(one: dict[str, Any]) -> _Key | None:
@@ -129,7 +161,11 @@ def _key_in(one: dict[str, Any]) -> _Key | None:
     except jwt.PyJWTError:
         return None
     is_open = key.key_type == "RSA" and "alg" not in one
-    return _Key(key.key_id, key.key, OF_RSA if is_open else (key.algorithm_name,))
+    issuer = one.get("issuer")
+    # A template such as Microsoft Entra's ".../{tenantid}/v2.0" stands for every tenant, so it restricts nothing.
+    names_one_issuer = isinstance(issuer, str) and issuer != "" and "{" not in issuer
+    algorithms = OF_RSA if is_open else (key.algorithm_name,)
+    return _Key(key.key_id, key.key, algorithms, issuer if names_one_issuer else None)
 
 
 def _refused(words: str) -> Fault:

@@ -27,7 +27,7 @@ from engine.rpc.security.callers import AUTHORIZATION
 from engine.rpc.security.certificates import CONSOLE, Security, security_of
 from engine.rpc.security.doors import bound
 from engine.rpc.sockets import address_in_use
-from router.tokens import KEYS_FILE, Tokens
+from router.tokens import KEYS_FILE, load_tokens
 
 # The door of a secure cluster's console: who comes shows a certificate or a token, and is known by name behind it.
 
@@ -153,7 +153,8 @@ async def serve(
         looking: list[Coroutine[None, None, None]] = [live.run()]
         application: ASGIApp = console.application()
         if secure is not None and security is not None:
-            visitors = Visitors(secure.cluster_id, security, _tokens(secure.cluster_id, security))
+            tokens = load_tokens(secure, security) if (security.folder / KEYS_FILE).exists() else None
+            visitors = Visitors(secure.cluster_id, security, tokens)
             looking += [visitors.keep_roles(watch.reader), security.keep_fresh()]
             application = Door(application, visitors)
         tasks = [asyncio.create_task(one) for one in looking]
@@ -190,15 +191,6 @@ def secure_config(target: Target) -> ClusterConfig | None:
         raise EngineStopped(ExitCode.USAGE, words)
     config = config_of(target.folder)
     return config if isinstance(config.security, SecurityConfig) else None
-
-
-def _tokens(cluster_id: str, security: Security) -> Tokens | None:
-    """Read the keys of tokens, where the cluster takes any."""
-    if not (security.folder / KEYS_FILE).exists():
-        return None
-    tokens = Tokens(cluster_id, security.folder)
-    security.on_look.append(tokens.look)
-    return tokens
 
 
 def _config(application: ASGIApp, security: Security | None) -> uvicorn.Config:
