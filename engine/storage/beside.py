@@ -1,18 +1,29 @@
-"""What stands beside accounts (`engine.core.beside`), in a database of its own: by account, and by name to be found.
+"""Stores account metadata (`engine.core.beside`) in its own database, by account id and in an index of names.
 
-============  =========================================================================================================
-key           value
-============  =========================================================================================================
-`i` id        msgpack of `Beside`
-`n` name 0 id nothing
-============  =========================================================================================================
+===================  ==================================================================================================
+key                  value
+===================  ==================================================================================================
+`i` id               msgpack of `Beside`
+`n` name 0 id        `since`: the account has this name now
+`f` name 0 id until  `since`: the account had this name formerly
+===================  ==================================================================================================
 
-The journal has every change in the block of the log record that brought it. Whoever appends such a block makes the
-change here in the same transaction. What is applied and not saved yet is in memory. Any thread may read.
+`since` and `until` are the log indexes of the renames that gave and took the name, as 8 bytes in big-endian order.
+`since` is empty for an account's first name, and for every name that an earlier release stored. Earlier releases
+ignore `since` and the former names.
+
+Former names exist for paged searches. A search is sorted by name, so a rename between two pages would move an account
+across the cursor, and the search would repeat or skip the account. Every page therefore sorts by the names as of one
+log index, which the page token carries.
+
+The journal holds every change in the block of its log record, and the transaction that appends the block also updates
+this database. Changes that are applied but not yet saved are in memory. Any thread may read.
 """
 
+import heapq
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
@@ -30,7 +41,11 @@ from engine.storage.journal.rows import PackedBlock
 DATABASE: Final = b"beside"
 ID_BYTES: Final = 16
 _BY_ID: Final = b"i"
+NAME_KEYS_PER_PAGE_MAX: Final = 1 << 16
+"""Bounds the work for one page of a search that passes over many former names."""
 _BY_NAME: Final = b"n"
+_BY_FORMER_NAME: Final = b"f"
+_LOG_INDEX_BYTES: Final = 8
 _decoder: Final = msgspec.msgpack.Decoder(Beside)
 
 Values = dict[bytes, Beside]
@@ -59,7 +74,7 @@ class StoredBeside(Brought[Beside]):
                 change = decode_change(bytes(memoryview(block.data)[peek_header(block.data).extra_at :]))
                 if isinstance(change, SetBeside):
                     self.has_any = True
-                    self._put(transaction, change)
+                    self._put(transaction, change, block.log_index)
 
     def of(self, accounts: Iterable[bytes]) -> Values:
         """Return what stands beside accounts, by these; those that have nothing are left out."""
@@ -68,60 +83,60 @@ class StoredBeside(Brought[Beside]):
         found, saved = self._look_up(list(accounts), _BY_ID)
         return found | {key[1:]: self._decoded(value) for key, value in saved}
 
-    def find(self, name: str, *, begins: bool, behind: bytes, count: int) -> tuple[list[bytes], bytes]:
-        """Return the accounts of a name, or of those that begin so, by name, at most `count`; and behind what to go on,
-        nothing at the end. behind: what the call before returned."""
-        wanted = _BY_NAME + name.encode() + (b"" if begins else b"\0")
-        unsaved = {_name_key(account, one) for account, one in self._recent() if one.name}
-        saved = list(islice(self._names(wanted, behind), count + 1))
-        keys = sorted({*saved, *(key for key in unsaved if key.startswith(wanted) and key > behind)})
-        if len(saved) > count:
-            keys = [key for key in keys if key <= saved[-1]]
-        page = keys[:count]
-        now = self.of([key[-ID_BYTES:] for key in page])
-        accounts = [key[-ID_BYTES:] for key in page]
-        accounts = [one for one, key in zip(accounts, page, strict=True) if _name_key(one, now[one]) == key]
-        return accounts, page[-1] if len(keys) > count else b""
+    def find(self, name: str, *, begins: bool, behind: bytes, count: int, log_index: int) -> tuple[list[bytes], bytes]:
+        """Return up to `count` accounts that had a name at `log_index`, sorted by that name, and the next cursor.
+
+        The search reads only saved changes. An account that got its first name after `log_index` is found by that name.
+
+        begins: `name` is a prefix. behind: the cursor that the previous page returned; the last page returns b"".
+        """
+        accounts = list[bytes]()
+        if self._database is None:
+            return accounts, b""
+        prefix = name.encode() + (b"" if begins else b"\0")
+        with self._environment.begin(db=self._database) as transaction:
+            entries = heapq.merge(
+                _current_names(transaction, prefix, behind, log_index),
+                _former_names(transaction, prefix, behind, log_index),
+            )
+            # An account that returned to a former name has several entries with the same key.
+            for keys_read, (key, periods) in enumerate(groupby(entries, itemgetter(0))):
+                was_valid = any(is_valid for _, is_valid in periods)
+                if keys_read == NAME_KEYS_PER_PAGE_MAX or (was_valid and len(accounts) == count):
+                    return accounts, behind
+                if was_valid:
+                    accounts.append(key[-ID_BYTES:])
+                behind = key
+        return accounts, b""
 
     def is_just(self, expected: Mapping[bytes, Beside]) -> bool:
-        """Tell whether what is saved is just this."""
-        names = sorted(_name_key(account, one) for account, one in expected.items() if one.name)
-        return dict(self._saved()) == expected and list(self._names(_BY_NAME, b"")) == names
+        """Return whether the saved metadata and the index of current names match `expected` exactly."""
+        if self._database is None:
+            return not expected
+        with self._environment.begin(db=self._database) as transaction:
+            saved = {key[1:]: self._decoded(value) for key, value in _items(transaction, _BY_ID)}
+            names = [key for key, _ in _items(transaction, _BY_NAME)]
+        expected_names = sorted(_name_key(account, value) for account, value in expected.items() if value.name)
+        return saved == expected and names == expected_names
 
-    def _recent(self) -> list[tuple[bytes, Beside]]:
-        unsaved = list(self._unsaved.items())  # first, as in `of`: it may begin to leave right now
-        return [*unsaved, *self._leaving.items()]
-
-    def _put(self, transaction: lmdb.Transaction, change: SetBeside) -> None:
+    def _put(self, transaction: lmdb.Transaction, change: SetBeside, log_index: int) -> None:
         database = self._database
+        now = log_index.to_bytes(_LOG_INDEX_BYTES, "big")
         for account, value in change.accounts:
             found = transaction.get(_BY_ID + account, db=database)
             before = None if found is None else self._decoded(found)
             if not newer(before, value):
                 continue
-            if before is not None and before.name:
-                transaction.delete(_name_key(account, before), db=database)
-            if value.name:
-                transaction.put(_name_key(account, value), b"", db=database)
             transaction.put(_BY_ID + account, msgspec.msgpack.encode(value), db=database)
-
-    def _saved(self) -> Iterator[tuple[bytes, Beside]]:
-        for key, value in self._items(_BY_ID, b""):
-            yield key[1:], self._decoded(value)
-
-    def _names(self, wanted: bytes, behind: bytes) -> Iterator[bytes]:
-        return (key for key, _ in self._items(wanted, behind))
-
-    def _items(self, wanted: bytes, behind: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield what has keys that begin so, and are greater than `behind`, ascending."""
-        if self._database is None:
-            return
-        with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
-            cursor.set_range(max(wanted, behind + b"\0" if behind else b""))
-            for key, value in cursor:
-                if not key.startswith(wanted):
-                    return
-                yield key, value
+            if before is not None and before.name == value.name:
+                continue
+            if before is not None and before.name:
+                key = _name_key(account, before)
+                since = transaction.pop(key, db=database) or b""
+                if since != now:  # No search can see a name that one log record both gave and took.
+                    transaction.put(_BY_FORMER_NAME + key[1:] + now, since, db=database)
+            if value.name:
+                transaction.put(_name_key(account, value), b"" if before is None else now, db=database)
 
     def _decoded(self, value: bytes | memoryview) -> Beside:
         try:
@@ -142,3 +157,32 @@ def note_change(values: Values, block: Block) -> None:
 
 def _name_key(account: bytes, beside: Beside) -> bytes:
     return _BY_NAME + beside.name.encode() + b"\0" + account
+
+
+def _current_names(
+    transaction: lmdb.Transaction, prefix: bytes, cursor: bytes, log_index: int
+) -> Iterator[tuple[bytes, bool]]:
+    """Yield the keys of current names after a cursor, each with whether the account had the name at `log_index`."""
+    for key, since in _items(transaction, _BY_NAME + prefix, cursor):
+        yield key, int.from_bytes(since, "big") <= log_index
+
+
+def _former_names(
+    transaction: lmdb.Transaction, prefix: bytes, cursor: bytes, log_index: int
+) -> Iterator[tuple[bytes, bool]]:
+    """Yield former names as `_current_names` yields current names, under the keys that they had then."""
+    after = _BY_FORMER_NAME + cursor[1:] + b"\xff" * _LOG_INDEX_BYTES if cursor else b""
+    for key, since in _items(transaction, _BY_FORMER_NAME + prefix, after):
+        until = int.from_bytes(key[-_LOG_INDEX_BYTES:], "big")
+        yield _BY_NAME + key[1:-_LOG_INDEX_BYTES], int.from_bytes(since, "big") <= log_index < until
+
+
+def _items(transaction: lmdb.Transaction, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+    """Yield the items whose keys start with `prefix` and are greater than `after`, in ascending order."""
+    cursor = transaction.cursor()
+    if not cursor.set_range(max(prefix, after + b"\0")):
+        return  # An unpositioned cursor would iterate from the first key.
+    for key, value in cursor:
+        if not key.startswith(prefix):
+            return
+        yield key, value

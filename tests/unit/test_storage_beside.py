@@ -1,5 +1,6 @@
 """Names of accounts: there once applied, after a kill, and wherever the journal is; the newest one holds."""
 
+import random
 from pathlib import Path
 
 import lmdb
@@ -52,10 +53,12 @@ def beside_record(accounts: list[tuple[bytes, Beside]]) -> bytes:
     return encode_log_record(RecordKind.CHANGE, b"", timestamp_ns=GENESIS_NS + 1, callers=[], extra=extra)
 
 
-def names(beside: StoredBeside, name: str, *, begins: bool = False, count: int = 10) -> list[bytes]:
+def names(
+    beside: StoredBeside, name: str, *, begins: bool = False, count: int = 10, log_index: int = 1 << 62
+) -> list[bytes]:
     found, behind = list[bytes](), b""
     while True:
-        page, behind = beside.find(name, begins=begins, behind=behind, count=count)
+        page, behind = beside.find(name, begins=begins, behind=behind, count=count, log_index=log_index)
         found += page
         if not behind:
             return found
@@ -81,7 +84,7 @@ def test_the_newest_name_holds_wherever_the_journal_is(tmp_path: Path) -> None:
         apply_all(machine, [settings_record(), beside_record(FIRST)])
         machine.save()
         apply_all(machine, [settings_record(), beside_record(FIRST), beside_record(LATER)])
-        check(machine.store.beside)
+        assert machine.store.beside.of(HELD) == HELD
         machine.save()
         check(machine.store.beside)
         back_up(tmp_path / "archive", {0: machine})
@@ -120,3 +123,33 @@ def test_what_stands_beside_accounts_looks_so_in_the_log_for_ever() -> None:
     record = encode_change(SetBeside(((ALICE, Beside(1, "alice")), (NOTE, Beside(2, "", "match")))))
     accounts = [[ALICE, {"version": 1, "name": "alice"}], [NOTE, {"version": 2, "kept_by": "match"}]]
     assert msgspec.msgpack.decode(record) == {"type": "set beside accounts", "accounts": accounts}
+
+
+@pytest.mark.parametrize("keys_max", [1, 3, 1000])
+def test_a_search_sorts_by_the_names_as_of_any_log_index(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys_max: int
+) -> None:
+    monkeypatch.setattr("engine.storage.beside.NAME_KEYS_PER_PAGE_MAX", keys_max)
+    generator, choices = random.Random(7), ["", "a", "ab", "b", "ba"]
+    current = {number_id(number): generator.choice(choices) for number in range(1, 7)}
+    with opened(tmp_path, ROOMY) as machine:
+        first_names = [(account, Beside(1, name)) for account, name in current.items()]
+        apply_all(machine, [settings_record(), beside_record(first_names)])
+        history = {machine.applied_index: dict(current)}
+        for record in range(1, 30):
+            renames = [
+                (generator.choice(list(current)), Beside(10 * record + number, generator.choice(choices)))
+                for number in range(8)
+            ]
+            apply_all(machine, [beside_record(renames)])
+            current |= {account: value.name for account, value in renames}
+            history[machine.applied_index] = dict(current)
+        machine.save()
+        for log_index, names_then in history.items():
+            by_name = sorted((name, account) for account, name in names_then.items() if name)
+            for prefix, count in (("", 1), ("", 4), ("a", 2)):
+                found = names(machine.store.beside, prefix, begins=True, count=count, log_index=log_index)
+                assert found == [account for name, account in by_name if name.startswith(prefix)]
+            found = names(machine.store.beside, "b", count=1, log_index=log_index)
+            assert found == [account for name, account in by_name if name == "b"]
+    verify(tmp_path)

@@ -200,6 +200,15 @@ class _Found(NamedTuple):
     behind: int | None
 
 
+class _NameCursor(NamedTuple):
+    """The state in the page token of a search by name."""
+
+    key: bytes = b""
+    """The last key of the name index that was read; empty on the first page."""
+    log_index: int | None = None
+    """Every page sorts by the names as of this log index. None on the first page and in an earlier release's token."""
+
+
 async def list_accounts(
     replica: Replica, statements: Statements, request: ListAccountsRequest, deadline_s: float, moment_ns: int = 0
 ) -> ListAccountsResponse:
@@ -212,15 +221,17 @@ async def list_accounts(
     arguments = arguments_of(request)
     request.name = composed(request.name)
     state = read_token(request.page_token, arguments) if request.page_token else []
-    job: Callable[[Views, int], tuple[list[bytes], int | bytes | None]]
+    job: Callable[[Views, int], tuple[list[bytes], int | _NameCursor | None]]
     if request.name and not request.reference:
-        job = partial(_find_by_name, replica, request, _name_behind(state), page_size_of(request.page_size))
+        job = partial(_find_by_name, replica, request, _name_cursor(state), page_size_of(request.page_size))
     else:
         (behind,) = place_in(state, 1) if state else (-1,)
         job = partial(_find_accounts, replica, request, forms, behind, page_size_of(request.page_size))
     await advance(replica, moment_ns, deadline_s)
     ids, following = await statements.read_views(None, TIME_MAX - 1, request.consistency, deadline_s, job)
-    response = ListAccountsResponse(next_page_token="" if following is None else make_token(arguments, (following,)))
+    response = ListAccountsResponse()
+    if following is not None:
+        response.next_page_token = make_token(arguments, (following,) if isinstance(following, int) else (*following,))
     if ids:
         is_stale = request.consistency.WhichOneof("level") == "stale"
         consistency = request.consistency if is_stale else AS_IT_IS
@@ -261,12 +272,17 @@ def _find_accounts(
 
 
 def _find_by_name(
-    replica: Replica, request: ListAccountsRequest, behind: bytes, limit: int, _: Views, __: int
-) -> tuple[list[bytes], bytes | None]:
-    """As `_find`."""
+    replica: Replica, request: ListAccountsRequest, cursor: _NameCursor, limit: int, _: Views, __: int
+) -> tuple[list[bytes], _NameCursor | None]:
+    """Return the ids on one page of a search by name, and the next cursor. Runs on a statement thread.
+
+    An account is returned if its name matched when the search began and still matches now.
+    """
     book, beside = replica.machine.book, replica.machine.store.beside
     name, begins = request.name.removesuffix(ANY), request.name.endswith(ANY)
-    ids, following = beside.find(name, begins=begins, behind=behind, count=limit)
+    # `read_views` has saved every acknowledged rename, unless the read is stale.
+    log_index = replica.machine.synced_log_index if cursor.log_index is None else cursor.log_index
+    ids, following = beside.find(name, begins=begins, behind=cursor.key, count=limit, log_index=log_index)
     words, known = words_of_ids(ids), beside.of(ids)
     placed = book.place_accounts(words)
     here = (placed >= 0) & _are_at_home(book, words)  # none whose creation was refused
@@ -276,7 +292,8 @@ def _find_by_name(
     if request.codes:
         here &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
     found = [ids[number] for number in np.flatnonzero(here).tolist()]
-    return [one for one in found if _fits(known.get(one), request)], following or None
+    next_cursor = _NameCursor(following, log_index) if following else None
+    return [account for account in found if _fits(known.get(account), request)], next_cursor
 
 
 def _are_at_home(book: Book, ids: Words) -> npt.NDArray[np.bool_]:
@@ -295,12 +312,16 @@ def _fits(beside: Beside | None, request: ListAccountsRequest) -> bool:
     return is_named and (beside is None or not beside.kept_by or request.with_kept or bool(request.reference))
 
 
-def _name_behind(state: list[object]) -> bytes:
-    if not state:
-        return b""
-    if len(state) != 1 or not isinstance(state[0], bytes):
-        raise not_ours()
-    return state[0]
+def _name_cursor(state: list[object]) -> _NameCursor:
+    """Return the cursor in a page token's state; raises `CallFailed` if the state has another shape."""
+    match state:
+        case []:
+            return _NameCursor()
+        case [bytes(key)]:
+            return _NameCursor(key)
+        case [bytes(key), int(log_index)]:
+            return _NameCursor(key, log_index)
+    raise not_ours()
 
 
 def _scan(book: Book, request: ListAccountsRequest, behind: int, limit: int, end_position: int) -> _Found:
