@@ -6,6 +6,7 @@ for anything; True, and the same request must be asked again with the same id, f
 What can never succeed as it is ends as the same class, whether the engine says so or an argument cannot even be sent.
 """
 
+import re
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -162,6 +163,13 @@ class Told(NamedTuple):
             return False
         return self.code in TRANSIENT or not self.reason or self.retry_after_s is not None
 
+    @property
+    def is_caused_by_content(self) -> bool:
+        """Whether the request failed because of its size or an invalid part, so that other parts may succeed alone."""
+        if self.is_transient:
+            return False
+        return self.code is grpc.StatusCode.INVALID_ARGUMENT or self.reason in {TOO_LARGE.reason, MESSAGE_TOO_LARGE}
+
 
 _CLASSES: Final[dict[grpc.StatusCode, type[Fault]]] = {
     grpc.StatusCode.INVALID_ARGUMENT: InvalidRequest,
@@ -241,6 +249,19 @@ TOO_LARGE: Final = Told(
     "a proxy takes no request of this size (HTTP 413): send smaller batches, or raise its limit",
     "TOO_LARGE_FOR_PROXY",
 )
+MESSAGE_TOO_LARGE: Final = "MESSAGE_TOO_LARGE"
+_OVER_SIZE_LIMIT: Final = re.compile(r"message (after decompression )?larger than max|message exceeds maximum size")
+"""Matches the text with which the gRPC libraries for C, Go and Java report a message above their size limit."""
+_REQUEST_OVER_SIZE_LIMIT: Final = re.compile(r"CLIENT: Sent message|SERVER: Received message")
+"""Matches if the message was the request. Otherwise the message may be the response to a request that took effect."""
+
+
+def _message_too_large(details: str) -> Told:
+    """Return a permanent failure for gRPC's size limit, which gRPC reports with the same code as overload."""
+    message = f"a message is too large for gRPC ({details}): send or request fewer items per call"
+    if _REQUEST_OVER_SIZE_LIMIT.search(details):
+        return Told(grpc.StatusCode.OUT_OF_RANGE, message, MESSAGE_TOO_LARGE, "no")
+    return Told(grpc.StatusCode.FAILED_PRECONDITION, message, MESSAGE_TOO_LARGE)
 
 
 def told_by_error(error: grpc.aio.AioRpcError) -> Told:
@@ -256,6 +277,8 @@ def told_by_error(error: grpc.aio.AioRpcError) -> Told:
         told = told._replace(message=_OLDER)
     elif _HTTP_413 in said:
         return TOO_LARGE
+    elif error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED and _OVER_SIZE_LIMIT.search(said):
+        return _message_too_large(said)
     pushback = metadata.get(PUSHBACK_KEY)
     if isinstance(pushback, str) and pushback.isdecimal():
         told = told._replace(retry_after_s=int(pushback) / 1000)

@@ -15,7 +15,7 @@ from postingengine.faults import InvalidItem, wrong_type
 from postingengine.ids import NO_ID, Id, new_id_bytes, new_returned_id
 from postingengine.results import Reserved, Result
 from postingengine.texts import Reference
-from postingengine.transfers import Flag, Kind, Time, Transfer, chain_records, follower, pack
+from postingengine.transfers import Flag, Kind, Time, Transfer, chain_records, follower, pack, require_chain_end
 
 Asked = TypeVar("Asked", Transfer, Account, AccountUpdate)
 
@@ -78,12 +78,17 @@ class Posting(ABC):
             effective_at,
             description,
         )
+        require_chain_end(record, 0)
         return await self._post_lone(record, deadline_s)
 
     async def post_chain(self, transfers: Sequence[Transfer], *, timeout_s: float | None = None) -> list[Result]:
-        """Post transfers that all take effect, or none: one result per leg, in order; sets LINKED by itself."""
+        """Post transfers that all take effect or all fail, and return one result per leg, in order.
+
+        The method sets LINKED on every leg but the last. It raises `InvalidItem` if the last leg has that flag.
+        """
         deadline_s = self._deadline_s(timeout_s)
         records = chain_records(*await self._measured(transfers, deadline_s))
+        require_chain_end(records[-1], len(records) - 1)
         results = await self._post_records(records, deadline_s)
         return [
             Reserved(*result) if leg.kind == Kind.RESERVE and result.posted else result

@@ -53,7 +53,8 @@ class Flag(IntFlag):
 
     NONE = 0
     LINKED = 1
-    """This transfer and the next are legs of one chain; `post_chain` sets it."""
+    """This transfer and the next transfer of the same call are legs of one chain. `post_chain` sets the flag. It is
+    invalid on the last transfer of a call."""
     BALANCING_DEBIT = 2
     """Move what is available on the debit account, up to the amount."""
     BALANCING_CREDIT = 4
@@ -63,6 +64,10 @@ class Flag(IntFlag):
     """COMMIT only: what is left stays reserved and allows further commits."""
     LATE = 32
     """Book it in the open business day even if `effective_at` lies in a closed one."""
+
+
+_LINKED: Final = int(Flag.LINKED)
+"""A plain int, because arithmetic on an `IntFlag` is too slow for every post."""
 
 
 @read_when_shorter
@@ -209,6 +214,23 @@ def chain_records(legs: Sequence[Transfer], minors: Sequence[int]) -> list[bytes
         raise invalid(f"a chain has 1 to {BATCH_TRANSFERS_MAX} legs, not {len(legs)}", reason="CHAIN_TOO_LONG")
     linked = [*(leg.linked() for leg in legs[:-1]), legs[-1]]
     return each(pack_transfer, linked, minors)
+
+
+def require_chain_end(record: bytes, item: int) -> None:
+    """Raise `InvalidItem` if the last record of a call, at index `item`, has the LINKED flag.
+
+    The client merges concurrent calls into one batch, where the flag would link this record to another call's transfer.
+    The engine cannot detect that, because a batch does not mark where each call ends.
+    """
+    if record[FLAGS_AT] & _LINKED:
+        fault = invalid(
+            "flags has LINKED on the last transfer of the call, so the chain has no end and nothing was sent: "
+            "remove the flag, and pass all legs of a chain to one post_chain call",
+            "flags",
+            "CHAIN_OPEN",
+        )
+        fault.of_item(item)
+        raise fault
 
 
 def chain_of(packed: bytes | bytearray, row: int) -> range:

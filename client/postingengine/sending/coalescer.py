@@ -14,7 +14,7 @@ from typing import Final
 
 import grpc
 
-from postingengine.faults import TOO_LARGE, NotAdmitted, Told, Unavailable, told_by
+from postingengine.faults import NotAdmitted, Told, Unavailable, told_by
 from postingengine.results import PACKED_RESULT, require_answers, result_of
 from postingengine.sending.batch import Batch, Waiter
 from postingengine.sending.endpoints import Endpoint, Endpoints
@@ -296,11 +296,13 @@ class Coalescer:
 
     def _failed(self, batch: Batch, endpoint: Endpoint, told: Told) -> None:
         """The whole call failed: the same rows again, elsewhere or later."""
-        batch.told = told
         batch.may_be_logged |= told.may_be_logged
-        if told == TOO_LARGE and (halves := batch.halves()):  # no caller chose its size
+        if told.is_caused_by_content and (halves := batch.halves()):
+            # The batch merges several calls. Halve it until the failure reaches only the call that caused it.
+            # The halves must not remember the failure: a valid call that timed out would be reported as invalid.
             self._ready.extendleft(reversed(halves))
             return
+        batch.told = told
         if not told.is_transient:
             for row in range(len(batch)):
                 batch.fail(row, told, outcome_unknown=batch.may_be_logged)
