@@ -89,6 +89,15 @@ async def test_callers_of_one_turn_share_a_record_and_get_their_own_answers() ->
     assert (await second).results["position"].tolist() == [20]
 
 
+async def test_an_open_chain_is_refused_and_not_linked_to_the_next_caller() -> None:
+    bench = Bench()
+    open_chain, neighbor = bench.post(rows(2, first=10, linked=2)), bench.post(rows(1, first=20))
+    await bench.settle()
+    assert [record.rows[:, 0].tolist() for record in bench.log.records()] == [[20]]
+    assert (await refused(open_chain)).fault.reason == "CHAIN_OPEN"
+    await answered(bench, neighbor)
+
+
 async def test_while_a_record_is_in_flight_small_ones_gather() -> None:
     bench = Bench()
     tasks = [bench.post(rows(1))]

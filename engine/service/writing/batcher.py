@@ -19,7 +19,7 @@ from engine.core.log_record import RecordKind, encode_log_record
 from engine.core.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import NotProposed, ReplicatedLog
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, overloaded, stale_placement, unavailable
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, stale_placement, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.writing.clock import StampNs
 from engine.service.writing.step_queue import StepQueue, StepSubmission
@@ -31,6 +31,7 @@ from engine.service.writing.submission import (
     Flight,
     Submission,
     Ticket,
+    ends_in_open_chain,
 )
 from engine.service.writing.text_queue import TextQueue
 from engine.service.writing.transfer_queue import TransferQueue
@@ -116,6 +117,8 @@ class Batcher:
         if self.refusal is not None:
             raise CallFailed(self.refusal)
         self._require_placed(caller)
+        if ends_in_open_chain(words):  # The log record would link the last row to the next caller's first row.
+            raise CallFailed(_CHAIN_OPEN)
         if texts:
             self._texts.put(texts)
         submission = self._transfers.admit(words, caller, deadline_s)
@@ -317,6 +320,11 @@ class Batcher:
         return unavailable(Reason.NOT_LEADER, str(refused), leader=leader)
 
 
+_CHAIN_OPEN: Final = invalid(
+    "CHAIN_OPEN",
+    "the last transfer of the batch has the LINKED flag, so its chain has no end: remove the flag",
+    field="flags",
+)
 _MOVING: Final = "some accounts move to another group; refresh the placement, then send again"
 _REPLACES: Final = unavailable(Reason.NOT_READY, "some accounts move to another group; ask again at once")
 

@@ -198,6 +198,12 @@ class Submission:
         return self._cuts
 
 
+def ends_in_open_chain(words: Words) -> bool:
+    """Return whether the last of the rows, shape (n, 16), is a transfer with the LINKED flag."""
+    meta = words.item(-1, 15)
+    return bool(meta & int(LINKED_BIT)) and meta & int(_KIND_MASK) < int(_ACCOUNT_KINDS)
+
+
 if RESULT.fields is None or RESULT.fields["flags"][1] != _FLAGS_AT:
     raise AssertionError("a result's flags have moved")
 
