@@ -103,6 +103,24 @@ const TOO_LARGE: Told = {
   retryAfterMs: undefined,
 };
 
+/** Matches the text with which the gRPC libraries report a message above their size limit. */
+const OVER_SIZE_LIMIT = /message (after decompression |with a size )?larger than|message exceeds maximum size|decompresses to a size larger/;
+/** Matches if the message was the request. Otherwise the message may be the response to a request that took effect. */
+const REQUEST_OVER_SIZE_LIMIT = /SERVER: Received message/;
+
+/** Returns a permanent failure for gRPC's size limit, which gRPC reports with the same code as overload. */
+function messageTooLarge(details: string): Told {
+  const isRequest = REQUEST_OVER_SIZE_LIMIT.test(details);
+  return {
+    code: isRequest ? status.OUT_OF_RANGE : status.FAILED_PRECONDITION,
+    message: `a message is too large for gRPC (${details}): send or request fewer items per call`,
+    reason: "MESSAGE_TOO_LARGE",
+    mayBeLogged: !isRequest,
+    isTransient: false,
+    retryAfterMs: undefined,
+  };
+}
+
 /** Reads the status of a failed call. `isConnected`: whether there is a connection, by which a proxy may say anything. */
 export function toldByError(error: ServiceError, isConnected = true): Told {
   const [packed] = error.metadata.get("grpc-status-details-bin");
@@ -111,6 +129,9 @@ export function toldByError(error: ServiceError, isConnected = true): Told {
   }
   if (error.details === HTTP_413) {
     return TOO_LARGE;
+  }
+  if (error.code === status.RESOURCE_EXHAUSTED && OVER_SIZE_LIMIT.test(error.details)) {
+    return messageTooLarge(error.details);
   }
   const told = toldBy({ code: error.code, message: error.details, details: [] });
   if (!UNCONNECTED.test(error.details) || isConnected) {

@@ -520,6 +520,21 @@ test("what is too large for a proxy is sent once, and told so", async (context) 
   assert.equal(asked, 1);
 });
 
+test("a request above gRPC's size limit is not retried as overload", async (context) => {
+  let requests = 0;
+  const server = createServer().on("stream", (stream) => {
+    requests++;
+    const failure = { "grpc-status": "8", "grpc-message": "SERVER: Received message larger than max (90 vs. 64)" };
+    stream.respond({ ":status": 200, "content-type": "application/grpc", ...failure }, { endStream: true });
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const caller = new PostingClient(`127.0.0.1:${(server.address() as AddressInfo).port}`);
+  context.after(() => (caller.close(), server.close()));
+  const posting = caller.post({ debit: newId(), credit: newId(), amount: 1n, ledger: 1 });
+  await assert.rejects(posting, { reason: "MESSAGE_TOO_LARGE", retryable: false, outcomeUnknown: false });
+  assert.equal(requests, 1);
+});
+
 test("more items than a call takes, and a time that is no number, are refused before anything is sent", async () => {
   for (const timeoutMs of [NaN, "5000" as never]) {
     assert.throws(() => new PostingClient("127.0.0.1:1", { timeoutMs }), /timeoutMs is (NaN|'5000'); it must be a number/);
