@@ -4,7 +4,9 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Coroutine
+from unittest import mock
 
+from postingengine.sending import direct
 from tests.client_fakes import FakePosting, ServingStreams
 from tests.silent_proxy import SilentProxy
 
@@ -19,8 +21,11 @@ class Served:
         self._tells = tells
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever)
+        # On a busy machine, this server must not be mistaken for a proxy that holds the stream's headers.
+        self._long_header_wait = mock.patch.object(direct, "HEADERS_WAIT_S_MAX", WAIT_S_MAX)
 
     def __enter__(self) -> "Served":
+        self._long_header_wait.start()
         self._thread.start()
         self.run(self._start())
         return self
@@ -30,6 +35,7 @@ class Served:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(WAIT_S_MAX)
         self._loop.close()
+        self._long_header_wait.stop()
 
     def run(self, coroutine: Coroutine[object, object, None]) -> None:
         asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(WAIT_S_MAX)

@@ -125,7 +125,10 @@ async def serving(config: ClusterConfig, folder: Path, kind: str) -> AsyncIterat
         await server.stop(0)
 
 
-async def test_a_lone_post_goes_by_its_own_threads_connection_by_tls_too(config: ClusterConfig) -> None:
+async def test_a_lone_post_goes_by_its_own_threads_connection_by_tls_too(
+    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postingengine.sending.direct.HEADERS_WAIT_S_MAX", 30.0)
     known = shop(config)
     async with running(config, known.credentials) as cluster:
         (here,), (there,) = cluster.accounts(0), cluster.accounts(1)

@@ -5,12 +5,13 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import grpc
 import pytest
 
 from engine.rpc import faults
-from engine.rpc.server import Calls
+from engine.rpc.server import Calls, Context
 from engine.rpc.streams import Streams
 from postingengine import Client, DeadlineExceeded, InvalidItem, InvalidRequest, Transfer, Unavailable, new_id
 from postingengine.sending import direct
@@ -136,6 +137,26 @@ def test_a_long_pause_is_followed_by_a_new_connection(served: Served, monkeypatc
         client.post(A, B, 5, ledger=1)
         assert not has_loop(client)
     assert served.proxy.connections == 2
+
+
+def test_posts_do_not_wait_for_stream_headers_that_a_proxy_holds(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    released, serve_stream = asyncio.Event(), served.fake.by_stream
+
+    async def hold_headers(streams: Streams, context: Context) -> None:
+        await released.wait()
+        await serve_stream(streams, context)
+
+    monkeypatch.setattr(served.fake, "by_stream", hold_headers)
+    monkeypatch.setattr(direct, "IDLE_S_MAX", WAIT_S_MAX)
+    with mock.patch.object(direct, "HEADERS_WAIT_S_MAX", 0.01), Client(served.address, timeout_s=WAIT_S_MAX) as client:
+        for _ in range(3):
+            assert client.post(A, B, 5, ledger=1).posted
+        assert served.fake.attempts == [1, 1, 1], "no attempt was spent on the held stream"
+        assert served.proxy.connections == 2, "the held stream and gRPC each connected once"
+        served.call(released.set)
+        until(lambda: client.post(A, B, 5, ledger=1).posted and client._direct._call is not None)
 
 
 def test_the_next_server_is_asked_where_one_is_gone(served: Served) -> None:

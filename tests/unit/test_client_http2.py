@@ -4,6 +4,7 @@ import socket
 import struct
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -114,7 +115,7 @@ def test_settings_and_pings_are_answered_while_the_call_waits_or_is_looked_at(en
 def test_no_more_is_sent_than_the_server_allows(ends: tuple[StreamCall, Server]) -> None:
     call, server = ends
     server.begin()
-    server.say((SETTINGS, 0, 0, struct.pack(">HI", 4, 20)))
+    server.say((SETTINGS, 0, 0, struct.pack(">HI", 4, 15)))
     call.look()
     assert server.frame()[0] == SETTINGS
     call.send(b"x" * 10, soon())
@@ -124,9 +125,39 @@ def test_no_more_is_sent_than_the_server_allows(ends: tuple[StreamCall, Server])
     server.say((WINDOW_UPDATE, 0, 0, number(100)))
     with pytest.raises(TimeoutError):
         call.send(b"y" * 10, at_once())
-    server.say((WINDOW_UPDATE, 0, 1, number(10)))
+    server.say((WINDOW_UPDATE, 0, 1, number(15)))
     call.send(b"y" * 10, soon())
     assert server.frame() == (DATA, 0, 1, message(b"y" * 10))
+
+
+def shrink_window(call: StreamCall, server: Server, window_bytes: int) -> None:
+    server.begin()
+    server.say((SETTINGS, 0, 0, struct.pack(">HI", 4, window_bytes)))
+    call.wait_for_settings(soon())
+    assert server.frame()[:2] == (SETTINGS, ACK)
+
+
+@pytest.mark.parametrize("window_bytes", [1, 7, 4096])
+def test_a_message_larger_than_the_window_is_sent_in_parts(ends: tuple[StreamCall, Server], window_bytes: int) -> None:
+    call, server = ends
+    shrink_window(call, server, window_bytes)
+    body, received = bytes(index % 251 for index in range(3 * window_bytes)), b""
+    with ThreadPoolExecutor(1) as threads:
+        sending = threads.submit(call.send, body, soon())
+        while len(received) < len(message(body)):
+            kind, _, _, part = server.frame()
+            assert kind == DATA and 0 < len(part) <= window_bytes
+            received += part
+            server.say((WINDOW_UPDATE, 0, 1, number(len(part))))
+        sending.result(WAIT_S_MAX)
+    assert received == message(body)
+
+
+def test_a_timeout_within_a_message_ends_the_call(ends: tuple[StreamCall, Server]) -> None:
+    call, server = ends
+    shrink_window(call, server, 8)
+    with pytest.raises(CallEnded, match="complete request"):
+        call.send(b"x" * 10, time.monotonic() + 0.5)
 
 
 def test_the_server_is_allowed_more_before_it_has_to_wait(ends: tuple[StreamCall, Server]) -> None:

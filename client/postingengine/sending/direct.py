@@ -10,8 +10,9 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import Context
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -48,6 +49,8 @@ IDLE_S_MAX: Final = 10.0
 """After so long a pause the connection is made anew: nobody pinged the server meanwhile, nor answered its pings."""
 LOOK_S_MIN: Final = 0.01
 """After so long a pause, look first whether the server ended the call."""
+HEADERS_WAIT_S_MAX: Final = 0.25
+"""How long a post waits for the response headers of a new stream. A buffering proxy never forwards them."""
 
 
 class Place(NamedTuple):
@@ -69,8 +72,8 @@ class Tried(NamedTuple):
     """What the server answered, or why it did not."""
 
 
-class _NotAccepted(Exception):
-    """The server takes no batches with a time of their own."""
+class _NoStream(Exception):
+    """The peer is alive but offers no usable stream at present, so the coalescer must send the post."""
 
 
 class Direct:
@@ -82,6 +85,10 @@ class Direct:
         self._one_at_a_time, self._thread = threading.Lock(), 0
         """`_thread`: the one that was let in; 0: none."""
         self._call: StreamCall | LinkCall | None = None
+        self._pending: StreamCall | None = None
+        """A stream without response headers so far. Posts use the coalescer until the headers arrive."""
+        self._headers_were_late = False
+        """If set, no post waits for the headers of the next stream."""
         self._linking = Linking(takes_leaders=traces is None)  # routers trace each post
         self._number = self._failures = 0
         self._heard_s = self._resume_s = 0.0
@@ -121,10 +128,11 @@ class Direct:
 
     def leave(self) -> None:
         """Disconnect; a forked child does so of what it has from its parent, which keeps the connection."""
-        call, self._call = self._call, None
+        calls, self._call, self._pending = (self._call, self._pending), None, None
         self._linking.end()
-        if call is not None:
-            call.close()
+        for call in calls:
+            if call is not None:
+                call.close()
 
     def post(self, records: Sequence[bytes], timeout_s: float) -> list[Result] | Tried | None:
         """Post the records of one transfer or chain, at most `RECORDS_MAX`, once; None where that is not possible."""
@@ -151,9 +159,7 @@ class Direct:
             if call.is_leaders:
                 until_s = min(until_s, asked_s + LEADER_SILENT_S_MAX)
             answer = self._ask(call, b"".join(records), texts, until_s, traceparent)
-        except _NotAccepted:
-            self.leave()
-            self._resume_s = time.monotonic() + STREAM_PAUSE_S_MAX
+        except _NoStream:
             return None
         except (OSError, CallEnded, DecodeError) as error:
             return Tried(address, self._failed(error, asked_s, is_sent=call is not None))
@@ -203,7 +209,9 @@ class Direct:
             call.close()
 
     def _ready(self, now_s: float, until_s: float) -> StreamCall | LinkCall:
-        """Return the call that takes posts, a new one if need be; raises `CallEnded` or OSError."""
+        """Return the call that takes posts, a new one if need be; raises `_NoStream`, `CallEnded` or OSError."""
+        if self._pending is not None:
+            self._poll_pending(self._pending, now_s)
         call, pause_s = self._call, now_s - self._heard_s
         if call is not None and pause_s > LOOK_S_MIN:
             try:
@@ -220,14 +228,41 @@ class Direct:
         place = self._places[self._at]
         is_secure = place.shown is not None
         call = StreamCall(_connected(place, until_s), place.address, STREAM_TRANSFERS, is_secure=is_secure)
-        self._call = call
-        call.wait_for_headers(until_s)
-        self._heard_s = time.monotonic()
+        self._pending = call
+        call.wait_for_settings(until_s)
+        self._heard_s = now_s = time.monotonic()
+        if not self._headers_were_late:
+            with suppress(TimeoutError):  # Half of the remaining time is left for the coalescer.
+                call.wait_for_headers(now_s + min(HEADERS_WAIT_S_MAX, (until_s - now_s) / 2))
+        self._activate(call)
+        return call
+
+    def _poll_pending(self, call: StreamCall, now_s: float) -> None:
+        """Activate the pending stream if its headers have arrived, without waiting. Raises as `_activate`."""
+        try:
+            call.look()
+        except (OSError, CallEnded):
+            self._abandon_stream()
+        if not call.has_headers and now_s - self._heard_s > IDLE_S_MAX:
+            self._abandon_stream()
+        self._activate(call)
+
+    def _activate(self, call: StreamCall) -> None:
+        """Use the pending stream for posts. Raises `_NoStream` if that is not possible."""
+        self._headers_were_late = not call.has_headers
+        if not call.has_headers:
+            raise _NoStream
         # Servers write this header as it is. Where a proxy has compressed it, posts go by gRPC's own connections.
         if ACCEPTS_KEY.encode() not in call.headers or ACCEPTS.encode() not in call.headers:
-            raise _NotAccepted
+            self._abandon_stream()
+        self._call, self._pending = call, None
         self._linking.begin(bytes(call.headers))
-        return call
+
+    def _abandon_stream(self) -> NoReturn:
+        """Disconnect, leave posts to the coalescer for a while, and raise `_NoStream`."""
+        self.leave()
+        self._resume_s = time.monotonic() + STREAM_PAUSE_S_MAX
+        raise _NoStream
 
     def _saw(self, group: int, log_index: int) -> None:
         if log_index > self.log_indexes.get(group, 0):

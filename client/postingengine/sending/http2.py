@@ -3,6 +3,9 @@
 gRPC's own channels hand each message from thread to thread, which costs a blocking caller several times as much as all
 else that a post takes. Here a message is one system call out and one in. Only what one long call needs is there: no
 second call, and no compression of headers (RFC 7541) but what every receiver understands.
+
+Behind a load balancer this call carries every single blocking post, because the binary transport is unreachable there.
+Measured in client CPU time per post, the `h2` library costs about 1.6 times as much and gRPC about 5 times as much.
 """
 
 import socket
@@ -14,7 +17,7 @@ from typing import Final
 from postingengine.wire import varint
 
 MESSAGE_BYTES_MAX: Final = 15 << 10
-"""A larger message would need several frames."""
+"""Keeps every DATA frame below the 16 KiB that all receivers accept."""
 ANSWER_BYTES_MAX: Final = 1 << 20
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -76,6 +79,7 @@ class StreamCall:
         """The answer's, packed as they came."""
         self.has_headers = self.is_leaving = self.is_leaders = False
         """Whether the answer has begun; whether the server wants the connection to end."""
+        self._has_settings = False
         self._server_initial_window = self._call_window = self._connection_window = _WINDOW_BYTES
         self._taken = 0
         """Bytes of data received since the server was last allowed more."""
@@ -92,6 +96,11 @@ class StreamCall:
         begin = _frame(_SETTINGS, 0, 0, settings) + _frame(_HEADERS, _END_HEADERS, _STREAM, headers)
         connection.sendall(_PREFACE + begin)
 
+    def wait_for_settings(self, until_s: float) -> None:
+        """Wait for the first SETTINGS frame, which shows that the peer is alive. Raises as `wait_for_headers`."""
+        while not self._has_settings:
+            self._receive(until_s)
+
     def wait_for_headers(self, until_s: float) -> None:
         """Return once the answer has begun; raises `CallEnded` or OSError, TimeoutError at a time of the monotonic
         clock."""
@@ -99,17 +108,26 @@ class StreamCall:
             self._receive(until_s)
 
     def send(self, message: bytes, until_s: float) -> None:
-        """Send a message of at most `MESSAGE_BYTES_MAX`; raises as `wait_for_headers`."""
-        size = len(message) + _MESSAGE_HEAD.size
-        while self._call_window < size or self._connection_window < size:
-            self._receive(until_s)
-        self._call_window -= size
-        self._connection_window -= size
-        self._socket.settimeout(left_s(until_s))
+        """Send a message of at most `MESSAGE_BYTES_MAX`. Raises as `wait_for_headers`.
+
+        The message is split to fit the flow-control window, because a peer may keep its window smaller than a message
+        (RFC 9113, section 6.9). A timeout after the first byte ends the call, because the message is then incomplete.
+        """
+        unsent, has_started = _MESSAGE_HEAD.pack(0, len(message)) + message, False
         try:
-            self._socket.sendall(_HEAD.pack(0, size, _DATA, 0, _STREAM) + _MESSAGE_HEAD.pack(0, len(message)) + message)
+            while unsent:
+                while (size := min(len(unsent), self._call_window, self._connection_window)) <= 0:
+                    self._receive(until_s)
+                self._socket.settimeout(left_s(until_s))
+                has_started = True
+                self._call_window -= size
+                self._connection_window -= size
+                self._socket.sendall(_HEAD.pack(0, size, _DATA, 0, _STREAM) + unsent[:size])
+                unsent = unsent[size:]
         except TimeoutError:
-            raise CallEnded("the server takes nothing in") from None
+            if has_started:
+                raise CallEnded("the server did not accept the complete request in time") from None
+            raise
 
     def receive(self, until_s: float) -> bytes:
         """Return the next message; raises as `wait_for_headers`."""
@@ -209,6 +227,7 @@ class StreamCall:
             self._end = "the server ended the call"
 
     def _settings(self, body: bytes) -> None:
+        self._has_settings = True
         for name, value in _SETTING.iter_unpack(body):
             if name == _INITIAL_WINDOW_SIZE:
                 self._call_window += value - self._server_initial_window
