@@ -258,16 +258,17 @@ def token_credentials(token: Token, ca: Pem | None = None) -> grpc.ChannelCreden
     channel = grpc.ssl_channel_credentials(None if ca is None else read_pem(ca))
     if isinstance(token, os.PathLike):
         _token_in(Path(token))
-    return grpc.composite_channel_credentials(channel, grpc.metadata_call_credentials(_Bearer(token)))
+    return grpc.composite_channel_credentials(channel, grpc.metadata_call_credentials(TokenPlugin(token)))
 
 
-class _Bearer(grpc.AuthMetadataPlugin):
+class TokenPlugin(grpc.AuthMetadataPlugin):
     """Shows the token at each call, as it is then."""
 
     def __init__(self, token: Token) -> None:
         self._token = token
 
     def __call__(self, _: grpc.AuthMetadataContext, callback: grpc.AuthMetadataPluginCallback) -> None:
+        """Pass the current token, or the error that prevented reading it, to gRPC."""
         try:
             callback((("authorization", f"Bearer {self._now()}"),), None)
         except Exception as error:  # gRPC wants to be told

@@ -4,9 +4,13 @@ import asyncio
 import sys
 from asyncio.subprocess import PIPE
 from importlib.util import find_spec
+from pathlib import Path
 
+import grpc
 import pytest
 
+from cli.security.certificates import Wanted, make
+from engine.rpc.security.certificates import AUTHORITY_FILE, files_of, router_name
 from tests.client_fakes import FakePosting, ServingStreams
 
 WAIT_S_MAX = 60.0
@@ -53,13 +57,70 @@ async def test_reads_and_posts_of_greenlets_are_answered_also_behind_a_fork(libr
     if find_spec(library) is None:  # to import it would patch this process
         pytest.skip(f"{library} is not installed: `make setup` does it")
     patched = PROGRAM.format_map({"before": "", "behind": "", when: f"import {library}; {PATCHES[library]}"})
-    async with ServingStreams(FakePosting()) as server, asyncio.timeout(WAIT_S_MAX):
-        program = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", patched, server.address, stdout=PIPE, stderr=PIPE
-        )
-        try:
-            said, complaints = await program.communicate()
-        except BaseException:
-            program.kill()
-            raise
-    assert (program.returncode, said.decode().split()) == (0, [*["POSTED"] * 5, "3", "None", "3"]), complaints.decode()
+    async with ServingStreams(FakePosting()) as server:
+        assert await output_of(patched, server.address) == [*["POSTED"] * 5, "3", "None", "3"]
+
+
+async def output_of(source: str, *arguments: str) -> list[str]:
+    """Run a Python program that must succeed, and return the words that it printed."""
+    program = await asyncio.create_subprocess_exec(sys.executable, "-c", source, *arguments, stdout=PIPE, stderr=PIPE)
+    try:
+        output, errors = await asyncio.wait_for(program.communicate(), WAIT_S_MAX)
+    except BaseException:
+        program.kill()
+        raise
+    assert program.returncode == 0, errors.decode()
+    return output.decode().split()
+
+
+TOKEN_PROGRAM = """
+import os, queue, sys, threading
+from postingengine import Client, token_credentials
+
+requests = queue.Queue()
+
+def identity_provider():
+    while True:
+        requests.get().put("token")
+
+def fetch_token():
+    response = queue.Queue()
+    requests.put(response)
+    return response.get()
+
+threading.Thread(target=identity_provider, daemon=True).start()
+with Client(sys.argv[1], credentials=token_credentials(fetch_token, sys.argv[2]), timeout_s=20) as client:
+    print(client.post(1, 2, 5, ledger=1).outcome.name)
+    open_files = len(os.listdir("/dev/fd"))
+    print(sum(len(client.ledgers()) for _ in range(10)), len(os.listdir("/dev/fd")) - open_files)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("library", PATCHES)
+async def test_a_token_function_may_wait_for_another_greenlet(library: str, tmp_path: Path) -> None:
+    if find_spec(library) is None:
+        pytest.skip(f"{library} is not installed: `make setup` does it")
+    make(tmp_path, "a" * 32, [Wanted(router_name(0), ("127.0.0.1",))], 1)
+    certificate, key = (path.read_bytes() for path in files_of(tmp_path, router_name(0)))
+    server = ServingStreams(FakePosting())
+    port = server.server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(key, certificate)]))
+    source = f"import {library}; {PATCHES[library]}\n{TOKEN_PROGRAM}"
+    async with server:
+        assert await output_of(source, f"127.0.0.1:{port}", str(tmp_path / AUTHORITY_FILE)) == ["POSTED", "30", "0"]
+
+
+@pytest.mark.long
+async def test_eventlet_works_without_the_private_names_that_python_3_13_removed() -> None:
+    if find_spec("eventlet") is None:
+        pytest.skip("eventlet is not installed: `make setup` does it")
+    source = """
+import eventlet, sys
+eventlet.monkey_patch()
+vars(eventlet.patcher.original("threading")).pop("_start_new_thread", None)
+from postingengine import Client
+with Client(sys.argv[1], timeout_s=30) as client:
+    print(len(client.ledgers()))
+"""
+    async with ServingStreams(FakePosting()) as server:
+        assert await output_of(source, server.address) == ["3"]

@@ -14,7 +14,7 @@ import grpc.aio
 
 from postingengine.certificates import HUNG_UP, Shown
 from postingengine.faults import Told, told_by_error
-from postingengine.sending.greenlets import native_threads
+from postingengine.sending.greenlets import dispatch_tokens_to_greenlets, native_threads
 from postingengine.sending.link_connection import Host
 from postingengine.sending.stream import REQUEST_BYTES_MAX, NotAnswered, Stream, TakePart
 from postingengine.tracing import TRACEPARENT, Sent, Traces
@@ -288,6 +288,8 @@ class Endpoint:
 
     def _open(self) -> grpc.aio.Channel:
         if self._channel is None:
+            if self._shown is not None and self._shown.tls is None:  # Only such credentials can carry a token.
+                dispatch_tokens_to_greenlets()
             with native_threads():
                 if self._shown is None:
                     self._channel = grpc.aio.insecure_channel(self.address, options=OPTIONS)

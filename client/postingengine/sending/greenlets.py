@@ -8,6 +8,7 @@ To asyncio all greenlets are one thread, which runs one loop at most. So all cli
 does not count as running: Django would refuse its database to every greenlet, and `asyncio.run` to start.
 """
 
+import _thread
 import asyncio
 import importlib
 import os
@@ -16,12 +17,14 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import copy_context
 from functools import cache
 from types import ModuleType
 from typing import Any, Final
 
 import grpc
 
+from postingengine.certificates import TokenPlugin
 from postingengine.faults import Told, Unavailable
 
 THREAD: Final = "posting-engine-client"
@@ -48,8 +51,8 @@ def _native() -> _Native | None:
     if gevent is not None and gevent.is_module_patched("threading"):
         return _Native(*(gevent.get_original("_thread", name) for name in ("start_new_thread", "allocate_lock")))
     if eventlet is not None and eventlet.is_monkey_patched("thread"):
-        original = eventlet.original("threading")
-        return _Native(original._start_new_thread, original._allocate_lock)
+        original = eventlet.original("_thread")
+        return _Native(original.start_new_thread, original.allocate_lock)
     return None
 
 
@@ -118,6 +121,36 @@ class _Shared:
 
 
 _shared: Final = cache(_Shared)
+
+
+class _TokenDispatcher:
+    """Runs token functions in greenlets of the application's thread.
+
+    gRPC starts a `threading.Thread` for each token from one of its own native threads. After monkey patching, that
+    creates a greenlet in a thread that never runs its hub again, so a token function that waits never resumes.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, fallback: Callable[[Any, Any], None]) -> None:
+        """`fallback` starts the credential plugins of other libraries, whose behavior must not change."""
+        self._loop, self.fallback = loop, fallback
+
+    def __call__(self, plugin: Any, arguments: tuple[Any, ...]) -> None:
+        if isinstance(getattr(plugin, "_metadata_plugin", None), TokenPlugin):
+            # The patched `start_new_thread` creates a greenlet, and unlike `Thread.start` it does not block the loop.
+            self._loop.call_soon_threadsafe(_thread.start_new_thread, copy_context().run, (plugin, *arguments))
+        else:
+            self.fallback(plugin, arguments)
+
+
+def dispatch_tokens_to_greenlets() -> None:
+    """Make gRPC run token functions in greenlets. Does nothing unless gevent or eventlet has patched `threading`."""
+    loop = shared_loop()
+    if loop is None:
+        return
+    cygrpc: Any = importlib.import_module("grpc._cython.cygrpc")
+    current = cygrpc.async_callback_func
+    fallback = current.fallback if isinstance(current, _TokenDispatcher) else current
+    cygrpc.set_async_callback_func(_TokenDispatcher(loop, fallback))
 
 
 def is_polling() -> bool:
