@@ -15,10 +15,13 @@ ID_BYTES: Final = 16
 
 
 class IdBytes(bytes):
-    """An id as it comes back: 16 bytes that equal their `uuid.UUID` too, and print as one.
+    """An id in a response: 16 bytes that also compare equal to their `uuid.UUID` and print like it.
 
-    In a dict or a set it is found as bytes, never as a UUID: Python hashes the two differently, and an object has one
-    hash. So look up `id.uuid` among keys that are UUIDs; or make the keys with `as_id`, whatever your ids are.
+    A set or dict finds this id among `bytes` keys, but not among `uuid.UUID` keys. Look up `id.uuid` among UUID keys,
+    or convert every key with `as_id`.
+
+    The id cannot hash like both types, because Python hashes `bytes` and `uuid.UUID` differently. Existing programs
+    depend on both comparisons and on the hash of `bytes`.
     """
 
     __slots__ = ()

@@ -110,3 +110,13 @@ def test_an_id_that_comes_back_is_still_the_bytes_it_always_was() -> None:
     assert {made.bytes: 1}[back] == 1 and back.hex() == made.hex and back[:4] == made.bytes[:4]
     assert pickle.loads(pickle.dumps(back)) == made
     assert as_id(back) == made.bytes
+
+
+def test_lookups_that_existing_programs_use_keep_working() -> None:
+    sent = new_id()
+    stored_as_text, stored_as_bytes = uuid.UUID(str(sent)), bytes.fromhex(sent.hex)
+    returned = IdBytes(stored_as_bytes)
+    assert returned == sent
+    assert returned in {stored_as_bytes}
+    assert sent in {stored_as_text}
+    assert returned.uuid in {sent}
