@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from engine.config import ClusterConfig, ledger_entry, load_config, parse_config
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.files import sync_descriptor, sync_folder
+from engine.storage.files import sync_descriptor, sync_folder, sync_parent
 
 FILE_NAME: Final = "cluster.yml"
 LOOPBACK: Final = "127.0.0.1"
@@ -106,7 +106,7 @@ def write_new_cluster(folder: Path, ledgers: Sequence[Ledger], shape: Shape) -> 
             file.flush()
             sync_descriptor(file.fileno(), path)  # data that is acknowledged needs the cluster's id
         sync_folder(folder)
-        sync_folder(folder.parent)
+        sync_parent(folder)
     except FileExistsError as error:
         raise EngineStopped(
             ExitCode.CONFIG_INVALID, f"{path} exists: start it with 'up', or name another folder"

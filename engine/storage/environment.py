@@ -6,6 +6,7 @@ No writemap: a full disk would then be a SIGBUS, not an error. Commits are synce
 
 import errno
 import os
+import resource
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -45,9 +46,11 @@ def open_environment(
 ) -> lmdb.Environment:
     """Open, or create, the environment in `folder`. reads_ahead: let the system decide how much it reads; else whoever
     reads much says so (`engine.storage.reading_ahead`). Raises `EngineStopped`."""
-    if not readonly:
+    if readonly:
+        map_bytes_max = 1  # LMDB rounds this up to the pages in use, and a read-only file does not grow.
+    else:
         folder.mkdir(parents=True, exist_ok=True)
-    with explained(folder):
+    with explained(folder), _mapping_failure_explained(folder, map_bytes_max):
         environment = lmdb.open(
             str(folder),
             map_size=map_bytes_max,
@@ -62,6 +65,34 @@ def open_environment(
             sync_folder(folder)
             sync_folder(folder.parent)
         return environment
+
+
+def address_space_bytes_max() -> int | None:
+    """Return this process's limit on address space (`ulimit -v`, `LimitAS`), or None if there is no limit."""
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_AS)
+    return None if soft_limit == resource.RLIM_INFINITY else soft_limit
+
+
+@contextmanager
+def _mapping_failure_explained(folder: Path, map_bytes: int) -> Iterator[None]:
+    """Report a memory map that does not fit as a configuration error, because a restart would fail the same way."""
+    try:
+        yield
+    except lmdb.MemoryError as error:
+        raise EngineStopped(
+            ExitCode.CONFIG_INVALID,
+            f"there is not enough address space to map {folder} ({max(map_bytes, data_file_bytes(folder))} bytes): "
+            "raise the limit on address space (`ulimit -v`, systemd's `LimitAS`), or lower `store_map_bytes_max` "
+            "under `limits` in cluster.yml",
+        ) from error
+
+
+def data_file_bytes(folder: Path) -> int:
+    """Return the size of an environment's data file, which counts against its map size; 0 if there is no file."""
+    try:
+        return (folder / DATA_FILE).stat().st_size
+    except (FileNotFoundError, NotADirectoryError):
+        return 0
 
 
 @contextmanager
@@ -110,7 +141,9 @@ def damaged(what: str) -> EngineStopped:
 def _stopped(error: lmdb.Error, folder: Path) -> EngineStopped:
     if isinstance(error, lmdb.MapFullError):
         return EngineStopped(
-            ExitCode.MAP_FULL, f"the map of {folder} is full: raise `store_map_bytes_max` and start again"
+            ExitCode.MAP_FULL,
+            f"{folder} has reached its size limit, and freeing disk space does not help: raise `store_map_bytes_max` "
+            "under `limits` in cluster.yml and start again",
         )
     # A write cut short by a full disk comes back as EIO, a bare one as ENOSPC.
     if error.code in _DISK_FULL or (error.code == errno.EIO and disk_bytes_free(folder) < DISK_BYTES_FULL):

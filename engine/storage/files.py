@@ -3,8 +3,32 @@
 import os
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
+
+LOST_AND_FOUND: Final = "lost+found"
+"""The folder that `mkfs` creates at the root of a new ext4 file system."""
+
+
+def folder_contents(folder: Path) -> list[Path]:
+    """Return the entries of a folder, without `lost+found`, so that a new disk counts as empty.
+
+    A folder that does not exist has no entries.
+    """
+    try:
+        return sorted(entry for entry in folder.iterdir() if entry.name != LOST_AND_FOUND)
+    except FileNotFoundError:
+        return []
+
+
+def sync_parent(folder: Path) -> None:
+    """Make the name of a newly created folder durable.
+
+    A parent that this process may not read is skipped, because an administrator created the folder in that case.
+    """
+    with suppress(PermissionError):
+        sync_folder(folder.parent)
 
 
 def sync_folder(folder: Path) -> None:

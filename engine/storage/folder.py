@@ -16,7 +16,7 @@ import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import check_pages, explained
-from engine.storage.files import sync_folder, write_durably
+from engine.storage.files import sync_parent, write_durably
 
 IDENTITY_VERSION: Final = 1
 IDENTITY_FILE: Final = "identity"
@@ -79,7 +79,7 @@ def open_folder(path: Path, identity: Identity) -> DataFolder:
     except OSError as error:
         words = f"the data folder {path} cannot be made ({error.strerror}): correct `folder` in cluster.yml"
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{words}, or who may write there") from error
-    sync_folder(path.parent)
+    sync_parent(path)
     held = _lock(path)
     try:
         _claim(path, identity)

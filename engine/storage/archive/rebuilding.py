@@ -11,17 +11,32 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import ArchivedGroup
 from engine.storage.archive.reading import Blocks, head_behind
 from engine.storage.archive.tail import Logged
-from engine.storage.environment import writing
+from engine.storage.environment import address_space_bytes_max, writing
 from engine.storage.folder import DataFolder
 from engine.storage.journal.journal import Begun, Head, write_head
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.recovery import DEFAULT_LIMITS, StoreLimits, open_state_machine
+from engine.storage.state_machine import StateMachine
 from engine.storage.store import Store
 
 TRANSACTION_BYTES: Final = 64 << 20
 """Of blocks put into the store at a time."""
 PORTION_BYTES: Final = 2 << 30
 """After so many, a checkpoint is made: what a start keeps in memory is bounded."""
+
+
+def _map_bytes(limits: StoreLimits) -> int:
+    """Return the map size for a store that is rebuilt offline: at most half of a limited address space.
+
+    The size adapts to the limit because `restore` and `standby` have no cluster.yml in which to configure it.
+    """
+    address_space_bytes = address_space_bytes_max()
+    return limits.map_bytes_max if address_space_bytes is None else min(limits.map_bytes_max, address_space_bytes // 2)
+
+
+def _open_machine(folder: DataFolder, group: int, limits: StoreLimits) -> StateMachine:
+    machine, _ = open_state_machine(folder, group, limits._replace(map_bytes_max=_map_bytes(limits)))
+    return machine
 
 
 def rebuild(
@@ -34,12 +49,12 @@ def rebuild(
     """Make the store of a new data folder from the blocks of a group, and return the settings that hold at its end.
     path: see `ArchivedGroup`. Raises `EngineStopped`."""
     if path:
-        with Store(folder.store, map_bytes_max=limits.map_bytes_max) as store:
+        with Store(folder.store, map_bytes_max=_map_bytes(limits)) as store:
             store.begin_as(Begun(path, copies=False))
     while _put_portion(folder, blocks, limits):
-        machine, _ = open_state_machine(folder, group, limits)
+        machine = _open_machine(folder, group, limits)
         machine.close()
-    machine, _ = open_state_machine(folder, group, limits)
+    machine = _open_machine(folder, group, limits)
     settings = machine.book.settings
     machine.close()
     return _existing(settings, group)
@@ -47,7 +62,7 @@ def rebuild(
 
 def _put_portion(folder: DataFolder, blocks: Blocks, limits: StoreLimits) -> bool:
     """Put the next blocks into the store; return whether there may be more."""
-    with Store(folder.store, map_bytes_max=limits.map_bytes_max) as store:
+    with Store(folder.store, map_bytes_max=_map_bytes(limits)) as store:
         waiting: list[PackedBlock] = []
         put_bytes = waiting_bytes = 0
         head = store.head()
@@ -82,7 +97,7 @@ class Standing(NamedTuple):
 
 def standing(folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS) -> Standing:
     """Return where a store stands. Raises `EngineStopped`."""
-    machine, _ = open_state_machine(folder, group, limits)
+    machine = _open_machine(folder, group, limits)
     head, last, settings = machine.head, machine.store.journal.last_header(), machine.book.settings
     machine.close()
     return Standing(head, 0 if last is None else last.timestamp_ns, _existing(settings, group))
@@ -93,7 +108,7 @@ def apply_tail(
 ) -> Settings:
     """Apply log records behind the archived journal, if all of it was restored, as the replica would have that had
     them, and return the settings that hold then. Raises `EngineStopped`."""
-    machine, _ = open_state_machine(folder, archived.group, limits)
+    machine = _open_machine(folder, archived.group, limits)
     if machine.head.hash.hex() == archived.hash:
         for logged in records:
             machine.apply(*logged)
@@ -107,7 +122,7 @@ def make_own(
 ) -> tuple[Head, Settings]:
     """Log changes of the settings behind what was restored, and return where the store ends and the settings there.
     Raises `EngineStopped`."""
-    machine, _ = open_state_machine(folder, group, limits)
+    machine = _open_machine(folder, group, limits)
     for change in changes:
         record = encode_log_record(
             RecordKind.CHANGE, b"", timestamp_ns=asked.first_seen_ns, callers=[asked], extra=encode_change(change)

@@ -32,7 +32,7 @@ from engine.storage.archive.manifest import (
 )
 from engine.storage.archive.reading import follows, read_blocks
 from engine.storage.archive.tail import Logged, cut_by, write_tail
-from engine.storage.files import sync_descriptor, sync_folder, write_durably
+from engine.storage.files import folder_contents, sync_descriptor, sync_folder, sync_parent, write_durably
 from engine.storage.journal.block import (
     HEADER_BYTES,
     BlockDamaged,
@@ -351,7 +351,8 @@ def open_archive(folder: Path, cluster_id: str, part_bytes: int = PART_BYTES, *,
     Raises `EngineStopped`."""
     with explained(folder):
         folder.mkdir(parents=True, exist_ok=True)
-        others = [one.name for one in folder.iterdir() if one.name not in (LOCK_FILE, f"{MANIFEST_FILE}.new")]
+        sync_parent(folder)
+        others = [entry for entry in folder_contents(folder) if entry.name not in (LOCK_FILE, f"{MANIFEST_FILE}.new")]
         require(
             is_archive(folder) or not others,
             ExitCode.REFUSED,

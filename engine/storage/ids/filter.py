@@ -7,6 +7,7 @@ memory is short. The filter is rebuilt from the id runs at a start.
 """
 
 import mmap
+from contextlib import suppress
 from typing import Final
 
 import numpy as np
@@ -178,7 +179,8 @@ def _new_segment(keys: int) -> npt.NDArray[np.uint64]:
     words = -(-keys // KEYS_PER_BLOCK) * _WORDS
     memory = mmap.mmap(-1, words * _WORD_BYTES + _HUGE_PAGE_BYTES, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if hasattr(mmap, "MADV_HUGEPAGE") and words * _WORD_BYTES >= _HUGE_PAGE_BYTES:
-        memory.madvise(mmap.MADV_HUGEPAGE)
+        with suppress(OSError):  # A kernel without transparent huge pages rejects the hint with EINVAL.
+            memory.madvise(mmap.MADV_HUGEPAGE)
     whole: npt.NDArray[np.uint64] = np.frombuffer(memory, np.uint64)
     first = -int(whole.ctypes.data) % _HUGE_PAGE_BYTES // _WORD_BYTES
     return whole[first : first + words].reshape(-1, _WORDS)
