@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import click
 import msgspec
 
-from cli.backups.restore import made_beside
+from cli.backups.staging import staged_cluster
 from cli.cluster.cluster_file import (
     FILE_NAME,
     REPLICA_NAMES,
@@ -93,7 +93,7 @@ def standby(archive: Path, folder: Path, replicas: int, routers: int, port: int 
         return
     groups = tuple(one.group for one in manifest.groups)
     shape = Shape(len(groups), replicas, routers, port)
-    with made_beside(folder, archive) as made:
+    with staged_cluster(folder, archive) as made:
         layout = {group: _folders(made, group, replicas) for group in groups}
         settings = prepare_standby(archive, manifest, until_ns, layout, _tell)
         text = new_cluster_text(settings.ledgers, shape, Known(manifest.cluster_id, settings.hash_seed, groups))

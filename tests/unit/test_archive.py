@@ -1,9 +1,12 @@
 """An archive is a copy of the journals that proves itself, and a new cluster is made of it; what is wrong with one is
 said in a sentence, and leaves nothing half done."""
 
+import os
 import re
 import resource
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
@@ -308,14 +311,49 @@ def test_a_restore_leaves_the_archive_alone(archive: Path, place: str) -> None:
     assert sorted(archive.rglob("*")) == before
 
 
-def test_a_restore_to_where_a_disk_is_mounted_is_refused_before_it_takes_long(
-    archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The folder is made beside the one that is named, which it could not replace in the end."""
-    (tmp_path / "disk").mkdir()
-    monkeypatch.setattr(Path, "is_mount", lambda path: path.name == "disk")
-    assert "name a folder within it" in refused(restored(archive, tmp_path / "disk"), ExitCode.REFUSED)
-    assert restored(archive, tmp_path / "disk" / "new").exit_code == 0
+def test_a_backup_starts_on_a_new_disk(machine: StateMachine, tmp_path: Path) -> None:
+    (tmp_path / "disk" / "lost+found").mkdir(parents=True)
+    back_up(tmp_path / "disk", {0: machine})
+    assert read_manifest(tmp_path / "disk").groups[0].log_index == machine.head.log_index
+
+
+@pytest.mark.parametrize("command", ["restore", "standby"])
+def test_a_cluster_is_created_at_the_mount_point_of_a_new_disk(archive: Path, tmp_path: Path, command: str) -> None:
+    disk = tmp_path / "disk"
+    (disk / "lost+found").mkdir(parents=True)
+    inode = disk.stat().st_ino
+    result = CliRunner().invoke(posting_engine, [command, str(archive), "--to", str(disk)])
+    assert result.exception is None
+    assert sorted(entry.name for entry in disk.iterdir()) == ["cluster.yml", "group-0", "lost+found"]
+    assert disk.stat().st_ino == inode, "a mount point cannot be replaced"
+
+
+def run_restricted(restriction: list[str], *arguments: str | Path) -> None:
+    """Run a command that must succeed under a wrapper such as `prlimit`."""
+    command = [*restriction, sys.executable, "-m", "cli", *map(str, arguments)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("parent_mode", [0o555, 0o111], ids=["read-only", "unreadable"])
+def test_a_restore_needs_no_access_to_the_parent_folder(archive: Path, tmp_path: Path, parent_mode: int) -> None:
+    target = tmp_path / "parent" / "target"
+    target.mkdir(parents=True)
+    target.parent.chmod(parent_mode)
+    without_root_privileges = ["setpriv", "--inh-caps=-all", "--bounding-set=-all"] if os.geteuid() == 0 else []
+    try:
+        run_restricted(without_root_privileges, "restore", archive, "--to", target, "--replicas", "1")
+    finally:
+        target.parent.chmod(0o755)
+    assert verify(target / "group-0" / "a").head.log_index > RECORDS // 2
+
+
+@pytest.mark.long
+def test_restore_and_verify_work_in_a_limited_address_space(archive: Path, tmp_path: Path) -> None:
+    limited = ["prlimit", f"--as={8 << 30}"]
+    run_restricted(limited, "restore", archive, "--to", tmp_path / "new", "--replicas", "1")
+    run_restricted(limited, "verify", tmp_path / "new" / "group-0" / "a")
 
 
 def test_what_a_group_logged_without_a_majority_is_restored(tmp_path: Path) -> None:
