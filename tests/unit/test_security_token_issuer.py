@@ -108,6 +108,9 @@ async def test_a_router_enforces_the_issuer(tmp_path: Path) -> None:
 async def test_describe_warns_if_no_issuer_is_set(tmp_path: Path) -> None:
     config = token_cluster(tmp_path, None)
     write_cluster(config, tmp_path)
-    async with running(config, shop(config).credentials):
-        result = await asyncio.to_thread(CliRunner().invoke, posting_engine, ["describe", "--folder", str(tmp_path)])
+    caller = shop(config)
+    certificate = ["--ca", str(caller.ca), "--cert", str(caller.cert), "--key", str(caller.key)]
+    async with running(config, caller.credentials):
+        command = ["describe", "--folder", str(tmp_path), *certificate]
+        result = await asyncio.to_thread(CliRunner().invoke, posting_engine, command)
     assert "security.token_issuer" in result.output
