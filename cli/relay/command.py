@@ -1,5 +1,6 @@
 """`posting-engine relay`: events carried into other systems."""
 
+import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -14,6 +15,7 @@ from cli.extras import import_extra
 from cli.options import TIME, Command, with_router
 from cli.output import json_option, print_json, print_table, say
 from cli.relay.envelope import named_in
+from cli.relay.redaction import hide_from_process_list, redact_address
 from cli.relay.rows import names_of
 from cli.relay.running import PAUSE_S_MIN, Relay, Sink, SinkAway, SinkRefuses, say_on_stderr, stopped_by_sigterm
 from cli.relay.state import dead_letters, letters_in
@@ -49,9 +51,32 @@ def _require_name(_context: click.Context, _option: click.Parameter, name: str) 
 
 DAY_MINUTES: Final = 24 * 60
 DIFFERENCES_SHOWN: Final = 20
+ADDRESS_IN_USAGE_ERROR: Final = re.compile(r"password\s*=.*|[^\s(']*(?:@|://)\S*")
 
 
-@click.group()
+def address_argument(name: str) -> Callable[[Command], Command]:
+    """Return the argument for the address of a sink, which may contain a secret."""
+    return click.argument(name, envvar="POSTING_ENGINE_RELAY_URL", callback=_hide_address)
+
+
+def _hide_address(_context: click.Context, _argument: click.Parameter, address: str) -> str:
+    hide_from_process_list(address)
+    return address
+
+
+class RedactingGroup(click.Group):
+    """A command group whose usage errors do not repeat the secrets of a misplaced address."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the subcommand."""
+        try:
+            return super().invoke(ctx)
+        except click.UsageError as error:
+            error.message = ADDRESS_IN_USAGE_ERROR.sub(lambda found: redact_address(found[0]), error.message)
+            raise
+
+
+@click.group(cls=RedactingGroup)
 def relay() -> None:
     """Carry what happens into other systems: each event, whatever fails meanwhile.
 
@@ -62,13 +87,16 @@ def relay() -> None:
     PostgreSQL and webhooks, and [kafka], [nats] and [parquet] for the rest.
     Of several relays with one database, folder, state file or subscription one works, and the others stand by.
 
+    If URL or SERVERS contains a secret, pass it in POSTING_ENGINE_RELAY_URL instead, because other users can read a
+    command line until the relay has started.
+
     After a restore, relays that had carried more refuse to go on, but those of a subscription do not: its place was
     restored, too. What callers post again then comes again, as another event with the same transfer id.
     """
 
 
 @relay.command()
-@click.argument("url", envvar="POSTING_ENGINE_RELAY_URL")
+@address_argument("url")
 @schema_option("Where to keep the tables.")
 @refusals_option
 @once_option
@@ -91,7 +119,7 @@ def postgres(server: Server, url: str, schema: str, refusals: bool, once: bool) 
 
 
 @relay.command()
-@click.argument("url", envvar="POSTING_ENGINE_RELAY_URL")
+@address_argument("url")
 @schema_option("Where the tables are.")
 @click.option("--since", "since_ns", type=TIME, default=0, help="Compare only transfers booked since this time, UTC.")
 @json_option
@@ -188,7 +216,7 @@ def subscription_option(default: str) -> Callable[[Command], Command]:
 
 
 @relay.command()
-@click.argument("url")
+@address_argument("url")
 @state_option
 @secret_option
 @click.option(
@@ -242,7 +270,7 @@ def dead(state: Path, as_json: bool) -> None:
 
 
 @relay.command()
-@click.argument("url")
+@address_argument("url")
 @state_option
 @secret_option
 def retry(url: str, state: Path, secret: Path) -> None:
@@ -264,7 +292,8 @@ def retry(url: str, state: Path, secret: Path) -> None:
             taken += 1
     say(f"{taken} events were taken, {refused} refused again.")
     if refused:
-        raise EngineStopped(ExitCode.REFUSED, f"{url} refuses {refused} events: `posting-engine relay dead` lists them")
+        words = f"{receiver.name} refuses {refused} events: `posting-engine relay dead` lists them"
+        raise EngineStopped(ExitCode.REFUSED, words)
 
 
 @relay.command()
@@ -298,7 +327,7 @@ def parquet(server: Server, files: Path, every: float, ids: str | None, refusals
 
 
 @relay.command()
-@click.argument("servers")
+@address_argument("servers")
 @click.option("--topic", default="posting-engine", show_default=True, help="The topic, which must be there.")
 @click.option(
     "--order-by",
@@ -337,7 +366,7 @@ def kafka(
 
 
 @relay.command()
-@click.argument("servers")
+@address_argument("servers")
 @click.option(
     "--subject",
     default="posting-engine",

@@ -1,6 +1,7 @@
 """The Kafka sink: an idempotent producer, which keeps the order of each key; the engine keeps the place."""
 
 import logging
+import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -13,6 +14,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Produ
 from cli.books.following import ACCOUNTS
 from cli.relay.broker import PAGE, Broker
 from cli.relay.envelope import CONTENT_TYPE
+from cli.relay.redaction import redact_address, redact_urls
 from cli.relay.running import SinkAway
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Event, EventBatch, EventKind
@@ -46,6 +48,11 @@ class KafkaSink(Broker[int]):
 
     def __init__(self, servers: str, topic: str, properties: Path | None, *, by_reference: bool) -> None:
         """Nothing is connected yet. `properties`: a file of librdkafka's, with secrets, say. Raises `EngineStopped`."""
+        if redact_address(servers) != servers:
+            advice = "give HOST:PORT, and put sasl.username and sasl.password in the --properties file"
+            raise EngineStopped(
+                ExitCode.USAGE, f"Kafka does not take credentials in {redact_address(servers)}: {advice}"
+            )
         self._settings: dict[str, Any] = {
             "message.timeout.ms": 0,  # one that was given up by itself would be overtaken by those behind it
             "topic.metadata.propagation.max.ms": TOPIC_MS_MAX,
@@ -219,14 +226,18 @@ def read_properties(path: Path) -> dict[str, str]:
         lines = [line.strip() for line in path.read_text().splitlines()]
     except (OSError, UnicodeDecodeError) as error:
         raise EngineStopped(ExitCode.USAGE, f"{path} cannot be read: {error}") from error
-    pairs = [line.partition("=") for line in lines if line and not line.startswith("#")]
-    wrong = [name for name, sign, _ in pairs if not sign]
-    if wrong:
-        raise EngineStopped(ExitCode.USAGE, f"{path} has a line that is not NAME=VALUE: {wrong[0]}")
-    return {name.strip(): value.strip() for name, _, value in pairs}
+    properties = {}
+    for number, line in enumerate(lines, 1):
+        if not line or line.startswith("#"):
+            continue
+        setting = re.fullmatch(r"([\w.-]+)\s*=\s*(.*)", line)
+        if setting is None:  # The line is not quoted, because it may hold a password.
+            raise EngineStopped(ExitCode.USAGE, f"line {number} of {path} is not NAME=VALUE")
+        properties[setting[1]] = setting[2]
+    return properties
 
 
 def why(error: Exception) -> str:
     """Return what the library says."""
     first = error.args[0] if error.args else error
-    return str(first.str()) if isinstance(first, KafkaError) else str(first)
+    return redact_urls(str(first.str()) if isinstance(first, KafkaError) else str(first))

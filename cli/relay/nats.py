@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from collections.abc import Coroutine, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -9,12 +10,15 @@ from typing import Any, Final, TypeVar, cast
 
 import nats
 from nats.aio.client import Client as Connection
+from nats.aio.client import RawCredentials
 from nats.errors import Error as NatsError
 from nats.errors import NoRespondersError
 from nats.js.errors import NoStreamResponseError, NotFoundError, ServiceUnavailableError
 
+from cli.extras import import_extra
 from cli.relay.broker import Broker
 from cli.relay.envelope import CONTENT_TYPE, name_of
+from cli.relay.redaction import redact_address
 from cli.relay.running import SinkAway, say_on_stderr
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Event, EventBatch, EventKind
@@ -27,6 +31,8 @@ EACH_ONCE: Final = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reco
 STREAMS_S_MAX: Final = 2.0
 """For the names of streams, which a user may not be allowed to ask for: then nobody answers."""
 STREAM_NAMES: Final = "$JS.API.STREAM.NAMES"
+USER_JWT: Final = re.compile(r"BEGIN NATS USER JWT.*\n[\w.=-]+\n", re.ASCII)
+USER_SEED: Final = re.compile(r"BEGIN USER NKEY SEED.*\nSU[A-D][A-Z2-7]{55}\n")
 WILDCARDS: Final = frozenset({"*", ">"})
 
 
@@ -39,8 +45,9 @@ class NatsSink(Broker[str]):
         self._is_told = False
         """Whether the operator knows that there is no stream."""
         self._options: dict[str, Any] = {**EACH_ONCE, "name": "posting-engine relay"}
+        self._name, self._credentials = redact_address(servers), credentials
         if credentials:
-            self._options["user_credentials"] = str(credentials)
+            import_extra("nkeys", "nats")
         self._trouble: Exception | None = None
         """What the library said last of a server."""
         self._runner: asyncio.Runner | None = None
@@ -49,13 +56,15 @@ class NatsSink(Broker[str]):
     def open(self) -> str | None:
         """See `Sink`."""
         self._runner, self._trouble, self._seen = asyncio.Runner(), None, None
+        if self._credentials:  # Read for each connection, because the file may have been renewed.
+            self._options["user_credentials"] = read_credentials(self._credentials)
         try:
             self._connection = self._runner.run(self._connect())
             if not (self._is_told or self._runner.run(self._is_taken(self._connection))):
                 self._is_told = True  # no more than that: a stream elsewhere may take what is not seen from here
                 say_on_stderr(f"{self._no_stream}; events wait for it")
         except (NatsError, OSError, ValueError) as error:
-            raise SinkAway(f"NATS at {self._servers} lets nobody in: {why(self._trouble or error)}") from error
+            raise SinkAway(f"NATS at {self._name} lets nobody in: {why(self._trouble or error)}") from error
         return None
 
     def write(self, batch: EventBatch) -> None:
@@ -67,7 +76,7 @@ class NatsSink(Broker[str]):
         except NoStreamResponseError as error:
             raise SinkAway(self._no_stream) from error
         except (NatsError, OSError) as error:
-            raise SinkAway(f"NATS at {self._servers} takes nothing: {why(error)}") from error
+            raise SinkAway(f"NATS at {self._name} takes nothing: {why(error)}") from error
 
     def close(self) -> None:
         """See `Sink`."""
@@ -120,7 +129,7 @@ class NatsSink(Broker[str]):
         try:
             return cast(asyncio.Runner, self._runner).run(look)
         except (NatsError, OSError) as error:
-            words = f"NATS at {self._servers} does not show the last messages"
+            words = f"NATS at {self._name} does not show the last messages"
             raise SinkAway(f"{words}: {why(self._trouble or error)}") from error
 
     async def _streams(self) -> dict[str, range]:
@@ -147,6 +156,20 @@ class NatsSink(Broker[str]):
 
     async def _note(self, error: Exception) -> None:
         self._trouble = error
+
+
+def read_credentials(path: Path) -> RawCredentials:
+    """Return the contents of a NATS credentials file; raises `SinkAway` if it is unreadable or malformed.
+
+    The file is checked here because nats-py loops forever on a file without a JWT.
+    """
+    try:
+        text = path.read_text(errors="replace")
+    except OSError as error:
+        raise SinkAway(f"{path} cannot be read: {error.strerror}") from error
+    if not (USER_JWT.search(text) and USER_SEED.search(text)):
+        raise SinkAway(f"{path} does not have a NATS user's JWT and seed: create it with `nsc generate creds`")
+    return RawCredentials(text)
 
 
 def require_subject(subject: str) -> str:

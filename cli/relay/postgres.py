@@ -1,6 +1,7 @@
 """The PostgreSQL sink: events become rows, in one transaction with the place behind them, so that each counts once."""
 
 import math
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
@@ -15,6 +16,7 @@ from psycopg.pq import Format
 
 from cli.relay.entry_order import EntryOrder, add_times
 from cli.relay.postgres_tables import ACCOUNTS, ASKED, ENTRIES, REFUSALS, TRANSFERS, prepare
+from cli.relay.redaction import HIDDEN
 from cli.relay.rows import (
     MOVES,
     TRANSFER_COLUMNS,
@@ -34,6 +36,11 @@ from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Fau
 from postingengine.ids import NO_ID
 from postingengine.v1.admin_service_pb2 import BusinessDay
 
+QUOTED_INPUT: Final = re.compile(r'(?<= )"(?![=\]:/]" ).*')
+"""The rest of a libpq syntax error from its first quotation of the URL, which may include the password."""
+MISPLACED_PASSWORD: Final = (
+    "the error is not shown, because it may quote the password; in a password, write @ as %40 and / as %2F"
+)
 CONNECT_S_MAX: Final = 10
 SILENT_MS_MAX: Final = 25_000
 """For a machine to acknowledge what was sent there. Keepalives are only sent while nothing else is: without this, one
@@ -415,8 +422,8 @@ def target_of(url: str) -> dict[str, Any]:
     try:
         named = psycopg.conninfo.conninfo_to_dict(url)
     except psycopg.ProgrammingError as error:
-        words = f"{first_line(error)}: write postgresql://USER@HOST/DATABASE"
-        raise EngineStopped(ExitCode.USAGE, words) from error
+        reason = QUOTED_INPUT.sub(f'"{HIDDEN}"', first_line(error))
+        raise EngineStopped(ExitCode.USAGE, f"{reason}: write postgresql://USER@HOST/DATABASE") from None
     return {**PATIENCE, **{name: value for name, value in named.items() if value is not None}}
 
 
@@ -425,9 +432,15 @@ def connect(target: Mapping[str, Any]) -> "psycopg.Connection[Any]":
     try:
         connection = psycopg.connect(**target, autocommit=True, prepare_threshold=None)  # which a pool would keep
     except psycopg.Error as error:
-        raise SinkAway(f"PostgreSQL lets nobody in: {first_line(error)}") from error
+        reason = MISPLACED_PASSWORD if _may_have_misplaced_password(target) else first_line(error)
+        raise SinkAway(f"PostgreSQL lets nobody in: {reason}") from None
     connection.adapters.register_dumper(IdBytes, IdDumper)
     return connection
+
+
+def _may_have_misplaced_password(target: Mapping[str, Any]) -> bool:
+    """Whether an unescaped "@" or "/" may have put part of the password into a field that libpq's errors quote."""
+    return any("@" in str(target.get(field, "")) for field in ("host", "port", "dbname"))
 
 
 def is_lost(error: psycopg.Error) -> bool:

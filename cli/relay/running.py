@@ -15,6 +15,7 @@ from typing import Final, Protocol, Unpack
 import click
 
 from cli.books.following import until
+from cli.relay.redaction import redact_urls
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.shown import as_text
 from postingengine import Client, Event, EventBatch, Fault
@@ -41,7 +42,7 @@ class SinkAway(Exception):
 
     def __init__(self, words: str, retry_after_s: float = 0.0) -> None:
         """`retry_after_s`: how long it wants to be left alone."""
-        super().__init__(words)
+        super().__init__(redact_urls(words))  # A library's error may quote a URL.
         self.retry_after_s = retry_after_s
 
 

@@ -8,6 +8,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TextIO
 
+from cli.relay.redaction import redact_urls
 from cli.relay.running import SinkAway
 from engine.exit_codes import EngineStopped, ExitCode
 
@@ -39,12 +40,16 @@ class State:
         self._path = path
         self._lock: TextIO | None = None
         self._database: sqlite3.Connection | None = None
+        self._is_redacted = False
 
     def open(self) -> str | None:
         """Take the file, made if missing; return the cursor in it. Raises `SinkAway` while another relay has it."""
         self._lock = locked(self._path.with_name(f"{self._path.name}.lock"), self._path)
         with _told(self._path):
             self._database = connect(self._path)
+            if not self._is_redacted:
+                _redact_reasons(self._database)
+                self._is_redacted = True
             found = self._database.execute("SELECT cursor FROM place").fetchone()
         return found[0] if found else None
 
@@ -98,6 +103,16 @@ def connect(path: Path) -> sqlite3.Connection:
     return database
 
 
+def _redact_reasons(database: sqlite3.Connection) -> None:
+    """Overwrite the secrets in the webhook URLs that earlier versions stored with refused events."""
+    database.create_function("redact_urls", 1, redact_urls)
+    database.execute("PRAGMA secure_delete = ON")
+    with database:
+        changed = database.execute("UPDATE dead SET why = redact_urls(why) WHERE why != redact_urls(why)").rowcount
+    if changed:
+        database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
+
 @contextmanager
 def dead_letters(path: Path) -> Iterator[sqlite3.Connection]:
     """Open the file of a relay, which may be running. Raises `EngineStopped` where there is none."""
@@ -116,7 +131,7 @@ def letters_in(database: sqlite3.Connection) -> Iterator[DeadLetter]:
     while row := database.execute(oldest, [last]).fetchone():
         letter = DeadLetter(*row)
         last = letter.number
-        yield letter
+        yield letter._replace(why=redact_urls(letter.why))
 
 
 def given_up(id: str, body: bytes, why: str) -> DeadLetter:

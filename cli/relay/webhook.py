@@ -14,6 +14,7 @@ from standardwebhooks import Webhook
 from standardwebhooks.webhooks import EmptyWebhookSecretError
 
 from cli.relay.envelope import CONTENT_TYPE, envelope, name_of
+from cli.relay.redaction import HIDDEN, redact_address
 from cli.relay.running import Sink, SinkAway, SinkRefuses, say_on_stderr
 from cli.relay.state import State, given_up
 from engine.exit_codes import EngineStopped, ExitCode
@@ -45,13 +46,15 @@ class Receiver:
             read = urllib3.util.Url()
         if read.scheme not in ("http", "https") or not read.host or read.auth:
             words = "an address for webhooks begins with https: and names a host, but no user"
-            raise EngineStopped(ExitCode.USAGE, f"{url!r} cannot be used: {words}")
+            raise EngineStopped(ExitCode.USAGE, f"{redact_address(url)!r} cannot be used: {words}")
         try:
             self._signer = Webhook(secret)
         except (EmptyWebhookSecretError, ValueError) as error:
             words = "the secret is not whsec_ and base64: leave its file out to have one made"
             raise EngineStopped(ExitCode.USAGE, words) from error
-        self.url = url
+        self._url, self._request_uri = url, read.request_uri
+        self.name = redact_address(url)
+        """The URL without its secrets, for messages and the state file."""
         self._pool = urllib3.PoolManager(retries=False, timeout=urllib3.Timeout(total=ANSWER_S_MAX))
 
     def send(self, id: str, body: bytes) -> None:
@@ -66,10 +69,12 @@ class Receiver:
         }
         try:
             answer = self._pool.request(
-                "POST", self.url, body=body, headers=headers, redirect=False, preload_content=False
+                "POST", self._url, body=body, headers=headers, redirect=False, preload_content=False
             )
         except urllib3.exceptions.HTTPError as error:
-            raise SinkAway(f"{self.url} does not answer: {why(error)}") from error
+            # The error quotes a malformed response, and some servers echo the request line in theirs.
+            reason = why(error) if self._request_uri == "/" else why(error).replace(self._request_uri, HIDDEN)
+            raise SinkAway(f"{self.name} does not answer: {reason}") from error
         status, is_read = answer.status, False
         retry_after_s = seconds_in(answer.headers.get("retry-after", ""), now)
         with suppress(urllib3.exceptions.HTTPError):  # what it said stands, however the rest ends
@@ -79,15 +84,15 @@ class Receiver:
         else:
             answer.close()
         if status == GONE:
-            words = f"{self.url} wants no more events: it answered {GONE}"
+            words = f"{self.name} wants no more events: it answered {GONE}"
             raise EngineStopped(ExitCode.REFUSED, f"{words}, and this one is still to be taken")
         if status in AWAY:
-            raise SinkAway(f"{self.url} is away or busy: it answered {status}", retry_after_s)
+            raise SinkAway(f"{self.name} is away or busy: it answered {status}", retry_after_s)
         if status == TOO_LARGE:  # an event cannot be cut
             advice = f"raise its limit, or its proxy's, above {len(body)} bytes"
-            raise SinkRefuses(f"{self.url} answered {status} ({advice})", retry_after_s)
+            raise SinkRefuses(f"{self.name} answered {status} ({advice})", retry_after_s)
         if not 200 <= status < 300:
-            raise SinkRefuses(f"{self.url} answered {status}", retry_after_s)
+            raise SinkRefuses(f"{self.name} answered {status}", retry_after_s)
 
     def close(self) -> None:
         """Let go of the connections."""
