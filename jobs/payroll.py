@@ -10,6 +10,7 @@ import numpy as np
 from engine.core.records import ID, Words
 from jobs.transfers import Ids, Job, as_amounts, as_ids, transfers
 from matching.decoding import Text, last_of
+from matching.formulas import unescape_formulas, unescape_start
 from matching.lines import Packed, Refused, Wanted
 from matching.numbers import CURRENCIES, SHORTENED, SYMBOLS, THOUSAND_DIGITS, Amounts
 from matching.tables import Commas, Titles, possible_titles, require_heading, rows_below
@@ -63,8 +64,6 @@ SIDE: Final = re.compile(r"s ?/ ?h|soll ?/ ?haben|d ?/ ?c|c ?/ ?d|dr ?/ ?cr|cr ?
 DECIMALS: Final = re.compile(r"[.,]([0-9]{1,2})$")
 WRITTEN: Final = ("reason",)
 """Of a column that only our own files have."""
-MARKED: Final = re.compile(r"'\s*[=+\-@＝＋－＠]")
-"""How a text begins that a spreadsheet would calculate, in the files that we write."""
 LINES_MAX: Final = 1_000_000
 SHOWN_MAX: Final = 10
 
@@ -109,8 +108,8 @@ class Payroll(NamedTuple):
 
     def told(self, place: int) -> dict[str, str]:
         """Return what a line says, but its amount."""
-        cells = self.lines[place].cells
-        return {title: _plain(cells[title]) for title in ("account", "reference", "description") if title in cells}
+        line = self.lines[place]
+        return {title: _plain(line, title) for title in ("account", "reference", "description") if title in line.cells}
 
     def rows(self, job: Job, payer: bytes, code: int) -> Words:
         """Return the transfers, shape (n, 16)."""
@@ -366,7 +365,7 @@ def _named(lines: Iterable[Line], told: str) -> tuple[Ids, dict[bytes, bytes]]:
     names, found = bytearray(), dict[bytes, bytes]()
     before, name = None, b""
     for line in lines:
-        texts = line.cells.get("reference", ""), line.cells.get("description", "")
+        texts = _plain(line, "reference"), _plain(line, "description")
         if texts != before:
             before, (name, text) = texts, _texts(line.number, texts, told)
             if text:
@@ -376,7 +375,7 @@ def _named(lines: Iterable[Line], told: str) -> tuple[Ids, dict[bytes, bytes]]:
 
 
 def _texts(number: int, texts: tuple[str, str], told: str) -> tuple[bytes, bytes]:
-    reference, description = map(_plain, texts)
+    reference, description = texts
     if SHORTENED.fullmatch(reference):
         words = f"line {number}: a spreadsheet shortened the reference to {reference}"
         raise Refused(f"{words}: let that column hold text, and write it again")
@@ -386,6 +385,10 @@ def _texts(number: int, texts: tuple[str, str], told: str) -> tuple[bytes, bytes
         raise Refused(f"line {number}: {error}") from error
 
 
-def _plain(cell: str) -> str:
-    """Take off what our own files have before texts that a spreadsheet would calculate."""
-    return cell[1:] if MARKED.match(cell) else cell
+def _plain(line: Line, title: str) -> str:
+    """Return a cell without the apostrophes that protect it from spreadsheets.
+
+    Apostrophes inside a text are removed only in a file that `--unserved` wrote. In any other file they are the user's.
+    """
+    cell = line.cells.get(title, "")
+    return unescape_formulas(cell) if TRANSFER in line.cells else unescape_start(cell)

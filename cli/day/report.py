@@ -12,6 +12,7 @@ from cli.day.matching import COLUMNS as UNMATCHED_COLUMNS
 from cli.day.matching import Unmatched, unmatched_cells, unmatched_json
 from cli.names import with_names
 from cli.output import print_table, say
+from cli.statements.sheet import as_cell
 from cli.values import amount_text, id_text, time_text
 from engine.shown import as_text
 from matching.books import is_of_statements
@@ -311,7 +312,8 @@ def report_csv(report: Report) -> str:
     rows.writerow(("day", *COLUMNS, "duplicates", *["restated"] * is_restated))
     for place, line in enumerate(report.lines):
         restated = [amount_text(line.closing + line.later, line.ledger.scale)] * is_restated
-        rows.writerow((report.date, *cells(line), None if place else report.duplicates, *restated))
+        ledger, *numbers = cells(line)
+        rows.writerow((report.date, as_cell(ledger), *numbers, None if place else report.duplicates, *restated))
     return written.getvalue()
 
 

@@ -10,6 +10,7 @@ from cli.statements.reading import Statement, signed
 from cli.texts import reference_of
 from cli.values import amount_text, id_text, time_text
 from engine.shown import as_text
+from matching.formulas import escape_formulas
 from postingengine import amounts
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.types_pb2 import Ledger
@@ -28,8 +29,6 @@ COLUMNS: Final = (
     "reference",
     "description",
 )
-FORMULAS: Final = tuple("=+-@＝＋－＠")
-"""What begins with one of these is calculated by some program."""
 
 
 def statement_csv(lines: Iterable[Entry], ledger: Ledger) -> str:
@@ -48,7 +47,7 @@ def statement_csv(lines: Iterable[Entry], ledger: Ledger) -> str:
                 amount if is_debit else "",
                 "" if is_debit else amount,
                 amount_text(amounts.signed(one.running_balance), ledger.scale),
-                ledger.code,
+                as_cell(ledger.code),
                 id_text(one.counter_account),
                 id_text(one.transfer_id),
                 one.code or "",
@@ -61,8 +60,7 @@ def statement_csv(lines: Iterable[Entry], ledger: Ledger) -> str:
 
 def as_cell(text: str) -> str:
     """Return a text that a spreadsheet shows and does not calculate."""
-    shown = as_text(text)
-    return f"'{shown}" if shown.lstrip().startswith(FORMULAS) else shown
+    return escape_formulas(as_text(text))
 
 
 STATEMENT_COLUMNS: Final = (

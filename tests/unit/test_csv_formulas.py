@@ -1,0 +1,71 @@
+"""No CSV export contains a formula, whichever separator the spreadsheet uses to open it."""
+
+import csv
+import io
+import random
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from cli.day.report import Line, report_csv
+from cli.jobs.paying import write_unserved
+from cli.statements.sheet import as_cell, statement_csv
+from cli.values import parse_id
+from jobs.payroll import read_payroll
+from matching.formulas import escape_formulas, unescape_formulas
+from matching.lines import Wanted
+from postingengine.v1.statement_pb2 import Entry
+from postingengine.v1.types_pb2 import Ledger
+
+TEXTS = ["=1+1", "a;=1+1;", "a; +1", 'a;"=1+1"', "a;;-1", "a\t=1", "a|@SUM(1)", "a,=1", "a;＝1", "a =1", "a:-cmd|x"]
+
+
+def formulas_in(export: str) -> list[str]:
+    cells = (
+        cell.lstrip(' "')
+        for separator in ",;\t|: "
+        for row in csv.reader(io.StringIO(export, newline=""), delimiter=separator)
+        for cell in row
+    )
+    return [cell for cell in cells if cell.startswith(tuple("=+-@＝"))]
+
+
+def unserved_file(folder: Path, text: str) -> str:
+    line = {"account": "7", "amount": "1.00", "reference": text, "description": text, "transfer": "9", "reason": "x"}
+    write_unserved(folder / "unserved.csv", [line])
+    return (folder / "unserved.csv").read_text("utf-8-sig")
+
+
+@pytest.mark.parametrize("text", TEXTS)
+def test_no_export_has_a_formula_under_any_separator(text: str, tmp_path: Path) -> None:
+    ledger = Ledger(ledger=1, code=text, scale=2)
+    entry = Entry(transfer_id=b"t" * 16, counter_account=b"c" * 16, reference_text=text, description=text)
+    report = SimpleNamespace(date="2026-01-05", known_at="2026-01-05", duplicates=0, lines=[Line(ledger, 1, *[0] * 5)])
+    assert formulas_in(statement_csv([entry], ledger)) == []
+    assert formulas_in(report_csv(cast(Any, report))) == []
+    assert formulas_in(unserved_file(tmp_path, text)) == []
+
+
+@pytest.mark.parametrize("text", ["Rent - March", "tel:+49 30 1234", "a = b", "anna@bank.example", "a; b, c"])
+def test_ordinary_text_is_unchanged(text: str) -> None:
+    assert as_cell(text) == text
+
+
+@pytest.mark.parametrize("text", ["a;=1", "a;'=1", "=a, -5"])
+def test_a_payroll_of_unserved_payments_has_the_original_texts(text: str, tmp_path: Path) -> None:
+    payroll = read_payroll(unserved_file(tmp_path, text), Wanted("EUR", 2), parse_id)
+    assert payroll.told(0) == {"account": "7", "reference": text, "description": text}
+
+
+def test_apostrophes_in_a_users_own_payroll_are_kept() -> None:
+    payroll = read_payroll("account,amount,description\n7,1.00,size|'-5'\n", Wanted("EUR", 2), parse_id)
+    assert payroll.told(0)["description"] == "size|'-5'"
+
+
+def test_escaping_can_be_undone() -> None:
+    generator = random.Random(1)
+    for _ in range(5000):
+        text = generator.choice("a=; ") + "".join(generator.choices("a;,| :'\"=-(", k=8))
+        assert unescape_formulas(escape_formulas(text)) == text
