@@ -153,6 +153,11 @@ def marked(data: bytes) -> str | None:
     return next((name for mark, name in BOMS if data.startswith(mark)), None)
 
 
+def encoding_of(start: bytes) -> str:
+    """Return the Unicode encoding that the first bytes of a file suggest."""
+    return marked(start) or _unmarked(start)
+
+
 def _unmarked(data: bytes) -> str:
     """Return the encoding of text without a mark: each second byte of Latin text in UTF-16 is zero."""
     start = data[:200]

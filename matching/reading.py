@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from matching.bai2 import read_bai2
 from matching.camt import Misread, read_camt, read_text
 from matching.decoding import BAI2, CAMT, MT940, format_of, start_of, text_of
+from matching.formats import wrong_format
 from matching.given import Given, NotRead, read_given, require_short
 from matching.lines import Refused, Statement, Wanted
 from matching.mt940 import read_mt940
@@ -45,6 +46,15 @@ def read_file(path: Path, wanted: Wanted, told: Told) -> list[Statement]:
 
 def _statements(path: Path, wanted: Wanted, told: Told) -> list[Statement]:
     data = read_given(path)
+    try:
+        return _parse(path, data, wanted, told)
+    except (Refused, NotRead) as refused:
+        if reason := wrong_format(data.start, "camt.053, MT940, BAI2 or CSV", str(refused), {CAMT, MT940, BAI2}):
+            raise Refused(reason) from refused
+        raise
+
+
+def _parse(path: Path, data: Given, wanted: Wanted, told: Told) -> list[Statement]:
     if data.start[:START_CHARACTERS].lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"<?xml"):  # names its encoding itself
         format_of(path.name, "<")
         return _statements_of_xml(data, wanted, told.encoding)

@@ -14,6 +14,7 @@ import msgspec
 from cli.extras import how_to_install
 from engine.exit_codes import EngineStopped, ExitCode
 from matching.decoding import marked
+from matching.formats import START_BYTES, wrong_format
 
 EXPORT_SCRIPT: Final = Path(__file__).parent.parent / "processes" / "beancount_export.py"
 EXPORT_S_MAX: Final = 600
@@ -105,10 +106,16 @@ class Source(NamedTuple):
 
 def read_source(path: Path) -> Source:
     """Read a ledger; raises `EngineStopped` where Beancount is missing, or finds an error in the file."""
-    lines = _export(path)
+    try:
+        lines = _export(path)
+    except EngineStopped:
+        _refuse_known_format(path)
+        raise
     errors = [line for line in lines if isinstance(line, SourceError)]
+    if errors or not lines:  # Beancount skips lines that start with some signs, so another format may look empty.
+        _refuse_known_format(path)
     if errors:
-        if _is_marked(first := Path(errors[0].file or path)):
+        if marked(_start_of(first := Path(errors[0].file or path))):
             words = f"{first} begins with a byte-order mark, which Beancount cannot read: save it as UTF-8 without one"
             raise EngineStopped(ExitCode.CHECK_FAILED, words)
         shown = "; ".join(f"{one.place}: {' '.join(one.message.split())}" for one in errors[:ERRORS_SHOWN_MAX])
@@ -123,13 +130,21 @@ def read_source(path: Path) -> Source:
     )
 
 
-def _is_marked(path: Path) -> bool:
-    """Whether a file begins with a byte-order mark."""
+def _refuse_known_format(path: Path) -> None:
+    """Raise `EngineStopped` if the file is in another well-known format."""
+    if reason := wrong_format(_start_of(path), "a Beancount ledger"):
+        raise EngineStopped(ExitCode.CHECK_FAILED, f"{path}: {reason}")
+
+
+def _start_of(path: Path) -> bytes:
+    """Return the first bytes of a regular file, or no bytes if it cannot be read."""
+    if not path.is_file():
+        return b""
     try:
         with path.open("rb") as file:
-            return marked(file.read(4)) is not None
+            return file.read(START_BYTES)
     except OSError:
-        return False
+        return b""
 
 
 def _export(path: Path) -> list[Line]:
