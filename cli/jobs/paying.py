@@ -196,11 +196,13 @@ def run_list(
 _LOOP: Final = f"{__name__}.loop"
 
 
-def with_client(server: Server, ask: "Callable[[AsyncClient], Any]") -> Any:
+def with_client(
+    server: Server, ask: "Callable[[AsyncClient], Any]", client_type: type[AsyncClient] = AsyncClient
+) -> Any:
     """Run what asks the server's cluster as any client does; what goes wrong is an `EngineStopped`."""
 
     async def run() -> Any:
-        async with AsyncClient(server.address, credentials=server.shown, timeout_s=server.deadline_s) as client:
+        async with client_type(server.address, credentials=server.shown, timeout_s=server.deadline_s) as client:
             return await ask(client)
 
     # One loop for a command: gRPC tells a later one of what was left of an earlier one, with a traceback.

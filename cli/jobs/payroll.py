@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from datetime import date
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import click
 
 from cli.books.accounts import ledger_of
 from cli.books.post import CODE_MAX
+from cli.jobs.dry_run import DryRunClient, preview_list
 from cli.jobs.paying import (
     Chosen,
     Fixed,
@@ -46,6 +48,7 @@ from jobs.unfinished import (
     unfinished,
 )
 from matching.decoding import Text, text_of
+from matching.formats import wrong_format
 from matching.given import NotRead, read_given, require_short
 from matching.lines import Refused, Wanted
 from matching.numbers import SIGNS
@@ -76,6 +79,7 @@ class PayDayType(DateType):
 @click.option("--late", is_flag=True, help="Begin although --day is closed, or far away.")
 @click.option("--corrected", is_flag=True, help="FILE replaces all of the list that was begun: pay whom that has not.")
 @click.option("--anyway", is_flag=True, help="Pay although another payroll has paid lines of it.")
+@click.option("--dry-run", is_flag=True, help="Check FILE and report what would be paid, without writing anything.")
 @paying
 @with_router
 def command(
@@ -92,6 +96,7 @@ def command(
     late: bool,
     corrected: bool,
     anyway: bool,
+    dry_run: bool,
     chosen: Chosen,
 ) -> None:
     """Pay everybody in FILE, a CSV file with the columns account and amount, and, if you like, reference, description
@@ -107,7 +112,11 @@ def command(
 
     Whom it could not serve is listed. Mend their accounts and run the same again; or write them to a file with
     --unserved, mend that, and run it with the same options.
+
+    --dry-run makes the same checks, and lists the payments that an unknown, closed or frozen account or the payer's
+    balance would stop. It does not check account limits, and does not write the --unserved file.
     """
+    request = partial(with_client, server, client_type=DryRunClient if dry_run else AsyncClient)
     ledger = ledger_of(server, payer)
     with one_sentence(server):
         wanted_in = Wanted(server.code(ledger), server.scale(ledger))
@@ -125,9 +134,9 @@ def command(
     wanted = List(found.rows(job, payer, code), found.accounts, found.told, found.texts, found.spelled)
     fixed = None
     if (refused := found.refused) is not None:
-        with_client(server, lambda client: require_refused(client, job, refused, found.accounts))
+        request(lambda client: require_refused(client, job, refused, found.accounts))
     elif corrected:
-        record = with_client(server, lambda client: _record(client, job, payer, len(lines)))
+        record = request(lambda client: _record(client, job, payer, len(lines)))
         for id, (account, amount) in continued(job, wanted.rows, lines, record):
             paid = f"{id_text(account)} was paid {amount_text(amount, server.scale(ledger))} {server.code(ledger)}"
             how = f"if that was wrong, reverse {id_text(id)} and run this again, which pays what the list says"
@@ -135,20 +144,23 @@ def command(
     else:
         fixed = Fixed(told_of(len(lines), total, payer), [wanted.rows.tobytes(), *found.texts])
         is_told = late and not day_fault(server, job)
-        with_client(server, lambda client: _require_own(client, job, payer))
+        request(lambda client: _require_own(client, job, payer))
         if not anyway:
-            with_client(server, lambda client: _require_unpaid(client, job, payer, lines, but_earlier=is_told))
+            request(lambda client: _require_unpaid(client, job, payer, lines, but_earlier=is_told))
     if not anyway:
-        with_client(server, lambda client: _require_owed(client, job, payer, lines))
+        request(lambda client: _require_owed(client, job, payer, lines))
     if not late:
         require_day(server, job)
+    if dry_run:
+        preview_list(server, job, payer, wanted, fixed, as_json=chosen.as_json)
+        return
     if corrected and refused is None:
-        with_client(server, lambda client: replace_list(client, job))
+        request(lambda client: replace_list(client, job))
     if anyway and fixed:
-        with_client(server, lambda client: give_up(client, job, payer, lines))
+        request(lambda client: give_up(client, job, payer, lines))
     run_list(server, job, wanted, chosen, fixed)
     if refused is None:
-        with_client(server, lambda client: end(client, job))
+        request(lambda client: end(client, job))
 
 
 def _tell_unread(file: Path, found: Payroll) -> None:
@@ -216,9 +228,12 @@ async def _record(client: AsyncClient, job: Job, payer: bytes, lines: int) -> Re
 
 
 def _read(file: Path, encoding: str | None, read: Callable[[Text], Payroll]) -> Payroll:
+    start = b""
     try:
         data = read_given(file)
+        start = data.start
         require_short(data, data.line_end)
         return read(text_of(data, encoding))
     except (Refused, NotRead) as refused:
-        raise Refused(f"{file}: {refused}; nothing was posted") from refused
+        reason = wrong_format(start, "CSV with the columns account and amount", str(refused)) or refused
+        raise Refused(f"{file}: {reason}; nothing was posted") from refused

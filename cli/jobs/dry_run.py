@@ -1,0 +1,121 @@
+"""`job run payroll --dry-run`: reports what a run would pay, and writes nothing to the ledger."""
+
+from collections.abc import Sequence
+
+from cli.jobs.paying import SHOWN_MAX, Fixed, List, joined, with_client
+from cli.output import print_json, print_table, say
+from cli.server import Server
+from cli.values import amount_text, id_text
+from engine.core.records import AMOUNT, ID
+from engine.exit_codes import EngineStopped, ExitCode
+from jobs.fixing import digest_of, fix
+from jobs.transfers import Job, another_try, read_all
+from postingengine import Account, AccountFlag, AsyncClient, as_id
+from postingengine.accounts import AccountState
+from postingengine.results import NO_POSITION, REPLAYED, TOOK_EFFECT_MAX, Result
+from postingengine.statements import ChainState
+from postingengine.v1.outcomes import Outcome
+
+
+class DryRunClient(AsyncClient):
+    """A client that does not store a job's notes, so that a dry run can use the same checks as a real run.
+
+    Jobs keep their progress in note accounts (`jobs.fixing`), and some checks write such notes as a side effect.
+    """
+
+    async def create_account(self, account: Account, *, timeout_s: float | None = None) -> Result:
+        """Return the outcome that creating a note would have."""
+        (stored,) = await self.accounts([account.id], timeout_s=timeout_s)
+        conflicts = stored is not None and stored.description != account.description
+        outcome = Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE if conflicts else Outcome.ACCOUNT_CREATED
+        return Result(as_id(account.id), outcome, 0, 0, NO_POSITION, REPLAYED if stored and not conflicts else 0)
+
+
+def preview_list(server: Server, job: Job, payer: bytes, wanted: List, fixed: Fixed | None, *, as_json: bool) -> None:
+    """Print what `run_list` would pay; raises `EngineStopped` if some payments would be refused."""
+    if fixed is not None:
+        with_client(server, lambda client: fix(client, job, fixed.told, digest_of(fixed.parts)), DryRunClient)
+    amounts = [low | high << 64 for low, high in wanted.rows[:, AMOUNT : AMOUNT + 2].tolist()]
+    reasons = with_client(server, lambda client: _predict(client, job, payer, wanted, amounts), DryRunClient)
+    scale, currency = server.scale(job.ledger), server.code(job.ledger)
+    payable = [amounts[row] for row, reason in reasons.items() if reason is None]
+    total, paid_before = amount_text(sum(payable), scale), len(amounts) - len(reasons)
+    refused = [
+        {
+            "account": id_text(wanted.accounts[row].tobytes()),
+            "amount": amount_text(amounts[row], scale),
+            "reason": reason,
+        }
+        for row, reason in reasons.items()
+        if reason is not None
+    ]
+    if as_json:
+        about = {"job": job.kind, "day": str(job.day), "name": job.name, "ledger": currency, "dry_run": True}
+        counts = {"would_pay": len(payable), "paid_before": paid_before, "unserved": len(refused)}
+        print_json(about | counts | {"would_credit": total, "items": refused})
+    else:
+        summary = joined(
+            f"{len(payable)} would be paid, {total} {currency} in total",
+            paid_before and f"{paid_before} paid before",
+            len(refused) and f"{len(refused)} would be refused",
+        )
+        say(f"{job}, dry run: {summary}; nothing was posted")
+        if refused:
+            print_table(list(refused[0]), [list(line.values()) for line in refused[:SHOWN_MAX]], numbers=("amount",))
+        if len(refused) > SHOWN_MAX:
+            say(f"and {len(refused) - SHOWN_MAX} more: --json lists all of them")
+    if refused:
+        message = f"{len(refused)} of {len(amounts)} payments would be refused: fix the reasons before the real run"
+        raise EngineStopped(ExitCode.REFUSED, message)
+
+
+async def _predict(
+    client: AsyncClient, job: Job, payer: bytes, wanted: List, amounts: Sequence[int]
+) -> dict[int, str | None]:
+    """Return each unpaid row with the reason it would be refused, or None if it would be paid.
+
+    This checks the state of the accounts and the payer's funds. It does not check limits on amounts per payment, day
+    or month, or a payee's upper bound.
+    """
+    rows = await _unpaid_rows(client, [id.tobytes() for id in wanted.rows[:, ID : ID + 2]])
+    payees = await read_all(client.accounts, [wanted.accounts[row].tobytes() for row in rows])
+    source = await client.account(payer)
+    available = source.balance.available if AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS in source.flags else None
+    reasons: dict[int, str | None] = {}
+    for row, payee in zip(rows, payees, strict=True):
+        reasons[row] = _account_problem(source, payee, job.ledger)
+        if reasons[row] is None and available is not None:
+            if amounts[row] > available:
+                reasons[row] = Outcome.INSUFFICIENT_FUNDS.name
+            else:
+                available -= amounts[row]
+    return reasons
+
+
+async def _unpaid_rows(client: AsyncClient, ids: Sequence[bytes]) -> list[int]:
+    """Return the rows for which no attempt is posted or in flight, in ascending order."""
+    unpaid, attempts = list[int](), dict(enumerate(ids))
+    while attempts:
+        stored = dict(zip(attempts, await read_all(client.transfers, list(attempts.values())), strict=True))
+        unpaid += [row for row, transfer in stored.items() if transfer is None]
+        attempts = {
+            row: another_try(attempts[row])
+            for row, transfer in stored.items()
+            if transfer and transfer.outcome > TOOK_EFFECT_MAX and transfer.chain_state is not ChainState.OPEN
+        }
+    return sorted(unpaid)
+
+
+def _account_problem(payer: AccountState, payee: AccountState | None, ledger: int) -> str | None:
+    if payee is None:
+        return Outcome.CREDIT_ACCOUNT_UNKNOWN.name
+    if payee.id == payer.id:
+        return "the payer cannot pay itself"
+    problems = {
+        Outcome.CREDIT_ACCOUNT_OF_ANOTHER_LEDGER: payee.ledger != ledger,
+        Outcome.DEBIT_ACCOUNT_CLOSED: AccountFlag.CLOSED in payer.flags,
+        Outcome.CREDIT_ACCOUNT_CLOSED: AccountFlag.CLOSED in payee.flags,
+        Outcome.DEBIT_ACCOUNT_FROZEN: AccountFlag.FROZEN in payer.flags,
+        Outcome.CREDIT_ACCOUNT_FROZEN: AccountFlag.FROZEN in payee.flags,
+    }
+    return next((outcome.name for outcome, applies in problems.items() if applies), None)
