@@ -51,10 +51,12 @@ Answer = Callable[[Request], Awaitable[Response]]
 class Console:
     """Answers browsers."""
 
-    def __init__(self, live: Live, reader: Callable[[], ClusterReader], servers: Servers, *, only_health: bool) -> None:
+    def __init__(
+        self, live: Live, reader: Callable[[], ClusterReader], servers: Servers, reading: Reading, *, only_health: bool
+    ) -> None:
         """reader: makes one for the books of the cluster."""
         self._live, self._reader, self._servers, self._only_health = live, reader, servers, only_health
-        self._reading = Reading()
+        self._reading = reading
         pages = HEALTH if only_health else PAGES
         self._renderer = Renderer(only_health=only_health, pages=pages, found_max=FOUND_MAX)
         self._parts = OF_HEALTH if only_health else (*OF_HEALTH, *OF_ACCOUNTS)

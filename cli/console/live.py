@@ -5,17 +5,19 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Set
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final, NamedTuple
 
+from cli.console.reading import Reading
 from cli.server import Server
 from cli.watching.history import History, Point
 from cli.watching.snapshot import Snapshot
 from cli.watching.watch import LOOK_S, Watch
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.certificates import Shown
+from postingengine.v1.account_pb2 import Account
 
 LOOK_EVERY_S: Final = 1.5
 """From beginning to beginning: with the second that a silent part is waited for, it is named within three."""
@@ -37,13 +39,20 @@ class Moment(NamedTuple):
     point: Point
     is_whole: bool
     """Whether it was looked at hot accounts and at what is open, too."""
+    accounts: Mapping[bytes, Account]
+    """The hot accounts and the parties of open transfers, by id, for their names."""
+
+
+ReadAccounts = Callable[[Snapshot, Set[bytes]], Mapping[bytes, Account]]
+"""Returns those of the given accounts that can be read now. It blocks."""
 
 
 class Live:
     """Looks while its `run` does."""
 
-    def __init__(self, watch: Watch, *, only_health: bool) -> None:
+    def __init__(self, watch: Watch, *, only_health: bool, read_accounts: ReadAccounts | None = None) -> None:
         """only_health: ask nothing that is about accounts."""
+        self._read_accounts = read_accounts
         self._watch, self._only_health = watch, only_health
         self._thread = ThreadPoolExecutor(1, "look")
         """Of its own: many who search during an outage must not keep anybody from seeing it."""
@@ -111,13 +120,33 @@ class Live:
         try:
             look = partial(self._watch.look, hot=hot, opened=opened)
             seen = await asyncio.get_running_loop().run_in_executor(self._thread, look)
-            self.now = Moment(self.now.number + 1 if self.now else 1, seen, self.history.add(seen), is_whole)
+            accounts = await self._accounts_in(seen)
+            self.now = Moment(self.now.number + 1 if self.now else 1, seen, self.history.add(seen), is_whole, accounts)
             self.trouble = ""
         except EngineStopped as stopped:
             self.trouble = str(stopped)
         except Exception:
             LOG.exception("a look at the cluster failed")
             self.trouble = "a look at the cluster failed: the console's log says why"
+
+    async def _accounts_in(self, seen: Snapshot) -> dict[bytes, Account]:
+        """Return the accounts that a snapshot mentions. One that cannot be read now keeps its last known name."""
+        ids = set(_account_ids(seen))
+        if not ids or self._read_accounts is None:
+            return {}
+        known = {id: account for id, account in self.now.accounts.items() if id in ids} if self.now else {}
+        if not self._is_over:
+            known |= await asyncio.get_running_loop().run_in_executor(self._thread, self._read_accounts, seen, ids)
+        return known
+
+
+def _account_ids(seen: Snapshot) -> Iterator[bytes]:
+    yield from (hot.account for group in seen.heat or () for hot in group.accounts)
+    if seen.opened is not None:
+        for hold in seen.opened.holds:
+            yield from (hold.own.debit_account, hold.own.credit_account)
+        for leg in (leg for transaction in seen.opened.transactions for leg in transaction.own.legs):
+            yield from (leg.debit_account, leg.credit_account)
 
 
 # The console's connections: to whichever router serves, and to the replicas that lead.
@@ -155,6 +184,14 @@ class Servers:
         groups = seen.groups if seen else ()
         leading = ((group.leader_name, one) for group in groups if group.leader for one in group.replicas)
         return [self._to(one.address) for name, one in leading if one.name == name]
+
+    def read_accounts(self, reading: Reading, seen: Snapshot, ids: Set[bytes]) -> Mapping[bytes, Account]:
+        """Read accounts through a router; return none if no router serves."""
+        try:
+            router = self.router(seen)
+        except EngineStopped:
+            return {}
+        return reading.accounts(router, ids, is_partial=any(group.fault for group in seen.groups))
 
     def _to(self, address: str) -> Server:
         with self._lock:

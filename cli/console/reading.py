@@ -5,7 +5,7 @@ What a silent group keeps back is named.
 
 import itertools
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final, NamedTuple, TypeVar
 
@@ -14,10 +14,12 @@ from google.protobuf.message import Message
 from cli.books.reconcile import PairState, ReusedPair, findings, fitting_cut
 from cli.books.transfer import Funds, funds_at_refusal
 from cli.cluster_reader import ClusterReader
-from cli.console.visitors import Visitor
+from cli.console.visitors import ANYBODY, Visitor
+from cli.names import IDS_PER_CALL_MAX
 from cli.server import STALE, Server, names_missing_group
 from cli.texts import TEXT_PREFIX, Reference, either_of
 from cli.values import NS_PER_S, NS_PER_US, id_text, parse_id
+from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.ids import NAME_PREFIX
 from postingengine.texts import REFERENCE_BYTES_MAX, fault_in
@@ -159,6 +161,8 @@ class Found(NamedTuple):
     accounts: list[AccountAnswer]
     with_reference: list[StoredTransfer]
     accounts_with_reference: list[AccountAnswer]
+    parties: dict[bytes, AccountMessage]
+    """The payers and payees of the transfers, by id."""
     is_partial: bool
     """Whether some of it may lack, as a group did not answer."""
 
@@ -251,7 +255,23 @@ class Reading:
         # A group of a version without names passes over the one that is sought.
         told += [one for one in ask.known(named()) if one.state.account.name]
         known = {one.state.account.id: one for one in told}
-        return Found(stored, list(known.values()), *referring, ask.is_partial)
+        transfers_shown = [one.transfer for one in (*stored, *referring[0])]
+        sides = {side for one in transfers_shown for side in (one.debit_account, one.credit_account)}
+        parties = readable_by(visitor, self.accounts(server, sides, is_partial=ask.is_partial))
+        return Found(stored, list(known.values()), *referring, parties, ask.is_partial)
+
+    def accounts(self, server: Server, ids: Iterable[bytes], *, is_partial: bool) -> dict[bytes, AccountMessage]:
+        """Return accounts by id, for their names. Pass the result through `readable_by` before showing it.
+
+        Accounts that cannot be read are left out, because a page is still useful with ids in place of names.
+        `is_partial` says that a group is unavailable, which shortens the wait.
+        """
+        wanted = sorted(set(filter(any, ids)))
+        batches = (wanted[start : start + IDS_PER_CALL_MAX] for start in range(0, len(wanted), IDS_PER_CALL_MAX))
+        try:
+            return _Questions(self._pool, server, ANYBODY, is_partial=is_partial).named(batches)
+        except EngineStopped:
+            return {}
 
     def transfer(self, visitor: Visitor, server: Server, wanted: bytes, consistency: Consistency | None) -> Transfer:
         """Read a transfer, and what became of it in each group."""
@@ -291,6 +311,12 @@ class Reading:
         held_now, more_holds = list(held.transfers), bool(held.next_page_token)
         told = bool(lines) or is_whole
         return Account(answered, lines, told, shown, earlier_ns, held_now, more_holds, named, ask.is_partial)
+
+
+def readable_by(visitor: Visitor, accounts: Mapping[bytes, AccountMessage]) -> dict[bytes, AccountMessage]:
+    """Return the accounts that a visitor may read. An auditor without the read role sees ids, but no names."""
+    ledgers = visitor.ledgers(Role.READ)
+    return {id: account for id, account in accounts.items() if ledgers is None or account.ledger in ledgers}
 
 
 class _Questions:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
 import uvicorn
@@ -15,6 +16,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from cli.cluster.cluster_file import FILE_NAME, config_of
 from cli.console.application import Console
 from cli.console.live import Live, Servers
+from cli.console.reading import Reading
 from cli.console.visitors import VISITOR, Visitors
 from cli.options import Target
 from cli.watching.watch import watching
@@ -147,9 +149,9 @@ async def serve(
         raise address_in_use(f"{place.host}:{place.port}") from error
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(PAGES_AT_ONCE, "page"))
     with watching(target) as watch:
-        live = Live(watch, only_health=only_health)
-        servers = Servers(target.server, shown)
-        console = Console(live, watch.reader, servers, only_health=only_health)
+        servers, reading = Servers(target.server, shown), Reading()
+        live = Live(watch, only_health=only_health, read_accounts=partial(servers.read_accounts, reading))
+        console = Console(live, watch.reader, servers, reading, only_health=only_health)
         looking: list[Coroutine[None, None, None]] = [live.run()]
         application: ASGIApp = console.application()
         if secure is not None and security is not None:

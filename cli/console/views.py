@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 
 from cli.console.live import Live, Moment
-from cli.console.reading import Account
+from cli.console.reading import Account, readable_by
 from cli.console.rendering import Renderer
 from cli.console.visitors import Visitor
 from cli.values import NS_PER_S
@@ -32,6 +32,7 @@ def context_of(live: Live, moment: Moment | None, visitor: Visitor) -> dict[str,
         "point": moment.point,
         "lines": [f"group {one.number}" for one in seen.groups[:LINES_MAX]],
         "syncs": live.history.syncs,
+        "named": readable_by(visitor, moment.accounts),
     }
     return shown | _of_accounts(seen, live.history, audited)
 
