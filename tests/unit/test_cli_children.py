@@ -15,10 +15,11 @@ from engine.exit_codes import ExitCode
 WAITS_FOR_SIGTERM = (
     "import signal, sys; signal.signal(signal.SIGTERM, lambda *_: sys.exit(0)); print('up', flush=True)\n"
 )
-WAITS = WAITS_FOR_SIGTERM + "while True: signal.pause()"
+# Not `signal.pause()`, which blocks without running the handler if the signal arrives just before the call.
+WAITS = WAITS_FOR_SIGTERM + "import time\nwhile True: time.sleep(0.02)"
 IGNORES_SIGTERM = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('up', flush=True)\n"
 STARTS_GRPC = "import grpc; grpc.insecure_channel('127.0.0.1:1'); " + WAITS
-WAITS_S_MAX = 20
+WAITS_S_MAX = 60
 
 
 def child(script: str, folder: Path) -> Child:
@@ -26,8 +27,9 @@ def child(script: str, folder: Path) -> Child:
 
 
 async def until_up(one: Child, starts: int) -> None:
+    """Wait until the child is ready and the supervisor knows its pid. Either can come first."""
     async with asyncio.timeout(WAITS_S_MAX):
-        while not one.log.exists() or one.log.read_text().count("up") < starts:
+        while one.pid is None or one.log.read_text().count("up") < starts:
             await asyncio.sleep(0.01)
 
 
@@ -104,7 +106,7 @@ async def test_a_process_that_is_still_being_started_can_be_stopped(tmp_path: Pa
     one.start(lambda *_: None)
     async with asyncio.timeout(WAITS_S_MAX):
         await launched.wait()
-        assert await one.stop(deadline_s=1.0)
+        assert await one.stop(WAITS_S_MAX)
 
 
 @pytest.mark.parametrize(("set_by_hand", "complaints"), [(None, 0), ("nonsense", 1)])

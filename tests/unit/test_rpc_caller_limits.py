@@ -1,6 +1,7 @@
 """One caller's storm leaves room for the others, and costs no more memory however many callers there are."""
 
 import asyncio
+from functools import partial
 from pathlib import Path
 
 import grpc
@@ -18,7 +19,7 @@ from tests.running_cluster import running, two_groups
 from tests.running_node import channel_to, identity
 from tests.secure_cluster import DAYS, secured, shown_by
 
-WAIT_S = 20.0
+WAIT_S = 60.0
 
 
 class Clock:
@@ -71,7 +72,11 @@ def test_callers_are_not_remembered_without_end(monkeypatch: pytest.MonkeyPatch)
     limits.leave("stays", 100)
 
 
-async def test_a_cluster_refuses_the_caller_who_takes_more_and_serves_the_others(tmp_path: Path) -> None:
+async def test_a_cluster_refuses_the_caller_who_takes_more_and_serves_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The router's clock stands still, so the caller earns no new allowance however long its calls take.
+    monkeypatch.setattr("router.server.CallerLimits", partial(CallerLimits, now_s=Clock()))
     config = secured(two_groups(tmp_path, caller_transfers_per_s_max=1), tmp_path)
     assert isinstance(config.security, SecurityConfig)
     make(Path(config.security.folder), config.cluster_id, callers(["storm", "other"]), DAYS)
@@ -93,7 +98,7 @@ async def test_a_cluster_refuses_the_caller_who_takes_more_and_serves_the_others
 
     async with running(config, shown_by(config, "router/0").credentials):
         refused = [one for one in await asked("storm", 10) if one]
-        assert len(refused) >= 8
+        assert len(refused) == 9
         assert all(
             "RESOURCE_EXHAUSTED" in one and "client/storm sends more than the 1 transfers" in one for one in refused
         )

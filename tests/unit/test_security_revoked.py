@@ -27,14 +27,15 @@ from engine.rpc.security.certificates import (
 )
 from postingengine import AsyncClient, EventKind, NotAllowed
 from postingengine.v1.event_pb2 import SubscribeRequest
+from tests.expiry_clock import ExpiryClock
 from tests.running_cluster import running, two_groups
 from tests.running_node import channel_to
 from tests.secure_cluster import DAYS, Shown, secured, shop, shown_by
 from tests.unit.test_security_cluster import heard, ports_of
 
-WAIT_S = 20.0
-BRIEF_DAYS = 8 / 86_400
-"""Long enough to start a cluster."""
+WAIT_S = 60.0
+BRIEF_DAYS = 1
+"""Shorter than the certificates of the cluster's own processes."""
 
 
 @pytest.fixture
@@ -87,7 +88,9 @@ async def test_a_revoked_caller_is_turned_away_at_every_port_and_from_what_it_ha
             assert await failure(cluster.node.channel) == ""
         for name, (address, says, caller) in ports_of(config).items():
             if caller == client_name("shop") and "metrics" in name:
-                assert await asyncio.to_thread(heard, address, says, stolen.context) == b"", name
+                async with asyncio.timeout(WAIT_S):  # Each process reloads the revocation list on its own timer.
+                    while await asyncio.to_thread(heard, address, says, stolen.context):
+                        await asyncio.sleep(0.02)
                 assert await asyncio.to_thread(heard, address, says, other.context), name
 
 
@@ -129,7 +132,10 @@ async def test_who_has_a_new_certificate_hears_nothing_of_the_end_of_the_old_one
         assert (await coming).id == second
 
 
-async def test_a_certificate_that_expires_ends_what_it_had_open(config: ClusterConfig) -> None:
+async def test_a_certificate_that_expires_ends_what_it_had_open(
+    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = ExpiryClock(monkeypatch)
     make(folder_of(config), config.cluster_id, callers(["brief"]), BRIEF_DAYS)
     brief = shown_by(config, client_name("brief"))
     async with (
@@ -139,6 +145,8 @@ async def test_a_certificate_that_expires_ends_what_it_had_open(config: ClusterC
         assert await failure(channel) == ""
         follow = channel.unary_stream("/postingengine.v1.PostingService/Subscribe")
         following = follow(SubscribeRequest().SerializeToString())
+        await following.read()
+        clock.advance(timedelta(days=BRIEF_DAYS, hours=1).total_seconds())
         with pytest.raises(grpc.aio.AioRpcError, match="your certificate has expired"):
             async with asyncio.timeout(WAIT_S):
                 while True:
@@ -162,9 +170,12 @@ async def test_a_revoked_router_loses_its_links(config: ClusterConfig, caplog: p
         assert cluster.router._directory.client(0)._links._links, "posts go by links"
         revoke(folder_of(config), config.cluster_id, ["router/0"])
         async with asyncio.timeout(WAIT_S):
+            # Wait for the log line first, because a post that is merely slow also misses a short deadline.
+            while "the certificate that it showed was revoked since" not in caplog.text:
+                await posts(1.0)
+                await asyncio.sleep(0.02)
             while await posts(1.0):
                 await asyncio.sleep(0.02)
-    assert "the certificate that it showed was revoked since" in caplog.text
 
 
 def test_a_list_of_the_authority_before_names_nobody_who_could_get_in(

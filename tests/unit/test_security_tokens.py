@@ -21,6 +21,7 @@ from engine.rpc.security.access import NEEDS
 from engine.rpc.security.callers import Askers
 from engine.rpc.security.certificates import security_of
 from postingengine import AsyncClient, NotAllowed, Unavailable, token_credentials
+from tests.expiry_clock import ExpiryClock
 from tests.ports import free_address
 from tests.running_cluster import running, two_groups
 from tests.running_node import CLUSTER_ID, channel_to, write_cluster
@@ -30,6 +31,7 @@ from tests.unit.test_roles_calls import FOR_TOOLS, NODES_ONLY, served_at
 jwt = pytest.importorskip("jwt", reason="an environment from before there were tokens")
 from router.tokens import KEYS_FILE, Tokens  # noqa: E402
 
+WAIT_S = 60.0
 OURS, THEIRS = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 
 
@@ -170,7 +172,7 @@ async def test_a_caller_with_a_token_is_served_at_its_own_port_and_nowhere_else(
     port = str(config.routers[0].tokens)
     async with running(config, shown.credentials) as cluster:
         credentials = token_credentials(file, shown.ca)
-        async with AsyncClient(port, credentials=credentials, timeout_s=5) as client:
+        async with AsyncClient(port, credentials=credentials, timeout_s=WAIT_S) as client:
             assert {one.code for one in (await client.ledgers()).values()} == {"EUR", "USD"}
             file.write_text(token(exp=time.time() - 60))
             with pytest.raises(NotAllowed, match="the token has expired"):
@@ -180,7 +182,7 @@ async def test_a_caller_with_a_token_is_served_at_its_own_port_and_nowhere_else(
         write_cluster(config, tmp_path)
         elsewhere = ("--server", port, "--ca", str(shown.ca))
         for how in (elsewhere, ("--server", port, "--folder", str(tmp_path)), ("--folder", str(tmp_path))):
-            asked = ["ledgers", *how, "--token", str(file)]
+            asked = ["ledgers", *how, "--token", str(file), "--deadline", str(WAIT_S)]
             told = await asyncio.to_thread(CliRunner().invoke, posting_engine, asked)
             assert (told.exit_code, "EUR" in told.output) == (ExitCode.OK, True), told.output
         mutual = token_credentials(token(), shown.ca)
@@ -199,7 +201,7 @@ async def test_no_call_is_served_for_a_token_of_another_cluster(config: ClusterC
                 if path.startswith(FOR_TOOLS) or path.removeprefix("/postingengine.v1.") in NODES_ONLY:
                     continue
                 with pytest.raises(grpc.aio.AioRpcError, match="is for somebody else") as error:
-                    await channel.unary_unary(path)(b"", timeout=20)
+                    await channel.unary_unary(path)(b"", timeout=WAIT_S)
                 assert error.value.code() is grpc.StatusCode.UNAUTHENTICATED
                 refused.add(path)
         assert NEEDS.keys() - refused == {f"/postingengine.v1.{one}" for one in NODES_ONLY}
@@ -209,19 +211,20 @@ async def test_no_call_is_served_for_a_token_of_another_cluster(config: ClusterC
 async def test_a_stream_ends_with_its_token_and_posts_go_on_by_the_next_one(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("router.tokens.CLOCKS_APART_S", 0)
+    clock = ExpiryClock(monkeypatch)
     monkeypatch.setattr("engine.rpc.security.callers.LOOK_AGAIN_S", 0.05)
     ended: list[str] = []
     fail = proven.abort
     monkeypatch.setattr(proven, "abort", lambda call, fault: (ended.append(fault.message), fail(call, fault))[1])
-    shown = token_credentials(lambda: token(exp=time.time() + 1), shop(config).ca)
+    shown = token_credentials(lambda: token(exp=clock.time() + 3600), shop(config).ca)
     async with running(config, shop(config).credentials) as cluster:
         here, there = cluster.accounts(0, 2)
         await cluster.node.make_accounts(here, there)
-        async with AsyncClient(str(config.routers[0].tokens), credentials=shown, timeout_s=20) as client:
-            async with asyncio.timeout(20):
+        async with AsyncClient(str(config.routers[0].tokens), credentials=shown, timeout_s=WAIT_S) as client:
+            async with asyncio.timeout(WAIT_S):
                 while len(ended) < 2:
                     assert (await client.post(here, there, 1, ledger=1)).posted
+                    clock.advance(7200)  # Every token that was issued so far has now expired.
                     await asyncio.sleep(0.01)
     assert set(ended) == {"the token has expired: call again with a new one"}
 

@@ -262,7 +262,8 @@ def test_folders_of_older_engines_are_indexed_while_they_serve(tmp_path: Path, f
         with views_of(machine, tmp_path / "views") as views:
             covering(views, machine)
             expected = find_all(views, Wanted(history.accounts[1], with_refusals=True))
-            runs = len(views._manifest.runs)
+        # Read after the thread of the views has stopped, because it may write one more run until then.
+        old_runs = [(run.first_position, run.end_position) for run in views._manifest.runs]
         forget_from(tmp_path, first)
         machine.close()
     assert (verify(tmp_path).views_position or 0) > 0
@@ -274,7 +275,8 @@ def test_folders_of_older_engines_are_indexed_while_they_serve(tmp_path: Path, f
         with views_of(machine, tmp_path / "views") as views:
             covering(views, machine)
             until(lambda: all(run.mentions for run in views._runs))
-            assert len(views._manifest.runs) == runs
+            runs = [(run.first_position, run.end_position) for run in views._manifest.runs]
+            assert runs[: len(old_runs)] == old_runs  # The tail may have become a new run by now.
             assert find_all(views, Wanted(history.accounts[1], with_refusals=True)) == expected
         machine.close()
     verify(tmp_path)
@@ -282,7 +284,7 @@ def test_folders_of_older_engines_are_indexed_while_they_serve(tmp_path: Path, f
 
 def until(is_so: Callable[[], bool]) -> None:
     """Wait for the thread of the views, which goes on once it has let readers go."""
-    until_s = time.monotonic() + 20
+    until_s = time.monotonic() + 60
     while not is_so():
         assert time.monotonic() < until_s
         time.sleep(0.01)

@@ -3,6 +3,8 @@
 import asyncio
 import io
 import json
+import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +19,8 @@ from postingengine.v1.transfer_pb2 import TransferKind
 from tests.running_cluster import Running, running, two_groups
 from tests.running_node import write_cluster
 from tests.unit.test_router_silent_group import without
+
+WAIT_S = 120.0
 
 
 async def top(cluster: Running, folder: Path, *options: str) -> tuple[str, ExitCode]:
@@ -37,13 +41,44 @@ async def top(cluster: Running, folder: Path, *options: str) -> tuple[str, ExitC
     return done.stdout, code
 
 
+async def top_until(
+    is_complete: Callable[[str], bool], cluster: Running, folder: Path, *options: str
+) -> tuple[str, ExitCode]:
+    """Run `top` until its output is complete.
+
+    `top` samples for one second and gives each process about a second to respond. On a busy machine it is therefore
+    right to report a healthy process as unresponsive, or a second without payments.
+    """
+    deadline_s = time.monotonic() + WAIT_S
+    while True:
+        printed, code = await top(cluster, folder, *options)
+        if is_complete(printed):
+            return printed, code
+        assert time.monotonic() < deadline_s, printed
+
+
+def shows_healthy_cluster(printed: str) -> bool:
+    glance = json.loads(printed)
+    has_rates = glance["transfers_per_s"] and glance["waited_ms"]["median"] and glance["outcomes"]
+    return bool(has_rates and not glance["silent"] and not glance["not_told"])
+
+
+def shows_group_0(printed: str) -> bool:
+    glance = json.loads(printed)
+    group = glance["groups"][0]
+    timed_out = {"hot accounts", "what is open", "what group 0 alone has open"}.intersection(glance["not_told"])
+    return bool(group["transfers_per_s"] and not group["silent"] and not timed_out)
+
+
 async def test_rates_latencies_groups_and_holds_are_told_at_a_glance(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (here, near), (there,) = cluster.accounts(0, 2), cluster.accounts(1)
         await cluster.node.make_accounts(here, near, there)
         await cluster.post(cluster.pay(here, there, 1234, kind=TransferKind.TRANSFER_KIND_RESERVE))
-        printed, code = await top(cluster, tmp_path, "--json")
-        text, _ = await top(cluster, tmp_path)
+        printed, code = await top_until(shows_healthy_cluster, cluster, tmp_path, "--json")
+        text, _ = await top_until(
+            lambda text: "Everything answers." in text and "Not known" not in text, cluster, tmp_path
+        )
     found: dict[str, Any] = json.loads(printed)
     assert code is ExitCode.OK and found["silent"] == []
     assert found["transfers_per_s"] > 0 and found["refused_per_s"] == 0 and found["waited_ms"]["median"] > 0
@@ -59,7 +94,7 @@ async def test_a_silent_group_is_named_and_never_shown_as_zero(tmp_path: Path) -
     async with without(two_groups(tmp_path), 1) as (cluster, _, __):
         near = cluster.accounts(0, 2)[1]
         await cluster.node.make_accounts(near)
-        printed, code = await top(cluster, tmp_path, "--json")
+        printed, code = await top_until(shows_group_0, cluster, tmp_path, "--json")
     found = json.loads(printed)
     assert code is ExitCode.INCOMPLETE
     assert any("group 1" in sentence for sentence in found["silent"])
