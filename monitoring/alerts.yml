@@ -31,7 +31,8 @@ groups:
           description: The process, or its machine, is down. If it stays so, `posting-engine replace` makes a new replica.
 
       - alert: PostingEngineDiskFull
-        expr: posting_engine_disk_nearly_full == 1
+        # `disk_nearly_full` is also 1 for a full store, which has another remedy and its own alert.
+        expr: posting_engine_disk_nearly_full == 1 unless posting_engine_store_nearly_full == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -44,6 +45,34 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The disk of replica {{ $labels.replica }} of group {{ $labels.group }} will be full within a day
+
+      - alert: PostingEngineStoreFull
+        expr: posting_engine_store_nearly_full == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The store of replica {{ $labels.replica }} of group {{ $labels.group }} has reached its size limit
+          description: >-
+            Writes are refused, and freeing disk space does not help. Raise `store_map_bytes_max` under `limits` in
+            cluster.yml, then restart the replicas one at a time.
+
+      # The replicas of a group hold the same data and fill together, so this alert fires once per group.
+      - alert: PostingEngineStoreFilling
+        expr: |
+          max by (cluster, group) (
+            posting_engine_store_used_bytes / posting_engine_store_limit_bytes > 0.8
+            or posting_engine_store_read_models_used_bytes / posting_engine_store_limit_bytes > 0.8
+            or (
+              posting_engine_store_used_bytes / posting_engine_store_limit_bytes > 0.25
+              and predict_linear(posting_engine_store_used_bytes[6h], 24 * 3600) > posting_engine_store_limit_bytes
+            )
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The store of group {{ $labels.group }} has used {{ $value | humanizePercentage }} of its size limit
+          description: >-
+            At the limit the group refuses writes, even if its disks have free space. Raise `store_map_bytes_max` under
+            `limits` in cluster.yml, then restart the replicas one at a time.
 
       - alert: PostingEngineTransferStuck
         expr: max by (cluster, group) (posting_engine_oldest_open_chain_seconds{standby=""}) > 60

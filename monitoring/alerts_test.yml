@@ -45,6 +45,7 @@ tests:
     interval: 15s
     input_series:
       - {series: 'posting_engine_disk_nearly_full{cluster="c", group="0", replica="b"}', values: 0x4 1x20}
+      - {series: 'posting_engine_store_nearly_full{cluster="c", group="0", replica="b"}', values: 0x24}
     alert_rule_test:
       - {eval_time: 2m, alertname: PostingEngineDiskFull}
       - eval_time: 3m
@@ -54,6 +55,59 @@ tests:
             exp_annotations:
               summary: The disk of replica b of group 0 is nearly full
               description: It leads no more where another can, or refuses writes. Free some space; it goes on by itself.
+
+  - name: a store is full while its disk has free space
+    interval: 15s
+    input_series:
+      - {series: 'posting_engine_disk_nearly_full{cluster="c", group="0", replica="a"}', values: 0x4 1x20}
+      - {series: 'posting_engine_store_nearly_full{cluster="c", group="0", replica="a"}', values: 0x4 1x20}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: PostingEngineStoreFull}
+      - {eval_time: 3m, alertname: PostingEngineDiskFull}
+      - eval_time: 3m
+        alertname: PostingEngineStoreFull
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, group: "0", replica: a}
+            exp_annotations:
+              summary: The store of replica a of group 0 has reached its size limit
+              description: >-
+                Writes are refused, and freeing disk space does not help. Raise `store_map_bytes_max` under `limits` in
+                cluster.yml, then restart the replicas one at a time.
+
+  - name: store 0 is large, store 1 has large read models, store 2 grows fast, and store 3 grows slowly
+    interval: 1m
+    input_series:
+      - {series: 'posting_engine_store_used_bytes{cluster="c", group="0", replica="a"}', values: 850x30}
+      - {series: 'posting_engine_store_used_bytes{cluster="c", group="1", replica="a"}', values: 400x30}
+      - {series: 'posting_engine_store_read_models_used_bytes{cluster="c", group="1", replica="a"}', values: 900x30}
+      - {series: 'posting_engine_store_used_bytes{cluster="c", group="2", replica="a"}', values: 300+1x30}
+      - {series: 'posting_engine_store_used_bytes{cluster="c", group="3", replica="a"}', values: 700+0.01x30}
+      - {series: 'posting_engine_store_limit_bytes{cluster="c", group="0", replica="a"}', values: 1000x30}
+      - {series: 'posting_engine_store_limit_bytes{cluster="c", group="1", replica="a"}', values: 1000x30}
+      - {series: 'posting_engine_store_limit_bytes{cluster="c", group="2", replica="a"}', values: 1000x30}
+      - {series: 'posting_engine_store_limit_bytes{cluster="c", group="3", replica="a"}', values: 1000x30}
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: PostingEngineStoreFilling
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, group: "0"}
+            exp_annotations:
+              summary: The store of group 0 has used 85% of its size limit
+              description: >-
+                At the limit the group refuses writes, even if its disks have free space. Raise `store_map_bytes_max` under
+                `limits` in cluster.yml, then restart the replicas one at a time.
+          - exp_labels: {severity: warning, cluster: c, group: "1"}
+            exp_annotations:
+              summary: The store of group 1 has used 90% of its size limit
+              description: >-
+                At the limit the group refuses writes, even if its disks have free space. Raise `store_map_bytes_max` under
+                `limits` in cluster.yml, then restart the replicas one at a time.
+          - exp_labels: {severity: warning, cluster: c, group: "2"}
+            exp_annotations:
+              summary: The store of group 2 has used 33% of its size limit
+              description: >-
+                At the limit the group refuses writes, even if its disks have free space. Raise `store_map_bytes_max` under
+                `limits` in cluster.yml, then restart the replicas one at a time.
 
   - name: a disk fills by 5 GB an hour, with 100 GB left
     interval: 5m

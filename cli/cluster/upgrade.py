@@ -26,6 +26,7 @@ from engine.config import ClusterConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.rpc.process.process import installed_version
 from engine.rpc.server import CAUGHT_UP
+from engine.service.store_size import is_store_limit
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,
     DescribeClusterResponse,
@@ -176,7 +177,7 @@ def _in_the_way(group: GroupDescription) -> Iterator[str]:
         if one.damage:
             words = f"{whose} is damaged, and may not start again: stop it, name an empty folder in cluster.yml"
             yield f"{words}, and run `posting-engine replace --group {group.group} --replica {one.replica}`"
-        if one.shortage:
+        if one.shortage and not is_store_limit(one.shortage):  # A raised limit takes effect only after a restart.
             yield f"{whose} lacks room: {one.shortage}"
 
 

@@ -54,6 +54,7 @@ from engine.service.replica import Replica
 from engine.service.reused_ids.worker import ReachedGroups, ReusedIds
 from engine.service.snapshots import StoreSnapshots
 from engine.service.standby import ArchiveLog, Standby
+from engine.service.store_size import StoreSizeWatch, require_address_space
 from engine.service.watches import HEARD_S_MAX
 from engine.service.writing.clock import GroupClock, since_boot_ns
 from engine.storage.chains.open_chains import OpenChain as Found
@@ -202,6 +203,7 @@ async def serve_node(place: Place, lifetime: Lifetime, *, clock_ns: Callable[[],
         LOG.warning("%s", warning)
     identity = Identity(place.config.cluster_id, place.group, place.replica.id)
     require_kept(place)
+    require_address_space(place.config.limits.store_map_bytes_max)
     path = Path(place.replica.folder)
     if group_config(place.config, place.group).splits is not None and not has_data(path):
         step_aside()
@@ -259,9 +261,9 @@ async def _serve(
     log = make_log(place, folder, snapshots, lifetime.fail, disk, clock)
     replica = Replica(place, machine, log, failed=lifetime.fail, clock=clock)
     statements = Statements(replica, folder.views)
-    access = Access(place.config.cluster_id, partial(_roles_of, replica))
-    rules = CallerRules(access, CallerLimits(place.config.limits))
-    metrics = _make_metrics(replica, statements, disk, rules)
+    rules = CallerRules(Access(place.config.cluster_id, partial(_roles_of, replica)), CallerLimits(place.config.limits))
+    store_size = StoreSizeWatch(folder.path, place.config.limits.store_map_bytes_max)
+    metrics = _make_metrics(replica, statements, disk, rules, store_size)
     feed = Feed(replica)
     subscriptions = Subscriptions(Teller(replica, feed).tell)
     snapshots.attach(replica.applier, statements, feed)
@@ -281,6 +283,7 @@ async def _serve(
         Rereading(replica, feed, folder.path / LOG_FOLDER),
         Standing(replica, server),
         FolderWatch(replica, folder.path),
+        store_size,
         *_followers(replica, neighbours),
     )
     for one in servers:
@@ -347,7 +350,7 @@ def _roles_of(replica: Replica) -> Roles:
 
 
 def _make_metrics(
-    replica: Replica, statements: Statements, disk: TimedDisk, rules: CallerRules
+    replica: Replica, statements: Statements, disk: TimedDisk, rules: CallerRules, store_size: StoreSizeWatch
 ) -> tuple[MetricsServer, ...]:
     """Serve metrics where the file says so; without it nothing is counted."""
     address = metrics_address(replica.place.replica)
@@ -356,9 +359,8 @@ def _make_metrics(
     tally = Tally()
     replica.machine.on_rows.append(tally.note)
     replica.applier.on_apply.append(tally.applied)
-    return (
-        MetricsServer(address, NodeMetrics(replica, statements, tally, disk, rules).collect, replica.place.security),
-    )
+    metrics = NodeMetrics(replica, statements, tally, disk, rules, store_size)
+    return (MetricsServer(address, metrics.collect, replica.place.security),)
 
 
 def _make_recovery_worker(replica: Replica, neighbours: Neighbours) -> RecoveryWorker:

@@ -52,6 +52,7 @@ SILENT: dict[str, Any] = {"version": ""}
         (group({}, *[{**SILENT, "replica": "", "address": f"h:{port}"} for port in (1, 2)]), "h:1 and h:2 are silent"),
         (group({"voters": "abc"}, {}, SILENT, {}, {}), "as c is silent"),
         (group({}, {"shortage": "free 1 MB"}, {}), "replica b of group 0 lacks room: free 1 MB"),
+        (group(*[{"shortage": "the map of /a is nearly full: raise `store_map_bytes_max` and restart"}] * 3), ""),
         (group({"copying": "copies group 1"}, {}, {}), "wait until the new group has its accounts"),
         (group({}, {"version": "1.10"}, {}), "runs version 1.10, and 1.3 is installed here"),
     ],

@@ -27,6 +27,7 @@ from engine.service.reading.accounts import counted
 from engine.service.reading.audit import are_transit
 from engine.service.reading.statements import Statements
 from engine.service.replica import Replica
+from engine.service.store_size import StoreSizeWatch, is_store_limit
 
 # The log's disk, with a clock on its syncs.
 
@@ -144,10 +145,16 @@ class NodeMetrics:
     """Collects them."""
 
     def __init__(
-        self, replica: Replica, statements: Statements, tally: Tally, disk: TimedDisk, rules: CallerRules
+        self,
+        replica: Replica,
+        statements: Statements,
+        tally: Tally,
+        disk: TimedDisk,
+        rules: CallerRules,
+        store_size: StoreSizeWatch,
     ) -> None:
         self._replica, self._statements, self._tally, self._disk = replica, statements, tally, disk
-        self._rules = rules
+        self._rules, self._store_size = rules, store_size
         self._ages, self._transit = ReservationAges(), TransitRows()
 
     async def collect(self) -> Iterable[Metric]:
@@ -166,7 +173,7 @@ class NodeMetrics:
             if self._replica.machine.applied_index == applied_index:
                 raise
             of_book = []
-        own = (self._of_process(), self._of_log(), self._of_clocks(), self._of_queues())
+        own = (self._of_process(), self._of_log(), self._of_store(), self._of_clocks(), self._of_queues())
         of_callers = (self._rules.metrics(), self._replica.place.caller_figures.metrics())
         return list(chain(*own, of_book, *of_callers))
 
@@ -231,7 +238,7 @@ class NodeMetrics:
         if (free := self._replica.disk_bytes_free) is not None:
             yield gauge("disk_free_bytes", "What the disk of the data folder has left.", free)
         is_short = float(bool(self._replica.shortage))
-        yield gauge("disk_nearly_full", "1 while that, or the store, has no room for writes.", is_short)
+        yield gauge("disk_nearly_full", "1 while the disk or the store has no room for writes.", is_short)
         found = float(bool(self._replica.damage))
         yield gauge("damage_found", "1 once old journal or log, read again, is not what was written.", found)
         yield counter("reread_bytes", "Bytes of old journal and log read again.", self._replica.reread_bytes)
@@ -240,6 +247,16 @@ class NodeMetrics:
         )
         yield histogram_metric(
             PREFIX + "apply_seconds", "How long log records took to be applied.", {"": self._tally.apply_times}
+        )
+
+    def _of_store(self) -> Iterator[Metric]:
+        size = self._store_size.size
+        yield gauge("store_used_bytes", "Size of the store's data file.", size.store_bytes)
+        yield gauge("store_read_models_used_bytes", "Size of the read models' data file.", size.read_models_bytes)
+        yield gauge("store_limit_bytes", "The limit on each of the two files: store_map_bytes_max.", size.limit_bytes)
+        is_full = is_store_limit(self._replica.shortage)
+        yield gauge(
+            "store_nearly_full", "1 while writes are refused because the store is at its limit.", float(is_full)
         )
 
     def _of_clocks(self) -> Iterator[Metric]:
@@ -263,7 +280,9 @@ class NodeMetrics:
             "refused_by_admission", "Transfers refused for overload; nothing was logged.", batcher.refused_rows
         )
         refuses = float(batcher.refusal is not None or bool(self._replica.shortage))
-        yield gauge("writes_refused", "1 while the disk is nearly full, or the replica stops: no writes here.", refuses)
+        yield gauge(
+            "writes_refused", "1 while the disk or the store is nearly full, or the replica is stopping.", refuses
+        )
 
     def _of_books(self, book: BookFigures) -> Iterator[Metric]:
         rows = CounterMetricFamily(
