@@ -1,6 +1,8 @@
 """Traces: one request through routers, groups and their logs, as a real collector gets it."""
 
 import asyncio
+import os
+import random
 import sys
 import threading
 import time
@@ -13,6 +15,7 @@ import pytest
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SimpleSpanProcessor, SpanExporter, SpanExportResult
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace.sampling import TraceIdRatioBased
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as open_metrics_families
 
 from engine.rpc.process import tracing
@@ -147,6 +150,68 @@ async def test_a_share_of_the_other_requests_is_traced_where_one_is_given(
     assert created.process == "router/0"
     below = [one for one in receiver.of_trace(created.trace) if one.parent == created.id]
     assert below
+
+
+async def test_the_endpoint_for_traces_alone_turns_tracing_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER", "always_on")
+    with receiving(monkeypatch) as receiver:
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", os.environ["OTEL_EXPORTER_OTLP_ENDPOINT"])
+        monkeypatch.delenv("OTEL_EXPORTER_OTLP_ENDPOINT")
+        async with running(two_groups(tmp_path)) as cluster:
+            request = CreateAccountsRequest(accounts=[Account(id=cluster.accounts(0)[0], ledger=1)])
+            await cluster.node.posting.CreateAccounts(request, timeout=30, metadata=(("traceparent", UNSAMPLED),))
+    assert [span.process for span in receiver.of_trace(TRACE) if span.parent == PARENT] == ["router/0"]
+
+
+@pytest.mark.parametrize(
+    ("sampler", "argument", "expected"),
+    [
+        ("", "", (False, True, False)),
+        ("always_on", "0", (True, True, True)),
+        ("ALWAYS_OFF", "1", (False, False, False)),
+        ("traceidratio", "", (True, True, True)),
+        ("traceidratio", "0", (False, False, False)),
+        ("parentbased_always_on", "", (True, True, False)),
+        ("parentbased_always_off", "1", (False, True, False)),
+        ("parentbased_traceidratio", "", (True, True, False)),
+        ("parentbased_traceidratio", "0", (False, True, False)),
+        ("xray", "", (False, True, False)),
+    ],
+)
+def test_the_standard_samplers_select_requests(
+    monkeypatch: pytest.MonkeyPatch, sampler: str, argument: str, expected: tuple[bool, bool, bool]
+) -> None:
+    """`expected` is for a request without a trace, one with a sampled trace, and one with an unsampled trace."""
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER", sampler)
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER_ARG", argument)
+    with receiving(monkeypatch):
+        process = tracing.tracing_of("router/0")
+        assert process is not None
+        process.close()
+    assert tuple(map(process.wants, ("", SAMPLED, UNSAMPLED))) == expected
+
+
+def test_the_ratio_sampler_keeps_the_same_traces_in_every_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER", "traceidratio")
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER_ARG", "0.25")
+    with receiving(monkeypatch):
+        router, node = tracing.tracing_of("router/0"), tracing.tracing_of("node/0/a")
+        assert router is not None and node is not None
+        started_by_router = [router.begin("request", "", {}).traceparent for _ in range(100)]
+        router.close()
+        node.close()
+    assert all(map(node.wants, started_by_router))
+    generator, library_sampler = random.Random(1), TraceIdRatioBased(0.25)
+    for trace_id in (generator.getrandbits(128) for _ in range(100)):
+        is_sampled = library_sampler.should_sample(None, trace_id, "request").decision.is_sampled()
+        assert node.wants(f"00-{trace_id:032x}-{PARENT}-01") == is_sampled
+
+
+@pytest.mark.parametrize(("name", "value"), [("OTEL_SDK_DISABLED", "true"), ("OTEL_TRACES_EXPORTER", "none")])
+def test_the_standard_switches_turn_tracing_off(monkeypatch: pytest.MonkeyPatch, name: str, value: str) -> None:
+    monkeypatch.setenv(name, value)
+    with receiving(monkeypatch):
+        assert tracing.tracing_of("router/0") is None
 
 
 async def test_histograms_name_a_trace_to_whoever_takes_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

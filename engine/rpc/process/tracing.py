@@ -1,9 +1,10 @@
 """Traces by OpenTelemetry: who asked whom, and how long that took. Off, none of it is imported, and no span is made.
 
-`OTEL_EXPORTER_OTLP_ENDPOINT` switches it on, as everywhere; the library reads what else there is of that kind. A
-request is traced if its caller's trace is sampled; of all others, the share that `OTEL_TRACES_SAMPLER_ARG` gives. That
-is decided once, where a request comes in: whatever is not traced meets one `if`. A batch is one request, however many
-transfers it brings. Names are those of the semantic conventions for RPC.
+`OTEL_EXPORTER_OTLP_ENDPOINT` or `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` turns tracing on, and the library reads the other
+exporter settings. `OTEL_TRACES_SAMPLER` and `OTEL_TRACES_SAMPLER_ARG` select the requests to trace. Without them, only
+requests whose caller's trace is sampled are traced. This module samples by itself, before any span exists, so that an
+untraced request costs one `if`. A batch is one request, however many transfers it holds. Span names follow the semantic
+conventions for RPC.
 """
 
 import importlib
@@ -25,6 +26,7 @@ from engine.rpc.streams import NumberedBatch, PostBatch
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.id_generator import IdGenerator
     from opentelemetry.trace import Span as OtelSpan
 
 
@@ -32,9 +34,11 @@ LOG: Final = logging.getLogger(__name__)
 T = TypeVar("T")
 
 ENDPOINT: Final = "OTEL_EXPORTER_OTLP_ENDPOINT"
+TRACES_ENDPOINT: Final = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"
 PROTOCOL: Final = "OTEL_EXPORTER_OTLP_PROTOCOL"
 _WAYS: Final = {"grpc": "grpc", "http/protobuf": "http"}
 """The library's module for each protocol."""
+SAMPLER: Final = "OTEL_TRACES_SAMPLER"
 SHARE: Final = "OTEL_TRACES_SAMPLER_ARG"
 TRACEPARENT: Final = "traceparent"
 """W3C's header, which goes beside a request in gRPC's metadata."""
@@ -42,7 +46,10 @@ OWN_ERRORS: Final = frozenset(("UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", 
 """By the semantic conventions, all other statuses are a caller's mistake, and no error of the server's."""
 FLUSH_MS_MAX: Final = 2000
 NS_PER_S: Final = 10**9
-_SAMPLED: Final = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-[0-9a-f][13579bdf]")
+_TRACEPARENT_FORMAT: Final = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})")
+_SAMPLED_FLAG: Final = 1
+_RATIO_BITS: Final = 64
+"""The ratio sampler compares this many low bits of a trace id with its threshold."""
 
 Attributes = Mapping[str, str | int]
 Ended = Callable[[str, float, str], None]
@@ -83,9 +90,20 @@ CURRENT: ContextVar[Span | None] = ContextVar("span", default=None)
 class Tracing:
     """Makes the spans of one process."""
 
-    def __init__(self, provider: "TracerProvider", share: float, give_up: Callable[[], None] = lambda: None) -> None:
-        """share: of the requests whose caller has no trace; give_up: ends what is being sent."""
+    def __init__(
+        self,
+        provider: "TracerProvider",
+        share: float,
+        give_up: Callable[[], None] = lambda: None,
+        *,
+        parent_based: bool = True,
+    ) -> None:
+        """Trace `share` of the requests; if `parent_based`, a caller's own sampling decision takes precedence.
+
+        `give_up` aborts an export that is in progress.
+        """
         self._provider, self._share, self._give_up = provider, share, give_up
+        self._parent_based = parent_based
         self._tracer = provider.get_tracer("posting-engine")
         self.on_end: list[Ended] = []
 
@@ -106,7 +124,7 @@ class Tracing:
         from opentelemetry import trace  # noqa: PLC0415 - see above
 
         parent = None
-        if found := _SAMPLED.fullmatch(traceparent):
+        if found := _TRACEPARENT_FORMAT.fullmatch(traceparent):
             context = trace.SpanContext(
                 int(found[1], 16), int(found[2], 16), is_remote=True, trace_flags=trace.TraceFlags(1)
             )
@@ -117,10 +135,13 @@ class Tracing:
         return Span(self, made)
 
     def wants(self, traceparent: str) -> bool:
-        """Whether to trace a request, by what its caller says."""
-        if traceparent:
-            return _SAMPLED.fullmatch(traceparent) is not None
-        return self._share > 0 and random.random() < self._share
+        """Return whether to trace a request, given its `traceparent` header, which may be empty."""
+        parent = _TRACEPARENT_FORMAT.fullmatch(traceparent) if traceparent else None
+        if parent is None:
+            return self._share > 0 and random.random() < self._share
+        if self._parent_based:
+            return bool(int(parent[3], 16) & _SAMPLED_FLAG)
+        return int(parent[1], 16) % (1 << _RATIO_BITS) < _ratio_threshold(self._share)
 
     def served(self, path: str, behaviour: Unary) -> Unary:
         """Return a method that makes a span of each request that is to have one."""
@@ -197,7 +218,12 @@ def traceparent_in(metadata: Iterable[tuple[str, str | bytes]] | None) -> str:
 
 def tracing_of(instance: str) -> Tracing | None:
     """Return what makes the spans of a process, such as `router/0`; None where nobody asked for any."""
-    if not os.environ.get(ENDPOINT):
+    endpoint_variable = next((name for name in (TRACES_ENDPOINT, ENDPOINT) if os.environ.get(name)), None)
+    if (
+        endpoint_variable is None
+        or _setting("OTEL_SDK_DISABLED") == "true"
+        or _setting("OTEL_TRACES_EXPORTER") == "none"
+    ):
         return None
     protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get(PROTOCOL) or "grpc"
     if (way := _WAYS.get(protocol)) is None:
@@ -211,23 +237,68 @@ def tracing_of(instance: str) -> Tracing | None:
         from opentelemetry.sdk.trace.sampling import ALWAYS_ON  # noqa: PLC0415 - it was decided before
     except ImportError:
         how = "`make tracing` installs what it needs in a checkout, `pip install 'posting-engine[tracing]'` elsewhere"
-        LOG.warning("%s is set, but nothing is traced: %s", ENDPOINT, how)
+        LOG.warning("%s is set, but nothing is traced: %s", endpoint_variable, how)
         return None
     name = os.environ.get("OTEL_SERVICE_NAME", "posting-engine")
     resource = Resource.create({"service.name": name, "service.instance.id": instance})
-    provider = TracerProvider(sampler=ALWAYS_ON, resource=resource, shutdown_on_exit=False)
+    share, parent_based = _sampler()
+    ids = None if parent_based else _ids_within_ratio(share)
+    provider = TracerProvider(sampler=ALWAYS_ON, resource=resource, shutdown_on_exit=False, id_generator=ids)
     exporter = exporters.OTLPSpanExporter()
     provider.add_span_processor(BatchSpanProcessor(exporter))
-    return Tracing(provider, _share(), exporter.shutdown)
+    return Tracing(provider, share, exporter.shutdown, parent_based=parent_based)
 
 
-def _share() -> float:
-    said = os.environ.get(SHARE, "0")
+def _setting(name: str) -> str:
+    """Return a variable that holds a keyword. OpenTelemetry compares keywords without regard to case."""
+    return os.environ.get(name, "").strip().lower()
+
+
+def _sampler() -> tuple[float, bool]:
+    """Return the share of requests to trace, and whether a caller's own sampling decision takes precedence."""
+    name = _setting(SAMPLER)
+    root_sampler = name.removeprefix("parentbased_")
+    parent_based = root_sampler != name
+    match root_sampler:
+        case "always_on":
+            return 1.0, parent_based
+        case "always_off":
+            return 0.0, parent_based
+        case "traceidratio":
+            return _share(default="1"), parent_based
+    if name:
+        supported = "always_on, always_off or traceidratio, with or without the prefix parentbased_"
+        LOG.warning("%s is %r, which is not supported and is ignored: use %s", SAMPLER, name, supported)
+    return _share(), True
+
+
+def _ratio_threshold(share: float) -> int:
+    return round(share * (1 << _RATIO_BITS))
+
+
+def _ids_within_ratio(share: float) -> "IdGenerator":
+    """Return a generator of trace ids that the ratio sampler accepts.
+
+    A router samples a request before its trace has an id. With an arbitrary id, the replicas would drop their spans of
+    most traces that the router keeps.
+    """
+    from opentelemetry.sdk.trace.id_generator import RandomIdGenerator  # noqa: PLC0415 - an optional dependency
+
+    class SampledIdGenerator(RandomIdGenerator):
+        def generate_trace_id(self) -> int:
+            high_bits = random.randrange(1, 1 << _RATIO_BITS)
+            return high_bits << _RATIO_BITS | random.randrange(max(1, _ratio_threshold(share)))
+
+    return SampledIdGenerator()
+
+
+def _share(default: str = "0") -> float:
+    said = os.environ.get(SHARE) or default
     try:
         share = float(said)
     except ValueError:
         share = -1.0
     if not 0 <= share <= 1:
-        LOG.warning("%s is %r, which is no number from 0 to 1: only callers' own traces are kept", SHARE, said)
+        LOG.warning("%s is %r, which is no number from 0 to 1: a share of 0 is used instead", SHARE, said)
         return 0.0
     return share
