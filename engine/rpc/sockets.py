@@ -11,8 +11,9 @@ import grpc
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.doors import Door, bound
 
-SOCKET_BUFFER_BYTES: Final = 4 << 20
-"""Room for several batches."""
+SOCKET_BUFFER_BYTES: Final = None
+"""The kernel sizes socket buffers. Setting a size would turn off its autotuning and cap the buffer at
+`net.core.rmem_max`, which is only 208 KiB on most hosts."""
 UNANSWERED_MS_MAX: Final = 5000
 """What the other machine's kernel has not acknowledged for so long: the machine is gone."""
 
@@ -87,7 +88,7 @@ def address_text(name: tuple[Any, ...]) -> str:
 
 
 def tune(raw: socket.socket | None, buffer_bytes: int | None = SOCKET_BUFFER_BYTES, *, pings: bool = False) -> None:
-    """No Nagle, large buffers, and an end to connections to machines that are gone. pings: both ends see to that
+    """No Nagle, and an end to connections to machines that are gone. pings: both ends see to that
     themselves, and the kernel must not: it would also end one whose window a slow line keeps closed."""
     if raw is None or raw.family not in {socket.AF_INET, socket.AF_INET6}:
         return
