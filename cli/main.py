@@ -20,6 +20,7 @@ COMMANDS: Final = {
     "up": ("cli.cluster.up", "up"),
     "node": ("cli.cluster.processes", "node"),
     "router": ("cli.cluster.processes", "router"),
+    "probe": ("cli.probe", "probe"),
     "ledgers": ("cli.operating.ledgers", "ledgers"),
     "groups": ("cli.operating.groups", "groups"),
     "roles": ("cli.security.roles", "roles"),
@@ -66,6 +67,8 @@ COMMANDS: Final = {
 
 
 STOPPED: Final = "Stopped."
+SIGNAL_EXIT_CODE_BASE: Final = 128
+"""Shells and container runtimes report death by a signal as this number plus the signal's number."""
 SERVING: Final = frozenset({"up", "node", "router", "demo"})
 """Commands whose processes serve: what gRPC writes there becomes sentences of logs (`engine.rpc.process.logs`)."""
 ERRORS_ONLY: Final = ("GRPC_VERBOSITY", "ERROR")
@@ -122,9 +125,20 @@ def posting_engine() -> None:
 
 def main() -> None:
     """Run the command line; every failure ends in one sentence and an exit code of `engine.exit_codes`."""
+    _exit_on_sigterm_as_first_process()
     if SERVING.isdisjoint(sys.argv[1:2]) or "--reload" in sys.argv:
         os.environ.setdefault(*ERRORS_ONLY)  # read when gRPC is imported
     sys.exit(_exit_code())
+
+
+def _exit_on_sigterm_as_first_process() -> None:
+    """Make SIGTERM end a container's first process, as it ends any other process.
+
+    The kernel discards a signal sent to process 1 unless that process has a handler for it. Commands that drain before
+    they stop replace this handler with their own.
+    """
+    if os.getpid() == 1:
+        signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(SIGNAL_EXIT_CODE_BASE + number))
 
 
 def _exit_code() -> int:

@@ -1,0 +1,34 @@
+"""`posting-engine probe`: a readiness probe for platforms whose own probes cannot present a certificate."""
+
+import asyncio
+from pathlib import Path
+
+import click
+
+from cli.options import process_config_option
+from cli.server import holds
+from engine.config import load_config, replica_config
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.security.certificates import node_name, security_of
+from engine.rpc.server import CAUGHT_UP
+
+
+@click.command()
+@process_config_option
+@click.option("--group", type=click.IntRange(0), default=0, show_default=True, help="The replica's group.")
+@click.option("--replica", required=True, help="The replica's name in that group.")
+def probe(config_path: Path, group: int, replica: str) -> None:
+    """Check that a replica has caught up with its leader.
+
+    Exits with 0 if it has, and with 74 if it is behind or does not respond. In a secure cluster the command presents
+    the replica's own certificate, so run it where the replica runs, for example as a Kubernetes readiness probe.
+    """
+    config = load_config(config_path)
+    address = replica_config(config, group, replica).grpc
+    security = security_of(config, node_name(group, replica))
+    credentials = None if security is None else security.channel_credentials
+    name = f"replica {replica} of group {group}"
+    if not asyncio.run(holds(address, credentials, CAUGHT_UP)):
+        message = f"{name} at {address} has not caught up with a leader, or does not respond"
+        raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: see `posting-engine describe`")
+    click.echo(f"{name} has caught up")
