@@ -132,11 +132,19 @@ test-long: setup debian ## the rest: whole clusters killed at length, installs, 
 demo: $(BUILD)/beancount.stamp $(BUILD)/kernels.stamp ## a real ledger through a cluster that is killed half-way
 	$(BIN)/posting-engine demo
 
-image: ## an image for containers: BUILDER=podman|buildah|docker BASE=one with Python and pip
-	rm -rf $(BUILD)/image
-	$(PYTHON) -m pip wheel --quiet --no-deps --wheel-dir $(BUILD)/image --require-hashes -r requirements/runtime.txt
-	$(PYTHON) -m pip wheel --quiet --no-deps --wheel-dir $(BUILD)/image .
-	$(BUILDER) build --file deploy/Containerfile --build-arg BASE=$(BASE) --tag $(IMAGE) $(BUILD)/image
+image: image-wheels ## an image for containers: BUILDER=podman|buildah|docker BASE=one with Python and pip
+	$(BUILDER) build --file deploy/Containerfile --build-arg BASE=$(BASE) --tag $(IMAGE) $(IMAGE_WHEELS)
+
+# The wheels are built in .venv, because an isolated build would compile the kernels with the newest Numba. The image
+# has the pinned Numba, so it would ignore that machine code and compile again in every new container.
+IMAGE_WHEELS ?= $(BUILD)/image
+IMAGE_REQUIREMENTS := runtime console pdf relay tracing
+BUILD_WHEELS = $(PIP) wheel --no-deps --no-build-isolation --use-pep517 --wheel-dir $(IMAGE_WHEELS)
+.PHONY: image-wheels
+image-wheels: $(BUILD)/runtime.stamp
+	rm -f $(IMAGE_WHEELS)/*.whl
+	$(BUILD_WHEELS) --require-hashes $(IMAGE_REQUIREMENTS:%=-r requirements/%.txt)
+	$(BUILD_WHEELS) .
 
 up: setup-runtime ## a cluster on this machine, in ./data
 	$(BIN)/posting-engine up --folder data

@@ -15,7 +15,6 @@ spec:
       labels: {app: posting-engine-backup}
     spec:
       terminationGracePeriodSeconds: 30
-      shareProcessNamespace: true # else SIGTERM does not reach it, as the first process
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001

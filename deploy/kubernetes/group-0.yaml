@@ -1,5 +1,12 @@
-# The three replicas of group 0, one in each zone. For another group copy this file, with its number for 0. Kubernetes
-# shows no certificate: where the cluster has them, probe by `tcpSocket`.
+# The three replicas of group 0, one per zone. For another group, copy this file and replace 0 with its number.
+#
+# With fewer than three zones, each replica still gets its own machine, but one zone holds two of them. The group stops
+# while that zone is down.
+#
+# `kubectl apply` restarts no replica. After a change, run rollout.sh.
+#
+# If cluster.yml has `security`, replace each `grpc` probe with the `# secure:` line below it, because Kubernetes cannot
+# present a certificate. Never use `tcpSocket` for readiness: a replica that is far behind would count as available.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -9,6 +16,9 @@ spec:
   serviceName: nodes
   replicas: 3
   podManagementPolicy: Parallel # a new group begins once all of its replicas are up
+  # A rolling update of parallel pods ignores the disruption budget: with group-0-0 down, it would delete group-0-2 and
+  # leave no majority. rollout.sh uses evictions instead, which respect the budget.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app: posting-engine-node, group: "0"}
   template:
@@ -16,6 +26,12 @@ spec:
       labels: {app: posting-engine-node, group: "0"}
     spec:
       terminationGracePeriodSeconds: 30 # `drain_ms_max` and ten seconds more
+      affinity:
+        podAntiAffinity: # Losing one machine must not cost a group two replicas.
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: posting-engine-node, group: "0"}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -42,15 +58,20 @@ spec:
             - {name: metrics, containerPort: 7401}
           startupProbe: # a large store is rolled forward first
             grpc: {port: 7201}
+            # secure: tcpSocket: {port: 7201}
             periodSeconds: 5
             failureThreshold: 360
           livenessProbe:
             grpc: {port: 7201}
+            # secure: tcpSocket: {port: 7201}
             periodSeconds: 10
             failureThreshold: 6
-          readinessProbe: # the next replica is restarted, or evicted, once this one has all that its leader has
+          readinessProbe: # Another replica may be evicted only after this one has caught up with its leader.
             grpc: {port: 7201, service: caught-up}
-            periodSeconds: 2
+            # secure: exec: {command: [sh, -c, 'exec posting-engine probe --config /etc/posting-engine/cluster.yml --group 0 --replica "$POD"']}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 1 # The disruption budget must learn quickly that a replica is unavailable.
           resources:
             requests: {cpu: "2", memory: 4Gi}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

@@ -1,4 +1,5 @@
 # Routers hold no data: as many as you like. Callers use the service `posting-engine`, port 7000.
+# If cluster.yml has `security`, replace the `grpc` probe with the `# secure:` line below it.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -34,6 +35,7 @@ spec:
             - {name: metrics, containerPort: 7400}
           readinessProbe:
             grpc: {port: 7000}
+            # secure: tcpSocket: {port: 7000}
             periodSeconds: 2
           lifecycle: # new connections still come until every machine knows that this one goes
             preStop:

@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from tests.install.environments import INSTALL_S_MAX, LOOK_S, PIP, ROOT, START_S_MAX, STOP_S_MAX
+from tests.install.environments import INSTALL_S_MAX, LOOK_S, ROOT, START_S_MAX, STOP_S_MAX
 from tests.ports import free_port
 
 pytestmark = pytest.mark.long
@@ -27,6 +27,7 @@ DEBIAN: Final = (
     "bookworm",
 )
 ENGINE: Final = "posting-engine"
+MODULES_OF_EXTRAS: Final = ("uvicorn", "confluent_kafka", "nats", "pyarrow", "fpdf", "psycopg", "opentelemetry.sdk")
 
 
 class Images:
@@ -77,11 +78,10 @@ def images(tmp_path: Path) -> Iterator[Images]:
     made.run("rmi", "--all", "--force")
 
 
-def test_a_transfer_is_posted_in_a_container(server_wheel: str, images: Images, tmp_path: Path) -> None:
+def test_a_transfer_is_posted_in_a_container(images: Images, tmp_path: Path) -> None:
     wheels = tmp_path / "wheels"
-    pinned = ("--no-deps", "--require-hashes", "-r", str(ROOT / "requirements" / "runtime.txt"))
-    subprocess.run([*PIP, "wheel", "--quiet", "--wheel-dir", str(wheels), *pinned], check=True, timeout=INSTALL_S_MAX)
-    shutil.copy(server_wheel, wheels)
+    make_wheels = ["make", "--directory", str(ROOT), "image-wheels", f"IMAGE_WHEELS={wheels}"]
+    subprocess.run(make_wheels, check=True, timeout=INSTALL_S_MAX)
     images.make_base()
     containerfile = str(ROOT / "deploy" / "Containerfile")
     images.run("build", "--file", containerfile, "--build-arg", f"BASE={BASE}", "--tag", ENGINE, str(wheels))
@@ -100,6 +100,7 @@ def test_a_transfer_is_posted_in_a_container(server_wheel: str, images: Images, 
         ask("post", "name:a", "name:b", "12.50")
         assert "12.50" in ask("balance", "name:b")
         assert images.run("run", container, "id", "-u") != "0"
+        images.run("run", container, "python", "-c", f"import {', '.join(MODULES_OF_EXTRAS)}")
     finally:
         running.terminate()
         running.wait(STOP_S_MAX)

@@ -1,8 +1,10 @@
 """The files under deploy/ are what the programs take that read them, and say what the manual and the code say."""
 
 import re
+import shlex
 import shutil
 import subprocess
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -76,6 +78,51 @@ def test_no_more_than_one_replica_of_a_group_goes_at_a_time_and_each_zone_has_on
         (spread,) = spec["topologySpreadConstraints"]
         assert (spread["topologyKey"], spread["maxSkew"]) == ("topology.kubernetes.io/zone", 1)
         assert spread["labelSelector"] == one["spec"]["selector"]
+
+
+def test_only_evictions_restart_replicas() -> None:
+    """A rolling update of parallel pods deletes a healthy pod even while another one is down."""
+    for statefulset in resources("StatefulSet"):
+        assert statefulset["spec"]["updateStrategy"] == {"type": "OnDelete"}
+
+
+def test_replicas_of_a_group_never_share_a_machine() -> None:
+    for statefulset in resources("StatefulSet"):
+        anti_affinity = statefulset["spec"]["template"]["spec"]["affinity"]["podAntiAffinity"]
+        assert anti_affinity["requiredDuringSchedulingIgnoredDuringExecution"] == [
+            {"topologyKey": "kubernetes.io/hostname", "labelSelector": statefulset["spec"]["selector"]}
+        ]
+
+
+def secure_variant(name: str) -> dict[str, Any]:
+    """Return the first resource of a manifest after replacing each gRPC probe as its header instructs."""
+    text = re.sub(r"grpc: \{port.*\n *# secure: ", "", (DEPLOY / "kubernetes" / name).read_text())
+    workload: dict[str, Any] = next(yaml.safe_load_all(text))
+    return workload
+
+
+@pytest.mark.parametrize("name", ["group-0.yaml", "routers.yaml"])
+def test_the_secure_variant_has_no_probe_that_needs_plain_text(name: str) -> None:
+    workload = secure_variant(name)
+    kubernetes_validate.validate(workload, KUBERNETES, strict=True)
+    (container,) = workload["spec"]["template"]["spec"]["containers"]
+    probes = [value for key, value in container.items() if key.endswith("Probe")]
+    assert probes and not any("grpc" in probe for probe in probes)
+
+
+def test_the_secure_variant_still_waits_until_a_replica_has_caught_up() -> None:
+    (container,) = secure_variant("group-0.yaml")["spec"]["template"]["spec"]["containers"]
+    _, _, name, *arguments = shlex.split(container["readinessProbe"]["exec"]["command"][-1])
+    command = posting_engine.get_command(click.Context(posting_engine), name)
+    assert name == "probe" and command is not None
+    parameters = command.make_context(name, arguments).params
+    assert parameters == {"config_path": Path("/etc/posting-engine/cluster.yml"), "group": 0, "replica": "$POD"}
+
+
+def test_the_image_installs_every_extra_except_beancount() -> None:
+    extras = tomllib.loads((DEPLOY.parent / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    (installed,) = re.findall(r"posting-engine\[(.+)\]", (DEPLOY / "Containerfile").read_text())
+    assert set(installed.split(",")) == set(extras) - {"beancount"}
 
 
 def test_processes_have_the_time_that_they_may_take_to_drain() -> None:
