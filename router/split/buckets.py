@@ -322,21 +322,37 @@ class Buckets:
     ) -> bool:
         """Post one move under an id derived from what it moves and the nonce: equal ones are posted once."""
         row, groups = move_row(state, side, pull, nonce, flags)
+        # On the credit side the taker waits for the debit, which is posted last.
+        waits = side is Side.CREDIT
+        try:
+            return await self.post_internal(row, groups, deadline_s, ends_open=state.ends_open, waits_for_debit=waits)
+        except CallFailed as failed:
+            logger.info("a move between buckets has no outcome here: %s", failed)
+            return False
+
+    async def post_internal(
+        self, row: bytes, groups: Groups, deadline_s: float, *, ends_open: bool = False, waits_for_debit: bool = False
+    ) -> bool:
+        """Post one 128-byte record between two share accounts, and return whether it took effect.
+
+        ends_open: see `SplitState.ends_open`. waits_for_debit: return only after the debit side is posted too. Raises
+        `CallFailed` if the outcome is unknown.
+        """
         chain = lay_out(row, [groups])
         if isinstance(chain, ChainFault):
             return False
         left_ns = int(max(0.0, deadline_s - time.monotonic()) * NS_PER_S)
-        sent_as = SentAs(CALLER, ANY_PLACEMENT if state.ends_open else self._directory.placement.epoch)
+        sent_as = SentAs(CALLER, ANY_PLACEMENT if ends_open else self._directory.placement.epoch)
         driven = IndividualChain(chain, self.senders.sender, sent_as, time.time_ns() + left_ns)
         try:
             decided = await driven.until_answered(deadline_s)
-            if side is Side.CREDIT:  # here the debit is what the taker waits for, and a debit is posted last
-                await driven.to_the_end(deadline_s)
-                return took_effect(decided)
-        except (CallFailed, OriginalElsewhere, ShortAt) as failed:
+        except (OriginalElsewhere, ShortAt) as failed:
             logger.info("a move between buckets has no outcome here: %s", failed)
             return False
-        self.background.send(1, driven.to_the_end)
+        if waits_for_debit:
+            await driven.to_the_end(deadline_s)
+        else:
+            self.background.send(1, driven.to_the_end)
         return took_effect(decided)
 
 

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from engine.config import HotAccountsPolicy
+from engine.core.records import AccountFlag
 from engine.core.split.pools import Counters, Pull, Side, debts_paid, given_of, limited_side, pool_of, united
 from engine.core.split.rebalancer import Bucket, next_moves, smoothed
 from engine.rpc.faults import CallFailed
@@ -110,6 +111,8 @@ class Rebalancing:
         side = limited_side(next(one.flags for one in state.buckets))
         if side is None:
             return  # nothing is ever short
+        if any(bucket.flags & (AccountFlag.FROZEN | AccountFlag.CLOSED) for bucket in state.buckets):
+            return  # Nothing can be spent, and moving the overdraft would make the home refuse a valid closing.
         pulls = self._pulls(state, side, now_ns)
         nonce = (now_ns // MINUTE_NS).to_bytes(8, "little")
         posted = await asyncio.gather(*(self._buckets.moved(state, side, pull, nonce, deadline_s) for pull in pulls))

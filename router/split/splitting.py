@@ -15,9 +15,9 @@ from engine.config import LimitsConfig
 from engine.core.outcomes import Outcome
 from engine.core.records import AccountFlag
 from engine.core.split.buckets import Presence, is_internal_id
-from engine.core.split.pools import Side, balance_of, drains_to, held_of, limited_side, pool_of, sum_of
+from engine.core.split.pools import Side, drains_to, held_of, limited_side, pool_of
 from engine.rpc import faults
-from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, unavailable
+from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown
 from engine.rpc.typed import ID_BYTES
 from postingengine.amounts import uint128, unsigned
 from postingengine.v1.account_pb2 import AccountResult, AccountUpdate
@@ -30,6 +30,7 @@ from postingengine.v1.admin_service_pb2 import (
 from router.calls import Handler, ServerContext, deadline_of, parsed
 from router.directory import Directory
 from router.split.buckets import DIRECTORY_GROUP, NONCE_BYTES, Buckets, Held, row_of
+from router.split.closing import Closing
 from router.split.funds import Need, SplitState, Verdict, Want
 
 SPLITS_MAX: Final = 4096
@@ -212,9 +213,7 @@ def _internal() -> faults.Fault:
 
 # UpdateAccounts of split accounts: home first, then the other buckets are brought up to what home says.
 #
-# Freezing takes effect bucket by bucket, and is answered once all have it. Closing needs a proof that the sum is zero:
-# the account is frozen in every bucket before, so that nothing external comes or goes any more; then what the buckets
-# have is moved home, whose book alone decides.
+# Freezing takes effect bucket by bucket, and is answered once all have it. `router.split.closing` describes closing.
 
 
 Send = Callable[[Sequence[AccountUpdate]], Awaitable[Sequence[AccountResult]]]
@@ -235,15 +234,17 @@ class SplitUpdates:
         if self._directory.placement.single is not None or not updates:
             return list(await send(updates))
         split, ticket = await self._split(updates, deadline_s), self._buckets.funds.ticket()
+        closing = Closing(self._buckets)
         try:
-            prepared = (self._prepared(one, split.get(one.account), ticket, deadline_s) for one in updates)
+            prepared = (self._prepared(one, split.get(one.account), ticket, closing, deadline_s) for one in updates)
             kept_back = await asyncio.gather(*prepared)
             sent = [one for one, fault in zip(updates, kept_back, strict=True) if fault is None]
             results = await send(sent) if sent else []
         finally:
             for account in split:
                 self._buckets.funds.done(account, ticket)
-        told = iter(await self._spread(sent, results, deadline_s))
+        spread, _ = await asyncio.gather(self._spread(sent, results, deadline_s), closing.release_guards(deadline_s))
+        told = iter(spread)
         return [fault or next(told) for fault in kept_back]
 
     async def _split(self, updates: Sequence[AccountUpdate], deadline_s: float) -> dict[bytes, Held]:
@@ -251,17 +252,23 @@ class SplitUpdates:
         held = await self._buckets.at_home([one.account for one in updates if len(one.account) == ID_BYTES], deadline_s)
         return {account: one for account, one in held.items() if one.presence is Presence.BUCKET}
 
-    async def _prepared(self, update: AccountUpdate, held: Held | None, ticket: int, deadline_s: float) -> Fault | None:
-        """Bring home what a split account's home needs to judge an update for all; return why that cannot be."""
+    async def _prepared(
+        self, update: AccountUpdate, held: Held | None, ticket: int, closing: Closing, deadline_s: float
+    ) -> Fault | None:
+        """Enable the home of a split account to judge an update for all buckets; return the fault if that fails."""
         if held is None or update.expected_version < held.version:  # its home has the answer, or refuses it
             return None
-        work = partial(self._drained, update.account) if update.closed else partial(self._covered, update, held, ticket)
+        if update.closed:
+            work = partial(closing.prepare, update.account, deadline_s)
+        else:
+            work = partial(self._covered, update, held, ticket, deadline_s)
         try:
-            return await self._directory.placed(lambda: work(deadline_s), deadline_s)
+            await self._directory.placed(work, deadline_s)
         except CallFailed as failed:
             return failed.fault
+        return None
 
-    async def _covered(self, update: AccountUpdate, held: Held, ticket: int, deadline_s: float) -> Fault | None:
+    async def _covered(self, update: AccountUpdate, held: Held, ticket: int, deadline_s: float) -> None:
         """Bring home as much as an overdraft is lowered by, unless the whole account has less."""
         side, home = limited_side(held.bucket.flags), held.bucket.group
         while side is not None and held.version <= update.expected_version:
@@ -273,7 +280,6 @@ class SplitUpdates:
             if (await self._buckets.funds.relieve(need, deadline_s))[0].verdict is Verdict.REFUSE:
                 break
             (held,), _ = await self._buckets.held(home, [update.account], deadline_s)
-        return None
 
     async def _spread(
         self, updates: Sequence[AccountUpdate], results: Sequence[AccountResult], deadline_s: float
@@ -302,44 +308,7 @@ class SplitUpdates:
             return _not_everywhere(failed)
         return None
 
-    async def _drained(self, account: bytes, deadline_s: float) -> Fault | None:
-        state = await self._buckets.collect(account, deadline_s)
-        if any(one.flags & AccountFlag.CLOSED for one in state.buckets if one.group == state.home):
-            return None  # asked again: home has the answer
-        if not all(one.flags & AccountFlag.FROZEN for one in state.buckets) or not _is_level(state):
-            return faults.NOT_FROZEN
-        side, nonce = limited_side(next(one.flags for one in state.buckets)), secrets.token_bytes(NONCE_BYTES)
-        pulls = drains_to(state.home, state.buckets)
-        await asyncio.gather(
-            *(self._buckets.moved(state, side or Side.DEBIT, pull, nonce, deadline_s) for pull in pulls)
-        )
-        await self._buckets.background.sent(deadline_s)
-        state = await self._buckets.collect(account, deadline_s)
-        if _is_at_home(state):
-            return None
-        is_held = any(held_of(one, held) for one in state.buckets for held in Side)
-        return _OVERDRAWN if side and not is_held and sum_of(state.buckets, side) < 0 else _NOT_HOME
-
 
 def _not_everywhere(failed: CallFailed) -> Fault:
     again = "the home of the account has the update; ask again with the same id until all its buckets have it"
     return fate_unknown(f"{failed.fault.message} ({again})")
-
-
-def _is_level(state: SplitState) -> bool:
-    """Whether every bucket has what home says."""
-    return len(set(state.versions.values())) == 1
-
-
-def _is_at_home(state: SplitState) -> bool:
-    others = [one for one in state.buckets if one.group != state.home]
-    return not any(balance_of(one) or held_of(one, Side.DEBIT) or held_of(one, Side.CREDIT) for one in others)
-
-
-_NOT_HOME: Final = unavailable(
-    Reason.MERGE_UNFINISHED,
-    "reservations are open on the account, or moves between its buckets are on their way; try again shortly",
-)
-_OVERDRAWN: Final = faults.refused(
-    Reason.MERGE_UNFINISHED, "the account is beyond its limit by FORCE: bring it to zero, then close it"
-)

@@ -1,0 +1,132 @@
+"""Prepares the closing of a split account, so that its home group reaches the right decision.
+
+The home closes an account if its own bucket is empty. It cannot see the other buckets, and any router may move money
+between buckets at any time. The router that receives the update therefore takes these steps:
+
+1. It reads all buckets and requires that each of them is frozen. The heads, which hold the callers' postings, cannot
+   change their balance after that, and moves do not touch heads. So the heads show whether the account is empty.
+2. If the account is empty, it settles the buckets against each other, so that the home's bucket is empty too.
+3. Otherwise it places a *guard*: a reservation of one minor unit between the share accounts of another bucket and the
+   home. The home refuses to close a bucket with an open reservation, wherever the money is at that moment.
+4. It sends the update, and releases the guard after the home has answered.
+
+The invariant is that the home never judges the closing of a non-empty account without an open guard. If the router
+crashes or the home does not answer, the guard stays until its timeout, which outlasts the request's deadline.
+
+For example, the home has all 100 of an account when the router reads it. A delayed move then takes the 100 to another
+bucket before the update arrives. The home's balance is zero, but it logs ACCOUNT_NOT_EMPTY because of the guard. See
+`test_an_account_stays_open_if_its_money_leaves_the_home_during_the_closing`.
+"""
+
+import asyncio
+import logging
+import math
+import secrets
+from typing import Final, NamedTuple
+
+from engine.core.chains.plan import Side as Groups
+from engine.core.records import AccountFlag, Flag, Kind
+from engine.core.split.pools import Side, balance_of, drains_to, held_of, limited_side
+from engine.core.unpacked import Event, pack
+from engine.rpc.faults import NOT_FROZEN, CallFailed, Reason, unavailable
+from engine.rpc.typed import ID_BYTES
+from router.split.buckets import NONCE_BYTES, Buckets
+from router.split.funds import SplitState
+
+GUARD_MARGIN_S: Final = 30
+"""How long a guard outlasts the request's deadline, because an update that was sent in time may be logged late."""
+
+_BUCKETS_UNSETTLED: Final = unavailable(
+    Reason.MERGE_UNFINISHED,
+    "the account was not closed because moves between its buckets are in progress; retry shortly with the same id",
+)
+
+logger = logging.getLogger(__name__)
+
+
+class Guard(NamedTuple):
+    """An open reservation that keeps the home from closing an account."""
+
+    reservation: Event
+    groups: Groups
+
+
+class Closing:
+    """The work before and after one request's updates that close split accounts."""
+
+    def __init__(self, buckets: Buckets) -> None:
+        """Create one instance per request."""
+        self._buckets = buckets
+        self._guards: list[Guard] = []
+
+    async def prepare(self, account: bytes, deadline_s: float) -> None:
+        """Return after the home can judge the closing of `account` by its own bucket.
+
+        `deadline_s` is on the loop's clock. Raises `CallFailed` if the update must not be sent.
+        """
+        state = await self._buckets.collect(account, deadline_s, whole=())
+        if any(bucket.flags & AccountFlag.CLOSED for bucket in state.buckets if bucket.group == state.home):
+            return  # This is a retry, and the home has the outcome on record.
+        is_frozen = all(bucket.flags & AccountFlag.FROZEN for bucket in state.buckets)
+        if not is_frozen or len(set(state.versions.values())) > 1:
+            raise CallFailed(NOT_FROZEN)
+        if _is_empty(state):
+            await self._settle_buckets(state, deadline_s)
+        else:
+            await self._place_guard(state, deadline_s)
+
+    async def release_guards(self, deadline_s: float) -> None:
+        """Release the guards. Call this only after the home has answered the updates."""
+        await asyncio.gather(*(self._release(guard, deadline_s) for guard in self._guards))
+
+    async def _settle_buckets(self, state: SplitState, deadline_s: float) -> None:
+        side, nonce = limited_side(state.buckets[0].flags) or Side.DEBIT, secrets.token_bytes(NONCE_BYTES)
+        pulls = drains_to(state.home, state.buckets)
+        await asyncio.gather(*(self._buckets.moved(state, side, pull, nonce, deadline_s) for pull in pulls))
+        await self._buckets.background.sent(deadline_s)
+        settled = await self._buckets.collect(state.account, deadline_s)
+        if any(balance_of(bucket) or any(held_of(bucket, held) for held in Side) for bucket in settled.buckets):
+            raise CallFailed(_BUCKETS_UNSETTLED)
+
+    async def _place_guard(self, state: SplitState, deadline_s: float) -> None:
+        other = min(state.shares.keys() - {state.home}, default=None)
+        if other is None:
+            return  # The split is unfinished, so the home has the whole account.
+        remaining_s = max(0.0, deadline_s - asyncio.get_running_loop().time())
+        # The home is the credit side and thus the coordinator, so its own log orders the expiry and the update.
+        groups = Groups(other, state.home)
+        reservation = Event(
+            id=secrets.token_bytes(ID_BYTES),
+            kind=Kind.RESERVE,
+            debit=state.shares[groups.debit],
+            credit=state.shares[groups.credit],
+            amount=1,
+            ledger=state.ledger,
+            timeout_or_version=math.ceil(remaining_s) + GUARD_MARGIN_S,
+            code=state.code,
+            flags=Flag.FORCE,
+        )
+        if not await self._buckets.post_internal(pack(reservation), groups, deadline_s):
+            raise CallFailed(_BUCKETS_UNSETTLED)
+        self._guards.append(Guard(reservation, groups))
+
+    async def _release(self, guard: Guard, deadline_s: float) -> None:
+        release = guard.reservation._replace(
+            id=secrets.token_bytes(ID_BYTES),
+            kind=Kind.RELEASE,
+            followed=guard.reservation.id,
+            amount=0,
+            timeout_or_version=0,
+            flags=Flag.NONE,
+        )
+        try:
+            await self._buckets.post_internal(pack(release), guard.groups, deadline_s, ends_open=True)
+        except CallFailed as failed:
+            logger.info("the reservation that guarded a closing was not released and will expire: %s", failed)
+
+
+def _is_empty(state: SplitState) -> bool:
+    """Return whether the callers' postings add up to zero and no caller's reservation is open."""
+    heads = [bucket.head for bucket in state.buckets]
+    balance = sum(head.credits_posted - head.debits_posted for head in heads)
+    return not balance and not any(head.debits_reserved or head.credits_reserved for head in heads)

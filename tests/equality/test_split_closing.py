@@ -1,0 +1,143 @@
+"""A split account is closed if and only if it is empty, whatever moves between its buckets meanwhile."""
+
+import asyncio
+
+import pytest
+
+from engine.core.split.pools import Pull, Side, balance_of, held_of
+from router.split.closing import GUARD_MARGIN_S
+from router.split.rebalancing import ROUND_S
+from tests.equality.cluster import OTHER_ROUTER, ROUTER
+from tests.support.split_cluster import CALL_TIMEOUT_S, NO_ANSWER, Call, SplitCluster, run_scenario
+
+HOMES = {"bank": 1, "shop": 1, "near": 0, "far": 2}
+ACCOUNTS = "account bank\naccount near\naccount far\n"
+FREEZE = "update shop id=freeze version=1 frozen"
+CLOSE = "update shop id=close version=2 frozen closed"
+FUNDED = f"{ACCOUNTS}account shop limit=debits\npost bank shop 70 id=in\nsplit shop\n{FREEZE}"
+
+
+def is_update(call: Call) -> bool:
+    return call.caller == ROUTER and call.is_method("UpdateAccounts")
+
+
+async def empty_the_home(cluster: SplitCluster, taker: int) -> None:
+    """Move the home's whole balance to another bucket, as a delayed move of another router would."""
+    state = await cluster.read_buckets("shop")
+    balance = next(balance_of(bucket) for bucket in state.buckets if bucket.group == state.home)
+    if balance:
+        side = Side.DEBIT if balance > 0 else Side.CREDIT
+        pull = Pull(state.home, taker, abs(balance))
+        await cluster.buckets().moved(state, side, pull, b"delayed", cluster.deadline_s())
+        await cluster.buckets().background.drain()
+
+
+async def reserved_in_buckets(cluster: SplitCluster) -> int:
+    state = await cluster.read_buckets("shop")
+    return sum(held_of(bucket, side) for bucket in state.buckets for side in Side)
+
+
+@pytest.mark.parametrize(
+    ("limit", "payments", "taker"),
+    [
+        ("limit=debits", "post bank shop 70 id=a", 0),
+        ("limit=debits", "post bank shop 1 id=a", 2),
+        ("limit=debits", "post bank shop 5 id=a\npost near shop 6 id=b\npost far shop 7 id=c", 2),
+        ("limit=credits", "post shop bank 70 id=a", 0),
+        ("", "post bank shop 70 id=a\npost shop far 30 id=b", 2),
+        ("", "post shop bank 70 id=a", 0),
+    ],
+)
+def test_an_account_stays_open_if_its_money_leaves_the_home_during_the_closing(
+    limit: str, payments: str, taker: int
+) -> None:
+    async def scenario(cluster: SplitCluster) -> None:
+        before = await cluster.send("read shop")
+        cluster.before(is_update, lambda: empty_the_home(cluster, taker))
+        assert await cluster.send(CLOSE) == "ACCOUNT_NOT_EMPTY"
+        assert await cluster.send("read shop") == before
+        assert await reserved_in_buckets(cluster) == 0
+
+    run_scenario(HOMES, f"{ACCOUNTS}account shop {limit}\nsplit shop\n{payments}\n{FREEZE}", scenario)
+
+
+@pytest.mark.parametrize("payment", ["reserve far shop 5 id=a", "post shop far 5 id=a flags=FORCE"])
+def test_a_reservation_or_debt_in_another_bucket_refuses_the_closing(payment: str) -> None:
+    history = f"{ACCOUNTS}account shop limit=debits\nsplit shop\n{payment}\n{FREEZE}"
+    assert run_scenario(HOMES, history, lambda cluster: cluster.send(CLOSE)) == "ACCOUNT_NOT_EMPTY"
+
+
+def test_a_refused_closing_keeps_its_outcome_and_the_emptied_account_can_be_closed() -> None:
+    async def scenario(cluster: SplitCluster) -> None:
+        assert await cluster.send(CLOSE) == "ACCOUNT_NOT_EMPTY"
+        assert await cluster.send("update shop id=thaw version=2") == "ACCOUNT_UPDATED"
+        assert await cluster.send("post shop near 70 id=out") == "POSTED"
+        assert await cluster.send("update shop id=freeze2 version=3 frozen") == "ACCOUNT_UPDATED"
+        assert await cluster.send(CLOSE) == "ACCOUNT_NOT_EMPTY"
+        assert await cluster.send("update shop id=close2 version=4 frozen closed") == "ACCOUNT_UPDATED"
+
+    run_scenario(HOMES, FUNDED, scenario)
+
+
+def test_the_guard_of_a_crashed_router_does_not_block_a_retry_and_expires() -> None:
+    async def scenario(cluster: SplitCluster) -> None:
+        cluster.crash_router_before(is_update)
+        assert NO_ANSWER in await cluster.send(CLOSE)
+        assert await cluster.send(CLOSE, OTHER_ROUTER) == "ACCOUNT_NOT_EMPTY"
+        assert await reserved_in_buckets(cluster) > 0
+        await asyncio.sleep(CALL_TIMEOUT_S + GUARD_MARGIN_S + 1)
+        assert await reserved_in_buckets(cluster) == 0
+
+    run_scenario(HOMES, FUNDED, scenario)
+
+
+@pytest.mark.parametrize("source", [0, 1])
+def test_a_group_can_be_added_while_a_guard_is_open(source: int) -> None:
+    async def scenario(cluster: SplitCluster) -> None:
+        cluster.before(is_update, cluster.simulated.grow)
+        assert await cluster.send_with_retries(CLOSE) == "ACCOUNT_NOT_EMPTY"
+        await asyncio.sleep(CALL_TIMEOUT_S + GUARD_MARGIN_S + 1)
+        assert await reserved_in_buckets(cluster) == 0
+        assert await cluster.send("open 10") == "nothing"
+        assert await cluster.send("read shop") == "posted 0/70, available 70, frozen"
+
+    run_scenario(HOMES, FUNDED, scenario, grows=(source,))
+
+
+def test_the_guard_changes_neither_the_account_nor_later_reports() -> None:
+    reads = ["read shop", "statement shop", "list shop refusals", "accounts 10"]
+
+    async def scenario(cluster: SplitCluster, closes: bool) -> list[str]:
+        responses = []
+
+        async def read_all() -> None:
+            responses.extend([await cluster.send(read, OTHER_ROUTER) for read in reads])
+
+        if closes:
+            cluster.before(is_update, read_all)
+            assert await cluster.send(CLOSE) == "ACCOUNT_NOT_EMPTY"
+        else:
+            await read_all()
+        await read_all()
+        return responses + [await cluster.send(line) for line in ("open 10", "close 1", "sums shop", "day 1")]
+
+    with_guard = run_scenario(HOMES, FUNDED, lambda cluster: scenario(cluster, closes=True))
+    assert with_guard == run_scenario(HOMES, FUNDED, lambda cluster: scenario(cluster, closes=False))
+
+
+def test_the_rebalancer_does_not_make_the_closing_of_an_empty_account_fail() -> None:
+    history = f"""
+    {ACCOUNTS}account shop limit=debits overdraft=100
+    split shop
+    post near shop 40 id=in
+    wait {ROUND_S + 1}
+    post shop near 40 id=out
+    {FREEZE} overdraft=100
+    """
+
+    async def scenario(cluster: SplitCluster) -> str:
+        await asyncio.sleep(2 * ROUND_S - 0.5 - cluster.simulated.loop.time())
+        cluster.before(is_update, lambda: asyncio.sleep(1.5))  # The second round of rebalancing falls in this pause.
+        return await cluster.send(f"{CLOSE} overdraft=100")
+
+    assert run_scenario(HOMES, history, scenario) == "ACCOUNT_UPDATED"

@@ -1,0 +1,159 @@
+"""A simulated cluster for tests of split accounts, with retrying callers and control over the order of calls.
+
+The routers run their map refresh and their rebalancer, as deployed routers do. Operations are written in the notation
+of `tests.equality.acts`. All times are virtual.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple, TypeVar
+from unittest import mock
+
+from engine.core.chains.states import Step
+from engine.core.chains.step_record import decode_steps
+from engine.peer.v1.peer_service_pb2 import StepRequest
+from engine.rpc.links.frames import Metadata
+from router.split.buckets import Buckets
+from router.split.funds import SplitState
+from router.split.rebalancing import Rebalancing
+from router.split.splitting import Splitting
+from tests.equality.acts import read_lines
+from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster, Layout, cluster
+from tests.equality.play import LATE, Player, id_of
+from tests.simulation.groups.node import RouterNode
+from tests.simulation.groups.virtual_time import VirtualClock
+
+NO_ANSWER: Final = "no answer"
+"""Starts a response that is a fault instead of an outcome."""
+ATTEMPTS_MAX: Final = 12
+RETRY_PAUSE_S: Final = 0.05
+CALL_TIMEOUT_S: Final = 10.0
+
+T = TypeVar("T")
+
+
+class Call(NamedTuple):
+    """One call on the simulated network."""
+
+    caller: str
+    address: str
+    method: str
+    request: bytes
+
+    def is_method(self, name: str) -> bool:
+        """Return whether the call is for this RPC."""
+        return self.method.rpartition("/")[2] == name
+
+    def has_step(self, step: Step, transfer: str) -> bool:
+        """Return whether the call carries this step of the transaction that starts with `transfer`."""
+        if not self.is_method("Step"):
+            return False
+        request = StepRequest.FromString(self.request)
+        steps = decode_steps(request.rows, request.steps).steps
+        return any(entry["step"] == step and entry["chain_id"].tobytes() == id_of(transfer) for entry in steps)
+
+
+class SplitCluster:
+    """A running cluster with two routers, `ROUTER` and `OTHER_ROUTER`."""
+
+    def __init__(self, simulated: Cluster) -> None:
+        self.simulated = simulated
+        self._player = Player(simulated)
+        self._routers = {router.name: router for router in simulated.routers}
+        self.unfired_hooks = 0
+
+    async def start(self, history: str) -> None:
+        """Start all processes and play the history, each line of which must succeed."""
+        await self.simulated.start()
+        for router in self.simulated.routers:
+            _start_background_work(router)
+        await asyncio.sleep(RETRY_PAUSE_S)  # Both routers read the map before any account is split.
+        for response in await self._player.play_on(read_lines(history)):
+            for outcome in response.removesuffix(LATE).split(", "):
+                assert outcome in ("", "ACCOUNT_CREATED", "ACCOUNT_UPDATED", "POSTED"), response
+
+    async def send(self, line: str, router: str = ROUTER) -> str:
+        """Send one operation once and return the response."""
+        (parsed,) = read_lines(line)
+        return (await self._player._timed(parsed.act, router)).removesuffix(LATE)
+
+    async def send_with_retries(self, line: str, router: str = ROUTER) -> str:
+        """Send one operation until it has an outcome, and return that outcome or the last fault."""
+        for _ in range(ATTEMPTS_MAX):
+            response = await self.send(line, router)
+            if NO_ANSWER not in response:
+                break
+            await asyncio.sleep(RETRY_PAUSE_S)
+        return response.replace(" replayed", "")
+
+    def before(self, matches: Callable[[Call], bool], action: Callable[[], Awaitable[object]]) -> None:
+        """Hold back the first matching call until `action` has finished. The test fails if no call matches."""
+        wire, is_armed = self.simulated.wire, True
+        deliver = wire.call
+        self.unfired_hooks += 1
+
+        async def intercept(
+            caller: str, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata
+        ) -> bytes:
+            nonlocal is_armed
+            if is_armed and matches(Call(caller, address, method, request)):
+                is_armed = False
+                self.unfired_hooks -= 1
+                await action()
+            return await deliver(caller, address, method, request, timeout_s, metadata)
+
+        wire.call = intercept  # type: ignore[method-assign]
+
+    def crash_router_before(self, matches: Callable[[Call], bool]) -> None:
+        """Kill `ROUTER` instead of delivering its first matching call."""
+
+        async def crash() -> None:
+            self._routers[ROUTER].crash()
+            await asyncio.sleep(CALL_TIMEOUT_S)  # The crash cancels this task.
+
+        self.before(lambda call: call.caller == ROUTER and matches(call), crash)
+
+    def buckets(self, router: str = OTHER_ROUTER) -> Buckets:
+        """Return a router's access to the buckets."""
+        return _buckets_of(self._routers[router])
+
+    def deadline_s(self) -> float:
+        """Return the deadline for a call that starts now."""
+        return self.simulated.loop.time() + CALL_TIMEOUT_S
+
+    async def read_buckets(self, account: str) -> SplitState:
+        """Read every bucket of a split account."""
+        return await self.buckets().collect(id_of(account), self.deadline_s(), whole=())
+
+
+def run_scenario(
+    homes: dict[str, int], history: str, scenario: Callable[[SplitCluster], Awaitable[T]], grows: tuple[int, ...] = ()
+) -> T:
+    """Run a scenario after a history, verify every journal, and return the scenario's result.
+
+    homes: each account's home group. grows: see `Layout.grows`.
+    """
+    layout = Layout(max(homes.values()) + 1, tuple(homes.items()), grows)
+    with cluster(1, layout) as simulated, mock.patch("router.split.rebalancing.time", VirtualClock(simulated.loop)):
+        running = SplitCluster(simulated)
+        simulated.loop.run_until_complete(running.start(history))
+        result = simulated.loop.run_until_complete(scenario(running))
+        if running.unfired_hooks or simulated.raised:
+            # This is no AssertionError, because an expected failure must not hide a scenario that went wrong.
+            raise RuntimeError(f"{running.unfired_hooks} hooks matched no call; uncaught errors: {simulated.raised}")
+        simulated.judge_again()
+    return result
+
+
+def _buckets_of(router: RouterNode) -> Buckets:
+    assert router.posting is not None
+    return router.posting._buckets
+
+
+def _start_background_work(router: RouterNode) -> None:
+    assert router.process is not None
+    buckets = _buckets_of(router)
+    directory = buckets._directory
+    rebalancing = Rebalancing(directory, buckets, Splitting(directory, router.config.limits, buckets))
+    router.process.spawn(buckets.keep_fresh())
+    router.process.spawn(rebalancing.keep_on())
