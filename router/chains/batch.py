@@ -11,9 +11,12 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.chains.plan import chain_starts
-from engine.core.records import Flag, Words
+from engine.core.records import AMOUNT, AMOUNT_ALL, LAST, Flag, Kind, Words, kinds_of
 
 _BALANCING_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24
+_AMOUNT_HIGH_WORD: Final = AMOUNT + 1
+_ALL_HIGH: Final = AMOUNT_ALL >> 64
+"""The high word of `AMOUNT_ALL`. No other valid amount has it, because amounts are below 2^127."""
 _INTERNAL_ID: Final = (1 << 64) - 1
 """The first word of the ids of the engine's own accounts."""
 _INTERNAL: Final = np.uint64(_INTERNAL_ID)
@@ -77,6 +80,15 @@ def balancing(words: Words) -> Rows:
     if len(words) == 1 and not words.item(0, 15) & _BALANCING_BITS:
         return _NO_ROWS
     return np.flatnonzero(words[:, 15] & np.uint64(_BALANCING_BITS))
+
+
+def full_reversals(words: Words) -> Rows:
+    """Return the rows of a batch, shape (n, 16), that reverse all that is left of their original transfer."""
+    if len(words) == 1 and words.item(0, _AMOUNT_HIGH_WORD) != _ALL_HIGH:
+        return _NO_ROWS
+    rows = np.flatnonzero(words[:, _AMOUNT_HIGH_WORD] == np.uint64(_ALL_HIGH))
+    reversals: Rows = rows[kinds_of(words[rows, LAST]) == np.uint64(Kind.REVERSE)]
+    return reversals
 
 
 def whole_chains(words: Words, rows: Rows) -> Rows:

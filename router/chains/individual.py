@@ -51,8 +51,10 @@ class OriginalElsewhere(Exception):
 class ShortAt(Exception):
     """Raised where a group's bucket of a split account does not suffice: nothing of that step is logged there."""
 
-    def __init__(self, group: int, leg: int, reason: int) -> None:
+    def __init__(self, chain: Chain, group: int, leg: int, reason: int) -> None:
         super().__init__(f"the bucket in group {group} is short")
+        self.chain = chain
+        """The plan whose step was underfunded. It may be an earlier attempt's plan instead of the caller's own."""
         self.group, self.leg, self.reason = group, leg, reason
         self.is_begun = False
         """Whether other groups have the chain on record since this very request."""
@@ -106,14 +108,13 @@ class IndividualChain:
                 raise CallFailed(fate_unknown(words))
         return decided
 
-    def on_its_way(self) -> Chain:
-        """Return the plan that is driven: that of an earlier attempt, if a group has one on record."""
-        known = (logged.chain for _, logged in sorted(self.states.items()))
-        return next((chain for chain in known if chain.rows == self.own.rows), self.own)
+    async def refuse(self, chain: Chain, reason: Outcome, leg: int, deadline_s: float) -> None:
+        """Have the coordinator of `chain` log a refusal, unless it already has a state for the id.
 
-    async def refuse(self, reason: Outcome, leg: int, deadline_s: float) -> None:
-        """Let the coordinator refuse it unjudged, unless it has a state already; raises `CallFailed`."""
-        order = Order(Step.ABORT, self.own.decider, self.own, reason=reason, leg=leg)
+        `chain` must be the plan that is on record, if there is one, because a group that has reserved under one plan
+        ignores an ABORT for another. Raises `CallFailed`.
+        """
+        order = Order(Step.ABORT, chain.decider, chain, reason=reason, leg=leg)
         self._learn(order.group, await self._ask_alone(order, deadline_s))
 
     async def refuse_missing(self, leg: int, deadline_s: float) -> None:
@@ -133,7 +134,7 @@ class IndividualChain:
             return  # it is on record
         found = [(logged.leg, logged.reason) for logged in self.states.values() if logged.state is State.REFUSED]
         failed, reason = first_refusal([*found, (leg, Outcome.FOLLOWED_MISSING)])
-        await self.refuse(Outcome(reason), failed, deadline_s)
+        await self.refuse(self.own, Outcome(reason), failed, deadline_s)
 
     def _reserves_next(self) -> bool:
         orders = next_steps(self.own, self.states)
@@ -215,13 +216,14 @@ class IndividualChain:
                 return Reply(ChainState(order.chain, State.TOMBSTONE, reason=order.reason, leg=order.leg), False, 0)
             is_own = order.step is Step.RESERVE and order.chain.digest == self.own.digest
             if is_own and failed.fault.reason == Reason.PLACEMENT_STALE and self.astray_leg is not None:
-                await self.refuse(Outcome.FOLLOWED_MISSING, self.astray_leg, deadline_s)  # it knows the better reason
+                # The coordinator replaces this reason with the more precise one.
+                await self.refuse(self.own, Outcome.FOLLOWED_MISSING, self.astray_leg, deadline_s)
                 return Reply(None, False, 0)
             raise
         answers = replies.answers
         one = answers.answers[0]
         if one["flags"] & SHORT:
-            raise ShortAt(order.group, int(one["leg"]), int(one["reason"]))
+            raise ShortAt(order.chain, order.group, int(one["leg"]), int(one["reason"]))
         if one["flags"] & OTHER_CHAIN:
             other = decode_chain(answers.chains)
             if is_followed(other, self.own):

@@ -165,7 +165,7 @@ class LocalPosts:
             if ruling.verdict is Verdict.MOVE:
                 driven.measured[group] = unit.reason, ruling
             else:
-                await driven.refuse(Outcome(unit.reason), unit.leg, errand.deadline_s)
+                await driven.refuse(own, Outcome(unit.reason), unit.leg, errand.deadline_s)
             self._answers.take_individual(rows, driven, await driven.until_answered(errand.deadline_s), replayed=False)
         except ShortAt as short:
             return unit_of(errand.words, rows, short.leg, short.reason, unit.tries + 1)

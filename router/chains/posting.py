@@ -19,7 +19,7 @@ from engine.core.records import LINKED_BIT, Words
 from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
 from engine.rpc.steps import SentAs
 from router.chains.answers import BatchAnswers
-from router.chains.batch import BatchedPart, Rows, Sorted, balancing, sort_chains, whole_chains, without
+from router.chains.batch import BatchedPart, Rows, Sorted, balancing, full_reversals, sort_chains, whole_chains, without
 from router.chains.batched import BatchedRun, Ways
 from router.chains.claims import Claim, Claims, Sides, find_taken
 from router.chains.individual import (
@@ -87,7 +87,7 @@ class BatchRun:
         self._is_shared = False
         self._errand = posted = errand(words, network, sent_as, deadline_s, self._deadline_ns)
         self._sides, self._answers = posted.sides, BatchAnswers(len(words))
-        self._balancing = balancing(words)
+        self._balancing, self._full_reversals = balancing(words), full_reversals(words)
         self._local = LocalPosts(posted, self._answers, self._redirect, self._relieve_local, self._balance_at_homes)
 
     @property
@@ -271,7 +271,8 @@ class BatchRun:
 
     async def _post_balancing(self, group: int, rows: Rows) -> None:
         """Post rows that lie in one group, of which some may balance: those that it cannot judge by itself last."""
-        rows, splits = await self._not_split_since(rows, in_order=not self._is_shared), self._network.splits
+        rows = await self._not_split_since(rows, self._balancing, in_order=not self._is_shared)
+        splits = self._network.splits
         asked, units = np.intersect1d(rows, self._balancing), list[Unit]()
         try:
             units = await owing_units(self._words, asked, group, splits, self._deadline_s)
@@ -298,10 +299,13 @@ class BatchRun:
         self._network.background.send(len(rows), driven.to_the_end)
         self._answers.take_individual(rows, driven, decided, replayed=False)
 
-    async def _not_split_since(self, rows: Rows, *, in_order: bool = False) -> Rows:
-        """Return rows but for those that balance, and have an account that was split since the map was read, or of
-        which that cannot be told: by this map they would move what one bucket has. Those are stale, or have a fault."""
-        asked = np.intersect1d(rows, self._balancing)
+    async def _not_split_since(self, rows: Rows, checked: Rows, *, in_order: bool = False) -> Rows:
+        """Return the rows that may be sent under this batch's map of split accounts.
+
+        `checked` are the rows that a group would judge by its own bucket alone, without answering SHORT. Such a row is
+        marked stale if one of its accounts was split after the map was read, and gets a fault if the lookup fails.
+        """
+        asked = np.intersect1d(rows, checked)
         try:
             newest, own = await self._newest_map(self._words[asked]), self._network.splits.map
         except CallFailed as failed:
@@ -331,7 +335,9 @@ class BatchRun:
     # ---- batched chains ----
 
     async def _post_batched(self, part: BatchedPart) -> None:
-        rows = await self._not_split_since(part.rows) if len(self._balancing) else part.rows
+        rows = part.rows
+        if len(self._balancing) or len(self._full_reversals):
+            rows = await self._not_split_since(rows, np.union1d(self._balancing, self._full_reversals))
         if not len(rows):
             return
         try:
@@ -378,13 +384,14 @@ class BatchRun:
         relief = ChainRelief(driven, self._network.splits.funds, self._network.splits.read_rests)
         is_known = partial(self._is_known, rows, driven.own.groups)
         try:
-            if not self._is_apart and relief.brings(self._network.splits.map):
-                raise ShortAt(driven.own.decider, 0, 0)
+            unfunded = await relief.find_reversal_buckets(self._network.splits, self._deadline_s)
+            if unfunded and not self._is_apart:
+                raise ShortAt(driven.own, driven.own.decider, 0, 0)
             if measures:
                 await relief.measure(self._network.splits.map, self._deadline_s)
             elif await relief.is_out_of_reach(self._network.splits, is_known, self._deadline_s):
                 raise CallFailed(IN_ANOTHER_BUCKET)
-            await relief.bring(self._network.splits.map, self._deadline_s)
+            await relief.fund_reversal(unfunded, self._deadline_s)
             return await self._relieved(driven, relief)
         except CallFailed as failed:
             raise driven.doubted(failed) from failed
@@ -400,22 +407,23 @@ class BatchRun:
             except ShortAt as caught:
                 short = caught
             ruling = await relief.relieve(short, self._deadline_s)
+            is_measured = bool(driven.measured) and short.chain.digest == driven.own.digest
             if ruling.verdict is Verdict.REFUSE:
-                await driven.refuse(Outcome(short.reason), short.leg, self._deadline_s)
-            elif driven.measured and ruling.verdict is not Verdict.OUT_OF_REACH:
+                await driven.refuse(short.chain, Outcome(short.reason), short.leg, self._deadline_s)
+            elif is_measured and ruling.verdict is not Verdict.OUT_OF_REACH:
                 driven.measured[short.group] = short.reason, ruling
             elif ruling.verdict is not Verdict.ASK_AGAIN:
-                await self._give_up(driven)
+                await self._give_up(driven, short.chain)
         raise CallFailed(contended())
 
-    async def _give_up(self, driven: IndividualChain) -> None:
+    async def _give_up(self, driven: IndividualChain, chain: Chain) -> None:
         """End what cannot be paid as it is laid out: with a fault, unless another group has reserved it. A balancing
         transfer whose account was split while it was on its way is laid out again, by the newest map.
 
         Raises `CallFailed`.
         """
         if driven.states:
-            await driven.refuse(Outcome.CHAIN_ABORTED, 0, self._deadline_s)
+            await driven.refuse(chain, Outcome.CHAIN_ABORTED, 0, self._deadline_s)
             return
         if driven.measured or driven.own.legs > 1:
             raise CallFailed(OUT_OF_REACH if driven.measured else IN_ANOTHER_BUCKET)

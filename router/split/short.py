@@ -5,13 +5,14 @@ short for go together: one relief, one request, however many they are.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.chains.batched import batched_digests
+from engine.core.chains.plan import Chain
 from engine.core.chains.states import REFUSALS, Step
 from engine.core.chains.step_answers import ON_RECORD, OTHER_CHAIN, SHORT
 from engine.core.chains.step_record import batched_steps
@@ -243,22 +244,23 @@ class ChainRelief:
 
     async def relieve(self, short: ShortAt, deadline_s: float) -> Ruling:
         """Return what becomes of it, never LATER; raises `CallFailed`."""
-        chain = self._driven.on_its_way()
+        chain = short.chain
         whole, legs = legs_of(chain.rows), legs_of(chain.rows, chain.plan.sides, short.group)
         draw = draw_of(legs[short.leg], short.reason)
-        secured = [logged.amounts[0] for logged in self._driven.states.values() if logged.amounts]
+        on_record = (logged for logged in self._driven.states.values() if logged.chain.digest == chain.digest)
+        secured = [logged.amounts[0] for logged in on_record if logged.amounts]
         here = as_secured(legs, draw, min(secured, default=legs[0].amount))
         is_spread = draw.account in spread(chain)
         sources = sources_for(whole if is_spread else here, draw)
         while True:
             rests = await self._rests.read(sources, deadline_s)
             want = want_of(here, short.leg, draw, rests)
-            ruling = await self._ruling(draw, short.group, want, deadline_s)
+            ruling = await self._ruling(chain, draw, short.group, want, deadline_s)
             if ruling.verdict is Verdict.REFUSE and is_spread:  # one bucket's legs prove nothing of the chain
                 needed = want_of(whole, chain.legs - 1, draw, rests)
                 needed = needed._replace(amount=needed.amount - secured_beside(chain, short.group, draw, rests))
                 if not needed.is_exact or needed.amount < want.amount:
-                    ruling = await self._ruling(draw, short.group, needed, deadline_s)
+                    ruling = await self._ruling(chain, draw, short.group, needed, deadline_s)
                 if ruling.verdict is Verdict.ASK_AGAIN:
                     return Ruling(Verdict.OUT_OF_REACH)
             is_sure = ruling.verdict is not Verdict.REFUSE or not await self._rests.changed(sources, rests, deadline_s)
@@ -266,11 +268,11 @@ class ChainRelief:
                 return ruling
             await asyncio.sleep(LATER_PAUSE_S)
 
-    async def _ruling(self, draw: Draw, group: int, want: Want, deadline_s: float) -> Ruling:
+    async def _ruling(self, chain: Chain, draw: Draw, group: int, want: Want, deadline_s: float) -> Ruling:
         self._pulled_to[draw.account] = group
         is_open = bool(self._driven.states)
-        has_part = is_open and draw.account in spread(self._driven.on_its_way())
-        need = Need(*draw, group, (want,), self._ticket, self._driven.own.chain_id, has_part, is_open)
+        has_part = is_open and draw.account in spread(chain)
+        need = Need(*draw, group, (want,), self._ticket, chain.chain_id, has_part, is_open)
         return (await self._funds.relieve(need, deadline_s))[0]
 
     async def is_out_of_reach(self, splits: Splits, is_known: Callable[[], Awaitable[bool]], deadline_s: float) -> bool:
@@ -305,11 +307,12 @@ class ChainRelief:
                 raise CallFailed(OUT_OF_REACH)
             self._driven.measured[group] = _REASONS[draw.side], ruling
 
-    def brings(self, splits: Container[bytes]) -> list[tuple[Draw, int]]:
-        """Return what a REVERSE of all that is left needs in the bucket of a group that does not decide it, and which.
+    async def find_reversal_buckets(self, splits: Splits, deadline_s: float) -> list[tuple[Draw, int]]:
+        """Return the account sides, each with its group, that must be funded before a full reversal is reserved.
 
-        Such a group is never short: it secures what it has, and the coordinator would refuse what is more. splits: the
-        accounts ever split.
+        A group other than the coordinator never answers SHORT to a full reversal. It reserves what its bucket has, and
+        the coordinator refuses the reversal permanently if that is too little. The accounts' homes are therefore asked
+        whether the accounts are split, because this router's map may be old. Raises `CallFailed`.
         """
         own = self._driven.own
         if self._driven.states or own.legs > 1 or not own.crosses:
@@ -318,11 +321,13 @@ class ChainRelief:
         if leg.kind is not Kind.REVERSE or leg.amount != AMOUNT_ALL:
             return []
         draws = (Draw(leg.debit, Side.DEBIT), groups.credit), (Draw(leg.credit, Side.CREDIT), groups.debit)
-        return [(draw, group) for draw, group in draws if group != own.decider and draw.account in splits]
+        reserving = [(draw, group) for draw, group in draws if group != own.decider]
+        newest = await splits.find([draw.account for draw, _ in reserving], deadline_s)
+        return [(draw, group) for draw, group in reserving if draw.account in newest]
 
-    async def bring(self, splits: Container[bytes], deadline_s: float) -> None:
-        """Bring it; raises `CallFailed`."""
-        for draw, group in self.brings(splits):
+    async def fund_reversal(self, buckets: Sequence[tuple[Draw, int]], deadline_s: float) -> None:
+        """Move the remaining amount into the buckets that `find_reversal_buckets` returned. Raises `CallFailed`."""
+        for draw, group in buckets:
             await self._bring_rest(legs_of(self._driven.own.rows)[0], draw, group, deadline_s)
 
     async def _bring_rest(self, leg: Leg, draw: Draw, group: int, deadline_s: float) -> None:
