@@ -1,0 +1,139 @@
+"""Known faults of split accounts. Each test asserts the right behavior, which an account that is not split shows."""
+
+import asyncio
+
+import pytest
+
+from engine.core.chains.states import Step
+from tests.equality.cluster import OTHER_ROUTER
+from tests.equality.play import id_of
+from tests.support.split_cluster import NO_ANSWER, SplitCluster, run_scenario
+
+
+def with_and_without(split: str, reason: str) -> pytest.MarkDecorator:
+    """Run a test without the split, where it must pass, and with the split, where it is expected to fail."""
+    known_fault = pytest.mark.xfail(strict=True, raises=AssertionError, reason=reason)
+    cases = [pytest.param("", id="not split"), pytest.param(split, id="split", marks=known_fault)]
+    return pytest.mark.parametrize("split", cases)
+
+
+@with_and_without("split fees", "a bucket never answers SHORT to a full reversal that another group decides")
+def test_a_full_refund_is_posted_although_another_payment_spends_from_its_bucket(split: str) -> None:
+    history = f"""
+    account user
+    account shop
+    account payer
+    account supplier
+    account fees limit=debits
+    post user fees 10 id=fee + post user shop 90 id=pay
+    post fees user 10 id=out
+    {split}
+    post payer fees 500 id=in
+    wait 11
+    """
+
+    async def scenario(cluster: SplitCluster) -> str:
+        async def pay_supplier() -> None:
+            # The router has just moved the refund's 10 and half of the remaining 490 to the home.
+            await cluster.send("post fees supplier 255 id=rival", OTHER_ROUTER)
+
+        home = cluster.simulated.nodes[1].address
+        cluster.before(lambda call: call.address == home and call.has_step(Step.RESERVE, "refund"), pay_supplier)
+        return await cluster.send_with_retries("reverse user fees all id=refund of=fee")
+
+    homes = {"user": 0, "fees": 1, "supplier": 1, "shop": 2, "payer": 2}
+    assert run_scenario(homes, history, scenario) == "POSTED"
+
+
+@with_and_without("split left\nsplit right", "deadlock detection does not cover chains that wait for buckets")
+def test_one_of_two_chains_that_need_each_others_money_is_posted(split: str) -> None:
+    history = f"""
+    account bank
+    account first
+    account second
+    account left limit=debits
+    account right limit=debits
+    post bank left 10 id=in1
+    post bank right 10 id=in2
+    {split}
+    """
+
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        return list(
+            await asyncio.gather(
+                cluster.send("post left first 10 id=a1 + post right first 10 id=a2"),
+                cluster.send("post right second 10 id=b1 + post left second 10 id=b2"),
+            )
+        )
+
+    responses = run_scenario({"bank": 0, "left": 0, "second": 0, "right": 1, "first": 1}, history, scenario)
+    assert responses.count("POSTED, POSTED") == 1
+    assert not any(NO_ANSWER in response for response in responses)
+
+
+@with_and_without("split shop", "payments to a split account from different groups meet in no common log")
+def test_two_payments_to_one_account_cannot_share_an_id(split: str) -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        first = await cluster.send("post alice shop 10 id=order")
+        return [first, await cluster.send("post bob shop 10 id=order", OTHER_ROUTER), await cluster.send("read shop")]
+
+    history = f"account shop\naccount alice\naccount bob\n{split}\nwait 11"
+    responses = run_scenario({"shop": 0, "alice": 1, "bob": 2}, history, scenario)
+    assert responses == ["POSTED", "ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT", "posted 0/10"]
+
+
+@with_and_without("split pool", "a row that waits for another bucket does not hold back the later rows of its batch")
+def test_a_batch_keeps_its_order_if_a_row_needs_money_from_another_bucket(split: str) -> None:
+    history = f"""
+    account bank
+    account shop
+    account pool limit=debits
+    account user limit=debits
+    {split}
+    post bank pool 100 id=in
+    wait 11
+    """
+    batch = "reserve pool user 10 id=h ; commit pool user 10 id=c of=h ; post user shop 10 id=t"
+    homes = {"pool": 0, "user": 0, "shop": 0, "bank": 1}
+    assert run_scenario(homes, history, lambda cluster: cluster.send_with_retries(batch)) == "POSTED, POSTED, POSTED"
+
+
+@with_and_without("split pool by=other", "the home logs a refusal for a commit that an old map sent to it by mistake")
+def test_a_commit_that_is_read_as_refused_is_never_posted(split: str) -> None:
+    commit = "commit pool user 10 id=c of=h"
+
+    async def scenario(cluster: SplitCluster) -> tuple[str, str]:
+        await cluster.send("reserve pool user 10 id=h", OTHER_ROUTER)
+        # The router crashes at its first call after the home has logged the first step.
+        home = cluster.simulated.nodes[1].replica
+        assert home is not None
+        first_index = home.machine.applied_index
+        cluster.crash_router_before(
+            lambda call: (
+                home.machine.applied_index > first_index
+                and (call.has_step(Step.DECIDE, "c") or id_of("pool") in call.request)
+            )
+        )
+        await cluster.send(commit)
+        await asyncio.sleep(5)
+        return await cluster.send("transfer c", OTHER_ROUTER), await cluster.send_with_retries(commit, OTHER_ROUTER)
+
+    history = f"account bank\naccount user\naccount pool limit=debits\npost bank pool 100 id=in\n{split}"
+    stored, outcome = run_scenario({"bank": 0, "pool": 1, "user": 2}, history, scenario)
+    assert outcome == "POSTED"
+    assert "refused" not in stored
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a third group cannot tell which side was underfunded")
+def test_a_full_reversal_that_a_third_group_decides_names_the_limit_that_refused_it() -> None:
+    """This fault does not need a split account."""
+    history = """
+    account user
+    account shop
+    account loan limit=credits
+    post loan user 25 id=lent + post user shop 90 id=pay
+    post user loan 25 id=repaid
+    """
+    reversal = "reverse loan user all id=undo of=lent"
+    outcome = run_scenario({"user": 0, "loan": 1, "shop": 2}, history, lambda cluster: cluster.send(reversal))
+    assert outcome == "CREDIT_LIMIT_EXCEEDED"
