@@ -1,5 +1,8 @@
-"""What programs and scripts can see of the client and the command line. `golden/first_release.json` is what this saw of
-the first release (commit ce02de2), and stays as it is."""
+"""Describes the public surface of the client and the command line.
+
+`first_release.json`, `second_release.json` and `third_release.json` in `golden` hold this description for commits
+ce02de2, 6013257c and 351d2de2. Those files never change.
+"""
 
 import enum
 import inspect
@@ -36,10 +39,17 @@ def _seen(name: str, value: Any) -> Iterator[tuple[str, Any]]:
 def _parameters(function: Any) -> list[str]:
     """Return each parameter: NAME, NAME=DEFAULT, and a star before those that are given by name only."""
     return [
-        "*" * (one.kind is one.KEYWORD_ONLY) + one.name + ("" if one.default is one.empty else f"={one.default!r}")
+        "*" * (one.kind is one.KEYWORD_ONLY)
+        + one.name
+        + ("" if one.default is one.empty else f"={_default(one.default)}")
         for one in inspect.signature(function).parameters.values()
         if one.kind is not one.VAR_KEYWORD
     ]
+
+
+def _default(value: Any) -> str:
+    """Describe a default value. A function's `repr` is not used, because it holds a memory address."""
+    return "<function>" if inspect.isfunction(value) else repr(value)
 
 
 def seen_of_commands(command: click.Command, name: str = "posting-engine") -> dict[str, Any]:

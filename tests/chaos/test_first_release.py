@@ -8,11 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from postingengine import Client
+from engine.core.log_record import version_of
+from engine.storage.archive.manifest import read_manifest
+from engine.storage.archive.reading import read_blocks
+from engine.storage.journal.block import decode_block
+from postingengine import AccountUpdate, Client, Outcome
 from tests.chaos.archived import restored
 from tests.chaos.processes import Cluster
 from tests.ports import LOOPBACK, free_address
-from tests.release import requests, second
+from tests.release import requests, second, third
 
 STORED = Path(requests.__file__).parent
 Opened = Callable[[str], Cluster]
@@ -62,3 +66,33 @@ def test_what_the_second_release_stored_is_all_there_and_its_archive_too(opened:
     require_sound(cluster)
     with restored(cluster.folder / "archive", tmp_path / "restored") as new, Client(new.router) as client:
         assert second.read_all(client) == answers["accounts"]
+
+
+def test_the_third_release_folder_holds_the_formats_of_that_release(tmp_path: Path) -> None:
+    shutil.unpack_archive(STORED / "third.tar.xz", tmp_path)
+    archive = tmp_path / "folder" / "archive"
+    blocks = [decode_block(data) for group in read_manifest(archive).groups for _, data in read_blocks(archive, group)]
+    assert {version_of(block.preamble) for block in blocks} >= {4, 5, 6}
+    assert any(len(block.origins) for block in blocks), "only journal blocks of version 2 have origins"
+
+
+@pytest.mark.long
+def test_the_third_release_folder_and_its_archive_give_the_same_responses(opened: Opened, tmp_path: Path) -> None:
+    cluster, expected = opened("third.tar.xz"), json.loads((STORED / "third.json").read_text())
+    with Client(cluster.router) as client:
+        assert third.read_all(client) == expected["reads"]
+        results = dict(third.send_before_split(client)) | dict(third.send_after_split(client))
+        assert {name: result.outcome.name for name, result in results.items()} == expected["outcomes"]
+        assert all(result.replayed for result in results.values())
+        assert third.read_all(client) == expected["reads"]
+
+        too_large = client.post(third.customer(0), third.BANK, third.PAYMENT_MAX + 1, ledger=third.LEDGER)
+        assert too_large.outcome is Outcome.DEBIT_PAYMENT_MAX_EXCEEDED
+        client.update_account(AccountUpdate(third.BANK, third.LEDGER, 1, name="Assets:Vault"))
+        assert sorted(account.name for account in client.find_accounts(name="Assets:*")) == [
+            "Assets:Pool",
+            "Assets:Vault",
+        ]
+    require_sound(cluster)
+    with restored(cluster.folder / "archive", tmp_path / "restored") as new, Client(new.router) as client:
+        assert third.read_all(client) == expected["reads"]

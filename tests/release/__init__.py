@@ -1,6 +1,10 @@
-"""What earlier versions stored, and what they answered: stopped clusters, their outcomes, and their accounts.
+"""Stopped clusters that earlier releases wrote, with the responses that those releases gave. Never regenerate them.
 
-The first release, commit ce02de2: `folder.tar.xz` is a cluster of two groups, `answers.json` has its answers, and
-`requests.py` asks all of it again. Commit 6013257c: `second.tar.xz`, of three groups and with an archive, `second.json`
-and `second.py`.
+========  ===============  ==============  =============  ==========================================================
+commit    data folder      responses       requests       contents
+========  ===============  ==============  =============  ==========================================================
+ce02de2   `folder.tar.xz`  `answers.json`  `requests.py`  two groups
+6013257c  `second.tar.xz`  `second.json`   `second.py`    three groups, a split account, a closed day, an archive
+351d2de2  `third.tar.xz`   `third.json`    `third.py`     two groups, a split account, names, limits, an archive
+========  ===============  ==============  =============  ==========================================================
 """

@@ -37,8 +37,8 @@ from postingengine.transfers import pack_transfer, time_ns
 from tests.first_release import seen_of_client, seen_of_commands
 
 GOLDEN = Path(__file__).parents[1] / "golden"
-RELEASES = {name: json.loads((GOLDEN / f"{name}_release.json").read_text()) for name in ("first", "second")}
-"""What programs and scripts saw of commits ce02de2 and 6013257c."""
+RELEASES = {name: json.loads((GOLDEN / f"{name}_release.json").read_text()) for name in ("first", "second", "third")}
+"""What programs and scripts saw of commits ce02de2, 6013257c and 351d2de2."""
 KEPT = frozenset({"--money-in"})
 """Options whose default is what was said before, and at first what it was."""
 each_release = pytest.mark.parametrize("seen_then", RELEASES.values(), ids=RELEASES)
