@@ -1,4 +1,4 @@
-"""The page that an operator opens at night: tests that make a fault take the command from it."""
+"""Reads the runbook, so that a test that causes a fault can run the command that the runbook advises."""
 
 import re
 import shlex
@@ -9,15 +9,13 @@ COMMAND = re.compile(r"`posting-engine ([^`]+)`")
 
 
 def alarms_told() -> dict[str, str]:
-    """Return what the page for the night says of each alarm."""
-    rows = re.findall(
-        r"^\| (`[A-Z][a-zA-Z`, ]+`) \|(.+)\|$", (ROOT / "docs/operating/faults.md").read_text(), re.MULTILINE
-    )
-    return {name: row for names, row in rows for name in re.findall(r"`([A-Z][a-z]\w+)`", names)}
+    """Return the runbook's section for each alert, by the alert's name without its prefix."""
+    page = (ROOT / "docs/operating/faults.md").read_text()
+    return dict(re.findall(r"^### (\w+)\n(.+?)(?=^#|\Z)", page, re.MULTILINE | re.DOTALL))
 
 
 def advised(*alarms: str) -> list[str]:
-    """Return the words of the command for an alarm, or for several that have the same."""
+    """Return the arguments of the first command in these alerts' sections, which must all advise the same one."""
     told = alarms_told()
     (words,) = {COMMAND.findall(told[alarm])[0] for alarm in alarms}
     return shlex.split(words)

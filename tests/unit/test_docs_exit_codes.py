@@ -1,4 +1,4 @@
-"""The table of exit codes on the page on recovery agrees with the code."""
+"""The table of exit codes in the runbook agrees with the code."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from cli.cluster.children import STAYS_DOWN
 from engine.exit_codes import ExitCode
 
-PAGE: Final = Path(__file__).parents[2] / "docs" / "operating" / "recover.md"
+PAGE: Final = Path(__file__).parents[2] / "docs" / "operating" / "faults.md"
 ROW: Final = re.compile(r"\| (\d+) \| (\w+) \| (.+?) \|")
 DOWN: Final = re.compile(r"leaves a process down after ([\d,\s]+ and \d+);")
 
