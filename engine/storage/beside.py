@@ -183,6 +183,6 @@ def _items(transaction: lmdb.Transaction, prefix: bytes, after: bytes = b"") -> 
     if not cursor.set_range(max(prefix, after + b"\0")):
         return  # An unpositioned cursor would iterate from the first key.
     for key, value in cursor:
-        if not key.startswith(prefix):
+        if key[: len(prefix)] != prefix:
             return
-        yield key, value
+        yield bytes(key), bytes(value)
