@@ -90,7 +90,7 @@ async def test_under_load_a_transfer_between_groups_is_on_the_same_side_of_the_c
     async with running(two_groups(tmp_path)) as cluster:
         accounts = [*cluster.accounts(0, 2), *cluster.accounts(1, 2)]
         await cluster.node.make_accounts(*accounts)
-        stopped = asyncio.Event()
+        stopped, paid = asyncio.Event(), asyncio.Event()
 
         async def pay(number: int) -> int:
             posted = 0
@@ -98,12 +98,16 @@ async def test_under_load_a_transfer_between_groups_is_on_the_same_side_of_the_c
                 debit, credit = accounts[number % 2], accounts[2 + posted % 2]
                 both = (cluster.pay(debit, credit, 3), cluster.pay(credit, accounts[1 - number % 2], 2))
                 posted += (await cluster.post(*both)).count(POSTED)
+                paid.set()
             return posted
 
         paying = [asyncio.create_task(pay(number)) for number in range(CALLERS)]
-        await asyncio.sleep(0.5)
+        await asyncio.wait_for(paid.wait(), CALL_S)
         cut_ns = time.time_ns()
         await close_now(cluster, cut_ns, pause_s=0.1)
+        for _ in range(CALLERS + 1):  # At most one call per caller can have started before the cutoff.
+            paid.clear()
+            await asyncio.wait_for(paid.wait(), CALL_S)
         stopped.set()
         posted = sum(await asyncio.gather(*paying))
         held = []

@@ -13,8 +13,9 @@ from engine.core.records import Kind
 from engine.rpc.faults import Logged, fault_of
 from engine.service.recovery.worker import RecoveryWorker
 from postingengine.v1.account_pb2 import AccountUpdate
-from postingengine.v1.posting_service_pb2 import UpdateAccountsRequest
-from tests.running_node import identity
+from postingengine.v1.posting_service_pb2 import GetAccountsRequest, UpdateAccountsRequest
+from postingengine.v1.types_pb2 import Consistency
+from tests.running_node import WAIT_S_MAX, identity
 from tests.unit.test_node_peers import NEVER_MS, Groups, running
 from tests.unit.test_node_whole_reads import decide, told
 
@@ -32,12 +33,21 @@ async def freeze(groups: Groups, timeout: float = 30) -> Any:
     return (await groups.nodes[0].posting.UpdateAccounts(request, timeout=timeout)).results[0]
 
 
+async def until_frozen(groups: Groups) -> None:
+    """Wait until the freeze is applied. The read is stale, because any other read waits for the open transaction."""
+    request = GetAccountsRequest(ids=[groups.debit], consistency=Consistency(stale=Consistency.Stale()))
+    async with asyncio.timeout(WAIT_S_MAX):
+        while (await groups.nodes[0].posting.GetAccounts(request)).accounts[0].state.version == 1:
+            await asyncio.sleep(0.01)
+
+
 async def test_a_freeze_holds_at_once_and_is_answered_when_what_was_under_way_is_booked(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         before, later = groups.chain(1), groups.chain(2)
         await groups.reserve(before)
         freezing = asyncio.create_task(freeze(groups))
-        await asyncio.sleep(0.3)
+        await until_frozen(groups)
+        await asyncio.sleep(0.3)  # Gives a premature response the time to arrive.
         assert not freezing.done()
         (logged,) = await groups.send(0, Order(Step.RESERVE, 0, later))
         assert logged is not None

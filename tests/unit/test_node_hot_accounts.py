@@ -11,7 +11,7 @@ from engine.config import HotAccountsConfig, HotAccountsPolicy
 from engine.rpc.faults import fault_of
 from postingengine.v1.admin_service_pb2 import ReportHeatRequest
 from tests.night import advised
-from tests.running_node import Node, cluster, identity, running_node, transfer
+from tests.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
 
 ALICE, BOB, BANK = identity(0xA11CE), identity(0xB0B), identity(0xBA27)
 
@@ -26,9 +26,9 @@ async def post_some(node: Node) -> None:
 async def test_the_accounts_of_what_was_applied_are_told_hottest_first(tmp_path: Path) -> None:
     async with running_node(cluster(tmp_path)) as node:
         await post_some(node)
-        (heat,) = (await node.admin.ReportHeat(ReportHeatRequest(), timeout=5)).groups
-        (hottest,) = (await node.admin.ReportHeat(ReportHeatRequest(accounts_per_group=1), timeout=5)).groups
-        elsewhere = await node.admin.ReportHeat(ReportHeatRequest(groups=[7]), timeout=5)
+        (heat,) = (await node.admin.ReportHeat(ReportHeatRequest(), timeout=WAIT_S_MAX)).groups
+        (hottest,) = (await node.admin.ReportHeat(ReportHeatRequest(accounts_per_group=1), timeout=WAIT_S_MAX)).groups
+        elsewhere = await node.admin.ReportHeat(ReportHeatRequest(groups=[7]), timeout=WAIT_S_MAX)
     told = [(one.account, one.debits, one.credits, one.share_percent) for one in heat.accounts]
     assert told == [(BOB, 0, 40, 100), (BANK, 30, 0, 75), (ALICE, 10, 0, 25)]
     assert (heat.group, heat.replica, heat.transfers, heat.crossing) == (0, "a", 40, 0)
@@ -43,7 +43,7 @@ async def test_where_the_policy_is_off_the_answer_says_so(tmp_path: Path) -> Non
     config = msgspec.structs.replace(cluster(tmp_path), hot_accounts=off)
     async with running_node(config) as node:
         await post_some(node)
-        (heat,) = (await node.admin.ReportHeat(ReportHeatRequest(), timeout=5)).groups
+        (heat,) = (await node.admin.ReportHeat(ReportHeatRequest(), timeout=WAIT_S_MAX)).groups
     fault = fault_of(heat.fault)
     assert fault is not None
     assert fault.reason == "HEAT_NOT_MEASURED"

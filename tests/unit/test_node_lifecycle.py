@@ -22,7 +22,7 @@ from engine.rpc.process.process import installed_version
 from engine.service.data_watch import is_there
 from engine.service.kept_data import note_of
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, PostTransfersRequest
-from tests.running_node import Node, cluster, identity, running_node, transfer, write_cluster
+from tests.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer, write_cluster
 
 ALICE, BOB = identity(0xA11CE), identity(0xB0B)
 START_S_MAX = 60.0
@@ -118,7 +118,7 @@ async def test_a_killed_node_keeps_what_it_acknowledged_and_replays_blind_retrie
             assert {result.outcome for result in results} == {Outcome.POSTED}
             for number, position in answered.items():
                 assert (results[number - 1].replayed, results[number - 1].position) == (True, position)
-            accounts = await node.posting.GetAccounts(GetAccountsRequest(ids=[BOB]), timeout=5)
+            accounts = await node.posting.GetAccounts(GetAccountsRequest(ids=[BOB]), timeout=WAIT_S_MAX)
             assert accounts.accounts[0].state.balances.credits_posted.low == 399
 
 
@@ -196,7 +196,7 @@ async def test_a_file_that_differs_from_the_log_is_reported_not_obeyed(tmp_path:
         pass
     changed = msgspec.structs.replace(config, ledgers=config.ledgers[:1], hash_seed=5)
     async with running_node(changed) as node:
-        description = await node.admin.DescribeCluster(_describe(), timeout=5)
+        description = await node.admin.DescribeCluster(_describe(), timeout=WAIT_S_MAX)
         assert [line.split()[0] for line in description.differences] == ["hash_seed", "ledgers"]
         assert [ledger.code for ledger in description.ledgers] == ["EUR", "USD"]
         assert description.hash_seed == config.hash_seed
@@ -209,7 +209,7 @@ async def test_a_node_tells_the_version_that_runs_not_what_was_installed_since(
     assert runs.startswith(metadata.version("posting-engine") + "+")
     async with running_node(cluster(tmp_path)) as node:
         monkeypatch.setattr(metadata.Distribution, "version", "99")
-        description = await node.admin.DescribeCluster(_describe(), timeout=5)
+        description = await node.admin.DescribeCluster(_describe(), timeout=WAIT_S_MAX)
     assert [one.version for group in description.groups for one in group.replicas] == [runs]
 
 
@@ -288,7 +288,7 @@ async def test_a_nearly_full_disk_refuses_writes_and_goes_on_reading(tmp_path: P
         request = PostTransfersRequest(transfers=[transfer(1, ALICE, BOB)])
         for _ in range(200):
             try:
-                await node.posting.PostTransfers(request, timeout=5)
+                await node.posting.PostTransfers(request, timeout=WAIT_S_MAX)
             except grpc.aio.AioRpcError as error:
                 assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
                 assert dict(error.trailing_metadata())["grpc-retry-pushback-ms"]
@@ -296,7 +296,11 @@ async def test_a_nearly_full_disk_refuses_writes_and_goes_on_reading(tmp_path: P
             await asyncio.sleep(0.02)
         else:
             pytest.fail("writes were not refused")
-        assert (await node.posting.GetAccounts(GetAccountsRequest(ids=[BOB]), timeout=5)).accounts[0].HasField("state")
+        assert (
+            (await node.posting.GetAccounts(GetAccountsRequest(ids=[BOB]), timeout=WAIT_S_MAX))
+            .accounts[0]
+            .HasField("state")
+        )
 
 
 def _describe() -> object:

@@ -26,7 +26,7 @@ from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, Subscrip
 from postingengine.v1.transfer_pb2 import TransferKind
 from tests.night import advised
 from tests.ports import free_address
-from tests.running_node import Node, cluster, identity, running_node, transfer, write_cluster
+from tests.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer, write_cluster
 
 ALICE, BOB, BANK = identity(0xA11CE), identity(0xB0B), identity(0xBA27)
 Figures = dict[tuple[str, ...], float]
@@ -209,7 +209,7 @@ async def test_how_old_the_last_backup_is_is_told_and_without_any_how_long_there
 async def test_a_node_tells_where_its_metrics_and_its_peers_are(tmp_path: Path) -> None:
     address = free_address()
     async with running_node(with_metrics(cluster(tmp_path), address)) as node:
-        description = await node.admin.DescribeCluster(DescribeClusterRequest(), timeout=5)
+        description = await node.admin.DescribeCluster(DescribeClusterRequest(), timeout=WAIT_S_MAX)
     assert [one.metrics_address for one in description.groups[0].replicas] == [address]
 
 

@@ -30,7 +30,7 @@ from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, PostTransfersRequest
 from postingengine.v1.types_pb2 import Consistency
 from tests.ports import free_address
-from tests.running_node import Node, cluster, identity, running_node, transfer
+from tests.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
 
 GROUPS = 2
 NEVER_MS = 3_600_000
@@ -99,7 +99,7 @@ class Groups:
         return await self.states(chain) == list(states)
 
     async def audits(self) -> list[Any]:
-        return [(await node.admin.Audit(AuditRequest(), timeout=5)).groups[0] for node in self.nodes]
+        return [(await node.admin.Audit(AuditRequest(), timeout=WAIT_S_MAX)).groups[0] for node in self.nodes]
 
     async def transits(self) -> list[dict[tuple[int, int], tuple[int, int]]]:
         """By group: for each other group and ledger the balance, and what is pending."""
@@ -112,7 +112,7 @@ class Groups:
         token = ""
         while True:
             request = ListOpenRequest(page_size=size, page_token=token)
-            page = await self.nodes[group].admin.ListOpen(request, timeout=5)
+            page = await self.nodes[group].admin.ListOpen(request, timeout=WAIT_S_MAX)
             yield page
             token = page.next_page_token
             if not token:
@@ -131,7 +131,7 @@ class Groups:
 
     async def balance(self, group: int, account: bytes, consistency: Consistency | None = None) -> tuple[int, int]:
         request = GetAccountsRequest(ids=[account], consistency=consistency)
-        answer = await self.nodes[group].posting.GetAccounts(request, timeout=5)
+        answer = await self.nodes[group].posting.GetAccounts(request, timeout=WAIT_S_MAX)
         balances = answer.accounts[0].state.balances
         return balances.credits_posted.low - balances.debits_posted.low, balances.debits_reserved.low
 
@@ -198,7 +198,7 @@ async def test_what_is_on_record_is_answered_without_logging_it_again(tmp_path: 
 
 
 async def log_index(groups: Groups, group: int) -> int:
-    audit = await groups.nodes[group].admin.Audit(AuditRequest(), timeout=5)
+    audit = await groups.nodes[group].admin.Audit(AuditRequest(), timeout=WAIT_S_MAX)
     return int(audit.groups[0].read_at.log_index)
 
 
@@ -257,9 +257,9 @@ async def test_a_post_placed_by_an_old_map_is_refused_before_it_is_logged(tmp_pa
         request = PostTransfersRequest(transfers=[transfer(1, groups.debit, other)])
         post = groups.nodes[0].posting.PostTransfers
         with pytest.raises(grpc.aio.AioRpcError) as refused:
-            await post(request, metadata=((EPOCH_KEY, "6"),), timeout=5)
+            await post(request, metadata=((EPOCH_KEY, "6"),), timeout=WAIT_S_MAX)
         assert refused.value.code() is grpc.StatusCode.ABORTED
-        answer = await post(request, metadata=((EPOCH_KEY, "7"),), timeout=5)
+        answer = await post(request, metadata=((EPOCH_KEY, "7"),), timeout=WAIT_S_MAX)
         assert (answer.results[0].outcome, answer.results[0].replayed) == (1, False)
 
 

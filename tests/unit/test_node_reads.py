@@ -19,7 +19,7 @@ from postingengine.v1.account_pb2 import Account, AccountFlag, AccountUpdate
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.transfer_pb2 import ChainState, ReservationState, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Consistency, GroupLogIndex, Uint128
-from tests.running_node import Node, cluster, identity, running_node, transfer
+from tests.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
 
 ALICE, BOB = identity(0xA11CE), identity(0xB0B)
 REFERENCE = b"customer-0000042"
@@ -56,7 +56,9 @@ async def test_an_account_reads_back_whole_with_its_read_point(node: Node) -> No
         transfer(1, ALICE, BOB, 30),
         transfer(2, BOB, ALICE, 10, kind=TransferKind.TRANSFER_KIND_RESERVE),
     )
-    response = await node.posting.GetAccounts(posting.GetAccountsRequest(ids=[ALICE, BOB, identity(404)]), timeout=5)
+    response = await node.posting.GetAccounts(
+        posting.GetAccountsRequest(ids=[ALICE, BOB, identity(404)]), timeout=WAIT_S_MAX
+    )
     alice, bob, nobody = response.accounts
     assert (alice.state.account.code, alice.state.account.reference) == (7, REFERENCE)
     assert signed(alice.state.balances.balance) == -30
@@ -70,7 +72,7 @@ async def test_an_account_reads_back_whole_with_its_read_point(node: Node) -> No
 
 async def test_a_stale_read_says_how_old_it_may_be(node: Node) -> None:
     request = posting.GetAccountsRequest(ids=[ALICE], consistency=STALE)
-    (alice,) = (await node.posting.GetAccounts(request, timeout=5)).accounts
+    (alice,) = (await node.posting.GetAccounts(request, timeout=WAIT_S_MAX)).accounts
     assert alice.read_at.HasField("stale_ms")
     # A log without peers knows all that is committed.
     assert alice.read_at.stale_ms < 5000
@@ -78,16 +80,18 @@ async def test_a_stale_read_says_how_old_it_may_be(node: Node) -> None:
 
 async def test_a_stale_list_says_since_when_it_may_lack_something(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     asked = posting.ListEntriesRequest(account=ALICE)
-    assert not (await node.posting.ListEntries(asked, timeout=5)).read_at.HasField("stale_ms")
+    assert not (await node.posting.ListEntries(asked, timeout=WAIT_S_MAX)).read_at.HasField("stale_ms")
     monkeypatch.setattr(Views, "_step", lambda _: False)  # the read models stay behind
     await node.post(transfer(1, ALICE, BOB))
     await asyncio.sleep(0.2)
     asked.consistency.CopyFrom(STALE)
-    entries = await node.posting.ListEntries(asked, timeout=5)
+    entries = await node.posting.ListEntries(asked, timeout=WAIT_S_MAX)
     balance = await node.posting.GetBalanceAt(
-        posting.GetBalanceAtRequest(account=ALICE, time=time.time_ns(), consistency=STALE), timeout=5
+        posting.GetBalanceAtRequest(account=ALICE, time=time.time_ns(), consistency=STALE), timeout=WAIT_S_MAX
     )
-    transfers = await node.posting.ListTransfers(ListTransfersRequest(account=ALICE, consistency=STALE), timeout=5)
+    transfers = await node.posting.ListTransfers(
+        ListTransfersRequest(account=ALICE, consistency=STALE), timeout=WAIT_S_MAX
+    )
     assert not entries.entries and not transfers.transfers
     assert min(one.stale_ms for one in (entries.read_at, balance.read_at, *transfers.read_at)) >= 200
 
@@ -95,8 +99,8 @@ async def test_a_stale_list_says_since_when_it_may_lack_something(node: Node, mo
 async def test_updates_need_the_version_and_take_effect(node: Node) -> None:
     update = AccountUpdate(id=identity(50), account=ALICE, ledger=1, expected_version=1, frozen=True)
     request = posting.UpdateAccountsRequest(updates=[update])
-    (first,) = (await node.posting.UpdateAccounts(request, timeout=5)).results
-    (again,) = (await node.posting.UpdateAccounts(request, timeout=5)).results
+    (first,) = (await node.posting.UpdateAccounts(request, timeout=WAIT_S_MAX)).results
+    (again,) = (await node.posting.UpdateAccounts(request, timeout=WAIT_S_MAX)).results
     assert (first.outcome, again.outcome, again.replayed) == (*[Outcome.ACCOUNT_UPDATED] * 2, True)
     (refused,) = await node.post(transfer(1, ALICE, BOB))
     assert refused.outcome == Outcome.DEBIT_ACCOUNT_FROZEN
@@ -113,7 +117,7 @@ async def test_transfers_read_back_with_their_chain_and_their_reservation(node: 
         transfer(6, ALICE, BOB, 3, kind=TransferKind.TRANSFER_KIND_REVERSE, followed=identity(2)),
     )
     ids = [identity(number) for number in (1, 2, 3, 4, 5, 6, 404)]
-    response = await node.posting.GetTransfers(posting.GetTransfersRequest(ids=ids), timeout=5)
+    response = await node.posting.GetTransfers(posting.GetTransfersRequest(ids=ids), timeout=WAIT_S_MAX)
     first, second, refused, held, commit, _, missing = response.transfers
     assert first.stored.chain_state == second.stored.chain_state == ChainState.CHAIN_STATE_POSTED
     assert second.stored.leg == 1
@@ -128,10 +132,12 @@ async def test_transfers_read_back_with_their_chain_and_their_reservation(node: 
 
 async def test_a_read_of_at_least_a_log_index_sees_that_write(node: Node) -> None:
     response = await node.posting.PostTransfers(
-        posting.PostTransfersRequest(transfers=[transfer(1, ALICE, BOB, 3)]), timeout=5
+        posting.PostTransfersRequest(transfers=[transfer(1, ALICE, BOB, 3)]), timeout=WAIT_S_MAX
     )
     at_least = Consistency(at_least=Consistency.AtLeast(log_indexes=response.log_indexes))
-    read = await node.posting.GetAccounts(posting.GetAccountsRequest(ids=[ALICE], consistency=at_least), timeout=5)
+    read = await node.posting.GetAccounts(
+        posting.GetAccountsRequest(ids=[ALICE], consistency=at_least), timeout=WAIT_S_MAX
+    )
     assert signed(read.accounts[0].state.balances.balance) == -3
     assert read.accounts[0].read_at.log_index >= response.log_indexes[0].log_index
     far = Consistency(at_least=Consistency.AtLeast(log_indexes=[GroupLogIndex(group=0, log_index=10_000)]))
@@ -162,15 +168,15 @@ async def test_a_page_token_is_bound_to_its_arguments(node: Node) -> None:
     page = await node.posting.ListEntries(posting.ListEntriesRequest(account=ALICE, page_size=2), timeout=10)
     other = posting.ListEntriesRequest(account=BOB, page_size=2, page_token=page.next_page_token)
     wrong = (grpc.StatusCode.INVALID_ARGUMENT, "PAGE_TOKEN_INVALID")
-    assert await failed(node.posting.ListEntries(other, timeout=5)) == wrong
+    assert await failed(node.posting.ListEntries(other, timeout=WAIT_S_MAX)) == wrong
     garbage = posting.ListEntriesRequest(account=ALICE, page_token="AAAAAAAAAAAAAAAA")
-    assert await failed(node.posting.ListEntries(garbage, timeout=5)) == wrong
+    assert await failed(node.posting.ListEntries(garbage, timeout=WAIT_S_MAX)) == wrong
     below = posting.ListEntriesRequest(account=ALICE, page_size=-1)
-    assert (await failed(node.posting.ListEntries(below, timeout=5)))[1] == "VALUE_OUT_OF_RANGE"
+    assert (await failed(node.posting.ListEntries(below, timeout=WAIT_S_MAX)))[1] == "VALUE_OUT_OF_RANGE"
     nobody = posting.ListEntriesRequest(account=identity(404))
-    assert (await failed(node.posting.ListEntries(nobody, timeout=5)))[1] == "ACCOUNT_NOT_FOUND"
+    assert (await failed(node.posting.ListEntries(nobody, timeout=WAIT_S_MAX)))[1] == "ACCOUNT_NOT_FOUND"
     with pytest.raises(grpc.aio.AioRpcError, match=f"there is no account {UUID(bytes=identity(404))}"):
-        await node.posting.ListEntries(nobody, timeout=5)
+        await node.posting.ListEntries(nobody, timeout=WAIT_S_MAX)
 
 
 async def test_a_balance_of_the_past_goes_by_the_clock_asked_for(node: Node) -> None:
@@ -178,9 +184,9 @@ async def test_a_balance_of_the_past_goes_by_the_clock_asked_for(node: Node) -> 
     (first,) = await node.post(transfer(1, ALICE, BOB, 5, effective_at=10 * day))
     await node.post(transfer(2, ALICE, BOB, 7, effective_at=5 * day))
     booked = posting.GetBalanceAtRequest(account=BOB, basis="BASIS_BOOKED", time=first.timestamp)
-    assert signed((await node.posting.GetBalanceAt(booked, timeout=5)).balance.balance) == 5
+    assert signed((await node.posting.GetBalanceAt(booked, timeout=WAIT_S_MAX)).balance.balance) == 5
     value = posting.GetBalanceAtRequest(account=BOB, basis="BASIS_VALUE", time=6 * day)
-    assert signed((await node.posting.GetBalanceAt(value, timeout=5)).balance.balance) == 7
+    assert signed((await node.posting.GetBalanceAt(value, timeout=WAIT_S_MAX)).balance.balance) == 7
 
 
 async def test_open_reservations_are_listed_oldest_first_in_pages(node: Node) -> None:
@@ -189,7 +195,7 @@ async def test_open_reservations_are_listed_oldest_first_in_pages(node: Node) ->
     await node.post(transfer(50, ALICE, BOB, 0, kind=TransferKind.TRANSFER_KIND_RELEASE, followed=identity(4)))
     request, found = admin.ListOpenRequest(page_size=4), []
     while True:
-        page = await node.admin.ListOpen(request, timeout=5)
+        page = await node.admin.ListOpen(request, timeout=WAIT_S_MAX)
         found += [joined(one.remaining) for one in page.reservations]
         if not page.next_page_token:
             break
@@ -204,7 +210,7 @@ async def test_the_audit_balances_and_names_its_log_index(node: Node) -> None:
         transfer(2, identity(1), identity(2), 9, ledger=2),
         transfer(3, ALICE, BOB, 4, kind=TransferKind.TRANSFER_KIND_RESERVE),
     )
-    (group,) = (await node.admin.Audit(admin.AuditRequest(), timeout=5)).groups
+    (group,) = (await node.admin.Audit(admin.AuditRequest(), timeout=WAIT_S_MAX)).groups
     assert group.balanced
     euros, dollars = group.trial_balances
     assert joined(euros.debits_posted) == joined(euros.credits_posted) == (1 << 100) + 5
@@ -215,7 +221,7 @@ async def test_the_audit_balances_and_names_its_log_index(node: Node) -> None:
 
 async def test_the_description_names_the_leader_and_every_index(node: Node) -> None:
     await node.post(transfer(1, ALICE, BOB, 1))
-    description = await node.admin.DescribeCluster(admin.DescribeClusterRequest(), timeout=5)
+    description = await node.admin.DescribeCluster(admin.DescribeClusterRequest(), timeout=WAIT_S_MAX)
     (group,) = description.groups
     (replica,) = group.replicas
     assert (group.leader, group.accounts, [ledger.code for ledger in description.ledgers]) == ("a", 2, ["EUR", "USD"])
@@ -226,9 +232,12 @@ async def test_the_description_names_the_leader_and_every_index(node: Node) -> N
 
 async def test_an_id_of_the_wrong_length_fails_the_read(node: Node) -> None:
     wrong = (grpc.StatusCode.INVALID_ARGUMENT, "ID_LENGTH_INVALID")
-    assert await failed(node.posting.GetAccounts(posting.GetAccountsRequest(ids=[b"x"]), timeout=5)) == wrong
-    assert await failed(node.posting.GetTransfers(posting.GetTransfersRequest(ids=[b"x" * 17]), timeout=5)) == wrong
-    assert await failed(node.posting.ListEntries(posting.ListEntriesRequest(account=b"x"), timeout=5)) == wrong
+    assert await failed(node.posting.GetAccounts(posting.GetAccountsRequest(ids=[b"x"]), timeout=WAIT_S_MAX)) == wrong
+    assert (
+        await failed(node.posting.GetTransfers(posting.GetTransfersRequest(ids=[b"x" * 17]), timeout=WAIT_S_MAX))
+        == wrong
+    )
+    assert await failed(node.posting.ListEntries(posting.ListEntriesRequest(account=b"x"), timeout=WAIT_S_MAX)) == wrong
 
 
 async def test_right_after_its_deadline_no_read_shows_a_hold_though_nothing_else_is_logged(tmp_path: Path) -> None:
@@ -239,21 +248,28 @@ async def test_right_after_its_deadline_no_read_shows_a_hold_though_nothing_else
         hold = transfer(1, ALICE, BOB, 5, kind=TransferKind.TRANSFER_KIND_RESERVE, timeout_s=600)
         await node.post(hold)
         read, known = posting.GetAccountsRequest(ids=[ALICE]), posting.GetTransfersRequest(ids=[hold.id])
-        assert joined((await node.posting.GetAccounts(read, timeout=5)).accounts[0].state.balances.debits_reserved) == 5
+        assert (
+            joined(
+                (await node.posting.GetAccounts(read, timeout=WAIT_S_MAX)).accounts[0].state.balances.debits_reserved
+            )
+            == 5
+        )
         ahead_ns[0] = 601 * 10**9
-        assert not (await node.admin.ListOpen(admin.ListOpenRequest(), timeout=5)).reservations
-        assert not joined((await node.posting.GetAccounts(read, timeout=5)).accounts[0].state.balances.debits_reserved)
-        (answer,) = (await node.posting.GetTransfers(known, timeout=5)).transfers
+        assert not (await node.admin.ListOpen(admin.ListOpenRequest(), timeout=WAIT_S_MAX)).reservations
+        assert not joined(
+            (await node.posting.GetAccounts(read, timeout=WAIT_S_MAX)).accounts[0].state.balances.debits_reserved
+        )
+        (answer,) = (await node.posting.GetTransfers(known, timeout=WAIT_S_MAX)).transfers
         assert answer.stored.reservation_state == ReservationState.RESERVATION_STATE_EXPIRED
         assert (joined(answer.stored.moved), joined(answer.stored.given_back)) == (5, 5)
 
 
 async def test_overdraft_and_closing_go_through_updates(node: Node) -> None:
     update = AccountUpdate(id=identity(50), account=BOB, ledger=1, expected_version=1, overdraft_limit=Uint128(low=100))
-    await node.posting.UpdateAccounts(posting.UpdateAccountsRequest(updates=[update]), timeout=5)
+    await node.posting.UpdateAccounts(posting.UpdateAccountsRequest(updates=[update]), timeout=WAIT_S_MAX)
     (posted, refused) = await node.post(transfer(1, BOB, ALICE, 100), transfer(2, BOB, ALICE, 1))
     assert [posted.outcome, refused.outcome] == [Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS]
-    read = await node.posting.GetAccounts(posting.GetAccountsRequest(ids=[BOB], consistency=STALE), timeout=5)
+    read = await node.posting.GetAccounts(posting.GetAccountsRequest(ids=[BOB], consistency=STALE), timeout=WAIT_S_MAX)
     assert signed(read.accounts[0].state.balances.available) == 0
     assert read.accounts[0].state.version == 2
 
@@ -285,7 +301,7 @@ async def test_accounts_have_names_by_which_they_are_found_and_what_commands_kee
     await node.make_accounts(note, name="seen", kept_by="match")
 
     async def listed(**search: Any) -> dict[bytes, str]:
-        found = await node.posting.ListAccounts(ListAccountsRequest(**search), timeout=5)
+        found = await node.posting.ListAccounts(ListAccountsRequest(**search), timeout=WAIT_S_MAX)
         return {one.state.account.id: one.state.account.name for one in found.accounts}
 
     assert await listed() == {ALICE: "", BOB: "", cash: "Assets:Cash"}
@@ -300,11 +316,11 @@ async def test_accounts_have_names_by_which_they_are_found_and_what_commands_kee
     ]
     for update in (*updates, updates[0]):  # the first one once more, as after a timeout
         (told,) = (
-            await node.posting.UpdateAccounts(posting.UpdateAccountsRequest(updates=[update]), timeout=5)
+            await node.posting.UpdateAccounts(posting.UpdateAccountsRequest(updates=[update]), timeout=WAIT_S_MAX)
         ).results
         assert told.outcome == Outcome.ACCOUNT_UPDATED
     assert await listed(name="*") == {ALICE: "alice", cash: "Till"}
     for name in ("two\nlines", "\u0958" * 85):  # each of these 85 letters is kept as two
         asked = posting.CreateAccountsRequest(accounts=[Account(id=identity(9), ledger=1, name=name)])
-        (refused,) = (await node.posting.CreateAccounts(asked, timeout=5)).results
+        (refused,) = (await node.posting.CreateAccounts(asked, timeout=WAIT_S_MAX)).results
         assert fault_of(refused.fault).field == "name"  # type: ignore[union-attr]

@@ -21,7 +21,7 @@ from engine.storage.chains import refused
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from tests.protocol_rows import linked
-from tests.running_node import running_node, transfer
+from tests.running_node import WAIT_S_MAX, running_node, transfer
 from tests.simulation.virtual_loop import virtually
 from tests.unit.test_node_peers import Groups, accounts_of, running, two_groups
 
@@ -65,7 +65,9 @@ async def test_a_refusal_that_no_router_carried_gets_its_outcome(tmp_path: Path)
         await refuse(groups, alone, several)
         await groups.until(lambda: groups.are(alone, State.REFUSED, State.TOMBSTONE), "both know the transfer")
         await groups.until(lambda: groups.are(several, State.REFUSED, State.TOMBSTONE), "both know the chain")
-        found = await groups.nodes[1].posting.GetTransfers(GetTransfersRequest(ids=[alone.chain_id]), timeout=5)
+        found = await groups.nodes[1].posting.GetTransfers(
+            GetTransfersRequest(ids=[alone.chain_id]), timeout=WAIT_S_MAX
+        )
         assert found.transfers[0].stored.outcome == Outcome.INSUFFICIENT_FUNDS
 
 

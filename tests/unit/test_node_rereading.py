@@ -7,7 +7,7 @@ import pytest
 
 from engine.service import data_watch as rereading
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
-from tests.running_node import Node, cluster, identity, running_node, transfer
+from tests.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
 
 ALICE, BOB = identity(1), identity(2)
 BATCH = 1000
@@ -16,7 +16,7 @@ BATCHES = 10
 
 
 async def damage_of(node: Node) -> str:
-    answer = await node.admin.DescribeCluster(DescribeClusterRequest(), timeout=5)
+    answer = await node.admin.DescribeCluster(DescribeClusterRequest(), timeout=WAIT_S_MAX)
     return str(answer.groups[0].replicas[0].damage)
 
 
@@ -40,10 +40,9 @@ async def test_a_flipped_byte_is_told_while_the_replica_serves(
         await asyncio.sleep(0.5)
         assert await damage_of(node) == ""
         flip(tmp_path / "data" / "store" / "data.mdb")
-        for _ in range(500):
-            if told := await damage_of(node):
-                break
-            await asyncio.sleep(0.02)
+        async with asyncio.timeout(WAIT_S_MAX):
+            while not (told := await damage_of(node)):
+                await asyncio.sleep(0.02)
         assert "is damaged at" in told
         assert "replace this replica while the others are whole" in told
         assert told in caplog.text

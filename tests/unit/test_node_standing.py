@@ -15,6 +15,7 @@ from engine.service import node as standing
 from engine.service import replica as replica_module
 from engine.service.replica import Replica
 from tests.ports import free_address
+from tests.running_node import WAIT_S_MAX
 
 
 class Behind:
@@ -46,26 +47,30 @@ async def test_a_replica_is_ready_once_it_has_all_that_its_leader_has(monkeypatc
     telling.start()
     async with grpc.aio.insecure_channel(address) as channel:
         check: Any = health_pb2_grpc.HealthStub(channel).Check
-        request = health_pb2.HealthCheckRequest(service=CAUGHT_UP)
-        states = (
-            (float("inf"), 9, "NOT_SERVING"),
-            (0.1, 9, "SERVING"),
-            (30.0, 9, "NOT_SERVING"),
-            (0.1, 8, "NOT_SERVING"),
-        )
+
+        async def until_status(service: str, expected: str) -> None:
+            request, status = (
+                health_pb2.HealthCheckRequest(service=service),
+                health_pb2.HealthCheckResponse.ServingStatus,
+            )
+            async with asyncio.timeout(WAIT_S_MAX):
+                while status.Name((await check(request)).status) != expected:
+                    await asyncio.sleep(0.01)
+
+        await asyncio.sleep(0.3)  # Gives a wrong status the time to appear.
+        initial = await check(health_pb2.HealthCheckRequest(service=CAUGHT_UP))
+        assert initial.status == health_pb2.HealthCheckResponse.NOT_SERVING
+        # Each state changes the status, so the previous status cannot satisfy the wait.
+        states = ((0.1, 9, "SERVING"), (30.0, 9, "NOT_SERVING"), (0.1, 9, "SERVING"), (0.1, 8, "NOT_SERVING"))
         for seconds, applied, expected in states:
             replica.seconds, replica.applied = seconds, applied
-            await asyncio.sleep(0.3)
-            assert health_pb2.HealthCheckResponse.ServingStatus.Name((await check(request)).status) == expected
+            await until_status(CAUGHT_UP, expected)
         replica.role = Role.LEADER
-        await asyncio.sleep(0.2)
+        await until_status(LEADS, "SERVING")
         assert not await why_needed(0, "c", [address], None, 0.0)
         assert "group 0 would stop without replica b" in await why_needed(0, "b", [address], None, 0.0)
-        request = health_pb2.HealthCheckRequest(service=LEADS)
-        for role, expected in ((Role.LEADER, "SERVING"), (Role.CANDIDATE, "NOT_SERVING")):
-            replica.role = role
-            await asyncio.sleep(0.2)
-            assert health_pb2.HealthCheckResponse.ServingStatus.Name((await check(request)).status) == expected
+        replica.role = Role.CANDIDATE
+        await until_status(LEADS, "NOT_SERVING")
     await telling.stop()
     await server.stop(0)
 

@@ -12,7 +12,7 @@ from postingengine.messages import entry_of
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
 from postingengine.v1.transfer_pb2 import TransferKind
 from tests.running_cluster import running, two_groups
-from tests.running_node import Node, cluster, identity, running_node, transfer
+from tests.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
 
 ALICE, BOB = identity(0xA11CE), identity(0xB0B)
 DAY_NS = 86_400_000_000_000
@@ -76,7 +76,7 @@ async def test_pages_that_an_older_router_lost_are_asked_for_again(node: Node) -
 async def test_the_rows_of_nobody_are_refused(node: Node) -> None:
     for account, reason in ((b"x", "ID_LENGTH_INVALID"), (b"", "ID_LENGTH_INVALID"), (BOB[::-1], "ACCOUNT_NOT_FOUND")):
         with pytest.raises(grpc.aio.AioRpcError) as error:
-            await node.posting.ListEntries(ListEntriesRequest(account=account, packed=True), timeout=5)
+            await node.posting.ListEntries(ListEntriesRequest(account=account, packed=True), timeout=WAIT_S_MAX)
         fault = fault_of_error(error.value)
         assert fault is not None
         assert fault.reason == reason
