@@ -33,9 +33,10 @@ OPEN_CHAINS: dict[str, Any] = {
 async def test_an_open_chain_is_refused_before_it_can_join_another_call(call: str) -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address) as client:
-        fault, neighbor = await asyncio.gather(
+        answers: Any = await asyncio.gather(
             OPEN_CHAINS[call](client), client.post(A, B, 7, ledger=1), return_exceptions=True
         )
+    fault, neighbor = answers
     assert isinstance(fault, InvalidItem)
     assert (fault.reason, fault.field, fault.outcome_unknown) == ("CHAIN_OPEN", "flags", False)
     assert fault.item == (1 if call == "post_chain" else 0)

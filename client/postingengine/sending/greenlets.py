@@ -136,8 +136,13 @@ class _TokenDispatcher:
 
     def __call__(self, plugin: Any, arguments: tuple[Any, ...]) -> None:
         if isinstance(getattr(plugin, "_metadata_plugin", None), TokenPlugin):
-            # The patched `start_new_thread` creates a greenlet, and unlike `Thread.start` it does not block the loop.
-            self._loop.call_soon_threadsafe(_thread.start_new_thread, copy_context().run, (plugin, *arguments))
+            context = copy_context()
+
+            def start_greenlet() -> None:
+                # The patched function creates a greenlet, and unlike `Thread.start` it does not block the loop.
+                _thread.start_new_thread(lambda: context.run(plugin, *arguments), ())
+
+            self._loop.call_soon_threadsafe(start_greenlet)
         else:
             self.fallback(plugin, arguments)
 

@@ -5,7 +5,7 @@ else that a post takes. Here a message is one system call out and one in. Only w
 second call, and no compression of headers (RFC 7541) but what every receiver understands.
 
 Behind a load balancer this call carries every single blocking post, because the binary transport is unreachable there.
-Measured in client CPU time per post, the `h2` library costs about 1.6 times as much and gRPC about 5 times as much.
+Measured in client CPU time per post, the `h2` library costs about 1.5 times as much and gRPC 3 to 5 times as much.
 """
 
 import socket
