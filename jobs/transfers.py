@@ -19,13 +19,17 @@ from engine.core.records import (
     KIND_SHIFT,
     LAST,
     LEDGER,
+    LIMIT_EXEMPT_BIT,
     RECORD_WORDS,
     REFERENCE,
     Flag,
     Kind,
     Words,
 )
+from postingengine import AsyncClient, NotAllowed
 from postingengine.ids import ID_BYTES, custom
+from postingengine.results import TOOK_EFFECT_MAX
+from postingengine.statements import ChainState
 
 Ids: TypeAlias = npt.NDArray[np.uint64]
 """Shape (n, 2): 16 bytes each, as two little-endian words."""
@@ -104,6 +108,45 @@ def transfers(
         rows[:, EFFECTIVE_AT] = ClosedDay(job.day.toordinal(), 0).date_ns
     rows[:, LEDGER] = job.ledger
     rows[:, LAST] = _POST | np.uint64(code)
+    return rows
+
+
+async def may_exempt(client: AsyncClient, rows: Words) -> bool:
+    """Return whether the caller's roles allow LIMIT_EXEMPT in the ledger of a job's rows.
+
+    The probe is a transfer without an id, which is checked against the roles but is invalid and never logged.
+    """
+    probe = rows[:1].copy()
+    probe[:, ID : ID + 2] = probe[:, REFERENCE : REFERENCE + 2] = 0
+    probe[:, LAST] |= LIMIT_EXEMPT_BIT
+    try:
+        answer = await client.post_batch(probe.tobytes())
+    except NotAllowed:
+        return False
+    return not any(isinstance(fault, NotAllowed) for fault in answer.faults.values())
+
+
+async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -> Words:
+    """Return a job's rows, shape (n, 16), with LIMIT_EXEMPT set or cleared on those that are still to be posted.
+
+    The flag is part of a transfer's identity, and an earlier run may have chosen differently. A transfer that is posted
+    or undecided therefore keeps its stored flag, so that it is replayed. A refused transfer moves on to its next id.
+    """
+    rows, exempt = rows.copy(), np.full(len(rows), is_exempt)
+    for start in range(0, len(rows), READ_AT_ONCE):
+        pending = list(range(start, min(start + READ_AT_ONCE, len(rows))))
+        while pending:
+            ids, refused = [rows[index, ID : ID + 2].tobytes() for index in pending], []
+            for index, id, stored in zip(pending, ids, await client.transfers(ids), strict=True):
+                if stored is None:
+                    continue
+                if stored.chain_state is ChainState.OPEN or 1 <= stored.outcome <= TOOK_EFFECT_MAX:
+                    exempt[index] = bool(stored.transfer.flags & Flag.LIMIT_EXEMPT)
+                else:
+                    rows[index, ID : ID + 2] = as_ids([another_try(id)])[0]
+                    refused.append(index)
+            pending = refused
+    rows[:, LAST] = np.where(exempt, rows[:, LAST] | LIMIT_EXEMPT_BIT, rows[:, LAST] & ~LIMIT_EXEMPT_BIT)
     return rows
 
 

@@ -116,10 +116,11 @@ class Twins:
         bound = self.book.expiries_per_record_max
         scalars, reservations, open_chains = self.book.scalars(), self.book.open_reservations(), self.book.open_chains()
         allowances, day_ends = self.book.allowance_rows(), self.book.day_ends
+        zones = self.book.zones
         self.book = Book.restore(
             0, self.book.settings, scalars, chunks, reservations, open_chains, allowances=allowances
         )
-        self.book.expiries_per_record_max, self.book.day_ends = bound, day_ends
+        self.book.expiries_per_record_max, self.book.day_ends, self.book.zones = bound, day_ends, zones
 
     def _compare(self, answer: Answer, applied: Applied) -> None:
         self.known.add(applied)

@@ -50,6 +50,7 @@ from cli.texts import (
 )
 from cli.values import amount_text, id_text, parse_amount, time_text
 from engine.core.allowances import NO_LIMIT
+from engine.core.limit_zones import BUSINESS_DAYS
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason, fault_of
 from engine.shown import as_text
@@ -90,7 +91,7 @@ COLUMNS: Final = ("account", "ledger", "balance", "available", "debits", "credit
 BUCKET_COLUMNS: Final = ("bucket of", "group", "balance", "available", *RESERVED, "moved in", "moving out")
 UNDER_WAY: Final = "is on its way between groups, and may yet be posted or given back: `posting-engine open` lists it"
 NUMBERS: Final = ("balance", "available", "debits", "credits", *RESERVED, "version")
-SPANS: Final = {"payment_max": "one payment", "day_max": "a business day", "month_max": "a month"}
+SPANS: Final = {"payment_max": "one payment", "day_max": "a day", "month_max": "a month"}
 WAYS: Final = {"debit": "leave", "credit": "reach"}
 """By side: what a payment does to the account."""
 
@@ -182,7 +183,7 @@ def _print_table(server: Server, shown: Sequence[AccountAnswer], above: dict[str
             say(f"{id_text(answer.state.account.id)}: of what is reserved, {amount} {UNDER_WAY}")
 
 
-def _limits(account: Account, side: str) -> dict[str, int]:
+def _limits(account: Account | AccountUpdate, side: str) -> dict[str, int]:
     """Return the limits over time that one side has."""
     limits = getattr(account, f"{side}_limits")
     return {name: unsigned(getattr(limits, name)) for name in SPANS if limits.HasField(name)}
@@ -225,6 +226,7 @@ def _limits_json(state: AccountState, side: str) -> dict[str, object] | None:
         **{name: unsigned(getattr(told, name)) if told.HasField(name) else None for name in amounts},
         "next_day_at": time_text(told.next_day_at),
         "next_month_at": time_text(told.next_month_at),
+        "counts_from": time_text(told.counts_from) if told.counts_from else None,
     }
 
 
@@ -255,6 +257,7 @@ def account_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
         "flags": flag_names(state.account.flags),
         "overdraft_limit": unsigned(state.account.overdraft_limit),
         **{f"{side}_limits": _limits_json(state, side) for side in WAYS},
+        "limits_time_zone": state.account.limits_time_zone or None,
         **texts_json(state.account),
         "name": state.account.name,
         "kept_by": state.account.kept_by,
@@ -328,6 +331,8 @@ def _row(server: Server, state: AccountState) -> list[str]:
     limit = unsigned(state.account.overdraft_limit)
     limits = [*flag_names(state.account.flags), *([f"overdraft {amount_text(limit, scale)}"] if limit else [])]
     limits += [f"{name} {amount_text(most, scale)}" for name, most in limits_over_time(state.account).items()]
+    if state.account.limits_time_zone not in ("", BUSINESS_DAYS):
+        limits.append(f"days in {state.account.limits_time_zone}")
     return [
         shown(state.account.id, state.account.name),
         server.code(state.account.ledger),
@@ -352,6 +357,11 @@ VERSIONS_BACK_MAX: Final = 100
 
 def _limit_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options of limits over time; `_limits_typed` reads them."""
+    zone_help = (
+        "Count calendar days and months in this zone, such as Europe/Berlin, or business days with `business`. "
+        "Default for a first limit: the zone of `day calendar`."
+    )
+    command = click.option("--limits-time-zone", metavar="ZONE", default="", help=zone_help)(command)
     for side, way in reversed(WAYS.items()):
         for name, span in reversed(SPANS.items()):
             said = f"The most that may {way} it in {span}, or `none`."
@@ -399,6 +409,7 @@ def create(
     description: str,
     name: str | None,
     frozen: bool,
+    limits_time_zone: str,
     as_json: bool,
     **limits: str | None,
 ) -> None:
@@ -420,9 +431,12 @@ def create(
         name=name_typed(account) if name is None else name,
         debit_limits=_limits_typed(limits, "debit", known.scale),
         credit_limits=_limits_typed(limits, "credit", known.scale),
+        limits_time_zone=limits_time_zone,
     )
     answer = server.ask(server.posting.CreateAccounts, CreateAccountsRequest(accounts=[asked]))
     _tell(answer.results[0], asked, Outcome.OUTCOME_ACCOUNT_CREATED, as_json=as_json)
+    if not as_json:
+        _say_counting(server, account, asked)
     if name and answer.results[0].replayed:
         with suppress(EngineStopped):  # who may create need not be allowed to read
             (found,) = read_accounts(server, [account])
@@ -528,6 +542,7 @@ def update(
     closed: bool,
     name: str | None,
     update_id: bytes | None,
+    limits_time_zone: str,
     as_json: bool,
     **limits: str | None,
 ) -> None:
@@ -551,6 +566,7 @@ def update(
         name=name,
         debit_limits=_limits_typed(limits, "debit", scale),
         credit_limits=_limits_typed(limits, "credit", scale),
+        limits_time_zone=limits_time_zone,
     )
     # A retry has read a later version than the first try did. Its id is on record then, and nothing can take effect.
     for version in range(state.version, 0, -1)[:VERSIONS_BACK_MAX]:
@@ -559,6 +575,24 @@ def update(
         if result.outcome != Outcome.OUTCOME_ID_REUSED_WITH_DIFFERENT_EXPECTED_VERSION:
             break
     _tell(result, asked, Outcome.OUTCOME_ACCOUNT_UPDATED, as_json=as_json)
+    if not as_json:
+        _say_counting(server, account, asked)
+
+
+def _say_counting(server: Server, account: bytes, command: Account | AccountUpdate) -> None:
+    """Say from when, and by which days, the day and month limits that a command has set count payments."""
+    sides = [side for side in WAYS if command.limits_time_zone or _limits(command, side).keys() - {"payment_max"}]
+    if not sides:
+        return
+    with suppress(EngineStopped):  # the caller may be allowed to change accounts but not to read them
+        (found,) = read_accounts(server, [account])
+        zone = found.state.account.limits_time_zone
+        days = "business days" if zone == BUSINESS_DAYS else f"calendar days in {zone}"
+        for side in sides:
+            allowance: Allowance = getattr(found.state.balances, f"{side}_allowance")
+            if allowance.counts_from and allowance.HasField("left_today"):
+                since = time_text(allowance.counts_from)
+                say(f"The {side} limits count payments from {since} on, by {days}. Earlier payments are not counted.")
 
 
 def _amount(text: str | None, scale: int, option: str = "overdraft") -> int:

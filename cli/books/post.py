@@ -73,6 +73,11 @@ class _WithAmount(click.Command):
 @click.option("--reverse", type=ID, help="Reverse AMOUNT of this transfer; DEBIT and CREDIT are those of the transfer.")
 @click.option("--keep-rest", is_flag=True, help="With --commit: what is left stays reserved.")
 @click.option("--force", is_flag=True, help="Post even where a limit forbids it, for what has happened already.")
+@click.option(
+    "--limit-exempt",
+    is_flag=True,
+    help="Skip payment, day and month limits, and do not count it in them. For the bank's own fees and interest.",
+)
 @click.option("--effective", "effective_at_ns", type=TIME, default=0, help="The business date or time, UTC.")
 @click.option("--late", is_flag=True, help="Post even where --effective lies in a business day that is closed.")
 @click.option("--code", type=click.IntRange(0, CODE_MAX), default=0, help="The reason, as you define it.")
@@ -91,6 +96,7 @@ def post(
     timeout: int,
     keep_rest: bool,
     force: bool,
+    limit_exempt: bool,
     effective_at_ns: int,
     late: bool,
     code: int,
@@ -116,7 +122,7 @@ def post(
         amount=uint128(_amount(amount, kind, ledger)),
         ledger=ledger.number,
         kind=kind,
-        flags=_flags(keep_rest, force, late),
+        flags=_flags(keep_rest, force, late, limit_exempt),
         followed=follows,
         **reference._asdict(),
         description=description,
@@ -195,11 +201,12 @@ def _amount(text: str, kind: TransferKind, ledger: LedgerInfo) -> int:
         raise click.BadParameter(str(error), param_hint="AMOUNT") from error
 
 
-def _flags(keep_rest: bool, force: bool, late: bool) -> list[TransferFlag]:
+def _flags(keep_rest: bool, force: bool, late: bool, limit_exempt: bool) -> list[TransferFlag]:
     flags = {
         TransferFlag.TRANSFER_FLAG_KEEP_REST: keep_rest,
         TransferFlag.TRANSFER_FLAG_FORCE: force,
         TransferFlag.TRANSFER_FLAG_LATE: late,
+        TransferFlag.TRANSFER_FLAG_LIMIT_EXEMPT: limit_exempt,
     }
     return [flag for flag, wanted in flags.items() if wanted]
 

@@ -7,6 +7,7 @@ from typing import Final
 import click
 
 from cli.books.accounts import CODE_MAX
+from cli.jobs.exemption import exempted
 from cli.jobs.interest import CAPITALISE, accruals, accrued, closed_days, credits_of, job_of, noted, product_of
 from cli.jobs.paying import Chosen, Fixed, one_sentence, paying, run_list, with_client
 from cli.options import DateType, with_router
@@ -35,7 +36,8 @@ def command(server: Server, day: str, ledger: str, code: int, chosen: Chosen) ->
     Each gets the whole cents of all that it ever earned, less what it got before; fractions stay for the next time. So
     what an overdrawn account owes is rounded up to the cent, and what was too much counts the next time. Who got too
     much, as a payment was dated back, or was overdrawn, is debited, also beyond a limit. From the day after --day on,
-    it earns interest itself. `job run interest` comes first.
+    it earns interest itself. Payment, day and month limits neither refuse nor count it. `job run
+    interest` comes first.
 
     Whom it could not serve is listed, and gets it the next time. What is due to a closed account stays in the account
     that owes it, and is no failure from the second time on.
@@ -66,7 +68,7 @@ def _credit(server: Server, product: Product, until: date, chosen: Chosen) -> No
         refused.append(place)
         return {}
 
-    wanted = credits_of(server, product, until)._replace(told=told)
+    wanted = exempted(server, credits_of(server, product, until)._replace(told=told))
     try:
         run_list(server, job_of(product, CAPITALISE, until), wanted, chosen, Fixed("what each account earned", ()))
     except EngineStopped as stopped:

@@ -10,6 +10,7 @@ import click
 
 from cli.books.accounts import ledger_of
 from cli.books.post import CODE_MAX
+from cli.jobs.exemption import exempted
 from cli.jobs.paying import Chosen, Fixed, List, name_option, paying, run_list, with_client
 from cli.options import ID, with_router
 from cli.server import LedgerInfo, Server
@@ -76,7 +77,7 @@ def command(
     """Charge each account of a ledger and a code that there was at the month's end, and is not closed: once.
 
     The terms are fixed at the first start. Accounts that cannot pay are listed; the same command charges them once they
-    can, and nobody else again.
+    can, and nobody else again. Payment, day and month limits neither refuse nor count a fee.
     """
     if not (amount or per_payment):
         raise click.UsageError("Say how much: --amount, --per-payment, or both.")
@@ -104,7 +105,8 @@ def command(
     if terms.per_payment and period.last < first:
         of_first = [one._replace(day=month_end(first)) for one in fixed.jobs]
         with_client(server, lambda client: _require_uncharged(client, of_first, period.month))
-    run_list(server, job, List(rows, accounts, texts={reference: text} if text else None), chosen, fixed)
+    postings = List(rows, accounts, texts={reference: text} if text else None)
+    run_list(server, job, exempted(server, postings), chosen, fixed)
 
 
 async def _require_uncharged(client: AsyncClient, of_first: Sequence[Job], month: str) -> None:

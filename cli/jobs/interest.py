@@ -13,6 +13,7 @@ import numpy as np
 
 from cli.books.accounts import CODE_MAX, ledger_of
 from cli.books.transfers import reversed_not_told
+from cli.jobs.exemption import exempted
 from cli.jobs.paying import Chosen, List, Moved, joined, one_sentence, paying, run_list
 from cli.jobs.payroll import PayDayType
 from cli.options import ID, DateType, with_router
@@ -350,7 +351,7 @@ def command(
         run_list(
             server,
             job_of(product, INTEREST, until),
-            wanted,
+            exempted(server, wanted),
             chosen,
             summary=lambda moved: _booked(moved, product, until),
         )

@@ -42,13 +42,11 @@ class Limits(NamedTuple):
 
     payment_max: Amount | None = None
     day_max: Amount | None = None
-    """In a business day of the cluster's calendar."""
+    """`Account.limits_time_zone` says when days and months begin."""
     month_max: Amount | None = None
 
 
-class Allowance(NamedTuple):
-    """What limits over time leave to one side of an account, minor units."""
-
+class _Allowance(NamedTuple):
     left_today: int | None
     """By the limits of day and month; None: there are none."""
     left_this_month: int | None
@@ -57,6 +55,14 @@ class Allowance(NamedTuple):
     next_day_at: int
     """When more is free, nanoseconds UTC."""
     next_month_at: int
+
+
+class Allowance(Extended, _Allowance):
+    """What limits over time leave to one side of an account, minor units."""
+
+    counts_from: int | None = None
+    """Payments before this time are in neither sum, nanoseconds UTC. For a new limit, it is when the side got its first
+    limit. None from an older engine. It is not a member of the tuple, because programs unpack the tuple."""
 
 
 @read_when_shorter
@@ -83,6 +89,9 @@ class Account:
     """Limits over time on what leaves it."""
     credit_limits: Limits | None = None
     """On what reaches it."""
+    limits_time_zone: str = ""
+    """The zone whose calendar days and months the limits count, such as "Europe/Berlin", or "business" for business
+    days. The default is the zone of the cluster's calendar, or "business" if no calendar was ever set."""
 
 
 @read_when_shorter
@@ -110,6 +119,8 @@ class AccountUpdate:
     """Limits over time on what leaves it, from now on."""
     credit_limits: Limits | None = None
     """On what reaches it."""
+    limits_time_zone: str = ""
+    """As in `Account`; empty keeps the zone. A change keeps the sums of the current day and month."""
 
 
 class ReadPoint(NamedTuple):
@@ -179,6 +190,8 @@ class AccountState(Extended, _AccountState):
     """Limits over time on what leaves it, minor units."""
     credit_limits: Limits | None = None
     """On what reaches it."""
+    limits_time_zone: str = ""
+    """The zone whose calendar days the limits count, or "business". Empty if the account has no limits."""
 
     def changed(self, **changes: Any) -> AccountUpdate:
         """Return the update that changes these fields of `AccountUpdate` alone: what is frozen stays so."""
@@ -215,7 +228,8 @@ class Left(NamedTuple):
         way = f"{'leave' if self.side == 'debit' else 'reach'} {account}"
         if self.free_at is not None:
             return f"{left} of {most} may still {way}; more is free at {time(self.free_at)}"
-        spans = {"payment_max": "one payment", "day_max": "a business day", "month_max": "a month"}
+        day = "a business day" if self.account.limits_time_zone in ("", "business") else "a day"
+        spans = {"payment_max": "one payment", "day_max": day, "month_max": "a month"}
         return f"at most {left} may {way} in {spans[self.limit]}"
 
     def __str__(self) -> str:

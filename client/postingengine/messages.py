@@ -39,6 +39,9 @@ CODE_MAX: Final = 0xFFFF
 VERSION_MAX: Final = (1 << 32) - 1
 
 
+ZONE_BYTES_MAX: Final = 64
+
+
 def account_message(account: Account, overdraft_minor: int) -> account_pb2.Account:
     """Return an account to create for the wire; raises `InvalidItem` naming the field."""
     reference, text = reference_fields(account.reference)
@@ -56,6 +59,7 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
         kept_by=checked(account.kept_by, "kept_by", KEPT_BY_BYTES_MAX),
         debit_limits=_limits_message(account.debit_limits),
         credit_limits=_limits_message(account.credit_limits),
+        limits_time_zone=checked(account.limits_time_zone, "limits_time_zone", ZONE_BYTES_MAX),
     )
 
 
@@ -74,6 +78,7 @@ def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.A
         name=None if update.name is None else checked(update.name, "name", NAME_BYTES_MAX),
         debit_limits=_limits_message(update.debit_limits),
         credit_limits=_limits_message(update.credit_limits),
+        limits_time_zone=checked(update.limits_time_zone, "limits_time_zone", ZONE_BYTES_MAX),
     )
 
 
@@ -91,7 +96,7 @@ def limits_of(told: account_pb2.Limits) -> Limits:
 
 
 def _allowance_of(told: account_pb2.Allowance) -> Allowance:
-    return Allowance(
+    allowance = Allowance(
         unsigned(told.left_today) if told.HasField("left_today") else None,
         unsigned(told.left_this_month) if told.HasField("left_this_month") else None,
         unsigned(told.spent_today),
@@ -99,11 +104,13 @@ def _allowance_of(told: account_pb2.Allowance) -> Allowance:
         told.next_day_at,
         told.next_month_at,
     )
+    allowance.counts_from = told.counts_from or None
+    return allowance
 
 
 LIMITS_IGNORED: Final = (
-    "the engine is of a version without names and limits over time, and did this without them: upgrade it, then set"
-    " them by an update of the account"
+    "the engine is of a version without names and limits over time, or without their time zones, and did this without"
+    " them: upgrade it, then set them by an update of the account"
 )
 
 
@@ -112,7 +119,8 @@ def ignored_limits(asked: account_pb2.Account | account_pb2.AccountUpdate, resul
     over them."""
     renames = isinstance(asked, account_pb2.AccountUpdate) and asked.HasField("name")
     names_any = renames or bool(asked.debit_limits.ListFields() or asked.credit_limits.ListFields())
-    return not result.knows_limits and names_any and 1 <= result.outcome <= TOOK_EFFECT_MAX
+    ignores_zone = bool(asked.limits_time_zone) and not result.knows_limits_time_zone
+    return (ignores_zone or (names_any and not result.knows_limits)) and 1 <= result.outcome <= TOOK_EFFECT_MAX
 
 
 def account_answers(
@@ -178,6 +186,8 @@ def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, s
         balance,
     )
     found.description, found.name, found.kept_by = account.description, account.name, account.kept_by
+    if account.limits_time_zone:
+        found.limits_time_zone = account.limits_time_zone
     if account.HasField("debit_limits"):
         found.debit_limits, balance.debit_allowance = (
             limits_of(account.debit_limits),

@@ -64,6 +64,8 @@ class Flag(IntFlag):
     """COMMIT only: what is left stays reserved and allows further commits."""
     LATE = 32
     """Book it in the open business day even if `effective_at` lies in a closed one."""
+    LIMIT_EXEMPT = 64
+    """POST only, for the bank's own fees and interest: payment, day and month limits neither check nor count it."""
 
 
 _LINKED: Final = int(Flag.LINKED)

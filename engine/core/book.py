@@ -32,7 +32,7 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.allowances import COUNTED, DAY, MONTH, SINCE, UNTIL
+from engine.core.allowances import COUNTED, DAY, MONTH, SINCE, UNTIL, ZONE_FLAGS
 from engine.core.cuts import ENGINES_OWN, Relaid, noting_cuts
 from engine.core.days import DayEnds, Days, day_begins, month_ends, periods_at
 from engine.core.kernel.arrays import (
@@ -45,6 +45,7 @@ from engine.core.kernel.arrays import (
     COUNTERS,
     DAY_UNTIL,
     DEADLINE_COUNT,
+    DEFAULT_ZONE,
     ELSEWHERE,
     FAR_DEADLINE_COUNT,
     FREE_COUNT,
@@ -62,6 +63,7 @@ from engine.core.kernel.arrays import (
 from engine.core.kernel.in_doubt import fill_in_doubt
 from engine.core.kernel.reservations import fill_deadlines
 from engine.core.kernel.tables import find_accounts_here, find_rows, index_accounts, index_reservations
+from engine.core.limit_zones import ZONE_NUMBERS, LimitZone, LimitZones, calendar_periods_at, default_zone, with_zone
 from engine.core.limits import (
     ACCOUNTS_MAX,
     EXPIRIES_PER_RECORD_MAX,
@@ -248,6 +250,8 @@ class Book:
         self.awaited: Awaited | None = None
         """The accounts that are about to go to a new group."""
         self.day_ends: DayEnds | None = None
+        self.zones: LimitZones = ()
+        """The time zones of limits that count calendar days."""
         self._today = range(0)
         """Times for which the counters say when day and month end."""
         self.expiries_per_record_max = expiries_per_record_max
@@ -348,8 +352,10 @@ class Book:
     def _calendar(self) -> tuple[Days, DayEnds | None]:
         return Days() if self.settings is None else self.settings.days, self.day_ends
 
-    def periods_at(self, time_ns: int) -> tuple[int, int]:
-        """Return when the business day ends that is open at a time, and its month."""
+    def periods_at(self, time_ns: int, zone: int = 0) -> tuple[int, int]:
+        """Return the last nanosecond of the day and of the month at a time: in a zone, or by the business calendar."""
+        if 0 < zone <= len(self.zones):
+            return calendar_periods_at(self.zones[zone - 1], time_ns)
         return periods_at(*self._calendar, time_ns)
 
     def set_time(self, time_ns: int) -> None:
@@ -357,19 +363,32 @@ class Book:
         counters = self.tables.counters
         counters[NOW] = time_ns
         if time_ns not in self._today:
-            counters[DAY_UNTIL : DAY_UNTIL + 2] = ends = self.periods_at(time_ns)
-            self._today = range(time_ns, ends[0] + 1)
+            ends = [self.periods_at(time_ns, zone) for zone in range(len(self.zones) + 1)]
+            by_zone = counters[DAY_UNTIL : DAY_UNTIL + 2 * ZONE_NUMBERS].reshape(ZONE_NUMBERS, 2)
+            by_zone[: len(ends)], by_zone[len(ends) :] = ends, ends[0]
+            counters[DEFAULT_ZONE] = default_zone(self.zones)
+            self._today = range(time_ns, min(day_until_ns for day_until_ns, _ in ends) + 1)
+
+    def adopt_zone(self, change: LimitZone) -> None:
+        """Add or update a time zone. Days and months that have begun keep their ends."""
+        self.zones, self._today = with_zone(self.zones, change), range(0)
 
     def follow_calendar(self, time_ns: int) -> None:
         """Let days and months end by a calendar that was just changed: what counts in them stays. Each month remains
         the month that it was, and no day outlasts it. A day that was over goes on if it began in what is today now."""
-        self._today, rows = range(0), self.allowance_rows()
-        if len(rows):
+        self._today = range(0)
+        if self.allowance_count:
+            accounts = self.account_rows()
+            has_zone = (accounts.reshape(-1).view(ACCOUNT)["flags"] & ZONE_FLAGS) != 0
+            by_business_days = np.ones(self.allowance_count, np.bool_)
+            by_business_days[allowances_of(accounts[has_zone])] = False
+            rows = self.allowance_rows()[by_business_days]
             before, which = np.unique(rows[:, MONTH + UNTIL], return_inverse=True)
             months = [month_ends(*self._calendar, until_ns) for until_ns in before.tolist()]
             rows[:, MONTH + UNTIL] = np.array(months, np.uint64)[which]
             today = (rows[:, DAY + UNTIL] >= time_ns) | (rows[:, DAY + SINCE] >= day_begins(*self._calendar, time_ns))
             rows[today, DAY + UNTIL] = np.minimum(rows[today, MONTH + UNTIL], np.uint64(self.periods_at(time_ns)[0]))
+            self.allowance_rows()[by_business_days] = rows
             self.tables.dirty_accounts[:] = 1
 
     def account_rows(self) -> Words:

@@ -237,7 +237,7 @@ def _compile(function: Function, signature: Any, folder: Path, **options: Any) -
 
 _CONSTANTS: Final = (
     "allowances compiled faults id_tables known limits outcomes placement records settings "
-    "chains/digests chains/plan chains/step_answers chains/states"
+    "chains/digests chains/plan chains/step_answers chains/states limit_zones"
 )
 CONSTANTS: Final = [_HERE / f"{name}.py" for name in _CONSTANTS.split()]
 KERNEL: Final = sorted((_HERE / "kernel").glob("*.py"))

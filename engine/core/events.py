@@ -32,6 +32,7 @@ from engine.core.kernel.replay import replay
 from engine.core.kernel.reservations import expire_due
 from engine.core.kernel.undo import UNDO_PER_LEG, UNDO_WORDS
 from engine.core.known import NO_ORIGINS, RESULT, Applied, Known
+from engine.core.limit_zones import LimitZone
 from engine.core.log_record import FORMAT_VERSION, NO_RUNS, RULES_2
 from engine.core.outcomes import Outcome
 from engine.core.records import LAST, RECORD_WORDS, Kind, Words, kinds_of, outcomes_of
@@ -135,6 +136,8 @@ def apply_change(book: Book, change: Change, timestamp_ns: int) -> Applied:
     if isinstance(change, DayEnds):
         book.day_ends = change
         book.follow_calendar(time_ns)
+    if isinstance(change, LimitZone):
+        book.adopt_zone(change)
     settings = None if book.settings is None else changed(book.settings, change, time_ns)
     if isinstance(change, CutSlots) and settings is not None:
         if not may_cut(book, change.cut):

@@ -1,4 +1,4 @@
-"""A log record: what Raft replicates, one batch with its header. Format version 6 (docs/internals.md has all formats).
+"""A log record: what Raft replicates, one batch with its header. Format version 7 (docs/internals.md has all formats).
 
 Layout, little-endian::
 
@@ -33,6 +33,8 @@ The version also says by which rules the record is judged, on whatever engine an
    transfer that balances that side, and a bucket keeps what others owe (`engine.core.chains.step_record`).
 6. Of just those records in which a caller's run is *kept in order*: what depends on a unit in doubt before it in that
    run is in doubt, too (`engine.core.kernel.in_doubt`).
+7. Only of records that judge a LIMIT_EXEMPT transfer, because earlier engines would check and count it. The rules need
+   not test the version, because earlier leaders refuse the flag and never log it (`engine.core.allowances`).
 """
 
 import struct
@@ -50,8 +52,9 @@ RULES_2: Final = 2
 RULES_3: Final = 3
 RULES_5: Final = 5
 RULES_6: Final = 6
+RULES_7: Final = 7
 """The versions from which on records are judged by other rules: see above."""
-READS: Final = range(1, RULES_6 + 1)
+READS: Final = range(1, RULES_7 + 1)
 """Versions that this engine reads."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")

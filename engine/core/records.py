@@ -103,6 +103,8 @@ class Flag(IntFlag):
     """COMMIT only: what is left stays reserved and allows further commits."""
     LATE = 32
     """It may take effect in a business day that is closed."""
+    LIMIT_EXEMPT = 64
+    """POST only: limits over time neither check nor count it. The balance is checked as usual."""
 
     __rand__ = int.__rand__  # type: ignore[assignment]
     """`flags & Flag.FORCE` of a plain number stays one: IntFlag's own takes six times as long, a tenth of a verify."""
@@ -110,6 +112,8 @@ class Flag(IntFlag):
 
 LINKED_BIT: Final = np.uint64(Flag.LINKED << 24)
 """In the last word of a record."""
+LIMIT_EXEMPT_BIT: Final = np.uint64(Flag.LIMIT_EXEMPT << 24)
+"""In the last word of a transfer. Valid account commands never have this bit."""
 
 
 class AccountFlag(IntFlag):

@@ -16,6 +16,7 @@ import msgspec
 
 from engine.core.beside import SetBeside
 from engine.core.days import CloseDay, DayEnds, SetCalendar, days_behind, described_days
+from engine.core.limit_zones import LimitZone
 from engine.core.roles import Roles, described_roles, roles_in
 from engine.core.settings import Cut, Ledger, Settings, check_change
 from engine.exit_codes import EngineStopped, ExitCode
@@ -159,6 +160,7 @@ Change: TypeAlias = (
     | AwaitCut
     | SetBeside
     | DayEnds
+    | LimitZone
 )
 
 
@@ -180,7 +182,7 @@ def decode_change(data: bytes) -> Change:
 def changed(settings: Settings, change: Change, time_ns: int = TIME_MAX) -> Settings | None:
     """Return the settings behind a change at a group's time; None if it changes nothing: they are so already, or cannot
     be so."""
-    if isinstance(change, KeepPlace | ForgetPlace | AwaitCut | SetBeside | DayEnds):
+    if isinstance(change, KeepPlace | ForgetPlace | AwaitCut | SetBeside | DayEnds | LimitZone):
         return None  # the book has that apart, and the store what stands beside accounts
     if isinstance(change, BecomeCluster):
         roles = roles_in(settings.roles, settings.cluster_id, change.cluster_id)

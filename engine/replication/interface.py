@@ -56,6 +56,11 @@ class Trouble(NamedTuple):
 
 
 NEVER_HEARD_S: Final = 1e9
+FORMAT_LEVEL: Final = 1
+"""Tells peers which log records this release can apply. Raise it when a release logs records that stop earlier ones.
+
+Level 1 added LIMIT_EXEMPT transfers and the time zones of limits.
+"""
 
 
 class ReplicaStatus(NamedTuple):
@@ -71,6 +76,8 @@ class ReplicaStatus(NamedTuple):
     """Whether it greeted last as a release that stops at accounts' names and limits over time."""
     trouble: Trouble = Trouble()
     """By its own word; none of one that does not say."""
+    format_level: int = 0
+    """The `FORMAT_LEVEL` that a peer reported last, even before this process started; 0 if it never reported one."""
 
 
 class ChangeRefused(Exception):

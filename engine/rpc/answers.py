@@ -112,6 +112,7 @@ def account_results(answered: Answered) -> list[AccountResult]:
             group=group,
             position=None if position == NO_POSITION else position,
             knows_limits=True,
+            knows_limits_time_zone=True,
         )
         for fault, position, timestamp, outcome, flags, group in _items(answered)
     ]

@@ -1,7 +1,7 @@
 """Typed messages to records and back: one item at a time, for people and low rates."""
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Final, TypeVar
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, TypeAlias, TypeVar
 
 import numpy as np
 
@@ -20,6 +20,10 @@ ID_BYTES: Final = 16
 CODE_MAX: Final = 0xFFFF
 KIND_MAX: Final = 0xFF
 LIMIT_FIELDS: Final = ("payment_max", "day_max", "month_max")
+ZONE_FIELD: Final = "limits_time_zone"
+
+ZoneNumbers: TypeAlias = Mapping[str, int | Fault]
+"""For each time zone that commands name, its number in the group, or the fault that refuses it."""
 
 Item = TypeVar("Item")
 
@@ -39,14 +43,14 @@ def words_of_transfers(transfers: Sequence[Transfer], texts: Texts) -> tuple[Wor
     return _words_of(transfers, lambda one: _record_of_transfer(one, texts), _linked_only)
 
 
-def words_of_accounts(accounts: Sequence[Account], texts: Texts) -> tuple[Words, list[Fault]]:
+def words_of_accounts(accounts: Sequence[Account], texts: Texts, zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
     """Convert accounts to CREATE_ACCOUNT rows, shape (n, 16), as `words_of_transfers`."""
-    return _words_of(accounts, lambda one: _record_of_account(one, texts), lambda _: 0)
+    return _words_of(accounts, lambda one: _record_of_account(one, texts, zones), lambda _: 0)
 
 
-def words_of_updates(updates: Sequence[AccountUpdate]) -> tuple[Words, list[Fault]]:
+def words_of_updates(updates: Sequence[AccountUpdate], zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
     """Convert updates to UPDATE_ACCOUNT rows, shape (n, 16), and the faults of those that cannot be rows."""
-    return _words_of(updates, _record_of_update, lambda _: 0)
+    return _words_of(updates, lambda one: _record_of_update(one, zones), lambda _: 0)
 
 
 def words_of_ids(ids: Sequence[bytes]) -> Words:
@@ -95,7 +99,7 @@ def _record_of_transfer(transfer: Transfer, texts: Texts) -> bytes:
     )
 
 
-def _record_of_account(account: Account, texts: Texts) -> bytes:
+def _record_of_account(account: Account, texts: Texts, zones: ZoneNumbers) -> bytes:
     overdraft = account.overdraft_limit
     _check_name(account.name)
     _check_text(account.kept_by, "kept_by", KEPT_BY_BYTES_MAX)
@@ -117,10 +121,10 @@ def _record_of_account(account: Account, texts: Texts) -> bytes:
         0,
         0,
     )
-    return _with_limits(record, account)
+    return _with_limits(record, account, zones)
 
 
-def _record_of_update(update: AccountUpdate) -> bytes:
+def _record_of_update(update: AccountUpdate, zones: ZoneNumbers) -> bytes:
     overdraft = update.overdraft_limit
     _check_name(update.name)
     marks = update.frozen * AccountFlag.FROZEN | update.closed * AccountFlag.CLOSED
@@ -142,13 +146,16 @@ def _record_of_update(update: AccountUpdate) -> bytes:
         0,
         0,
     )
-    return _with_limits(record, update)
+    return _with_limits(record, update, zones)
 
 
-def _with_limits(record: bytes, command: Account | AccountUpdate) -> bytes:
+def _with_limits(record: bytes, command: Account | AccountUpdate, zones: ZoneNumbers) -> bytes:
     """Return a command's record with the limits over time that it names."""
-    if not (command.HasField("debit_limits") or command.HasField("credit_limits")):
+    if not (command.HasField("debit_limits") or command.HasField("credit_limits") or command.limits_time_zone):
         return record
+    zone = zones[command.limits_time_zone] if command.limits_time_zone else 0
+    if isinstance(zone, Fault):
+        raise _NotARecord(Reason.VALUE_OUT_OF_RANGE, ZONE_FIELD, zone.message)
     limits = list[int | None]()
     for side, named in (("debit_limits", command.debit_limits), ("credit_limits", command.credit_limits)):
         for field in LIMIT_FIELDS:
@@ -159,7 +166,10 @@ def _with_limits(record: bytes, command: Account | AccountUpdate) -> bytes:
                 )
                 raise _NotARecord(Reason.VALUE_OUT_OF_RANGE, f"{side}.{field}", f"{field} is {limit}; {words}")
             limits.append(None if limit == NO_LIMIT and isinstance(command, Account) else limit)
-    return pack(with_limits(next(unpack(record)), limits))
+    if zone and isinstance(command, Account) and all(limit is None for limit in limits):
+        message = f"{ZONE_FIELD} is {command.limits_time_zone!r}, but there is no limit: set one, or omit the zone"
+        raise _NotARecord(Reason.REQUEST_INVALID, ZONE_FIELD, message)
+    return pack(with_limits(next(unpack(record)), limits, zone))
 
 
 def _linked_only(transfer: Transfer) -> int:

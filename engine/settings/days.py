@@ -33,6 +33,7 @@ from engine.core.days import (
     day_text,
     decode_days,
 )
+from engine.core.limit_zones import ZONE_NUMBERS
 from engine.rpc.faults import (
     DEADLINE_EXCEEDED,
     UNAVAILABLE,
@@ -120,7 +121,7 @@ def ending(calendar: Calendar, day: int) -> ClosedDay:
     return ClosedDay(day, since // timedelta(microseconds=1) * NS_PER_US - 1)
 
 
-@lru_cache(maxsize=4)
+@lru_cache(maxsize=2 * ZONE_NUMBERS)
 def day_ends(calendar: Calendar, year: int) -> DayEnds:
     """Return when days end from the year before one on; raises `CallFailed` for a zone that is not known here."""
 
@@ -158,6 +159,15 @@ def business_day_at(calendar: Calendar, time_ns: int) -> int:
     return day
 
 
+def is_known_zone(name: str) -> bool:
+    """Return whether this host's time zone database, or the tzdata package, has a zone."""
+    try:
+        _zone(name)
+    except CallFailed:
+        return False
+    return True
+
+
 def _zone(name: str) -> tzinfo:
     """Return a time zone; raises `CallFailed` for one that is not known here."""
     if name == "UTC":
@@ -165,7 +175,7 @@ def _zone(name: str) -> tzinfo:
     try:
         return ZoneInfo(name if 0 < len(name) <= ZONE_CHARACTERS_MAX else "")
     except (ValueError, OSError, KeyError):  # ZoneInfoNotFoundError is a KeyError
-        message = f"no time zone {name[:40]!r} is known here: write one as in Europe/Berlin, or install tzdata"
+        message = f"no time zone {name[:40]!r} is known here: write one as in Europe/Berlin, or update tzdata"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="time_zone")) from None
 
 
@@ -195,6 +205,8 @@ class DayChanges(Changes):
         """When the first group's log began, once that is known and matters."""
         self._has_limits = False
         """Whether any group that answered has limits over time."""
+        self._supports_limit_exempt = True
+        """Whether every group that answered accepts LIMIT_EXEMPT transfers."""
 
     async def read(self) -> BusinessDays:
         """Return the days, and the groups that do not answer, or lack some of them."""
@@ -224,8 +236,9 @@ class DayChanges(Changes):
             calendar = calendar_of(request.calendar, days.calendar.version)
             if calendar != days.calendar:
                 calendar = msgspec.structs.replace(calendar, version=calendar.version + 1)
-                self._require_closable_still(days, msgspec.structs.replace(days, calendar=calendar))
-                self._require_counted_still(days.calendar, calendar)
+                if is_known_zone(days.calendar.zone):  # replacing an unknown zone must stay possible
+                    self._require_closable_still(days, msgspec.structs.replace(days, calendar=calendar))
+                    self._require_counted_still(days.calendar, calendar)
             found = await self._spread(msgspec.structs.replace(days, calendar=calendar), known)
             if found.calendar == calendar_message(calendar):
                 return found
@@ -317,6 +330,7 @@ class DayChanges(Changes):
         if isinstance(found, Fault):
             return found
         self._has_limits |= found.has_limits
+        self._supports_limit_exempt &= found.supports_limit_exempt
         if group == self._first:
             self._begun_ns = found.begun
         return decode_days(found.days)
@@ -329,13 +343,24 @@ class DayChanges(Changes):
             return ending(calendar, business_day_at(calendar, min(self._begun_ns or now_ns, now_ns)))
         return ending(calendar, business_day_from(calendar, days.closed[-1].day + 1))
 
+    def _next_message(self, days: Days) -> BusinessDay:
+        """Return the day to close next, without its cutoff if this host does not know the calendar's zone.
+
+        Reading the days must work then, too, because the command that replaces the zone reads them first.
+        """
+        if is_known_zone(days.calendar.zone):
+            return day_message(self._next(days))
+        in_utc = msgspec.structs.replace(days, calendar=msgspec.structs.replace(days.calendar, zone="UTC"))
+        return BusinessDay(date=day_text(self._next(in_utc).day))
+
     def _answer(self, days: Days, lacking: Mapping[int, Days | Fault]) -> BusinessDays:
         faults = {group: one if isinstance(one, Fault) else _BEHIND for group, one in lacking.items()}
         return BusinessDays(
             calendar=calendar_message(days.calendar),
             closed=[day_message(one) for one in days.closed],
-            next=day_message(self._next(days)),
+            next=self._next_message(days),
             unreachable=[UnreachableGroup(group=group, fault=status_of(one)) for group, one in faults.items()],
+            supports_limit_exempt=self._supports_limit_exempt,
         )
 
 

@@ -20,6 +20,7 @@ from engine.core.book import CHUNK_ROWS, Book, BookScalars, allowances_of
 from engine.core.days import DayEnds
 from engine.core.kernel.arrays import RESERVATION_HIGH
 from engine.core.kernel.reservations import OPEN
+from engine.core.limit_zones import LimitZones
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.settings import Settings
 from engine.core.settings_change import Awaited, KeptPlace
@@ -172,6 +173,7 @@ class Manifest(msgspec.Struct, frozen=True):
     awaited: Awaited | None = None
     allowance_count: int = 0
     day_ends: DayEnds | None = None
+    zones: LimitZones = ()
 
 
 class _Chunk(NamedTuple):
@@ -223,6 +225,7 @@ class Checkpoints:
             role.group, saved.settings, scalars, *tables, becomes=role.becomes, noted=noted, allowances=allowances
         )
         book.places, book.awaited, book.day_ends = saved.places, saved.awaited, saved.day_ends
+        book.zones = saved.zones
         return book
 
     def sweep(self) -> None:
@@ -287,6 +290,7 @@ class Checkpoints:
             awaited=book.awaited,
             allowance_count=book.allowance_count,
             day_ends=book.day_ends,
+            zones=book.zones,
         )
         return _Copied(manifest, chunks)
 

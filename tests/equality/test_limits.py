@@ -6,13 +6,25 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from random import Random
 
+import grpc
 import pytest
 
 from engine.core.log_record import version_of
+from engine.core.outcomes import Outcome
+from engine.rpc.faults import Reason
+from engine.rpc.faults import refused as refusal
 from postingengine.v1 import admin_service_pb2 as admin
+from postingengine.v1.account_pb2 import AccountUpdate
+from postingengine.v1.posting_service_pb2 import (
+    PostTransfersRequest,
+    PostTransfersResponse,
+    UpdateAccountsRequest,
+    UpdateAccountsResponse,
+)
+from postingengine.v1.transfer_pb2 import Transfer, TransferResult
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
-from tests.equality.play import CALL_S, Player
+from tests.equality.play import CALL_S, Player, id_of
 
 TOGETHER = Layout(1, (("card", 0), ("shop", 0), ("inn", 0), ("shut", 0)))
 APART = Layout(3, (("card", 0), ("shop", 1), ("inn", 2), ("shut", 2)))
@@ -86,10 +98,14 @@ def test_a_new_day_by_the_calendar_frees_all_and_gets_nothing_back_from_the_last
 
         if is_calendar_first:
             await calendar()
+        await right(player, "account card most=-/100/250")
+        update = AccountUpdate(
+            id=b"by business days", account=id_of("card"), ledger=1, expected_version=1, limits_time_zone="business"
+        )
+        await one.call("UpdateAccounts", UpdateAccountsRequest(updates=[update]), UpdateAccountsResponse, CALL_S)
         await right(
             player,
-            """account card most=-/100/250
-            account shop
+            """account shop
             post card shop 40 id=t1 => POSTED
             reserve card shop 30 id=h1 => POSTED
             reserve card shop 30 id=h2 => POSTED""",
@@ -112,7 +128,7 @@ def test_a_new_day_by_the_calendar_frees_all_and_gets_nothing_back_from_the_last
         await right(
             player,
             """post card shop 1 id=t4 => DEBIT_DAY_MAX_EXCEEDED
-            update card version=1 id=u most=-/none/-
+            update card version=2 id=u most=-/none/-
             read card => posted 170/70, left 150""",
         )
 
@@ -169,6 +185,59 @@ def test_only_what_names_limits_is_logged_so_that_earlier_engines_stop() -> None
         assert [version_of(block.preamble) for block in blocks] == [3, 4, 3]
 
     live(TOGETHER, story)
+
+
+async def post_fee(running: Cluster) -> TransferResult:
+    fee = Transfer(
+        id=id_of("fee"),
+        debit_account=id_of("card"),
+        credit_account=id_of("shop"),
+        amount={"low": 9},
+        ledger=1,
+        kind="TRANSFER_KIND_POST",
+        flags=["TRANSFER_FLAG_LIMIT_EXEMPT"],
+    )
+    response = await running.call("PostTransfers", PostTransfersRequest(transfers=[fee]), PostTransfersResponse, CALL_S)
+    return response.results[0]
+
+
+def logged_versions(running: Cluster, group: int) -> set[int]:
+    machine = running.nodes[group].replica.machine
+    machine.save()
+    return {version_of(block.preamble) for block in machine.store.journal.blocks_from(1)}
+
+
+@pytest.mark.parametrize("layout", [TOGETHER, APART], ids=str)
+def test_an_exempt_transfer_is_logged_with_version_7_in_each_of_its_groups(layout: Layout) -> None:
+    async def story(running: Cluster, player: Player) -> None:
+        await right(player, "account shop\naccount card most=5/5/-\npost card shop 1 id=t => POSTED")
+        groups = {0} if layout is TOGETHER else {0, 1}
+        assert all(7 not in logged_versions(running, group) for group in groups)
+        assert (await post_fee(running)).outcome == Outcome.POSTED
+        await right(player, "read card => posted 10/0, left 4")
+        assert all(7 in logged_versions(running, group) for group in groups)
+
+    live(layout, story)
+
+
+def test_an_exempt_transfer_waits_for_its_coordinators_upgrade_and_is_then_posted_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    too_new = refusal(Reason.CALL_UNKNOWN, "a replica is older")
+    monkeypatch.setattr(
+        "engine.service.api.stepping.upgrade_fault", lambda replica, _: too_new if replica.place.group == 1 else None
+    )
+
+    async def story(running: Cluster, player: Player) -> None:
+        await right(player, "account shop\naccount card most=5/5/-")
+        with pytest.raises(grpc.RpcError, match="a replica is older"):
+            await post_fee(running)
+        assert 7 not in logged_versions(running, 1)
+        monkeypatch.undo()
+        assert (await post_fee(running)).outcome == Outcome.POSTED
+        await right(player, "read card => posted 9/0, left 5")
+
+    live(APART, story)
 
 
 @pytest.mark.parametrize("asked", [1000, 2**127, 2**128 - 1])

@@ -55,7 +55,8 @@ INVALID: tuple[tuple[Fault, Event], ...] = (
     *((Fault.FOLLOWED_MISSING, event._replace(followed=NO_ID)) for event in (COMMIT, RELEASE, REVERSE)),
     *((Fault.FOLLOWED_UNEXPECTED, event._replace(followed=name(9))) for event in (POST, RESERVE, CREATE, UPDATE)),
     (Fault.FOLLOWED_ITSELF, COMMIT._replace(followed=COMMIT.id)),
-    *((Fault.FLAG_UNKNOWN, event._replace(flags=64)) for event in (POST, RESERVE, COMMIT, RELEASE, REVERSE)),
+    *((Fault.FLAG_UNKNOWN, event._replace(flags=128)) for event in (POST, RESERVE, COMMIT, RELEASE, REVERSE)),
+    *((Fault.FLAG_UNKNOWN, event._replace(flags=64)) for event in (RESERVE, COMMIT, RELEASE, REVERSE)),
     *((Fault.FLAG_UNKNOWN, event._replace(flags=Flag.KEEP_REST)) for event in (POST, RESERVE, RELEASE, REVERSE)),
     *((Fault.FLAG_UNKNOWN, event._replace(flags=Flag.FORCE)) for event in (COMMIT, RELEASE)),
     *(

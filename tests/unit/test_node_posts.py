@@ -76,7 +76,7 @@ FAULTS = [
     ({"id": b"short"}, "ID_LENGTH_INVALID", "id"),
     ({"debit_account": b""}, "ID_LENGTH_INVALID", "debit_account"),
     ({"reference": b"123"}, "ID_LENGTH_INVALID", "reference"),
-    ({"flags": [64]}, "FLAGS_INVALID", "flags"),
+    ({"flags": [128]}, "FLAGS_INVALID", "flags"),
     ({"flags": [TransferFlag.TRANSFER_FLAG_FORCE] * 2}, "FLAGS_INVALID", "flags"),
     ({"kind": 99}, "KIND_UNKNOWN", "kind"),
     ({"kind": 64}, "KIND_UNKNOWN", "kind"),

@@ -216,6 +216,24 @@ def test_who_is_away_after_a_restart_is_of_the_release_that_it_greeted_as_last(m
     assert earlier(bench) == (["b"] if boots[-1] == OLD else [])
 
 
+def test_a_peers_format_level_is_unknown_until_reported_and_survives_a_restart(make_bench):
+    def levels() -> dict[str, int]:
+        return {peer.replica: peer.format_level for peer in bench.log.status().peers if peer.replica != "a"}
+
+    bench = make_bench()
+    for peer in "bc":
+        bench.transport.handshake.judge(hello(peer))
+    assert levels() == {"b": 0, "c": 0}
+    bench.receive("b", Applied(0, format_level=1))
+    bench.receive("c", Applied(0))
+    bench.power_cut()
+    bench.voter = False  # no peer reconnects
+    bench.boot()
+    assert levels() == {"b": 1, "c": 0}
+    bench.transport.handshake.judge(hello("b", boot=OLD))
+    assert levels() == {"b": 0, "c": 0}
+
+
 def test_earlier_releases_read_what_is_remembered_of_a_peer_and_theirs_tells_of_no_upgrade(make_bench):
     class TheirPeer(msgspec.Struct, array_like=True):
         incarnation: bytes

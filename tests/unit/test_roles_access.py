@@ -91,6 +91,14 @@ def test_each_transfer_needs_its_ledger_and_to_force_one_more_role() -> None:
         lacking((posts,), transfers((2, 0), (2, 0)))
 
 
+@pytest.mark.parametrize("count", [1, 99])
+def test_exempting_a_transfer_from_limits_needs_the_role_force(count: int) -> None:
+    posts, forces = Grant("bob", Role.POST), Grant("bob", Role.FORCE, 1)
+    batch = transfers((1, Flag.LIMIT_EXEMPT), *[(1, 0)] * count)
+    assert lacking((posts,), batch) == [0]
+    assert lacking((posts, forces), batch) == []
+
+
 def test_a_policy_that_is_tried_denies_nothing_and_says_what_it_would(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

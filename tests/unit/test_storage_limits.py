@@ -12,6 +12,7 @@ import pytest
 from engine.core.allowances import NO_LIMIT, allowance_in, is_limit, limits_in, with_limits, without_limits
 from engine.core.book import CHUNK_ROWS
 from engine.core.days import DAY_NS, Calendar, DayEnds, Days, periods_at
+from engine.core.limit_zones import LimitZone
 from engine.core.records import Kind, as_words
 from engine.core.unpacked import Event, pack
 from engine.exit_codes import EngineStopped
@@ -47,7 +48,7 @@ def record(events: Iterable[Event], time_ns: int = GENESIS_NS) -> bytes:
 
 
 def counted(machine: StateMachine) -> object:
-    return machine.book.allowance_rows().tolist(), machine.book.day_ends, machine.state_hash
+    return machine.book.allowance_rows().tolist(), machine.book.day_ends, machine.book.zones, machine.state_hash
 
 
 def test_limits_look_so_in_a_row_for_ever_and_are_no_account_or_date_to_others() -> None:
@@ -90,7 +91,9 @@ def test_a_weekend_at_the_end_of_a_month_belongs_to_the_next() -> None:
 def test_what_counts_is_the_same_after_kills_in_snapshots_and_restored(tmp_path: Path, seed: int) -> None:
     history = History(seed)
     records = [*history.first_records(), change_record(DayEnds(((0, 3600),)))]
-    records.append(record(limiting(one, history.ledger_of[one]) for one in history.accounts[1:]))
+    records.append(record(limiting(one, history.ledger_of[one]) for one in history.accounts[1::2]))
+    records.append(change_record(LimitZone("Asia/Tokyo", DayEnds(((0, 15 * 3600),)), is_default=True)))
+    records.append(record(limiting(one, history.ledger_of[one]) for one in history.accounts[2::2]))
     for number in range(40):
         history.time_ns += DAY_NS * (number % 6 == 5) * (1 + number // 2)
         records.append(history.record())

@@ -40,23 +40,25 @@ class Limits(_message.Message):
     def __init__(self, payment_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., day_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., month_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ...) -> None: ...
 
 class Allowance(_message.Message):
-    __slots__ = ("left_today", "left_this_month", "spent_today", "spent_this_month", "next_day_at", "next_month_at")
+    __slots__ = ("left_today", "left_this_month", "spent_today", "spent_this_month", "next_day_at", "next_month_at", "counts_from")
     LEFT_TODAY_FIELD_NUMBER: _ClassVar[int]
     LEFT_THIS_MONTH_FIELD_NUMBER: _ClassVar[int]
     SPENT_TODAY_FIELD_NUMBER: _ClassVar[int]
     SPENT_THIS_MONTH_FIELD_NUMBER: _ClassVar[int]
     NEXT_DAY_AT_FIELD_NUMBER: _ClassVar[int]
     NEXT_MONTH_AT_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_FROM_FIELD_NUMBER: _ClassVar[int]
     left_today: _types_pb2.Uint128
     left_this_month: _types_pb2.Uint128
     spent_today: _types_pb2.Uint128
     spent_this_month: _types_pb2.Uint128
     next_day_at: int
     next_month_at: int
-    def __init__(self, left_today: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., left_this_month: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., spent_today: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., spent_this_month: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., next_day_at: _Optional[int] = ..., next_month_at: _Optional[int] = ...) -> None: ...
+    counts_from: int
+    def __init__(self, left_today: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., left_this_month: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., spent_today: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., spent_this_month: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., next_day_at: _Optional[int] = ..., next_month_at: _Optional[int] = ..., counts_from: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("id", "ledger", "code", "flags", "overdraft_limit", "reference", "reference_text", "description", "name", "kept_by", "debit_limits", "credit_limits")
+    __slots__ = ("id", "ledger", "code", "flags", "overdraft_limit", "reference", "reference_text", "description", "name", "kept_by", "debit_limits", "credit_limits", "limits_time_zone")
     ID_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
@@ -69,6 +71,7 @@ class Account(_message.Message):
     KEPT_BY_FIELD_NUMBER: _ClassVar[int]
     DEBIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
     CREDIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
+    LIMITS_TIME_ZONE_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     ledger: int
     code: int
@@ -81,10 +84,11 @@ class Account(_message.Message):
     kept_by: str
     debit_limits: Limits
     credit_limits: Limits
-    def __init__(self, id: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., flags: _Optional[_Iterable[_Union[AccountFlag, str]]] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., name: _Optional[str] = ..., kept_by: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ...) -> None: ...
+    limits_time_zone: str
+    def __init__(self, id: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., flags: _Optional[_Iterable[_Union[AccountFlag, str]]] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., name: _Optional[str] = ..., kept_by: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ...) -> None: ...
 
 class AccountUpdate(_message.Message):
-    __slots__ = ("id", "account", "ledger", "expected_version", "overdraft_limit", "frozen", "closed", "reference", "code", "name", "debit_limits", "credit_limits")
+    __slots__ = ("id", "account", "ledger", "expected_version", "overdraft_limit", "frozen", "closed", "reference", "code", "name", "debit_limits", "credit_limits", "limits_time_zone")
     ID_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
@@ -97,6 +101,7 @@ class AccountUpdate(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     DEBIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
     CREDIT_LIMITS_FIELD_NUMBER: _ClassVar[int]
+    LIMITS_TIME_ZONE_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     account: bytes
     ledger: int
@@ -109,10 +114,11 @@ class AccountUpdate(_message.Message):
     name: str
     debit_limits: Limits
     credit_limits: Limits
-    def __init__(self, id: _Optional[bytes] = ..., account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., expected_version: _Optional[int] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., frozen: _Optional[bool] = ..., closed: _Optional[bool] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ...) -> None: ...
+    limits_time_zone: str
+    def __init__(self, id: _Optional[bytes] = ..., account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., expected_version: _Optional[int] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., frozen: _Optional[bool] = ..., closed: _Optional[bool] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ...) -> None: ...
 
 class AccountResult(_message.Message):
-    __slots__ = ("outcome", "fault", "replayed", "timestamp", "group", "position", "knows_limits")
+    __slots__ = ("outcome", "fault", "replayed", "timestamp", "group", "position", "knows_limits", "knows_limits_time_zone")
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     FAULT_FIELD_NUMBER: _ClassVar[int]
     REPLAYED_FIELD_NUMBER: _ClassVar[int]
@@ -120,6 +126,7 @@ class AccountResult(_message.Message):
     GROUP_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     KNOWS_LIMITS_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_LIMITS_TIME_ZONE_FIELD_NUMBER: _ClassVar[int]
     outcome: _outcome_pb2.Outcome
     fault: _status_pb2.Status
     replayed: bool
@@ -127,7 +134,8 @@ class AccountResult(_message.Message):
     group: int
     position: int
     knows_limits: bool
-    def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replayed: _Optional[bool] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., knows_limits: _Optional[bool] = ...) -> None: ...
+    knows_limits_time_zone: bool
+    def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replayed: _Optional[bool] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., knows_limits: _Optional[bool] = ..., knows_limits_time_zone: _Optional[bool] = ...) -> None: ...
 
 class Balances(_message.Message):
     __slots__ = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "balance", "available", "debits_under_way", "credits_under_way", "debit_allowance", "credit_allowance")

@@ -726,16 +726,18 @@ class BusinessDay(_message.Message):
     def __init__(self, date: _Optional[str] = ..., cut: _Optional[int] = ...) -> None: ...
 
 class BusinessDays(_message.Message):
-    __slots__ = ("calendar", "closed", "next", "unreachable")
+    __slots__ = ("calendar", "closed", "next", "unreachable", "supports_limit_exempt")
     CALENDAR_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    SUPPORTS_LIMIT_EXEMPT_FIELD_NUMBER: _ClassVar[int]
     calendar: BusinessCalendar
     closed: _containers.RepeatedCompositeFieldContainer[BusinessDay]
     next: BusinessDay
     unreachable: _containers.RepeatedCompositeFieldContainer[UnreachableGroup]
-    def __init__(self, calendar: _Optional[_Union[BusinessCalendar, _Mapping]] = ..., closed: _Optional[_Iterable[_Union[BusinessDay, _Mapping]]] = ..., next: _Optional[_Union[BusinessDay, _Mapping]] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ...) -> None: ...
+    supports_limit_exempt: bool
+    def __init__(self, calendar: _Optional[_Union[BusinessCalendar, _Mapping]] = ..., closed: _Optional[_Iterable[_Union[BusinessDay, _Mapping]]] = ..., next: _Optional[_Union[BusinessDay, _Mapping]] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., supports_limit_exempt: _Optional[bool] = ...) -> None: ...
 
 class ReadDaysRequest(_message.Message):
     __slots__ = ()

@@ -14,7 +14,7 @@ export type AccountFlag = (typeof ACCOUNT_FLAGS)[number];
 /** Limits over time of one side of an account, minor units. */
 export interface Limits {
   paymentMax?: bigint;
-  /** In a business day of the cluster's calendar. */
+  /** The account's `limitsTimeZone` says when days and months begin. */
   dayMax?: bigint;
   monthMax?: bigint;
 }
@@ -29,6 +29,8 @@ export interface Allowance {
   /** When more is free. */
   nextDayAt: Date;
   nextMonthAt: Date;
+  /** Payments before this time are in neither sum. For a new limit, it is when the side got its first limit. */
+  countsFrom?: Date;
 }
 
 /** In the `Limits` of an update: takes that limit off. */
@@ -47,7 +49,7 @@ export interface Left {
 }
 
 /** What to change of an account; what is left out stays as it is. */
-export interface AccountChange extends Pick<Account, "overdraftLimit" | "name" | "debitLimits" | "creditLimits"> {
+export interface AccountChange extends Pick<Account, "overdraftLimit" | "name" | "debitLimits" | "creditLimits" | "limitsTimeZone"> {
   /** Of the update: with the same one it takes effect once. Left out: a new one is made. */
   id?: string;
   frozen?: boolean;
@@ -61,7 +63,7 @@ export interface AccountChange extends Pick<Account, "overdraftLimit" | "name" |
 type LimitsMessage = Record<keyof Limits, Halves | null>;
 export type SidesMessage = Record<"debitLimits" | "creditLimits", LimitsMessage | null>;
 type AllowanceMessage = Record<"leftToday" | "leftThisMonth" | "spentToday" | "spentThisMonth", Halves | null> &
-  Record<"nextDayAt" | "nextMonthAt", string>;
+  Record<"nextDayAt" | "nextMonthAt" | "countsFrom", string>;
 
 /** An account to create; creating it again with the same fields is no error. */
 export interface Account extends Texts {
@@ -78,6 +80,11 @@ export interface Account extends Texts {
   /** Limits over time on what leaves it, and on what reaches it. */
   debitLimits?: Limits;
   creditLimits?: Limits;
+  /**
+   * The zone whose calendar days and months the limits count, such as "Europe/Berlin", or "business" for business days.
+   * The default is the zone of the cluster's calendar, or "business" if no calendar was ever set.
+   */
+  limitsTimeZone?: string;
 }
 
 /** What an account holds, minor units. */
@@ -107,6 +114,8 @@ export interface FoundAccount extends Texts {
   /** Limits over time on what leaves it, and on what reaches it. */
   debitLimits?: Limits;
   creditLimits?: Limits;
+  /** The zone whose calendar days the limits count, or "business". */
+  limitsTimeZone?: string;
 }
 
 /** An account as it was read by its id: what an update begins with. */
@@ -145,6 +154,7 @@ export interface AccountAnswer {
       name: string;
       debitLimits: LimitsMessage | null;
       creditLimits: LimitsMessage | null;
+      limitsTimeZone: string;
     };
     version: number;
     balances: Record<"balance" | "available" | "debitsReserved" | "creditsReserved", Halves> &
@@ -155,7 +165,7 @@ export interface AccountAnswer {
 /** Returns an account to create for the wire; throws an error that names the field at fault. */
 export function accountMessage(account: Account): object {
   const { id, ledger, code, flags, overdraftLimit, reference, ...rest } = account;
-  const { name, referenceText, description, debitLimits, creditLimits, ...unknown } = rest;
+  const { name, referenceText, description, debitLimits, creditLimits, limitsTimeZone, ...unknown } = rest;
   refuse(unknown, "an account");
   return {
     id: bytesOf(id, "id"),
@@ -166,13 +176,15 @@ export function accountMessage(account: Account): object {
     reference: referenceBytes(reference),
     ...textsMessage(referenceText, description),
     name: line(name, "name", 256),
+    limitsTimeZone: line(limitsTimeZone, "limitsTimeZone", 64),
     ...sidesMessage(debitLimits, creditLimits),
   };
 }
 
 /** Returns an update of an account, as it was read, for the wire; throws an error that names the field at fault. */
 export function updateMessage(account: AccountState, change: AccountChange & { id: string }): object {
-  const { id, overdraftLimit, frozen, closed, code, reference, name, debitLimits, creditLimits, ...unknown } = change;
+  const { id, overdraftLimit, frozen, closed, code, reference, name, ...rest } = change;
+  const { debitLimits, creditLimits, limitsTimeZone, ...unknown } = rest;
   refuse(unknown, "a change of an account");
   if (account?.version === undefined) {
     throw new TypeError("an update is of an account as it was read: give what `account(id)` returns");
@@ -193,6 +205,7 @@ export function updateMessage(account: AccountState, change: AccountChange & { i
     code: whole(code ?? 0, "code", 65535),
     reference: referenceBytes(reference),
     ...(name !== undefined && { name: line(name, "name", 256) }),
+    limitsTimeZone: line(limitsTimeZone, "limitsTimeZone", 64),
     ...sidesMessage(debitLimits, creditLimits),
   };
 }
@@ -249,13 +262,14 @@ function amountsOf(told: Record<string, Halves | null>): Record<string, bigint> 
   return Object.fromEntries(Object.entries(told).flatMap(([name, one]) => (one ? [[name, unsigned(one)]] : [])));
 }
 
-function allowanceOf({ nextDayAt, nextMonthAt, spentToday, spentThisMonth, ...left }: AllowanceMessage): Allowance {
+function allowanceOf({ nextDayAt, nextMonthAt, countsFrom, spentToday, spentThisMonth, ...left }: AllowanceMessage): Allowance {
   return {
     ...amountsOf(left),
     spentToday: unsigned(spentToday),
     spentThisMonth: unsigned(spentThisMonth),
     nextDayAt: dateOf(nextDayAt),
     nextMonthAt: dateOf(nextMonthAt),
+    ...(countsFrom !== "0" && { countsFrom: dateOf(countsFrom) }),
   };
 }
 
@@ -284,7 +298,7 @@ export function accountStateOf(found: AccountAnswer): AccountState {
 /** Reads an account that was found. */
 export function foundEntryOf(found: AccountAnswer): FoundEntry {
   const { id, ledger, code, flags, overdraftLimit, reference, name, ...rest } = found.state.account;
-  const { debitLimits, creditLimits, ...texts } = rest;
+  const { debitLimits, creditLimits, limitsTimeZone, ...texts } = rest;
   const account = {
     id: idOf(id),
     ledger,
@@ -295,6 +309,7 @@ export function foundEntryOf(found: AccountAnswer): FoundEntry {
     ...textsOf(texts),
     ...(name && { name }),
     ...sidesOf({ debitLimits, creditLimits }),
+    ...(limitsTimeZone && { limitsTimeZone }),
   };
   return [account.id, balanceOf(found)!, account] as unknown as FoundEntry;
 }

@@ -5,7 +5,7 @@ import { type Kind, KINDS, oneOf, refuse, type Texts, textsMessage, whole } from
 import { memberOf, tookEffect } from "./contract.js";
 import { bytesOf, referenceBytes } from "./ids.js";
 
-const TRANSFER_FLAGS = ["LINKED", "BALANCING_DEBIT", "BALANCING_CREDIT", "FORCE", "KEEP_REST", "LATE"] as const;
+const TRANSFER_FLAGS = ["LINKED", "BALANCING_DEBIT", "BALANCING_CREDIT", "FORCE", "KEEP_REST", "LATE", "LIMIT_EXEMPT"] as const;
 
 export type TransferFlag = (typeof TRANSFER_FLAGS)[number];
 

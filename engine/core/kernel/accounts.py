@@ -21,12 +21,16 @@ from engine.core.allowances import (
     UNDECIDED,
     UNTIL,
     ZEROS_BITS,
+    ZONE_BIT,
+    ZONE_FLAGS,
+    ZONE_SHIFT,
 )
 from engine.core.compiled import helper, outlined
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     ALLOWANCE_COUNT,
     DAY_UNTIL,
+    DEFAULT_ZONE,
     ELSEWHERE,
     HASH_SEED,
     MONTH_UNTIL,
@@ -51,6 +55,7 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.tables import insert, is_ours
 from engine.core.kernel.u128 import FULL, I64, ONE, TOP_BIT, U64, ZERO, add, less, subtract
+from engine.core.limit_zones import SELECT_BUSINESS_DAYS, ZONE_BITS
 from engine.core.placement import hash_id
 from engine.core.records import AMOUNT, DEBIT, EASED_FROM, FLAGS_SHIFT, ID, LAST, LEDGER, TIMESTAMP, AccountFlag, Words
 
@@ -381,6 +386,11 @@ _LIMIT_BITS: Final = np.uint64(LIMIT_BITS)
 _LIMIT_MASK: Final = np.uint64((1 << LIMIT_BITS) - 1)
 _ZEROS_BITS: Final = np.uint64(ZEROS_BITS)
 _NONE: Final = np.uint64(NONE)
+_ZONE_BIT: Final = np.uint64(ZONE_BIT)
+_BELOW_ZONE_BIT: Final = np.uint64((1 << ZONE_BIT) - 1)
+_ZONE_FLAGS: Final = np.uint64(ZONE_FLAGS << 16)
+_ZONE_SHIFT: Final = np.uint64(ZONE_SHIFT + 16)
+_SELECT_BUSINESS_DAYS: Final = np.uint64(SELECT_BUSINESS_DAYS)
 
 
 @helper
@@ -402,17 +412,24 @@ def allowance_of(accounts: Words, row: I64, side: I64) -> I64:
 @helper
 def count(tables: Tables, debit: I64, credit: I64, low: U64, high: U64, undecided: bool) -> None:
     """Count a payment on its accounts, in a new day and month if the last ones are over."""
-    _count_in(tables, allowance_of(tables.accounts, debit, np.int64(0)), low, high, undecided)
-    _count_in(tables, allowance_of(tables.accounts, credit, np.int64(1)), low, high, undecided)
+    _count_in(tables, debit, np.int64(0), low, high, undecided)
+    _count_in(tables, credit, np.int64(1), low, high, undecided)
 
 
 @helper
-def _count_in(tables: Tables, at: I64, low: U64, high: U64, undecided: bool) -> None:
+def _zone_offset(accounts: Words, row: I64) -> I64:
+    """Return how far after `DAY_UNTIL` and `MONTH_UNTIL` the counters of an account's time zone are."""
+    return 2 * np.int64((accounts[row, FLAGS_WORD] & _ZONE_FLAGS) >> _ZONE_SHIFT)
+
+
+@helper
+def _count_in(tables: Tables, row: I64, side: I64, low: U64, high: U64, undecided: bool) -> None:
+    at = allowance_of(tables.accounts, row, side)
     if at < 0:
         return
     allowances = tables.allowances
     if tables.counters[NOW] > allowances[at, DAY + UNTIL]:
-        _begin_day(allowances, at, tables.counters)
+        _begin_day(allowances, at, tables.counters, _zone_offset(tables.accounts, row))
     raise_counter(allowances, at, DAY, low, high)
     raise_counter(allowances, at, MONTH, low, high)
     if undecided:
@@ -420,11 +437,11 @@ def _count_in(tables: Tables, at: I64, low: U64, high: U64, undecided: bool) -> 
 
 
 @outlined
-def _begin_day(allowances: Words, at: I64, counters: U64Array) -> None:
+def _begin_day(allowances: Words, at: I64, counters: U64Array, zone_offset: I64) -> None:
     """And a month, if that is over too: none ends within a day."""
-    _begin_period(allowances, at, DAY, counters[NOW], counters[DAY_UNTIL])
+    _begin_period(allowances, at, DAY, counters[NOW], counters[DAY_UNTIL + zone_offset])
     if counters[NOW] > allowances[at, MONTH + UNTIL]:
-        _begin_period(allowances, at, MONTH, counters[NOW], counters[MONTH_UNTIL])
+        _begin_period(allowances, at, MONTH, counters[NOW], counters[MONTH_UNTIL + zone_offset])
         allowances[at, UNDECIDED] = allowances[at, UNDECIDED + 1] = ZERO
 
 
@@ -485,7 +502,7 @@ def drop_allowances(tables: Tables, row: I64) -> None:
         at = allowance_of(tables.accounts, row, side)
         if at >= 0:
             tables.allowances[at, :] = ZERO
-    tables.accounts[row, FLAGS_WORD] &= M32 ^ DEBITS_COUNTED ^ CREDITS_COUNTED
+    tables.accounts[row, FLAGS_WORD] &= M32 ^ DEBITS_COUNTED ^ CREDITS_COUNTED ^ _ZONE_FLAGS
 
 
 @outlined
@@ -511,9 +528,40 @@ def _names_limit(rows: Words, at: I64, side: I64) -> bool:
 
 
 @outlined
+def _set_zone(tables: Tables, rows: Words, at: I64, row: I64) -> None:
+    """Apply the time zone that the stored command `at` names, or the default zone with an account's first limit."""
+    accounts, allowances, counters = tables.accounts, tables.allowances, tables.counters
+    zone = ZERO
+    for bit in range(ZONE_BITS):
+        zone |= (_named(rows, at, np.int64(bit)) >> _ZONE_BIT) << np.uint64(bit)
+    if not is_counted(accounts, row, row):
+        if not (_names_limit(rows, at, np.int64(0)) or _names_limit(rows, at, np.int64(1))):
+            return
+        if zone == ZERO:
+            zone = counters[DEFAULT_ZONE]
+    if zone == ZERO:
+        return
+    zone_flags = ZERO if zone == _SELECT_BUSINESS_DAYS else zone << _ZONE_SHIFT
+    if accounts[row, FLAGS_WORD] & _ZONE_FLAGS == zone_flags:
+        return
+    accounts[row, FLAGS_WORD] = (accounts[row, FLAGS_WORD] & ~_ZONE_FLAGS) | zone_flags
+    zone_offset = _zone_offset(accounts, row)
+    for side in range(2):
+        allowance = allowance_of(accounts, row, side)
+        if allowance >= 0 and counters[NOW] <= allowances[allowance, DAY + UNTIL]:
+            allowances[allowance, DAY + UNTIL] = counters[DAY_UNTIL + zone_offset]
+        if allowance >= 0 and counters[NOW] <= allowances[allowance, MONTH + UNTIL]:
+            allowances[allowance, MONTH + UNTIL] = counters[MONTH_UNTIL + zone_offset]
+
+
+@outlined
 def _set_limits(tables: Tables, rows: Words, at: I64, row: I64) -> None:
     """Take over the limits that the stored command `at` names. A side counts from its first one on."""
     accounts, allowances, counters = tables.accounts, tables.allowances, tables.counters
+    if rows[at, LAST] & NAMING_LIMITS == ZERO:
+        return
+    _set_zone(tables, rows, at, row)
+    zone_offset = _zone_offset(accounts, row)
     for side in range(2):
         if allowance_of(accounts, row, side) < 0:
             if not _names_limit(rows, at, side):
@@ -525,8 +573,8 @@ def _set_limits(tables: Tables, rows: Words, at: I64, row: I64) -> None:
             new = allowance_of(accounts, row, side)
             for word in range(DAY):
                 allowances[new, word] = FULL
-            _begin_period(allowances, new, DAY, rows[at, TIMESTAMP], counters[DAY_UNTIL])
-            _begin_period(allowances, new, MONTH, rows[at, TIMESTAMP], counters[MONTH_UNTIL])
+            _begin_period(allowances, new, DAY, rows[at, TIMESTAMP], counters[DAY_UNTIL + zone_offset])
+            _begin_period(allowances, new, MONTH, rows[at, TIMESTAMP], counters[MONTH_UNTIL + zone_offset])
         allowance = allowances[allowance_of(accounts, row, side)]
         for limit in range(3):
             bits = _named(rows, at, 3 * side + limit)
@@ -538,7 +586,7 @@ def _set_limits(tables: Tables, rows: Words, at: I64, row: I64) -> None:
 def _limit_in(bits: U64) -> tuple[U64, U64]:
     if bits & _NONE == _NONE:
         return FULL, FULL
-    low, high = bits >> _ZEROS_BITS, ZERO
+    low, high = (bits & _BELOW_ZONE_BIT) >> _ZEROS_BITS, ZERO
     for _ in range(np.int64(bits & _NONE) - 1):
         once_low, once_high = low, high
         for _ in range(9):

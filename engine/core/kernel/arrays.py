@@ -8,6 +8,7 @@ from numba import types
 
 from engine.core import log_record
 from engine.core.compiled import ByAddress
+from engine.core.limit_zones import ZONE_NUMBERS
 from engine.core.records import Words
 
 U64Array = npt.NDArray[np.uint64]
@@ -42,8 +43,9 @@ NOW: Final = 17
 DAY_UNTIL: Final = 18
 """The last nanosecond of its business day,"""
 MONTH_UNTIL: Final = 19
-"""and of that one's month."""
-COUNTERS: Final = 20
+"""and of that one's month. A pair like this follows for the calendar day and month of each time zone, by number."""
+DEFAULT_ZONE: Final = DAY_UNTIL + 2 * ZONE_NUMBERS
+COUNTERS: Final = DEFAULT_ZONE + 1
 
 # Words of `Work.counts`.
 RECORD_TIME: Final = 0

@@ -54,6 +54,8 @@ from engine.core.kernel.stored import (
     ends_chain,
     find_in_batch,
     flags_of,
+    is_exempt,
+    is_payment,
     kind_of,
     leg_of,
     outcome_of,
@@ -198,7 +200,7 @@ def _execute(tables: Tables, work: Work, i: I64, row: I64, target: I64, in_chain
     kind, debit, credit = kind_of(work.batch[row, LAST]), work.debit_rows[i], work.credit_rows[i]
     if in_chain:
         note_accounts(tables, work, debit, credit)
-    if is_counted(tables.accounts, debit, credit) and kind <= RESERVE:
+    if is_counted(tables.accounts, debit, credit) and is_payment(work.batch[row, LAST]):
         count(tables, debit, credit, work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1], False)
     if kind == POST:
         move(tables, debit, credit, work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1])
@@ -280,7 +282,8 @@ def note_origin(tables: Tables, work: Work, i: I64, row: I64, stored: I64) -> U6
     reverses; 0 if it counts nowhere."""
     known = len(work.known_rows)
     time_ns: U64 = ZERO
-    if stored >= 0 and work.debit_rows[i] >= 0 and is_counted(tables.accounts, work.debit_rows[i], work.credit_rows[i]):
+    was_counted = stored >= 0 and not is_exempt(stored_meta(work, stored))
+    if was_counted and work.debit_rows[i] >= 0 and is_counted(tables.accounts, work.debit_rows[i], work.credit_rows[i]):
         work.counts[HAS_ORIGINS] = ONE
         time_ns = work.known_rows[stored, TIMESTAMP] if stored < known else work.batch[stored - known, TIMESTAMP]
         if kind_of(stored_meta(work, stored)) == COMMIT:

@@ -77,6 +77,7 @@ from engine.core.records import (
 _BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _COMMIT_FLAGS: Final = np.uint64(Flag.LINKED | Flag.KEEP_REST | Flag.LATE)
 _OTHER_FLAGS: Final = np.uint64(Flag.LINKED | Flag.FORCE | Flag.LATE)
+_POST_FLAGS: Final = _OTHER_FLAGS | np.uint64(Flag.LIMIT_EXEMPT)
 _RELEASE_FLAGS: Final = np.uint64(Flag.LINKED | Flag.LATE)
 _LIMITS: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 _FROZEN: Final = np.uint64(AccountFlag.FROZEN)
@@ -163,7 +164,9 @@ def _followed_fault(row: U64Array) -> I64:
 def _flags_fault(row: U64Array) -> I64:
     kind, flags = _kind(row), _flags(row)
     known = _OTHER_FLAGS
-    if kind == KIND_COMMIT:
+    if kind == KIND_POST:
+        known = _POST_FLAGS
+    elif kind == KIND_COMMIT:
         known = _COMMIT_FLAGS
     elif kind == KIND_RELEASE:
         known = _RELEASE_FLAGS

@@ -80,6 +80,7 @@ from engine.core.kernel.stored import (
     UPDATE_ACCOUNT,
     find_in_batch,
     flags_of,
+    is_payment,
     kind_of,
     outcome_of,
     stored_meta,
@@ -117,7 +118,7 @@ def judge(tables: Tables, work: Work, i: I64, decides: bool) -> tuple[U64, U64, 
     if refusal == ACCEPTED and kind != RELEASE and runs:
         refusal = _refuse_state(tables, work, i)
         if refusal == ACCEPTED and is_counted(tables.accounts, work.debit_rows[i], work.credit_rows[i]):
-            refusal = refuse_allowances(tables, work, i) if kind <= RESERVE else ACCEPTED
+            refusal = refuse_allowances(tables, work, i) if is_payment(work.batch[i, LAST]) else ACCEPTED
     if refusal == ACCEPTED and kind != COMMIT and kind != RELEASE:
         if flags_of(work.batch[i, LAST]) & BALANCING != ZERO or (kind == REVERSE and reverses_rest(work, i)):
             refusal, low, high = judge_open_amount(tables, work, i, decides, low, high)

@@ -26,6 +26,7 @@ from engine.core.kernel.stored import (
     REVERSE,
     UPDATE_ACCOUNT,
     flags_of,
+    is_payment,
     kind_of,
     outcome_of,
 )
@@ -79,7 +80,7 @@ def _redo(tables: Tables, rows: Words, at: I64, origin_ns: U64) -> bool:
     credit = _find_account(tables, rows[at, CREDIT], rows[at, CREDIT + 1])
     if debit < 0 or credit < 0:
         return False
-    if kind <= RESERVE:
+    if is_payment(rows[at, LAST]):
         count(tables, debit, credit, rows[at, AMOUNT], rows[at, AMOUNT + 1], False)
     if kind == POST:
         move(tables, debit, credit, rows[at, AMOUNT], rows[at, AMOUNT + 1])

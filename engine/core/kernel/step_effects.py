@@ -38,7 +38,7 @@ from engine.core.kernel.reservations import (
     rest_after,
 )
 from engine.core.kernel.securing import find_transit, make_transit
-from engine.core.kernel.stored import COMMIT, POST, RESERVE, REVERSE, flags_of, kind_of, leg_of
+from engine.core.kernel.stored import COMMIT, POST, RESERVE, REVERSE, flags_of, is_payment, kind_of, leg_of
 from engine.core.kernel.tables import find_account, find_account_anywhere, find_reservation
 from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO, subtract
 from engine.core.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, LAST, LEDGER, STEP_SHIFT
@@ -156,7 +156,7 @@ def count_secured(tables: Tables, work: Work, first: I64, at: I64, count: I64) -
     if tables.counters[ALLOWANCE_COUNT] != ZERO:
         for leg in range(count):
             debit, credit, row = work.debit_rows[first + leg], work.credit_rows[first + leg], at + leg
-            if debit >= 0 and kind_of(work.batch[row, LAST]) <= RESERVE:
+            if debit >= 0 and is_payment(work.batch[row, LAST]):
                 count_payment(tables, debit, credit, work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1], True)
 
 
@@ -171,7 +171,7 @@ def count_decided(tables: Tables, work: Work, first: I64, at: I64, count: I64, c
 @outlined
 def _count_decided(tables: Tables, work: Work, i: I64, row: I64, chain: I64, one_leg: bool) -> None:
     debit, credit, meta = work.debit_rows[i], work.credit_rows[i], work.batch[row, LAST]
-    if debit < 0 or credit < 0 or kind_of(meta) > RESERVE:
+    if debit < 0 or credit < 0 or not is_payment(meta):
         return
     low, high = work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1]
     secured = (tables.chains[chain, SECURED], tables.chains[chain, SECURED + 1]) if one_leg else (low, high)
@@ -201,7 +201,7 @@ def run_leg(
     kind, debit, credit = kind_of(work.batch[row, LAST]), work.debit_rows[i], work.credit_rows[i]
     low, high = work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1]
     decides = decider == tables.counters[GROUP]
-    if decides and debit >= 0 and kind <= RESERVE:
+    if decides and debit >= 0 and is_payment(work.batch[row, LAST]):
         count_payment(tables, debit, credit, low, high, False)
     if kind == POST:
         if debit >= 0:

@@ -46,6 +46,7 @@ from engine.core.kernel.stored import (
     RESERVE,
     REVERSE,
     flags_of,
+    is_payment,
     kind_of,
     list_in_batch,
     unlist_in_batch,
@@ -123,7 +124,7 @@ def _try(tables: Tables, work: Work, i: I64, target: I64, decider: U64, can_foll
     low, high = work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
     if debit >= 0:
         note_accounts(tables, work, debit, credit)
-        if kind <= RESERVE:
+        if is_payment(work.batch[i, LAST]):
             count_payment(tables, debit, credit, low, high, False)
     note_committed(tables, work, i)
     if kind == POST and debit >= 0:

@@ -42,6 +42,7 @@ from engine.core.records import (
     LAST,
     LEDGER,
     LEG_SHIFT,
+    LIMIT_EXEMPT_BIT,
     OUTCOME_SHIFT,
     REFERENCE,
     TIMESTAMP,
@@ -72,6 +73,18 @@ def kind_of(meta: U64) -> U64:
 def flags_of(meta: U64) -> U64:
     """Return the flags in word 15 of a record."""
     return (meta >> FLAGS_SHIFT) & _M8
+
+
+@helper
+def is_exempt(meta: U64) -> bool:
+    """Return whether word 15 of a transfer has the LIMIT_EXEMPT flag."""
+    return bool(meta & LIMIT_EXEMPT_BIT != ZERO)
+
+
+@helper
+def is_payment(meta: U64) -> bool:
+    """Return whether limits over time check and count the transfer with this word 15."""
+    return bool(kind_of(meta) <= RESERVE and not is_exempt(meta))
 
 
 @helper

@@ -6,13 +6,13 @@ from contextlib import contextmanager
 from enum import Enum
 from typing import Final, NamedTuple
 
+from engine.core.allowances import is_payment
 from engine.core.chains.needs import Taken, needs
 from engine.core.chains.plan import Side
 from engine.core.chains.states import ChainState, State
 from engine.core.log_record import RULES_2, RULES_5
 from engine.core.model.rules import (
     BALANCE_BOUND,
-    PAYMENTS,
     SECURED_MAX,
     Doubt,
     Refusal,
@@ -247,7 +247,7 @@ class Legs(Rules):
     def try_leg(self, leg: Leg, chain_id: bytes, decider: int) -> None:
         """Let a leg take effect as far as later legs can see it, and follow it."""
         accounts, kind, decides = self.accounts_of(leg.event, leg.side), leg.event.kind, decider == self.group
-        if kind in PAYMENTS:
+        if is_payment(leg.event):
             self.count(accounts, leg.amount)
         if self.rules >= RULES_2:
             tried = Stored(leg.event, Outcome.POSTED, 0, self.time, Chain(), leg.amount)
@@ -275,7 +275,7 @@ class Legs(Rules):
         decides = place.decider == self.group
         if place.accounts is None and not decides:
             return 0
-        if decides and leg.event.kind in PAYMENTS:  # others counted it when they secured it
+        if decides and is_payment(leg.event):  # others counted it when they secured it
             self.count(place.accounts, leg.amount)
         if stored is None or leg.event.kind != Kind.RESERVE:
             back = self._run(leg, place.accounts, decides)

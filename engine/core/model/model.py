@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from engine.core.allowances import COUNTED, NAMES_LIMITS
 from engine.core.days import DayEnds
 from engine.core.known import NO_POSITION
+from engine.core.limit_zones import LimitZone, with_zone
 from engine.core.limits import EXPIRIES_PER_RECORD_MAX
 from engine.core.log_record import RULES_2
 from engine.core.model.rules import Doubt, Rules, Short, is_own_account
@@ -113,6 +114,8 @@ class Model(Rules):
         if isinstance(change, DayEnds):
             self.day_ends = change
             self.follow_calendar()
+        if isinstance(change, LimitZone):
+            self.zones = with_zone(self.zones, change)
         settings = None if self.settings is None else changed(self.settings, change, self.time)
         if isinstance(change, CutSlots) and settings is not None:
             if not self.may_cut(change.cut):

@@ -8,8 +8,19 @@ import heapq
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from engine.core.allowances import COUNTED, NO_LIMIT, Allowance, Period, limits_in
+from engine.core.allowances import (
+    COUNTED,
+    NO_LIMIT,
+    ZONE_FLAGS,
+    ZONE_SHIFT,
+    Allowance,
+    Period,
+    is_payment,
+    limits_in,
+    zone_in,
+)
 from engine.core.days import DayEnds, Days, day_begins, month_ends, periods_at
+from engine.core.limit_zones import SELECT_BUSINESS_DAYS, LimitZones, calendar_periods_at, default_zone
 from engine.core.log_record import FORMAT_VERSION, RULES_2
 from engine.core.model.state import Account, Stored
 from engine.core.outcomes import Outcome, took_effect
@@ -31,8 +42,6 @@ _EXCEEDED: Final = (
     (Outcome.DEBIT_PAYMENT_MAX_EXCEEDED, Outcome.DEBIT_DAY_MAX_EXCEEDED, Outcome.DEBIT_MONTH_MAX_EXCEEDED),
     (Outcome.CREDIT_PAYMENT_MAX_EXCEEDED, Outcome.CREDIT_DAY_MAX_EXCEEDED, Outcome.CREDIT_MONTH_MAX_EXCEEDED),
 )
-PAYMENTS: Final = (Kind.POST, Kind.RESERVE)
-"""What limits over time judge, and count."""
 
 
 def is_own_account(account_id: bytes) -> bool:
@@ -100,6 +109,7 @@ class Rules:
         self.ended_elsewhere: list[Stored] = []
         """Reservations whose deadline another group watches; some have ended."""
         self.day_ends: DayEnds | None = None
+        self.zones: LimitZones = ()
         self.pairs = 0
         """Accounts that ever had allowances."""
 
@@ -356,7 +366,7 @@ class Rules:
     def execute(self, record: Stored) -> None:
         """Let an accepted record take effect."""
         event = record.event
-        if event.kind in PAYMENTS:
+        if is_payment(event):
             self.count(record.accounts, record.moved)
         if event.kind == Kind.POST:
             self._post(event.debit, event.credit, record.moved)
@@ -419,7 +429,7 @@ class Rules:
 
     def _refuse_allowances(self, event: Event) -> Refusal | None:
         """The month is told before the day: it says rightly when more is free."""
-        if event.kind not in PAYMENTS or event.flags & Flag.FORCE:
+        if not is_payment(event) or event.flags & Flag.FORCE:
             return None
         for side, name, account, allowance in self._allowances((event.debit, event.credit)):
             amount, reasons, limits = event.amount, _EXCEEDED[side], allowance.limits
@@ -445,7 +455,11 @@ class Rules:
     def _calendar(self) -> tuple[Days, DayEnds | None]:
         return Days() if self.settings is None else self.settings.days, self.day_ends
 
-    def _periods(self) -> tuple[int, int]:
+    def _periods(self, account: Account | None = None) -> tuple[int, int]:
+        """Return when the current day and month end: in the account's time zone, or by the business calendar."""
+        zone = 0 if account is None else (account.flags & ZONE_FLAGS) >> ZONE_SHIFT
+        if 0 < zone <= len(self.zones):
+            return calendar_periods_at(self.zones[zone - 1], self.time)
         return periods_at(*self._calendar(), self.time)
 
     def count(self, names: Iterable[bytes] | None, amount: int, undecided: int = 0) -> None:
@@ -453,14 +467,16 @@ class Rules:
         for side, _, account, allowance in self._allowances(names):
             limits, day, month, waiting = allowance
             if self.time > day.until_ns:
-                day = Period(0, self.time, self._periods()[0])
+                day = Period(0, self.time, self._periods(account)[0])
                 if self.time > month.until_ns:
-                    month, waiting = Period(0, self.time, self._periods()[1]), 0
+                    month, waiting = Period(0, self.time, self._periods(account)[1]), 0
             day, month = (one._replace(spent=(one.spent + amount) % _U128) for one in (day, month))
             account.allow(side, Allowance(limits, day, month, (waiting + undecided) % _U128))
 
     def uncount(self, names: Iterable[bytes] | None, payment: Stored, amount: int, decided: int = 0) -> None:
         """Give some of a payment back to the day and the month that it counts in, if these are still the account's."""
+        if payment.event.flags & Flag.LIMIT_EXEMPT:
+            return
         for side, _, account, allowance in self._allowances(names):
             limits, day, month, waiting = allowance
             time_ns = (self.history[payment.event.followed] if payment.event.kind == Kind.COMMIT else payment).timestamp
@@ -474,8 +490,26 @@ class Rules:
         """Whether the day that a time counts in is over, for either account."""
         return any(time_ns < one.day.since_ns or self.time > one.day.until_ns for *_, one in self._allowances(names))
 
+    def _set_zone(self, account: Account, command: Event) -> None:
+        """Apply the time zone that a command names, or the default zone with an account's first limit."""
+        zone = zone_in(command)
+        if not any(account.allowances):
+            zone = (zone or default_zone(self.zones)) if _has_limit(limits_in(command)) else 0
+        zone_flags = 0 if zone == SELECT_BUSINESS_DAYS else zone << ZONE_SHIFT
+        if not zone or account.flags & ZONE_FLAGS == zone_flags:
+            return
+        account.flags = account.flags & ~ZONE_FLAGS | zone_flags
+        for side, allowance in enumerate(account.allowances):
+            if allowance is not None:
+                day, month = (
+                    period._replace(until_ns=until_ns) if self.time <= period.until_ns else period
+                    for period, until_ns in zip((allowance.day, allowance.month), self._periods(account), strict=True)
+                )
+                account.allow(side, allowance._replace(day=day, month=month))
+
     def set_limits(self, account: Account, command: Stored) -> None:
         """Take over the limits that a command names. A side counts from its first one on, whatever becomes of it."""
+        self._set_zone(account, command.event)
         named = limits_in(command.event)
         for side, allowance in enumerate(account.allowances):
             limits = named[3 * side : 3 * side + 3]
@@ -483,7 +517,7 @@ class Rules:
                 continue
             if not account.pair:
                 self.pairs = account.pair = self.pairs + 1
-            periods = (Period(0, command.timestamp, until_ns) for until_ns in self._periods())
+            periods = (Period(0, command.timestamp, until_ns) for until_ns in self._periods(account))
             before = allowance or Allowance((NO_LIMIT,) * 3, next(periods), next(periods))
             after = tuple(old if new is None else new for old, new in zip(before.limits, limits, strict=True))
             account.allow(side, before._replace(limits=after))
@@ -504,7 +538,7 @@ class Rules:
         since_ns, until_ns = day_begins(*self._calendar(), self.time), self._periods()[0]
         for account in self.accounts.values():
             for side, allowance in enumerate(account.allowances):
-                if allowance is not None:
+                if allowance is not None and not account.flags & ZONE_FLAGS:
                     _, day, month, _ = allowance
                     month = month._replace(until_ns=month_ends(*self._calendar(), month.until_ns))
                     if day.until_ns >= self.time or day.since_ns >= since_ns:
@@ -564,7 +598,8 @@ class Rules:
     def _update_account(self, event: Event) -> None:
         account = self.accounts[event.debit]
         account.overdraft = event.amount
-        account.flags = account.flags & ~LIFE_FLAGS | event.flags & LIFE_FLAGS
+        # Inverting an IntFlag would also clear the bits that it does not define, such as the account's time zone.
+        account.flags = account.flags & ~int(LIFE_FLAGS) | event.flags & LIFE_FLAGS
         account.version += 1
 
     def refuse_bucket(self, event: Event) -> Outcome | None:
@@ -595,7 +630,7 @@ class Rules:
         name = share_id(self.group, len(self.accounts))
         flags = account.flags & LIMIT_FLAGS | AccountFlag.SHARE
         self.accounts[name] = Account(account.ledger, account.code, flags, 0, record, partner=event.debit)
-        account.flags, account.partner = account.flags & ~sum(COUNTED) | AccountFlag.BUCKET, name
+        account.flags, account.partner = account.flags & ~(sum(COUNTED) | ZONE_FLAGS) | AccountFlag.BUCKET, name
         account.allowances, account.pair = (None, None), 0
 
 

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from engine.core.allowances import is_payment
 from engine.core.chains.plan import Chain, Plan, Side, chain_of
 from engine.core.chains.states import (
     JUDGED,
@@ -27,7 +28,7 @@ from engine.core.known import NO_POSITION
 from engine.core.log_record import RULES_2, RULES_3, RULES_5
 from engine.core.model.legs import Leg, Legs
 from engine.core.model.model import Model, Result
-from engine.core.model.rules import PAYMENTS, Doubt, Short
+from engine.core.model.rules import Doubt, Short
 from engine.core.model.state import Chain as StoredChain
 from engine.core.model.state import Stored
 from engine.core.outcomes import PRECEDENCE, Outcome, ResultFlag, took_effect
@@ -223,7 +224,7 @@ class StepModel(Legs, Model):
             secured = [leg._replace(given_back=back) for leg, back in zip(legs, backs, strict=True)]
             self.secure(secured, received.decider, +1, position, by_need=self.rules >= RULES_3)
             for leg in legs:
-                if leg.event.kind in PAYMENTS:
+                if is_payment(leg.event):
                     self.count(self.accounts_of(leg.event, leg.side), leg.amount, undecided=leg.amount)
         self._write_first(received.step, logged, legs)
         return logged
@@ -405,7 +406,7 @@ class StepModel(Legs, Model):
         """What was secured and comes to nothing is given back."""
         legs = self._secured(received.legs, logged)
         for leg, told in zip(legs, received.legs, strict=True):
-            if leg.event.kind in PAYMENTS:
+            if is_payment(leg.event):
                 payment, moved = self.history[leg.event.id], 0 if received.step is Step.RELEASE else told.amount
                 self.uncount(payment.accounts, payment, leg.amount - moved, decided=leg.amount)
         if received.step is Step.RELEASE:

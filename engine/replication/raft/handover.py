@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from engine.replication.interface import Trouble
+from engine.replication.interface import FORMAT_LEVEL, Trouble
 from engine.replication.raft.core import RaftCore
 from engine.replication.raft.library_log import LibraryLog
 from engine.replication.raft.sender import Sender
@@ -100,7 +100,7 @@ class Backlog:
 
     def _word(self, unconfirmed_ms: int = 0) -> Applied:
         grade, sentence = self.trouble
-        return Applied(self.own, int(grade), sentence[:TROUBLE_CHARACTERS_MAX], unconfirmed_ms)
+        return Applied(self.own, int(grade), sentence[:TROUBLE_CHARACTERS_MAX], unconfirmed_ms, FORMAT_LEVEL)
 
     # The others.
 

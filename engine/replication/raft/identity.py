@@ -55,6 +55,8 @@ class Peer(msgspec.Struct, array_like=True, frozen=True):
     made_at_ns: int
     knows: int = 0
     """How many of `KNOWS` it greeted with last. Earlier releases pass over it, and do not write it."""
+    format_level: int = 0
+    """The `interface.FORMAT_LEVEL` that it reported last. Earlier releases ignore it, and do not write it."""
 
 
 class Installation(msgspec.Struct, array_like=True, frozen=True):
@@ -186,6 +188,18 @@ class Membership:
         known = self._identity.peers.get(peer)
         return known is not None and known.knows < len(KNOWS)
 
+    def format_level(self, peer: str) -> int:
+        """Return the format level that a peer reported last, or 0 if it never reported one."""
+        known = self._identity.peers.get(peer)
+        return 0 if known is None or self.is_earlier(peer) else known.format_level
+
+    def note_format_level(self, peer: str, level: int) -> None:
+        """Store a peer's format level, so that new features stay usable if this replica restarts while it is down."""
+        known = self._identity.peers.get(peer)
+        if known is not None and known.format_level != level:
+            peers = {**self._identity.peers, peer: msgspec.structs.replace(known, format_level=level)}
+            self._save(msgspec.structs.replace(self._identity, peers=peers))
+
     def hello(self) -> Hello:
         """See `transport.Handshake`."""
         me = self._identity
@@ -270,7 +284,9 @@ class Membership:
     def _remember(self, hello: Hello) -> None:
         peers = {
             **self._identity.peers,
-            hello.replica: Peer(hello.incarnation, hello.made_at_ns, _known_by(hello.boot)),
+            hello.replica: Peer(
+                hello.incarnation, hello.made_at_ns, _known_by(hello.boot), self.format_level(hello.replica)
+            ),
         }
         self._save(msgspec.structs.replace(self._identity, peers=peers))
 

@@ -220,6 +220,7 @@ class Inbox:
 
     def _take_applied(self, peer: str, told: Applied, _: memoryview) -> None:
         self._components.backlog.heard(peer, told)
+        self._components.membership.note_format_level(peer, told.format_level)
 
     @property
     def _may_vote(self) -> bool:

@@ -216,6 +216,7 @@ def log_status(
     silent_s: Mapping[str, float],
     is_earlier: Callable[[str], bool],
     trouble_of: Callable[[str], Trouble],
+    format_level: Callable[[str], int],
 ) -> LogStatus:
     """`silent_s`: seconds since each peer was heard from. Only a leader knows what its peers hold."""
     replica = electorate.replica
@@ -228,6 +229,7 @@ def log_status(
             silent_s.get(peer, NEVER_HEARD_S),
             is_earlier(peer),
             trouble_of(peer),
+            format_level(peer),
         )
         for peer in core.nodes
     ]
@@ -597,7 +599,9 @@ class RaftLog:
         if not self._built:
             return LogStatus(self._placement.replica, Role.FOLLOWER, None, 0, 0, 0, 0, 0, 0, 0, ())
         of_peers = self._reception.silent_s(), self._membership.is_earlier, self._backlog.trouble_of
-        return log_status(self._core, self._wal, self._sender, self._electorate, *of_peers)
+        return log_status(
+            self._core, self._wal, self._sender, self._electorate, *of_peers, self._membership.format_level
+        )
 
     # One turn.
 

@@ -205,6 +205,8 @@ class Applied(Message, tag=19, forbid_unknown_fields=False):
     """Both as `interface.Trouble`."""
     unconfirmed_ms: Count = 0
     """Right before a leader's `ClockAnswer`, where the two are no majority: for so long another one may have led."""
+    format_level: Count = 0
+    """The sender's `interface.FORMAT_LEVEL`. Earlier releases neither send nor read it."""
 
 
 AnyMessage = (

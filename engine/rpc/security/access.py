@@ -37,7 +37,8 @@ UNNAMED: Final = -1
 _LEDGER_WORD: Final = 14
 _META_WORD: Final = 15
 _LOW_HALF: Final = np.uint64(0xFFFFFFFF)
-_FORCE: Final = int(Flag.FORCE) << 24
+_FORCE: Final = int(Flag.FORCE | Flag.LIMIT_EXEMPT) << 24
+"""The flags that skip limits, and so need the role force."""
 _NOWHERE: Final[frozenset[int]] = frozenset()
 _NO_RIGHTS: Final[Mapping[Role, frozenset[int]]] = {}
 _UNHEARD: Final = unavailable(

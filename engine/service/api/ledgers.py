@@ -1,25 +1,25 @@
 """The ledgers of this group: what routers change in its log, and what callers may not use yet."""
 
 import asyncio
-from datetime import timedelta
 
 import numpy as np
 
 from engine.core.days import encode_days
+from engine.core.limit_zones import LimitZone
 from engine.core.records import Words
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
-from engine.core.settings_change import AwaitCut, BecomeCluster, Change, CutSlots, changed, decode_change, encode_change
+from engine.core.settings_change import AwaitCut, BecomeCluster, Change, CutSlots, changed, decode_change
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, invalid, overloaded, unavailable
 from engine.service.api.callers import as_identity, require_epoch
 from engine.service.cutting.making import await_cut, end_attempt, make_cut
+from engine.service.limit_days import keep_day_ends
 from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
-from engine.settings.days import day_ends
+from engine.service.upgrade import upgrade_fault
 from engine.settings.ledgers import ledger_messages
-from engine.shown import EPOCH
 from postingengine.v1.types_pb2 import Consistency
 
 _HALF = np.uint64(0xFFFFFFFF)
@@ -61,22 +61,8 @@ async def change_ledgers(
         days=encode_days(settings.days),
         begun=begun_ns,
         has_limits=has_limits,
+        supports_limit_exempt=upgrade_fault(replica, "LIMIT_EXEMPT") is None,
     )
-
-
-async def keep_day_ends(replica: Replica, identity: str, deadline_s: float) -> None:
-    """See to it that the log says when the calendar's days end, for limits over time; raises `CallFailed`."""
-    calendar, book = replica.settings().days.calendar, replica.machine.book
-    if calendar.zone == "UTC" and book.day_ends is None:
-        return
-    year = (EPOCH + timedelta(microseconds=replica.now_ns() // 1000)).year
-    ends = day_ends(calendar, year)
-    if ends != book.day_ends:
-        try:
-            async with asyncio.timeout_at(deadline_s):
-                await replica.batcher.change(encode_change(ends), identity)
-        except TimeoutError:
-            raise CallFailed(fate_unknown("no answer before the deadline; ask again")) from None
 
 
 async def _await_cut(replica: Replica, change: AwaitCut, epoch: int | None, identity: str, patience_ms: int) -> int:
@@ -132,6 +118,9 @@ def _read(change: bytes) -> Change | None:
         read = decode_change(change) if change else None
     except EngineStopped as error:
         raise CallFailed(invalid(Reason.REQUEST_INVALID, str(error), field="change")) from error
+    if isinstance(read, LimitZone):
+        message = "only a group's leader adds time zones: name the zone in an account's limits_time_zone"
+        raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))
     if isinstance(read, BecomeCluster):
         message = "a running cluster keeps its id: only what is restored gets another one"
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))

@@ -8,13 +8,13 @@ from typing import Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.allowances import naming_limits
+from engine.core.allowances import exempt_rows, has_exempt_row, naming_limits
 from engine.core.known import NO_POSITION
 from engine.core.outcomes import Outcome
 from engine.core.records import ACCOUNT, RECORD, AccountFlag, Words
 from engine.rpc.answers import Answered, Results, account_results, log_indexes, no_results, post_response
 from engine.rpc.batch import attempt_of, read_batch, require_count
-from engine.rpc.checks import faults_in, refuse_commands
+from engine.rpc.checks import faults_in, refuse_commands, spread_over_chains
 from engine.rpc.faults import NOT_FROZEN, CallFailed, Fault, Logged, at_item, fate_unknown, time_to_answer_s
 from engine.rpc.near_ids import make_ids
 from engine.rpc.security.callers import denied_transfers, limited
@@ -24,9 +24,10 @@ from engine.rpc.texts import NO_TEXTS, Texts
 from engine.rpc.typed import words_of_accounts, words_of_updates
 from engine.service.api.buckets import left_to_drivers, missing_buckets
 from engine.service.api.callers import address_of, identity_of, placed_by, require_placement, sender_of
-from engine.service.api.ledgers import keep_day_ends, not_in_use
+from engine.service.api.ledgers import not_in_use
 from engine.service.beside import note_created, note_updated, require_upgraded
 from engine.service.following.places import Places
+from engine.service.limit_days import keep_day_ends, keep_default_zone, zone_numbers
 from engine.service.reading import accounts, transfers
 from engine.service.reading.finding import list_accounts, list_transfers
 from engine.service.reading.history import get_history
@@ -35,6 +36,7 @@ from engine.service.reading.packed_entries import list_packed
 from engine.service.reading.statements import Statements
 from engine.service.reading.whole_reads import under_way
 from engine.service.replica import Replica
+from engine.service.upgrade import upgrade_fault
 from engine.service.writing.submission import Caller, Priority, Submission, words_of_results
 from engine.settings.ledgers import list_ledgers
 from engine.storage.chains.open_chains import OpenAt
@@ -78,6 +80,9 @@ async def post(
     Raises `CallFailed` where no item got further than admission, or none came back.
     """
     found = faults_in(words, faults)
+    if has_exempt_row(words) and (too_new := upgrade_fault(replica, "LIMIT_EXEMPT")):
+        items = np.flatnonzero(spread_over_chains(words, exempt_rows(words))).tolist()
+        found = sorted(({item: at_item(too_new, item) for item in items} | by_item(found)).values(), key=item_of)
     if found:
         return await _post_valid(replica, words, found, caller, deadline_s, texts)
     submission = await replica.post(words, caller, deadline_s, texts)
@@ -263,8 +268,9 @@ class PostingServicer:
     async def CreateAccounts(self, request: CreateAccountsRequest, context: Context) -> CreateAccountsResponse:  # noqa: N802
         """Create accounts through the log."""
         require_count(len(request.accounts), "accounts")
-        texts = Texts()
-        words, faults = words_of_accounts(request.accounts, texts)
+        texts, until_s = Texts(), deadline_s(context, self._post_s)
+        zones = await zone_numbers(self._replica, request.accounts, identity_of(context), until_s)
+        words, faults = words_of_accounts(request.accounts, texts, zones)
         closed = not_in_use(self._replica.settings(), words)
         faults = sorted({**by_item(closed), **by_item(faults)}.values(), key=item_of) if closed else faults
         results, indexes = await self._post_accounts(words, faults, request.attempt, context, texts)
@@ -277,7 +283,10 @@ class PostingServicer:
         require_count(len(request.updates), "updates")
         if any(one.HasField("name") for one in request.updates):
             require_upgraded(self._replica)
-        results, indexes = await self._post_accounts(*words_of_updates(request.updates), request.attempt, context)
+        until_s = deadline_s(context, self._post_s)
+        zones = await zone_numbers(self._replica, request.updates, identity_of(context), until_s)
+        words, faults = words_of_updates(request.updates, zones)
+        results, indexes = await self._post_accounts(words, faults, request.attempt, context)
         until_s = deadline_s(context, self._post_s)
         await note_updated(self._replica, request.updates, results, identity_of(context), until_s)
         return UpdateAccountsResponse(results=results, log_indexes=indexes)
@@ -363,6 +372,7 @@ class PostingServicer:
         if names_limits:
             require_upgraded(self._replica)
             await keep_day_ends(self._replica, caller.identity, until_s)
+            await keep_default_zone(self._replica, caller.identity, until_s)
         answered = await post(self._replica, words, faults, caller, until_s, texts)
         if names_limits:  # the calendar may have been changed meanwhile, by one who saw no limits yet
             try:

@@ -28,8 +28,9 @@ from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.service.beside import earlier_replicas
 from engine.service.recovery.outbox import Ahead
 from engine.service.replica import Replica
+from engine.service.upgrade import upgrade_fault
 from engine.service.writing.in_doubt import accounts_in_doubt
-from engine.service.writing.step_queue import LoneStep, slice_steps
+from engine.service.writing.step_queue import LoneStep, judges_exempt, slice_steps
 from engine.service.writing.submission import Caller, reserved_before
 from engine.storage.chains.open_chains import RESERVED_NS, OpenAt, OpenChain
 
@@ -66,6 +67,8 @@ async def step(
     await replica.accounts_come(deadline_s)
     if not replica.is_leader:
         raise CallFailed(replica.not_leading())
+    if judges_exempt(record) and (too_new := upgrade_fault(replica, "LIMIT_EXEMPT")):
+        raise CallFailed(too_new)
     if isinstance(record, LoneStep):
         return await _logged(replica, record, caller, deadline_s)
     if not record.compact and measured(record.steps).any() and (earlier := earlier_replicas(replica)):

@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from engine.core import allowances
 from engine.core.book import Book, allowances_of
+from engine.core.limit_zones import BUSINESS_DAYS
 from engine.core.records import ACCOUNT, TURN, AccountFlag, Words
 from engine.core.split.buckets import is_share_id
 from engine.core.split.pools import Counters
@@ -41,6 +42,15 @@ _RESERVED: Final = 6
 _COUNTERS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")
 
 
+class Periods(NamedTuple):
+    """The day and month that an account's limits count at the time of a read. Times are nanoseconds UTC."""
+
+    time_zone: str
+    now_ns: int
+    day_until_ns: int
+    month_until_ns: int
+
+
 class Read(NamedTuple):
     """Some accounts at one moment."""
 
@@ -55,8 +65,8 @@ class Read(NamedTuple):
     read_at: ReadPoint
     allowances: dict[int, list[allowances.Allowance]]
     """Of those of `rows` that have any: both."""
-    times: tuple[int, int, int]
-    """If there are such: now, and when day and month end, ns."""
+    periods: dict[int, Periods]
+    """The current day and month of each account in `allowances`."""
 
 
 async def get_accounts(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> GetAccountsResponse:
@@ -157,15 +167,18 @@ def _read(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], *, is_sta
     rows = without_open_chains(machine.book, placed[here]).reshape(-1).view(ACCOUNT)
     under_way = machine.book.tables.in_doubt[placed[here]] if is_stale else None
     placed[here] = np.arange(len(here))
-    book, pairs, times = machine.book, {}, (0, 0, 0)
+    book, pairs, periods = machine.book, {}, {}
     if book.allowance_count and len(counted := np.flatnonzero(rows["flags"] & sum(allowances.COUNTED))):
         words = book.tables.allowances[allowances_of(rows.view(np.uint64).reshape(len(rows), -1))]
         for at, both in zip(counted.tolist(), words.reshape(len(counted), 2, -1).tolist(), strict=True):
             pairs[at] = [own if is_stale else _decided(own) for own in map(allowances.allowance_in, both)]
         now_ns = max(replica.now_ns(), book.last_timestamp_ns)
-        times = (now_ns, *book.periods_at(now_ns))
+        zones = (rows["flags"][counted] >> allowances.ZONE_SHIFT).tolist()
+        names = [BUSINESS_DAYS, *(zone.name for zone in book.zones)]
+        by_zone = {zone: Periods(names[zone], now_ns, *book.periods_at(now_ns, zone)) for zone in set(zones)}
+        periods = {row: by_zone[zone] for row, zone in zip(counted.tolist(), zones, strict=True)}
     creations = _creations(machine, rows, placed[:IDS_PER_JOB_MAX])
-    return Read(placed, rows, under_way, creations, replica.read_point(), pairs, times)
+    return Read(placed, rows, under_way, creations, replica.read_point(), pairs, periods)
 
 
 def _decided(own: allowances.Allowance) -> allowances.Allowance:
@@ -194,7 +207,7 @@ def _answers(read: Read, first_item: int, group: int) -> "list[AccountAnswer]":
             state = _state(read.rows[at], under_way, next(creations))
             for side, own in enumerate(read.allowances.get(at, ())):
                 if int(read.rows[at]["flags"]) & allowances.COUNTED[side]:
-                    _tell_allowance(state, side, own, *read.times)
+                    _tell_allowance(state, side, own, read.periods[at])
             answers.append(AccountAnswer(state=state, read_at=read.read_at))
         else:
             fault = at_item(not_here(group, "ids") if at < -1 else _NOT_FOUND, first_item + number)
@@ -202,11 +215,12 @@ def _answers(read: Read, first_item: int, group: int) -> "list[AccountAnswer]":
     return answers
 
 
-def _tell_allowance(state: AccountState, side: int, own: allowances.Allowance, now_ns: int, *ends_ns: int) -> None:
+def _tell_allowance(state: AccountState, side: int, own: allowances.Allowance, periods: Periods) -> None:
     """Say which limits over time an account's debits (side 0) or credits have, and what they leave."""
     limits = {name: most for name, most in zip(LIMIT_FIELDS, own.limits, strict=True) if most != allowances.NO_LIMIT}
     if not limits:
         return
+    now_ns = periods.now_ns
     spent = {"day_max": own.day.spent_at(now_ns), "month_max": own.month.spent_at(now_ns)}
     left = {name: max(0, limits[name] - spent[name]) for name in spent if name in limits}
     told = Allowance(
@@ -214,10 +228,12 @@ def _tell_allowance(state: AccountState, side: int, own: allowances.Allowance, n
         left_this_month=uint128(left["month_max"]) if "month_max" in left else None,
         spent_today=uint128(spent["day_max"]),
         spent_this_month=uint128(spent["month_max"]),
-        next_day_at=ends_ns[0] + 1,
-        next_month_at=max(ends_ns[1], own.month.until_ns) + 1,
+        next_day_at=periods.day_until_ns + 1,
+        next_month_at=max(periods.month_until_ns, own.month.until_ns) + 1,
+        counts_from=own.month.since_ns if now_ns <= own.month.until_ns else now_ns,
     )
     account, balances = state.account, state.balances
+    account.limits_time_zone = periods.time_zone
     named = Limits(**{name: uint128(most) for name, most in limits.items()})
     (account.credit_limits if side else account.debit_limits).CopyFrom(named)
     (balances.credit_allowance if side else balances.debit_allowance).CopyFrom(told)

@@ -206,7 +206,12 @@ def _deadline(machine: StateMachine, expiry: Event) -> int:
 
 
 def _counts_since(machine: StateMachine, event: Event) -> int:
-    """Return the time of the first row here of the POST or RESERVE that a row is of, or goes back to."""
+    """Return the time of the first row here of the POST or RESERVE that a row is of, or goes back to.
+
+    Return 0, which is before every day and month, if that transfer is exempt from limits.
+    """
+    if event.flags & Flag.LIMIT_EXEMPT:
+        return 0
     if event.kind in (Kind.POST, Kind.RESERVE) and event.step in (Step.NONE, Step.DECIDE):
         return event.timestamp
     name = event.id if event.kind in (Kind.POST, Kind.RESERVE) else event.followed
@@ -215,7 +220,7 @@ def _counts_since(machine: StateMachine, event: Event) -> int:
         if event.kind != Kind.COMMIT:
             break
         name = event.followed
-    return event.timestamp
+    return 0 if event.flags & Flag.LIMIT_EXEMPT else event.timestamp
 
 
 def _effects(

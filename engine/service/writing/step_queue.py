@@ -18,6 +18,7 @@ import numpy.typing as npt
 
 from engine import failpoints
 from engine.config import LimitsConfig
+from engine.core.allowances import exempt_rows, has_exempt_row
 from engine.core.chains.batched import batched_digests
 from engine.core.chains.states import Step
 from engine.core.chains.step_answers import StepAnswers, join_answers, split_answers
@@ -35,7 +36,7 @@ from engine.core.chains.step_record import (
 )
 from engine.core.kernel.step_payload import RUN_WORDS
 from engine.core.limits import GROUPS_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
-from engine.core.log_record import CALLER, FORMAT_VERSION, RULES_5, RecordKind, encode_log_record
+from engine.core.log_record import CALLER, FORMAT_VERSION, RULES_5, RULES_7, RecordKind, encode_log_record
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import RECORD_BYTES, Flag, as_words
 from engine.core.validation import faults_of
@@ -391,7 +392,13 @@ class StepQueue:
         callers = [RecordCaller(0, 1, caller.identity, submission.first_seen_ns, caller.attempt)]
         told = self._duplicates.take()
         return encode_log_record(
-            RecordKind.STEPS, lone.row, timestamp_ns=timestamp_ns, callers=callers, extra=lone.payload, duplicates=told
+            RecordKind.STEPS,
+            lone.row,
+            timestamp_ns=timestamp_ns,
+            callers=callers,
+            extra=lone.payload,
+            version=RULES_7 if judges_exempt(lone) else FORMAT_VERSION,
+            duplicates=told,
         )
 
     def _encode(self, parts: list[_Part]) -> bytes:
@@ -409,6 +416,8 @@ class StepQueue:
         timestamp_ns = self._stamp(times_brought(joined))
         told = self._duplicates.take()
         version = RULES_5 if len(joined.amounts) and measured(joined.steps).any() else FORMAT_VERSION
+        if judges_exempt(joined):
+            version = RULES_7
         return encode_log_record(
             RecordKind.STEPS,
             rows,
@@ -445,6 +454,24 @@ class StepQueue:
         for part in parts:
             part.submission.records -= fault.logged is Logged.NO
             part.submission.fail(fault)
+
+
+def judges_exempt(steps: StepRecord | LoneStep) -> bool:
+    """Return whether a step judges a LIMIT_EXEMPT transfer, which earlier engines would judge differently.
+
+    Later steps do not count, because they change allowances only after a RESERVE that the same log has.
+    """
+    if isinstance(steps, LoneStep):
+        return bool(steps.row[_FLAGS_BYTE] & _LIMIT_EXEMPT)
+    if not has_exempt_row(steps.rows):
+        return False
+    judges = np.isin(steps.steps["step"], (Step.RESERVE, Step.DECIDE, Step.ABORT))
+    return bool((np.repeat(judges, steps.steps["rows"]) & exempt_rows(steps.rows)).any())
+
+
+_FLAGS_BYTE: Final = 123
+"""The offset of the flags in a packed row."""
+_LIMIT_EXEMPT: Final = int(Flag.LIMIT_EXEMPT)
 
 
 def _makes_few_runs(record: StepRecord) -> bool:

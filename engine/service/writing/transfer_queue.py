@@ -14,18 +14,20 @@ import msgspec
 import numpy as np
 
 from engine.config import LimitsConfig
+from engine.core.allowances import has_exempt_row
 from engine.core.limits import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
 from engine.core.log_record import (
     CALLER,
     FORMAT_VERSION,
     HEADER_BYTES,
     RULES_6,
+    RULES_7,
     WITH_LIMITS,
     RecordKind,
     encode_log_record,
 )
 from engine.core.log_record import Caller as RecordCaller
-from engine.core.records import RECORD_BYTES, Words
+from engine.core.records import RECORD_BYTES, Words, as_words
 from engine.rpc.faults import CallFailed, Fault, deadline_passed, fate_unknown, overloaded
 from engine.service.writing.submission import (
     Caller,
@@ -356,6 +358,8 @@ class TransferQueue:
         version = WITH_LIMITS if any(part.submission.caller.names_limits for part in parts) else FORMAT_VERSION
         if self._is_in_order and any(part.is_in_order for part in parts):
             version = RULES_6
+        if has_exempt_row(as_words(rows)):
+            version = RULES_7
         return encode_log_record(
             RecordKind.EVENTS, rows, timestamp_ns=self._clock_ns(), callers=callers, version=version, duplicates=told
         )

@@ -147,7 +147,8 @@ def check_checkpoint(checkpoints: Checkpoints, group: int, book: Book) -> None:
     if len(differing):
         name = book.account_rows()[differing[0], 0:2].tobytes().hex()
         raise differs(f"{place} has another account {name} than the journal gives, and {len(differing) - 1} others")
-    same = saved.day_ends == book.day_ends and np.array_equal(saved.allowance_rows(), book.allowance_rows())
+    same_days = (saved.day_ends, saved.zones) == (book.day_ends, book.zones)
+    same = same_days and np.array_equal(saved.allowance_rows(), book.allowance_rows())
     expect(same, f"{place} has other limits over time, or has counted otherwise, than the journal gives")
     same = np.array_equal(_by_word(saved.open_reservations(), 12), _by_word(book.open_reservations(), 12))
     expect(same, f"{place} has other open reservations than the journal gives")

@@ -1,0 +1,27 @@
+"""Exempts the bank's own postings, such as fees and interest, from customers' limits over time."""
+
+import click
+
+from cli.jobs.paying import List, with_client
+from cli.server import Server
+from jobs.transfers import may_exempt, with_exemption
+from postingengine.v1.admin_service_pb2 import ReadDaysRequest
+
+
+def exempted(server: Server, postings: List) -> List:
+    """Return a job's postings with the LIMIT_EXEMPT flag, or warn and leave them subject to limits.
+
+    The check comes before the first posting, because a transfer that only one of its two groups accepts would hold the
+    customer's money until the other group is upgraded.
+    """
+    if not len(postings.rows):
+        return postings
+    obstacle = ""
+    if not server.ask(server.admin.ReadDays, ReadDaysRequest()).days.supports_limit_exempt:
+        obstacle = "not all routers and replicas are known to be upgraded"
+    elif not with_client(server, lambda client: may_exempt(client, postings.rows)):
+        obstacle = "you do not have the role force"
+    if obstacle:
+        click.echo(f"warning: customers' limits will check and count these postings, because {obstacle}", err=True)
+    rows = with_client(server, lambda client: with_exemption(client, postings.rows, is_exempt=not obstacle))
+    return postings._replace(rows=rows)

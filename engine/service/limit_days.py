@@ -1,0 +1,93 @@
+"""Logs when days end, so that limits over time never depend on a replica's own time zone database."""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Final
+
+from engine.core.days import Calendar, DayEnds
+from engine.core.limit_zones import (
+    BUSINESS_DAYS,
+    SELECT_BUSINESS_DAYS,
+    ZONES_MAX,
+    LimitZone,
+    with_zone,
+    zone_number,
+)
+from engine.core.settings_change import encode_change
+from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, invalid
+from engine.rpc.typed import ZONE_FIELD
+from engine.service.replica import Replica
+from engine.service.upgrade import upgrade_fault
+from engine.settings.days import day_ends, is_known_zone
+from engine.shown import EPOCH
+from postingengine.v1.account_pb2 import Account, AccountUpdate
+
+LOG: Final = logging.getLogger(__name__)
+
+
+async def keep_day_ends(replica: Replica, identity: str, deadline_s: float) -> None:
+    """Log when business days end, unless the log already says so. Raises `CallFailed` at the deadline.
+
+    If this host does not know the calendar's zone, the logged ends stay in force, because a request such as revoking a
+    role must not fail for that reason.
+    """
+    calendar, book = replica.settings().days.calendar, replica.machine.book
+    if calendar.zone == "UTC" and book.day_ends is None:
+        return
+    if not is_known_zone(calendar.zone):
+        LOG.warning("this host does not know the time zone %s of the calendar: update tzdata", calendar.zone)
+    elif (ends := _ends(replica, calendar)) != book.day_ends:
+        await _log(replica, ends, identity, deadline_s)
+
+
+async def keep_default_zone(replica: Replica, identity: str, deadline_s: float) -> None:
+    """Make the calendar's zone the default for new limits, if a calendar was set and all replicas support zones."""
+    calendar = replica.settings().days.calendar
+    if calendar.version and is_known_zone(calendar.zone) and upgrade_fault(replica, ZONE_FIELD) is None:
+        await _keep_zone(replica, calendar.zone, identity, deadline_s, is_default=True)
+
+
+async def zone_numbers(
+    replica: Replica, commands: Sequence[Account] | Sequence[AccountUpdate], identity: str, deadline_s: float
+) -> dict[str, int | Fault]:
+    """Log the zones that commands name, and return each name's number, or the fault that refuses the name.
+
+    Raises `CallFailed` while a replica runs an earlier release, and at the deadline.
+    """
+    numbers: dict[str, int | Fault] = {}
+    for name in dict.fromkeys(command.limits_time_zone for command in commands if command.limits_time_zone):
+        if too_new := upgrade_fault(replica, ZONE_FIELD):
+            raise CallFailed(too_new)
+        numbers[name] = await _number(replica, name, identity, deadline_s)
+    return numbers
+
+
+async def _number(replica: Replica, name: str, identity: str, deadline_s: float) -> int | Fault:
+    if name == BUSINESS_DAYS:
+        return SELECT_BUSINESS_DAYS
+    if is_known_zone(name):
+        await _keep_zone(replica, name, identity, deadline_s, is_default=False)
+        problem = f"the group has {ZONES_MAX} time zones, the most allowed: use one of them instead of {name!r}"
+    else:
+        problem = f"the time zone {name[:64]!r} is unknown: write a name such as Europe/Berlin, or {BUSINESS_DAYS!r}"
+    return zone_number(replica.machine.book.zones, name) or invalid(Reason.VALUE_OUT_OF_RANGE, problem)
+
+
+async def _keep_zone(replica: Replica, name: str, identity: str, deadline_s: float, *, is_default: bool) -> None:
+    change, zones = LimitZone(name, _ends(replica, Calendar(zone=name)), is_default), replica.machine.book.zones
+    if with_zone(zones, change) != zones:
+        await _log(replica, change, identity, deadline_s)
+
+
+def _ends(replica: Replica, calendar: Calendar) -> DayEnds:
+    return day_ends(calendar, (EPOCH + timedelta(microseconds=replica.now_ns() // 1000)).year)
+
+
+async def _log(replica: Replica, change: DayEnds | LimitZone, identity: str, deadline_s: float) -> None:
+    try:
+        async with asyncio.timeout_at(deadline_s):
+            await replica.batcher.change(encode_change(change), identity)
+    except TimeoutError:
+        raise CallFailed(fate_unknown("no answer before the deadline; ask again")) from None
