@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 import grpc
@@ -9,14 +10,15 @@ import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine
-from engine.service.store_size import StoreSizeWatch
+from engine.service.store_size import WARNING_SHARE, StoreSizeWatch
 from tests.night import advised
 from tests.ports import free_address
-from tests.running_node import cluster, identity, running_node, transfer
+from tests.running_node import Node, cluster, identity, running_node, transfer
 from tests.unit.test_node_metrics import figures, with_metrics
 
 ALICE, BOB = identity(1), identity(2)
-LIMIT_BYTES = 8 << 20
+ROOMY_LIMIT_BYTES = 1 << 30
+BATCHES = 50
 BATCH_ROWS = 1000
 
 
@@ -41,22 +43,29 @@ async def test_metrics_announce_a_full_store_and_a_higher_limit_repairs_it(tmp_p
     async def metric(name: str) -> float:
         return (await figures(address))[(f"posting_engine_{name}",)]
 
-    async with running_node(with_metrics(cluster(tmp_path, store_map_bytes_max=LIMIT_BYTES), address)) as node:
+    def node_with_limit(limit_bytes: int) -> AbstractAsyncContextManager[Node]:
+        return running_node(with_metrics(cluster(tmp_path, store_map_bytes_max=limit_bytes), address))
+
+    async with node_with_limit(ROOMY_LIMIT_BYTES) as node:
         await node.make_accounts(ALICE, BOB)
-        assert await metric("store_limit_bytes") == LIMIT_BYTES
+        for _ in range(BATCHES):
+            await node.post(*(transfer(next(ids), ALICE, BOB) for _ in range(BATCH_ROWS)))
+    # Restarting with a lower limit puts the store at a known share of it, however fast the machine is.
+    store_bytes = (tmp_path / "data" / "store" / "data.mdb").stat().st_size
+
+    async with node_with_limit(store_bytes * 100 // 85):
+        assert await metric("store_used_bytes") / await metric("store_limit_bytes") > WARNING_SHARE
         assert await metric("store_nearly_full") == 0
-        async with asyncio.timeout(240):
-            while await metric("store_used_bytes") < 0.8 * LIMIT_BYTES:
-                await node.post(*(transfer(next(ids), ALICE, BOB) for _ in range(BATCH_ROWS)))
-                await asyncio.sleep(0.1)
-            with pytest.raises(grpc.aio.AioRpcError, match="store_map_bytes_max"):
-                while True:
-                    await node.post(*(transfer(next(ids), ALICE, BOB) for _ in range(BATCH_ROWS // 10)))
-                    await asyncio.sleep(0.1)
-        assert await metric("store_nearly_full") == 1
+
+    async with node_with_limit(store_bytes * 100 // 95) as node:
+        async with asyncio.timeout(60):
+            while not await metric("store_nearly_full"):
+                await asyncio.sleep(0.05)
+        with pytest.raises(grpc.aio.AioRpcError, match="store_map_bytes_max"):
+            await node.post(transfer(next(ids), ALICE, BOB))
         command = [*advised("StoreFull", "StoreFilling"), "--server", node.address]
         assert "store_map_bytes_max" in (await asyncio.to_thread(CliRunner().invoke, posting_engine, command)).output
 
-    async with running_node(with_metrics(cluster(tmp_path, store_map_bytes_max=8 * LIMIT_BYTES), address)) as node:
+    async with node_with_limit(ROOMY_LIMIT_BYTES) as node:
         await node.post(transfer(next(ids), ALICE, BOB))
         assert await metric("store_nearly_full") == 0
