@@ -10,7 +10,7 @@ from engine.core.records import AMOUNT, ID
 from engine.exit_codes import EngineStopped, ExitCode
 from jobs.fixing import digest_of, fix
 from jobs.transfers import Job, another_try, read_all
-from postingengine import Account, AccountFlag, AsyncClient, as_id
+from postingengine import Account, AccountFlag, AsyncClient, IdBytes, as_id
 from postingengine.accounts import AccountState
 from postingengine.results import NO_POSITION, REPLAYED, TOOK_EFFECT_MAX, Result
 from postingengine.statements import ChainState
@@ -28,7 +28,8 @@ class DryRunClient(AsyncClient):
         (stored,) = await self.accounts([account.id], timeout_s=timeout_s)
         conflicts = stored is not None and stored.description != account.description
         outcome = Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE if conflicts else Outcome.ACCOUNT_CREATED
-        return Result(as_id(account.id), outcome, 0, 0, NO_POSITION, REPLAYED if stored and not conflicts else 0)
+        flags = REPLAYED if stored and not conflicts else 0
+        return Result(IdBytes(as_id(account.id)), outcome, 0, 0, NO_POSITION, flags)
 
 
 def preview_list(server: Server, job: Job, payer: bytes, wanted: List, fixed: Fixed | None, *, as_json: bool) -> None:

@@ -40,6 +40,9 @@ class Broker(Sink, Generic[Log]):
     def _read(self, wanted: Mapping[Log, range]) -> dict[Log, list[bytes]]:
         """Return those of these messages that are there. Raises `SinkAway`."""
 
+    def finish(self) -> None:
+        """Do nothing, because `write` returns only after the broker has acknowledged every event."""
+
     def _unsent(self, batch: EventBatch) -> list[tuple[Event, bytes]]:
         """Return the events that the broker lacks, each with its envelope. Raises `SinkAway`."""
         if batch and self._seen is None:

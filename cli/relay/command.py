@@ -72,8 +72,10 @@ class RedactingGroup(click.Group):
         try:
             return super().invoke(ctx)
         except click.UsageError as error:
-            error.message = ADDRESS_IN_USAGE_ERROR.sub(lambda found: redact_address(found[0]), error.message)
-            raise
+            message = ADDRESS_IN_USAGE_ERROR.sub(lambda found: redact_address(found[0]), error.format_message())
+            if message == error.format_message():
+                raise
+            raise click.UsageError(message, error.ctx) from None
 
 
 @click.group(cls=RedactingGroup)

@@ -8,7 +8,7 @@ from pathlib import Path
 from click.testing import CliRunner, Result
 
 from cli.main import posting_engine
-from postingengine import Account, AccountFlag, AsyncClient
+from postingengine import Account, AccountFlag, AsyncClient, as_id
 from tests.running_cluster import Running, running, two_groups
 
 BANK, PAYER, ANNA, FROZEN, DOLLARS, UNKNOWN = range(1, 7)
@@ -32,7 +32,7 @@ async def run_payroll(cluster: Running, folder: Path, lines: list[tuple[int, int
         async def stored() -> list[set[bytes]]:
             accounts = {bytes(account.id) async for account in client.find_accounts(ledger=1, reference="job payroll")}
             pages = client.transfer_pages(account=PAYER, refusals=True)
-            return [accounts, {bytes(found.transfer.id) async for page in pages for found in page}]
+            return [accounts, {as_id(found.transfer.id) async for page in pages for found in page}]
 
         before = await stored()
         result = await asyncio.to_thread(
