@@ -1,1 +1,1 @@
-"""Split accounts (docs/split-accounts.md): funds for short buckets, one account out of many, splitting and merging."""
+"""Funds, reads, splits and merges split accounts (docs/concepts/split-accounts.md)."""

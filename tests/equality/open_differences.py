@@ -1,4 +1,4 @@
-"""What differs where accounts live apart: each row of the table in docs/between-groups.md, with its script.
+"""The known differences between one group and several (docs/concepts/groups.md), each with its script.
 
 A script that passes again fails its test until its entry is taken off the list.
 """

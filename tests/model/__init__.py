@@ -1,6 +1,6 @@
 """An explicit-state model of the cross-group protocol, around the engine's own driver and lifecycles.
 
-docs/between-groups.md shows the protocol.
+docs/concepts/groups.md outlines the protocol.
 
 How it stays small, and still covers what a network and dying processes do:
 

@@ -1,6 +1,6 @@
 """The one driver of cross-group transactions, of routers and recovery workers: known states in, next steps out.
 
-docs/between-groups.md shows the protocol.
+docs/concepts/groups.md outlines the protocol.
 
 Pure functions of one chain (for batches: `engine.core.chains.batched`). Whoever drives keeps, per group,
 the latest state that the group answered for the chain's id, sends what `next_steps` returns, puts the answered states

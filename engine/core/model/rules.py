@@ -1,4 +1,4 @@
-"""Judging one event, and letting it take effect: the rules of the ledger (docs/concepts.md) in plain Python.
+"""Judging one event, and letting it take effect: the rules of the ledger (docs/concepts/) in plain Python.
 
 `Rules` is the state of one group and what a single event may do to it; `engine.core.model.model` makes of that log
 records, chains, and answers to known ids.

@@ -1,4 +1,4 @@
 """Split accounts: where a transfer runs, what buckets hold together, what keeps them near the demand.
 
-docs/split-accounts.md explains them.
+docs/concepts/split-accounts.md explains them.
 """

@@ -1,0 +1,170 @@
+"""The examples in the README, the tutorial, the concept pages, the client guide and the recipes work as printed."""
+
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Final
+from uuid import UUID
+
+import pytest
+from google.protobuf import json_format
+
+import postingengine
+from postingengine import Client, id_of_name
+from postingengine.ids import NameId
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest
+from tests.docs.example_cluster import COMMAND_S_MAX, ExampleCluster
+from tests.docs.examples import PRINTED_ADDRESS, Example, output_matches, read_examples, run_examples
+from tests.postgres_server import postgres_server
+
+ROOT: Final = Path(__file__).parents[2]
+CLIENT_GUIDE: Final = ROOT / "docs/clients.md"
+RECIPES: Final = sorted(ROOT.glob("docs/recipes/*.md"))
+OTHER_PAGES: Final = [
+    ROOT / "README.md",
+    ROOT / "client/README.md",
+    ROOT / "docs/tutorial.md",
+    CLIENT_GUIDE,
+    *(page for page in sorted(ROOT.glob("docs/concepts/*.md")) if read_examples(page)),
+]
+PLACEMENTS: Final = 24
+"""How many other assignments of accounts to groups each Python recipe is tried with."""
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[ExampleCluster]:
+    example_cluster = ExampleCluster(tmp_path)
+    try:
+        yield example_cluster
+    finally:
+        example_cluster.stop()
+
+
+def page_name(page: Path) -> str:
+    return str(page.relative_to(ROOT))
+
+
+def read_totals(cluster: ExampleCluster) -> dict[bytes, tuple[int, ...]]:
+    """Return the posted and reserved debits and credits of every account."""
+    with Client(cluster.address) as client:
+        return {account.id: account.balance[:4] for account in client.find_accounts()}
+
+
+def salted_id(salt: int, name: str) -> UUID:
+    return NameId(id_of_name(f"{salt}/{name}").bytes, name)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("page", OTHER_PAGES, ids=page_name)
+def test_page_prints_what_it_shows(page: Path, cluster: ExampleCluster) -> None:
+    examples = [example for example in read_examples(page) if example.language != "ts"]
+    assert any(example.output for example in examples)
+    cluster.start()
+    differences = run_examples(examples, cluster, {})
+    assert not differences, "\n".join(differences)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("page", RECIPES, ids=page_name)
+def test_recipe_prints_what_it_shows_and_a_second_run_moves_no_money(page: Path, cluster: ExampleCluster) -> None:
+    examples = read_examples(page)
+    assert any(example.output for example in examples)
+    if examples[0].language != "clock":
+        cluster.start()
+    with ExitStack() as stack:
+        environment = {}
+        if "$DATABASE_URL" in page.read_text():
+            environment["DATABASE_URL"] = stack.enter_context(postgres_server()).url
+        differences = run_examples(examples, cluster, environment)
+        assert not differences, "\n".join(differences)
+
+        totals = read_totals(cluster)
+        assert totals
+        # Balances printed along the way differ in a second run, because the later steps have already happened.
+        run_examples([example for example in examples if example.language != "clock"], cluster, environment)
+        assert read_totals(cluster) == totals
+
+
+@pytest.mark.long
+def test_python_recipes_print_the_same_wherever_their_accounts_live(
+    cluster: ExampleCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    recipes = [read_examples(page) for page in RECIPES]
+    recipes = [examples for examples in recipes if all(example.language == "python" for example in examples)]
+    assert recipes
+    cluster.start()
+    for salt, examples in enumerate(recipes * PLACEMENTS):
+        monkeypatch.setattr(postingengine, "id_of_name", partial(salted_id, salt))
+        differences = run_examples(examples, cluster, {})
+        assert not differences, f"salt {salt}: " + "\n".join(differences)
+
+
+@pytest.mark.long
+def test_typescript_example_prints_what_it_shows(cluster: ExampleCluster, tmp_path: Path) -> None:
+    if shutil.which("npm") is None:
+        pytest.skip("node and npm are not installed")
+    # Build in a copy, because another test may be building the client in the checkout at the same time.
+    package = tmp_path / "client/typescript"
+    shutil.copytree(ROOT / "client/typescript", package, ignore=shutil.ignore_patterns("node_modules", "dist"))
+    shutil.copytree(ROOT / "proto", tmp_path / "proto")
+    run = partial(subprocess.run, cwd=package, capture_output=True, text=True, timeout=COMMAND_S_MAX)
+    installation = run(["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"])
+    if installation.returncode:
+        pytest.skip(f"npm cannot install the client's packages: {installation.stderr[-500:]}")
+    run(["npm", "run", "build"], check=True)
+    cluster.start()
+    (example,) = (example for example in read_examples(CLIENT_GUIDE) if example.language == "ts")
+    (package / "example.mjs").write_text(example.code.replace(PRINTED_ADDRESS, cluster.address))
+    program = run(["node", "example.mjs"])
+    assert output_matches(example.output, program.stdout), program.stdout + program.stderr
+
+
+def test_grpcurl_example_is_a_valid_request() -> None:
+    command = re.search(r"grpcurl .*?-d '(.*?)' *\\\n +\S+ (\S+)", CLIENT_GUIDE.read_text(), re.DOTALL)
+    assert command
+    (transfer,) = json_format.Parse(command[1], PostTransfersRequest()).transfers
+    assert [len(value) for value in (transfer.id, transfer.debit_account, transfer.credit_account)] == [16, 16, 16]
+    assert transfer.amount.low == 1250
+    assert command[2] == "postingengine.v1.PostingService/PostTransfers"
+
+
+def test_make_targets_in_the_readme_exist() -> None:
+    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    named = set(re.findall(r"(?:^|`)make ([a-z-]+)", (ROOT / "README.md").read_text(), re.MULTILINE))
+    assert "test" in named
+    assert named <= targets
+
+
+def test_examples_are_read_with_their_output(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text(
+        "```sh\nskipped\n```\n\n<!-- clock: 2026-11-30T09:00Z -->\n```console\n$ a \\\n  b\nout\n$ c\n```\n\n"
+        "```python\nprint(1)\n```\n\n```text\n1\n```\n\n```python\npass\n```\n"
+    )
+    assert read_examples(page) == [
+        Example("clock", "2026-11-30T09:00Z"),
+        Example("console", "a \\\n  b", "out\n"),
+        Example("console", "c"),
+        Example("python", "print(1)\n", "1\n"),
+        Example("python", "pass\n"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("expected", "actual", "matches"),
+    [
+        ("alice 1.00\n", "alice    1.00  \n", True),
+        ("alice 1.00\n", "alice 1.01\n", False),
+        ("alice 1.00\n", "alice 1.00\nbob 2.00\n", False),
+        ("", "unexpected\n", False),
+        ("...: POSTED\n", "1234: POSTED\n", True),
+        ("...: POSTED\n", "1: REFUSED\n2: POSTED\n", False),
+        ("...\nend\n", "a\nb\nend\n", True),
+    ],
+)
+def test_output_must_match_except_for_blanks_and_ellipses(expected: str, actual: str, matches: bool) -> None:
+    assert output_matches(expected, actual) is matches
