@@ -49,22 +49,20 @@ class Site:
         }
         self._background: dict[str, subprocess.Popen[bytes]] = {}
 
-    def follow(self, recipe: str) -> str:
-        """Run a command block of the page line by line, and return the output of the commands that ended."""
-        return "".join(self.run(line) for line in recipes()[recipe])
+    def follow(self, recipe: str) -> None:
+        """Run a command block of the page line by line."""
+        for line in recipes()[recipe]:
+            self.run(line)
 
-    def run(self, line: str) -> str:
+    def run(self, line: str) -> None:
         """Run one shell line and check its exit code. Return from `up` and `backup --follow` after they are ready."""
         if server := SERVER.match(line):
             self._start(server[1], line, ready_text="Serving at")
-            return ""
-        if "--follow" in line:
+        elif "--follow" in line:
             self._start("backup", line, ready_text="Following into")
-            return ""
-        done = self.attempt(line)
-        expected = EXPECTED_EXIT.search(line)
-        assert done.returncode == (int(expected[1]) if expected else 0), f"{line}\n{done.stdout}"
-        return done.stdout
+        else:
+            done, expected = self.attempt(line), EXPECTED_EXIT.search(line)
+            assert done.returncode == (int(expected[1]) if expected else 0), f"{line}\n{done.stdout}"
 
     def attempt(self, line: str) -> "subprocess.CompletedProcess[str]":
         """Run one shell line, whatever its exit code. `stdout` includes the error output."""
