@@ -29,7 +29,7 @@ export interface Allowance {
   /** When more is free. */
   nextDayAt: Date;
   nextMonthAt: Date;
-  /** Payments before this time are in neither sum. For a new limit, it is when the side got its first limit. */
+  /** Payments before this time are in neither sum; for a new limit, when the side got its first limit. Not enumerable. */
   countsFrom?: Date;
 }
 
@@ -263,14 +263,15 @@ function amountsOf(told: Record<string, Halves | null>): Record<string, bigint> 
 }
 
 function allowanceOf({ nextDayAt, nextMonthAt, countsFrom, spentToday, spentThisMonth, ...left }: AllowanceMessage): Allowance {
-  return {
+  const allowance = {
     ...amountsOf(left),
     spentToday: unsigned(spentToday),
     spentThisMonth: unsigned(spentThisMonth),
     nextDayAt: dateOf(nextDayAt),
     nextMonthAt: dateOf(nextMonthAt),
-    ...(countsFrom !== "0" && { countsFrom: dateOf(countsFrom) }),
   };
+  // The property is not enumerable, because existing programs compare and spread whole allowances.
+  return countsFrom === "0" ? allowance : Object.defineProperty(allowance, "countsFrom", { value: dateOf(countsFrom) });
 }
 
 /** Reads what an account holds; undefined if there is none. */
