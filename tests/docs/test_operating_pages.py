@@ -30,6 +30,7 @@ OVERRIDE_FLAGS: Final = {
     "--force",
     "--gone",
     "--late",
+    "--limit-exempt",
     "--no-outcomes",
     "--plain",
     "--repeated",
