@@ -28,6 +28,7 @@ from cli.cluster.up_process import UpProcess
 from cli.output import say
 from engine.config import ClusterConfig
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.files import folder_contents
 
 SHAPE: Final = Shape(groups=2, replicas=3, routers=2)
 HERE: Final = "callers"
@@ -103,7 +104,7 @@ def move_to_own_network() -> None:
 def own_cluster(folder: Path) -> Iterator[OwnCluster]:
     """Run a cluster in a folder, which is new, or was made by this before. Say what cannot be broken, and why."""
     logs = folder / LOGS_FOLDER
-    if folder.exists() and any(folder.iterdir()) and not (logs / HOSTS_FILE).exists():
+    if folder_contents(folder) and not (logs / HOSTS_FILE).exists():
         raise EngineStopped(ExitCode.USAGE, f"{folder} has something in it, which would be broken: name a new folder")
     logs.mkdir(parents=True, exist_ok=True)
     config = open_or_make(folder, DEFAULT_LEDGERS, SHAPE)

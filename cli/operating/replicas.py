@@ -23,6 +23,7 @@ from engine.config import ClusterConfig, group_config, load_config, replica_conf
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.sockets import open_blocking_channel
 from engine.shown import as_text
+from engine.storage.files import folder_contents
 from postingengine.v1.admin_service_pb2 import (
     ChangeReplicasRequest,
     DescribeClusterRequest,
@@ -139,8 +140,6 @@ def hand_over(server: Server, replica: str, group: int, *, is_starting: bool = T
 
 # `posting-engine replace`: make an empty data folder the successor of a lost replica's.
 
-OF_A_NEW_DISK: Final = "lost+found"
-"""Where it is mounted."""
 OTHERS_S_MAX: Final = 2.0
 
 
@@ -170,7 +169,7 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
         words = f"replica {replica} of group {group} runs, at {section.grpc}, and has its data"
         mend = "to give it another disk, stop it, and name an empty folder there in cluster.yml; then run this again"
         raise EngineStopped(ExitCode.REFUSED, f"{words}: nothing is to be replaced; {mend}")
-    held = [one for one in folder.iterdir() if one.name != OF_A_NEW_DISK] if folder.exists() else []
+    held = folder_contents(folder)
     if held and not _is_unused(folder):
         words = f"{folder} holds data of a replica, which starts with it as it is: if it was found damaged"
         raise EngineStopped(ExitCode.REFUSED, f"{words}, name an empty folder in {config_path}, then run this again")

@@ -11,9 +11,6 @@ import grpc
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.doors import Door, bound
 
-SOCKET_BUFFER_BYTES: Final = None
-"""The kernel sizes socket buffers. Setting a size would turn off its autotuning and cap the buffer at
-`net.core.rmem_max`, which is only 208 KiB on most hosts."""
 UNANSWERED_MS_MAX: Final = 5000
 """What the other machine's kernel has not acknowledged for so long: the machine is gone."""
 
@@ -87,15 +84,15 @@ def address_text(name: tuple[Any, ...]) -> str:
     return f"ipv6:[{name[0]}]:{name[1]}" if ":" in name[0] else f"ipv4:{name[0]}:{name[1]}"
 
 
-def tune(raw: socket.socket | None, buffer_bytes: int | None = SOCKET_BUFFER_BYTES, *, pings: bool = False) -> None:
-    """No Nagle, and an end to connections to machines that are gone. pings: both ends see to that
-    themselves, and the kernel must not: it would also end one whose window a slow line keeps closed."""
+def tune(raw: socket.socket | None, *, pings: bool = False) -> None:
+    """Turn off Nagle's algorithm, and make the kernel close connections to machines that are gone.
+
+    Pass `pings` if both ends detect that themselves, because the kernel's timeout would also close a slow connection
+    whose window stays full. Buffer sizes are left alone, because setting one turns off the kernel's autotuning.
+    """
     if raw is None or raw.family not in {socket.AF_INET, socket.AF_INET6}:
         return
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    if buffer_bytes is not None:
-        raw.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, buffer_bytes)
-        raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer_bytes)
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0 if pings else UNANSWERED_MS_MAX)

@@ -114,7 +114,6 @@ class _ClientLink(FrameProtocol):
     frame_bytes_max = MESSAGE_BYTES_MAX
     receive_bytes = RECEIVE_BYTES
     write_buffer_bytes = WRITE_BUFFER_BYTES
-    socket_buffer_bytes = None
 
     def __init__(self, server: ClientLinks) -> None:
         super().__init__(server.greets_with)

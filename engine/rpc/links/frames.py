@@ -158,8 +158,6 @@ class FrameProtocol(asyncio.BufferedProtocol):
     frame_bytes_max: ClassVar[int] = FRAME_BYTES_MAX
     receive_bytes: ClassVar[int] = RECEIVE_BYTES
     write_buffer_bytes: ClassVar[int] = WRITE_BUFFER_BYTES
-    socket_buffer_bytes: ClassVar[int | None] = sockets.SOCKET_BUFFER_BYTES
-    """None: what the kernel gives."""
 
     def __init__(self, greets_with: bytes) -> None:
         """Made by the loop's connection factory."""
@@ -233,7 +231,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=self.write_buffer_bytes)
         self.heard_at_s = self._loop.time()
-        sockets.tune(self._transport.get_extra_info("socket"), self.socket_buffer_bytes)
+        sockets.tune(self._transport.get_extra_info("socket"))
         self._transport.write(self._greeting)
 
     def connection_lost(self, exc: Exception | None) -> None:
