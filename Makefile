@@ -6,7 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 BUILD := .build
 OPTIONAL := beancount relay console pdf peers tracing
-PACKAGES := engine router cli matching jobs chaos bench client/postingengine client/postingengine_pytest.py
+PACKAGES := engine router cli apps chaos bench client/postingengine client/postingengine_pytest.py
 
 # The first interpreter of a supported version that has pip; Debian's has no ensurepip, and need not. The distribution's
 # own is asked first: it is built with profile-guided optimization, which one's own builds seldom are.

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bench.batches import account_ids, expected_balances, uniform_batch
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.outcomes import Outcome
 from engine.rpc.sockets import open_channel
 from postingengine.v1 import account_pb2, posting_service_pb2, posting_service_pb2_grpc

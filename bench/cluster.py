@@ -15,11 +15,11 @@ from typing import Final, NamedTuple
 
 import grpc
 
+from apps.common.cluster_file import FILE_NAME
+from apps.common.connection import fault_sentence, status_of
+from apps.common.credentials import own_credentials
 from bench.usage import Usage, bytes_on_disk, usage_of, written_bytes_of
-from cli.cluster.cluster_file import FILE_NAME
 from cli.cluster.kernels import compile_in_sight
-from cli.security.credentials import own_credentials
-from cli.server import fault_sentence, status_of
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Fault

@@ -8,11 +8,11 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from apps.common.cluster_file import FILE_NAME
 from bench.batches import account_ids, batch_between, drawn_pairs, expected_balances
 from bench.bulk import ACCOUNTS, BATCH_TRANSFERS, LEDGER, BulkRun, balances, create_accounts, open_stub, post_batches
 from bench.cluster import BenchCluster, say, until_idle
 from bench.single import SingleRun, post_one_by_one
-from cli.cluster.cluster_file import FILE_NAME
 from engine.config import initial_settings, load_config
 from engine.core.placement import slots_of
 from engine.core.records import Words

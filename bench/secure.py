@@ -18,12 +18,12 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from apps.common.credentials import shown_to
 from bench.bulk import LEDGER, Load, Stub, create_accounts, open_stub, post_batches
 from bench.cluster import BenchCluster, run_benchmark, running_cluster, say, until_idle
 from bench.machine import MachineRun
 from bench.options import at_least, parser_of
 from bench.single import SingleRun, pairs_in_turn, post_singles
-from cli.security.credentials import shown_to
 from engine.config import REPLICAS_MAX
 from postingengine.certificates import Shown
 

@@ -17,22 +17,22 @@ from typing import Final, NamedTuple
 
 import click
 
-from cli.beancount.assertions import compare
-from cli.beancount.importing import Import, Report
-from cli.beancount.plan import needed_scales
-from cli.beancount.posting import Pace, Tally, connect
-from cli.beancount.source import Balances, Source, read_source
-from cli.books.audit import require_balanced
-from cli.books.reconcile import require_reconciled
-from cli.cluster.cluster_file import FILE_NAME, Shape, write_new_cluster
+from apps.beancount.assertions import compare
+from apps.beancount.importer import Import, Report
+from apps.beancount.plan import needed_scales
+from apps.beancount.posting import Pace, Tally, connect
+from apps.beancount.source import Balances, Source, read_source
+from apps.common.cluster_file import FILE_NAME, Shape, write_new_cluster
+from apps.common.cluster_reader import reader_of
+from apps.common.connection import Server, require_complete
+from apps.common.credentials import own_credentials
+from apps.common.extras import how_to_install
 from cli.cluster.supervisor import READY_S_MAX
 from cli.cluster.up_process import POLL_PAUSE_S, UpProcess
-from cli.cluster_reader import reader_of
-from cli.extras import how_to_install
+from cli.ledger.audit import require_balanced
+from cli.ledger.reconcile import require_reconciled
 from cli.options import groups_option, replicas_option, secure_option
 from cli.security.certs import secure_cluster
-from cli.security.credentials import own_credentials
-from cli.server import Server, require_complete
 from engine.config import ClusterConfig
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode, require

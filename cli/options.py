@@ -11,17 +11,17 @@ from unicodedata import normalize
 import click
 import grpc
 
-from cli.cluster.cluster_file import FILE_NAME, LEDGER_PATTERN, REPLICA_NAMES, config_of
-from cli.cluster_reader import AllGroupsServer, ReadingServer, cluster_reader, reader_of
-from cli.names import TYPED
-from cli.output import member_sentences
-from cli.security.credentials import shown_to
-from cli.server import STALE, Server
-from cli.values import id_text, parse_id, parse_time
+from apps.common.account_names import TYPED
+from apps.common.cluster_file import FILE_NAME, LEDGER_PATTERN, REPLICA_NAMES, config_of
+from apps.common.cluster_reader import AllGroupsServer, ReadingServer, cluster_reader, reader_of
+from apps.common.connection import STALE, Server
+from apps.common.credentials import shown_to
+from apps.common.output import member_sentences
+from apps.common.values import id_text, parse_id, parse_time
 from engine.config import ROUTERS_MAX, split_address
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.lateness import USUAL_S
+from engine.rpc.adaptive_timeout import USUAL_S
 from postingengine.certificates import Shown
 from postingengine.ids import NAME_PREFIX
 from postingengine.v1.outcomes import Outcome

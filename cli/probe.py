@@ -5,8 +5,8 @@ from pathlib import Path
 
 import click
 
+from apps.common.connection import holds
 from cli.options import process_config_option
-from cli.server import holds
 from engine.config import load_config, replica_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import node_name, security_of

@@ -7,8 +7,8 @@ from unicodedata import normalize
 
 import click
 
+from apps.common.values import id_text, parse_id
 from cli.options import Command, Parsed
-from cli.values import id_text, parse_id
 from engine.rpc.texts import Worded
 from postingengine.ids import NAME_PREFIX
 from postingengine.texts import DESCRIPTION_BYTES_MAX, NAME_BYTES_MAX, REFERENCE_BYTES_MAX, fault_in

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 import yaml
 
-from engine.core.limits import (
+from engine.core.bounds import (
     BATCH_BYTES_MAX,
     GROUPS_MAX,
     LEDGERS_MAX,

@@ -15,11 +15,11 @@ from engine.rpc.security.callers import asker_of
 from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.day_report_pb2 import ReportDayRequest
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest
-from router.ask_groups import ADMIN, Caller
-from router.calls import Handler, ServerContext, caller_of, deadline_of, parsed
+from router.cluster_status import Survey
 from router.directory import Directory
+from router.fan_out import ADMIN, Caller
+from router.request_context import Handler, ServerContext, caller_of, deadline_of, parsed
 from router.settings import LoggedSettings
-from router.survey import Survey
 
 M = TypeVar("M", bound=Message)
 VERSION: Final = installed_version()

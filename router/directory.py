@@ -16,12 +16,12 @@ from engine.core.placement import slots_of
 from engine.core.roles import Roles
 from engine.core.settings import FIRST_HASH, Ledger, Settings, SlotRange, group_of_slots
 from engine.rpc import faults
+from engine.rpc.adaptive_timeout import PATIENCE_S_MAX
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.group_client import GroupClient, client_of
-from engine.rpc.lateness import PATIENCE_S_MAX
 from engine.rpc.security.certificates import Security
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse as Description
-from router.ask_groups import by_one_placement
+from router.fan_out import by_one_placement
 from router.replicas import SILENCE_S_MAX, Replicas, now_s, roles_in
 
 # Which group an account belongs to, for whole batches at once (account -> slot -> group).

@@ -9,16 +9,16 @@ from typing import Final, NamedTuple
 import numpy as np
 from google.rpc.status_pb2 import Status
 
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.records import Words
 from engine.rpc import faults
 from engine.rpc.batch import encode_varint
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
 from engine.rpc.group_client import ELSEWHERE, SPLIT_EPOCH_KEY, GroupClient, by_epoch
-from engine.rpc.links.frames import POST_TRANSFERS, Metadata
+from engine.rpc.tcp_transport.frames import POST_TRANSFERS, Metadata
 from engine.rpc.texts import NO_TEXTS, Texts, needed, packed_texts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
-from router.chains.network import LocalAnswers
+from router.cross_group.network import LocalAnswers
 
 AGAIN: Final = ELSEWHERE | {Reason.FATE_UNKNOWN}
 RETRY_PAUSE_S: Final = 0.02

@@ -7,15 +7,15 @@ from typing import Final, NamedTuple
 import numpy as np
 from prometheus_client.metrics_core import CounterMetricFamily, Metric
 
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.rpc.answers import Results, no_results
 from engine.rpc.faults import BUG, Fault, fault_of
 from engine.rpc.process.metrics import PREFIX, counter, gauge, word_counts
+from engine.rpc.responses import Results, no_results
 from engine.rpc.security.caller_limits import CallerRules
 from engine.rpc.server import Calls
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from router.calls import Requests
+from router.request_context import Requests
 from router.split.buckets import Buckets
 from router.split.rebalancing import Rebalancing
 

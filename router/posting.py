@@ -13,26 +13,26 @@ from engine.config import LimitsConfig
 from engine.core.id_tables import RecentIds
 from engine.core.records import Words
 from engine.failpoints import Failpoint, is_armed, reach
-from engine.rpc.answers import Answered, no_results, post_response
 from engine.rpc.batch import GRACE_S, Batch, read_batch
 from engine.rpc.checks import faults_in, refuse_commands
 from engine.rpc.faults import CallFailed, Fault, Reason, at_item, time_to_answer_s, unavailable
 from engine.rpc.group_client import GroupClient, by_epoch
-from engine.rpc.links.frames import Metadata
+from engine.rpc.responses import Answered, no_results, post_response
 from engine.rpc.security.callers import denied_transfers, limited, posts_freely
 from engine.rpc.steps import SentAs
 from engine.rpc.streams import NumberedBatch, PostBatch, Streams, TellPart
+from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.texts import GroupTexts
-from router.calls import Failures, ServerContext, caller_of, deadline_of
-from router.chains.answers import BatchAnswers
-from router.chains.batch import Rows
-from router.chains.claims import Claims
-from router.chains.network import LocalAnswers, Network
-from router.chains.posting import BatchRun, TellRows
-from router.chains.unfinished import GRACE_TIMES, HELD_UP, Unfinished
+from router.cross_group.background_work import GRACE_TIMES, HELD_UP, Unfinished
+from router.cross_group.batch_results import BatchAnswers
+from router.cross_group.claims import Claims
+from router.cross_group.classify import Rows
+from router.cross_group.dispatch import BatchRun, TellRows
+from router.cross_group.network import LocalAnswers, Network
 from router.directory import Directory
 from router.local_posts import Epochs, post_local, post_until_closed
 from router.metrics import Posted
+from router.request_context import Failures, ServerContext, caller_of, deadline_of
 from router.split.buckets import Buckets
 from router.texts import CarriedTexts
 

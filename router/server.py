@@ -12,13 +12,11 @@ import grpc
 
 from engine.config import ClusterConfig, RouterConfig, metrics_address
 from engine.rpc.group_client import client_of
-from engine.rpc.line import line_of
-from engine.rpc.links.callers import ClientLinks, told_of
-from engine.rpc.links.frames import Metadata
 from engine.rpc.process.metrics import MetricsServer
 from engine.rpc.process.new_groups import NewGroups
 from engine.rpc.process.process import settle_memory
 from engine.rpc.process.tracing import tracing_of
+from engine.rpc.read_admission import line_of
 from engine.rpc.security.access import Access
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from engine.rpc.security.callers import TokenPort, make_server
@@ -26,21 +24,23 @@ from engine.rpc.security.certificates import Security, kept_fresh, router_name, 
 from engine.rpc.server import Calls, Handlers, counted, streaming
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
+from engine.rpc.tcp_transport.caller_connections import ClientLinks, told_of
+from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.traced_client import TracedGroupClient
 from router.administration import Administration
-from router.calls import Failures, Handler, Requests
-from router.chains.network import BackgroundCommits
-from router.chains.sending import StepSenders
+from router.cross_group.network import BackgroundCommits
+from router.cross_group.step_sender import StepSenders
 from router.directory import Directory
-from router.finding import Finding
-from router.following import Following, KeptPlaces
+from router.hot_restart import LET_IN, Predecessor, let_in, listening
 from router.metrics import CallerFigures, RouterMetrics
 from router.posting import Posting
-from router.reading import Reading
+from router.reads import Reading
+from router.request_context import Failures, Handler, Requests
+from router.search import Finding
 from router.split.buckets import Buckets
 from router.split.rebalancing import Rebalancing
 from router.split.splitting import Splitting
-from router.succession import LET_IN, Predecessor, let_in, listening
+from router.subscriptions import Following, KeptPlaces
 
 POSTING_SERVICE: Final = "postingengine.v1.PostingService"
 ADMIN_SERVICE: Final = "postingengine.v1.AdminService"

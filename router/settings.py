@@ -15,9 +15,9 @@ from engine.settings.days import DayChanges
 from engine.settings.ledgers import CHANGE_LEDGERS, Ask, LedgerChanges
 from engine.settings.roles import RoleChanges
 from postingengine.v1 import admin_service_pb2 as messages
-from router.ask_groups import A_PART_WILL_DO, ADMIN, WHILE_LED, Caller
+from router.cluster_status import Survey
+from router.fan_out import A_PART_WILL_DO, ADMIN, WHILE_LED, Caller
 from router.replicas import Placed
-from router.survey import Survey
 
 _JOINED: Final = overloaded("a group has just been added, and must hear of this too: ask again in 10 s")
 

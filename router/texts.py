@@ -9,13 +9,13 @@ import asyncio
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.chains.step_record import StepRecord
+from engine.core.cross_group.step_record import StepRecord
 from engine.core.records import Words
 from engine.rpc.faults import CallFailed
 from engine.rpc.steps import Replies, SentAs, reserves
 from engine.rpc.texts import GroupTexts, Texts, needed
-from router.chains.individual import SenderOf
-from router.chains.sending import Sender
+from router.cross_group.general_driver import SenderOf
+from router.cross_group.step_sender import Sender
 
 
 class CarriedTexts:

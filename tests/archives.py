@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from engine.storage.archive.manifest import Manifest
-from engine.storage.archive.writing import ArchiveWriter, open_archive
+from engine.storage.archive.writer import ArchiveWriter, open_archive
 from engine.storage.journal.pages import Place, open_page
 from engine.storage.state_machine import StateMachine
 

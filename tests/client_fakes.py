@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc
 
-from engine.core.known import NO_POSITION
+from engine.core.batch_io import NO_POSITION
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.server import Calls, Service, method_handlers

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from cli.console.serving import Place, serve
+from apps.console.server import Place, serve
 from cli.options import Target
 from engine.rpc.process.process import Lifetime
 from tests.ports import LOOPBACK, free_port

@@ -8,21 +8,21 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from engine.core.book import Book
-from engine.core.chains.plan import Plan, Side, chain_of
-from engine.core.chains.states import Order, State, Step
-from engine.core.chains.step_record import steps_of
-from engine.core.events import apply_change, apply_events
-from engine.core.known import nothing_known
-from engine.core.limits import SLOTS
-from engine.core.model.cutting import CutModel
+from engine.core.apply_batch import apply_change, apply_events
+from engine.core.batch_io import nothing_known
+from engine.core.bounds import SLOTS
+from engine.core.cross_group.plan import Plan, Side, chain_of
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.step_record import steps_of
+from engine.core.ledger_state import Book
+from engine.core.model.apply_cutover import CutModel
 from engine.core.model.legs import transit_id
 from engine.core.model.rules import is_own_account
 from engine.core.placement import slot_of
+from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Flag, Kind, Words
 from engine.core.settings import Cut, Settings, SlotRange
 from engine.core.settings_change import CutSlots
-from engine.core.unpacked import Event, pack
 from tests.core_histories import HERE, SECOND, SEED, name, settings
 from tests.core_step_histories import FAR_ACCOUNTS, OURS, StepHistory, check_balanced
 from tests.core_twins import Twins, account_rows, by_position, reservation_rows

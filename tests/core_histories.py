@@ -7,13 +7,13 @@ from typing import Any, Final
 
 import msgspec
 
-from engine.core.days import DAY_NS, ClosedDay, Days
+from engine.core.business_days import DAY_NS, ClosedDay, Days
 from engine.core.model.model import Model
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.placement import slot_of
+from engine.core.record_objects import NO_ID, Event
 from engine.core.records import AMOUNT_ALL, AccountFlag, Flag, Kind
 from engine.core.settings import Ledger, Settings, SlotRange
-from engine.core.unpacked import NO_ID, Event
 
 SECOND: Final = 1_000_000_000
 SEED: Final = 0x5EED_5EED_5EED_5EED

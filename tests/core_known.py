@@ -6,9 +6,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.chains.states import State, Step
-from engine.core.chains.step_record import decode_steps, dense_amounts
-from engine.core.known import Applied, AppliedSteps, Ended, Known
+from engine.core.batch_io import Applied, AppliedSteps, Ended, Known
+from engine.core.cross_group.states import State, Step
+from engine.core.cross_group.step_record import decode_steps, dense_amounts
 from engine.core.outcomes import took_effect
 from engine.core.records import FOLLOWERS, Flag, Kind, Words
 

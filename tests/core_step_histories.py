@@ -7,15 +7,15 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.chains.plan import Chain, Plan, Side, chain_of, inner_originals
-from engine.core.chains.states import WHOLE, ChainState, Order, State, Step
-from engine.core.chains.step_answers import asked_amount
-from engine.core.chains.step_record import StepRecord, join_steps, legs_carried, steps_of
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of, inner_originals
+from engine.core.cross_group.states import WHOLE, ChainState, Order, State, Step
+from engine.core.cross_group.step_record import StepRecord, join_steps, legs_carried, steps_of
+from engine.core.cross_group.step_responses import asked_amount
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome
+from engine.core.record_objects import Event, pack, unpack
 from engine.core.records import AMOUNT_ALL, FOLLOWERS, AccountFlag, Flag, Kind, as_words
 from engine.core.split.buckets import group_of_share, share_id
-from engine.core.unpacked import Event, pack, unpack
 from engine.core.validation import faults_of
 from tests.core_histories import BALANCING, HERE, SECOND, History, name, settings
 from tests.core_twins import Given, Twins, check_books

@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from typing import Any, Final
 
-from engine.core.allowances import with_limits
 from engine.core.outcomes import Outcome
 from engine.core.placement import slot_of
+from engine.core.record_objects import Event
 from engine.core.records import Flag, Kind
-from engine.core.unpacked import Event
+from engine.core.velocity_limits import with_limits
 from tests.core_histories import SECOND, SEED, name, names_here, settings
 from tests.core_twins import Twins
 

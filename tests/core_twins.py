@@ -8,14 +8,15 @@ from struct import Struct
 
 import numpy as np
 
-from engine.core.book import Book
-from engine.core.chains.outline import outline_of
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import State, Step
-from engine.core.chains.step_answers import IN_DOUBT, SHORT, answers_of
-from engine.core.chains.step_record import StepRecord, encode_steps
-from engine.core.events import advance, apply_change, apply_ready, apply_settings, make_ready, replay_rows
-from engine.core.known import Applied, AppliedSteps, Ended
+from engine.core.apply_batch import advance, apply_change, apply_ready, apply_settings, make_ready, replay_rows
+from engine.core.apply_steps import apply_steps, replay_steps
+from engine.core.batch_io import Applied, AppliedSteps, Ended
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import State, Step
+from engine.core.cross_group.step_record import StepRecord, encode_steps
+from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, answers_of
+from engine.core.cross_group.step_summary import outline_of
+from engine.core.ledger_state import Book
 from engine.core.log_record import FORMAT_VERSION, RULES_3
 from engine.core.model.model import Answer, Model
 from engine.core.model.rules import BALANCE_BOUND
@@ -23,11 +24,10 @@ from engine.core.model.state import Stored
 from engine.core.model.steps import HOLDS_NOTED, StepAnswer, StepModel
 from engine.core.outcomes import Outcome, ResultFlag, took_effect
 from engine.core.placement import first_hash, hash_id
+from engine.core.record_objects import Event, pack, unpack
 from engine.core.records import RECORD, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_words
 from engine.core.settings import Settings
 from engine.core.settings_change import Change
-from engine.core.steps import apply_steps, replay_steps
-from engine.core.unpacked import Event, pack, unpack
 from engine.core.validation import Fault, faults_of
 from tests.core_histories import BALANCING, History, settings
 from tests.core_known import KnownIds

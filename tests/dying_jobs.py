@@ -17,8 +17,8 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 import cli.jobs
+from apps.common.connection import Server
 from cli.main import main
-from cli.server import Server
 from postingengine import AsyncClient
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest
 

@@ -7,8 +7,8 @@ of up to 16 letters, padded with zeros.
 import struct
 from collections.abc import Iterable
 
-from engine.core.chains.plan import Chain, Plan, Side, chain_of
-from engine.core.chains.states import REFUSALS, ChainState, Order, State, Step, is_open
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.states import REFUSALS, ChainState, Order, State, Step, is_open
 from engine.core.records import RECORD_BYTES, Flag, Kind
 from tests.model.chains import Following, Layout, Leg, Request
 from tests.model.group import apply, due

@@ -8,27 +8,27 @@ from typing import Any
 
 import numpy as np
 
-from engine.core.chains.driver import Facts, next_steps, outcomes
-from engine.core.chains.plan import Plan, Side, is_followed
-from engine.core.chains.states import WHOLE, ChainState, Order, Step
-from engine.core.chains.step_answers import (
+from engine.core.batch_io import RESULT
+from engine.core.bounds import SLOTS
+from engine.core.cross_group.driver import Facts, next_steps, outcomes
+from engine.core.cross_group.plan import Plan, Side, is_followed
+from engine.core.cross_group.states import WHOLE, ChainState, Order, Step
+from engine.core.cross_group.step_record import StepRecord, decode_steps, dense_amounts, encode_steps
+from engine.core.cross_group.step_responses import (
     ON_RECORD,
     AnsweredState,
     answers_of,
     decode_answers,
     encode_answers,
 )
-from engine.core.chains.step_record import StepRecord, decode_steps, dense_amounts, encode_steps
-from engine.core.known import RESULT
-from engine.core.limits import SLOTS
 from engine.core.outcomes import ResultFlag
 from engine.core.placement import slot_of
 from engine.core.records import RECORD_BYTES, Flag, Words
-from engine.rpc.answers import no_results
 from engine.rpc.faults import CallFailed, Reason, fate_unknown, unavailable
+from engine.rpc.responses import no_results
 from engine.rpc.steps import Replies, SentAs
-from router.chains.network import BackgroundCommits, LocalAnswers, Network, Splits
-from router.chains.sending import StepSender
+from router.cross_group.network import BackgroundCommits, LocalAnswers, Network, Splits
+from router.cross_group.step_sender import StepSender
 from router.split.funds import Funds
 from router.split.map import Split, SplitMap
 from tests.fake_groups import FakeGroups, id_of

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Final
 
-from cli.cluster.cluster_file import LOOPBACK, is_free
+from apps.common.cluster_file import LOOPBACK, is_free
 
 PORT_FIRST: Final = 10_000
 PORT_LAST: Final = 20_000

@@ -14,7 +14,7 @@ from engine.config import ClusterConfig, GroupConfig, LimitsConfig, ReplicaConfi
 from engine.core.settings import Ledger
 from engine.rpc.process.process import Lifetime
 from engine.service.node import serve_node
-from engine.service.place import CallerFigures, NotCounted, Place
+from engine.service.replica_identity import CallerFigures, NotCounted, Place
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, PostTransfersRequest

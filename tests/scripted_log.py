@@ -1,6 +1,6 @@
 """A replicated log whose every step the test decides: nothing commits until it says so."""
 
-from engine.core.limits import LOG_RECORD_BYTES_MAX
+from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.core.log_record import LogRecord, decode_log_record
 from engine.replication.interface import ApplyRecord, LogStatus, NotProposed, Proposed, Role, Trouble
 

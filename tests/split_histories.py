@@ -1,14 +1,14 @@
-"""Random histories of several groups, one of which is split while they live (`engine.core.cuts`)."""
+"""Random histories of several groups, one of which is split while they live (`engine.core.reshard_history`)."""
 
 from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
 
-from engine.core.chains.plan import Chain, Original, Plan, Side, chain_of
-from engine.core.cuts import has_slots
+from engine.core.cross_group.plan import Chain, Original, Plan, Side, chain_of
 from engine.core.placement import slot_of
 from engine.core.records import RECORD, Words, as_records, as_words
+from engine.core.reshard_history import has_slots
 from engine.core.settings import Cut, group_of_slots
 from engine.core.settings_change import CutSlots
 from engine.storage.state_machine import StateMachine

@@ -3,8 +3,8 @@
 from pathlib import Path
 from typing import Final
 
-from matching.lines import Statement, Wanted
-from matching.reading import Told, read_file
+from apps.matching.lines import Statement, Wanted
+from apps.matching.reader import Told, read_file
 
 EURO: Final = Wanted("EUR", 2)
 

@@ -11,18 +11,18 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
-from engine.core.allowances import with_limits
-from engine.core.chains.driver import Facts, next_steps
-from engine.core.chains.plan import Chain, Original, Plan, Side, chain_of, lay_out, lay_out_alone
-from engine.core.chains.states import ChainState, Order, Step
-from engine.core.chains.step_answers import StepAnswers, answered_states
-from engine.core.chains.step_record import encode_steps, join_steps, steps_of, time_carried
+from engine.core.cross_group.driver import Facts, next_steps
+from engine.core.cross_group.plan import Chain, Original, Plan, Side, chain_of, lay_out, lay_out_alone
+from engine.core.cross_group.states import ChainState, Order, Step
+from engine.core.cross_group.step_record import encode_steps, join_steps, steps_of, time_carried
+from engine.core.cross_group.step_responses import StepAnswers, answered_states
 from engine.core.log_record import Caller, RecordKind, encode_log_record
 from engine.core.placement import slot_of
+from engine.core.record_objects import Event, pack
 from engine.core.records import AMOUNT_ALL, RECORD, AccountFlag, Flag, Kind
 from engine.core.settings import Ledger, Settings, SlotRange
 from engine.core.split.buckets import bucket_row
-from engine.core.unpacked import Event, pack
+from engine.core.velocity_limits import with_limits
 from engine.service.api.buckets import states_of
 from engine.storage.folder import Identity, open_folder
 from engine.storage.journal.step_rows import times_brought

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 from urllib.request import urlopen
 
-from cli.watching.figures import Figures
-from cli.watching.history import DECIDED, TRANSFERS
+from apps.cluster_watch.history import DECIDED, TRANSFERS
+from apps.cluster_watch.metrics import Figures
 
 READ_S_MAX: Final = 10.0
 

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bench.bulk import CALL_S_MAX
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.records import Words
 from engine.rpc.sockets import open_channel
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse

@@ -1,7 +1,7 @@
 """`python -m bench.peers`: its command, where the libraries are that it needs."""
 
+from apps.common.extras import import_extra
 from bench.cluster import run_benchmark
-from cli.extras import import_extra
 
 
 def main() -> None:

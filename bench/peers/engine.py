@@ -9,12 +9,12 @@ import grpc
 import numpy as np
 import numpy.typing as npt
 
+from apps.common.connection import Server
 from bench.bulk import balances, create_accounts, open_stub
 from bench.cluster import BenchCluster, running_cluster
 from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Ids, NotPosted, Peer, Poster
 from bench.usage import FamilyUsage, family_usage
-from cli.server import Server
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.records import Words
 from postingengine import AsyncClient, Client
 from postingengine.certificates import credentials_of

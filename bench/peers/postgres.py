@@ -15,11 +15,11 @@ import psycopg
 from psycopg.adapt import Dumper
 from psycopg.pq import Format
 
+from apps.common.cluster_file import LOOPBACK, free_ports
 from bench.cluster import stop
 from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Ids, NotPosted, Poster
 from bench.postgres_server import NOT_INSTALLED, as_owner, programs
 from bench.usage import FamilyUsage, bytes_on_disk, family_usage
-from cli.cluster.cluster_file import LOOPBACK, free_ports
 from engine.core.records import Kind, Words, kinds_of
 
 CONNECTIONS_MAX: Final = 32

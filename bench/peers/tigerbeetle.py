@@ -19,10 +19,10 @@ import numpy as np
 import numpy.typing as npt
 import tigerbeetle as tb
 
+from apps.common.cluster_file import LOOPBACK, free_ports
 from bench.cluster import stop
 from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Ids, NotPosted, Poster
 from bench.usage import FamilyUsage, bytes_on_disk, family_usage
-from cli.cluster.cluster_file import LOOPBACK, free_ports
 from engine.core.records import RECORD_BYTES, Kind, Words, kinds_of
 
 CLUSTER: Final = 0

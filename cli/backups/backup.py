@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Final
 import click
 import grpc
 
+from apps.common.cluster_reader import cluster_reader
+from apps.common.output import say, say_now
+from apps.common.values import time_text
 from cli.cluster.kernels import compile_in_sight
-from cli.cluster_reader import cluster_reader
 from cli.options import Target, archive_argument, server_options
-from cli.output import say, say_now
-from cli.values import time_text
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.archive.manifest import (
     NAME,
@@ -27,14 +27,14 @@ from engine.storage.archive.manifest import (
     newest_archive,
     read_manifest,
 )
-from engine.storage.archive.writing import explained, is_written, note_secure
+from engine.storage.archive.writer import explained, is_written, note_secure
 from engine.storage.files import sync_folder
 from postingengine.certificates import Shown
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 
 if TYPE_CHECKING:
-    from cli.backups.copying import Copied, Copier
-    from engine.storage.archive.writing import ArchiveWriter
+    from cli.backups.journal_copy import Copied, Copier
+    from engine.storage.archive.writer import ArchiveWriter
 
 
 JUST_STARTED_S: Final = 0.2
@@ -88,9 +88,9 @@ def backup(target: Target, archive: Path, follow: bool, check: bool, keep_days: 
     described = _with_groups(describe, target.deadline)
     compile_in_sight()
     # Imported here: `--help` must not wait for the compiled kernels.
-    from cli.backups.copying import Copier
-    from engine.storage.archive.reading import reread
-    from engine.storage.archive.writing import open_archive
+    from cli.backups.journal_copy import Copier
+    from engine.storage.archive.reader import reread
+    from engine.storage.archive.writer import open_archive
 
     folder, keep_ns, now_ns = archive, (keep_days or 0) * DAY_NS, time.time_ns()
     if keep_days:
@@ -186,7 +186,7 @@ def note_certificates(archive: Path, describe: Callable[[], DescribeClusterRespo
 
 def _reread_some(archive: "ArchiveWriter", rereading: Iterator[int]) -> tuple[Iterator[int], str]:
     """Read the archive on where it was left, or from the start; return how to go on, and what is damaged."""
-    from engine.storage.archive.reading import reread
+    from engine.storage.archive.reader import reread
 
     left = REREAD_BYTES
     try:

@@ -6,8 +6,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from apps.common.cluster_file import FILE_NAME, REPLICA_NAMES, Known, Shape, folder_of_replica, new_cluster_text
+from apps.common.output import say
+from apps.common.values import NS_PER_US, restored_text, time_text
 from cli.backups.staging import staged_cluster
-from cli.cluster.cluster_file import FILE_NAME, REPLICA_NAMES, Known, Shape, folder_of_replica, new_cluster_text
 from cli.cluster.kernels import compile_in_sight
 from cli.options import (
     TIME,
@@ -18,9 +20,7 @@ from cli.options import (
     replicas_option,
     routers_option,
 )
-from cli.output import say
 from cli.security.certs import say_how_to_start, was_secure, with_section
-from cli.values import NS_PER_US, restored_text, time_text
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.files import write_durably
 
@@ -94,7 +94,7 @@ def _fill(
     plain: bool,
 ) -> bool:
     """Make the data folders of all replicas, and the file that names them; whether the old cluster was secure."""
-    from engine.service.restoring import restore as restore_groups
+    from engine.service.restore import restore as restore_groups
 
     groups, cluster_id = tuple(one.group for one in manifest.groups), secrets.token_hex(16)
     layout = {

@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from cli.cluster.cluster_file import FILE_NAME
+from apps.common.cluster_file import FILE_NAME
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.files import folder_contents, sync_folder, sync_parent, write_durably
 
@@ -37,7 +37,7 @@ def staged_cluster(target: Path, archive: Path) -> Iterator[Path]:
 
     A failure leaves `target` as it was. Raises `EngineStopped` if `target` is not empty or lies inside the archive.
     """
-    from engine.storage.archive.writing import explained
+    from engine.storage.archive.writer import explained
 
     require(
         archive.resolve() not in (target, *target.parents),

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import click
 import msgspec
 
-from cli.backups.staging import staged_cluster
-from cli.cluster.cluster_file import (
+from apps.common.cluster_file import (
     FILE_NAME,
     REPLICA_NAMES,
     Known,
@@ -25,10 +24,13 @@ from cli.cluster.cluster_file import (
     folder_of_replica,
     new_cluster_text,
 )
+from apps.common.output import say
+from apps.common.values import NS_PER_S, restored_text, time_text
+from cli.admin.groups import write_group
+from cli.backups.staging import staged_cluster
 from cli.cluster.kernels import compile_in_sight
-from cli.cluster.running import PROMOTING_FILE, only_supervisor, supervisor_of
 from cli.cluster.up import LOGS_FOLDER
-from cli.operating.groups import write_group
+from cli.cluster.up_state import PROMOTING_FILE, only_supervisor, supervisor_of
 from cli.options import (
     archive_argument,
     folder_option,
@@ -38,16 +40,14 @@ from cli.options import (
     replicas_option,
     routers_option,
 )
-from cli.output import say
 from cli.security.certs import certify_new_groups, say_how_to_start, was_secure, with_section
-from cli.values import NS_PER_S, restored_text, time_text
 from engine.config import ClusterConfig, SecurityConfig, folder_of, load_config, parse_config
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.files import write_durably
 
 if TYPE_CHECKING:
     from engine.storage.archive.manifest import Manifest
-    from engine.storage.archive.rebuilding import Standing
+    from engine.storage.archive.rebuild import Standing
 
 
 STANDBY_LINES: Final = """
@@ -73,7 +73,7 @@ def standby(archive: Path, folder: Path, replicas: int, routers: int, port: int 
     archive, folder = archive.resolve(), folder.resolve()
     compile_in_sight()
     # Imported here: `--help` must not wait for the compiled kernels.
-    from engine.service.restoring import prepare_standby
+    from engine.service.restore import prepare_standby
     from engine.storage.archive.manifest import (
         newest_archive,
         read_manifest,
@@ -106,7 +106,7 @@ def standby(archive: Path, folder: Path, replicas: int, routers: int, port: int 
 
 def _add_groups(folder: Path, config: ClusterConfig, archive: Path, manifest: "Manifest", until_ns: int) -> None:
     """Let a standby follow the groups, too, that its cluster got after it was made."""
-    from engine.service.restoring import prepare_standby
+    from engine.service.restore import prepare_standby
 
     path, replicas = folder / FILE_NAME, len(config.groups[0].replicas)
     if manifest.cluster_id != config.cluster_id:
@@ -225,7 +225,7 @@ def _require_lost(kept: Path) -> None:
         read_manifest,
     )
     from engine.storage.archive.tail import read_tail
-    from engine.storage.archive.writing import is_written
+    from engine.storage.archive.writer import is_written
 
     first_ns, began_s, is_said = 0, time.monotonic(), False
     while is_archive(archive := newest_archive(kept)):
@@ -263,8 +263,8 @@ def _archive_of(folder: Path, config: ClusterConfig) -> tuple[Path, "Manifest"]:
 
 def _promote(folder: Path, config: ClusterConfig, *, plain: bool) -> Promoted:
     """Bring the standby to the last moment that the archive has."""
-    from engine.service.restoring import promote as promote_groups
-    from engine.service.restoring import sound_first
+    from engine.service.restore import promote as promote_groups
+    from engine.service.restore import sound_first
     from engine.storage.archive.tail import read_tails, with_tails
 
     (archive, manifest), layout = _archive_of(folder, config), _layout_of(config)
@@ -283,8 +283,8 @@ def _promote(folder: Path, config: ClusterConfig, *, plain: bool) -> Promoted:
 
 def _promote_alone(folder: Path, config: ClusterConfig, *, plain: bool) -> Promoted:
     """Bring it to the last moment that it has by itself."""
-    from engine.service.restoring import promote as promote_groups
-    from engine.service.restoring import sound_first
+    from engine.service.restore import promote as promote_groups
+    from engine.service.restore import sound_first
     from engine.storage.archive.manifest import ArchivedGroup, Manifest
 
     manifest = Manifest(config.cluster_id, tuple(ArchivedGroup(one.group) for one in config.groups))

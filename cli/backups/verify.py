@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from apps.common.output import json_option, print_json
 from cli.cluster.kernels import compile_in_sight
-from cli.output import json_option, print_json
 from engine.exit_codes import EngineStopped, ExitCode, require
 
 if TYPE_CHECKING:
@@ -118,7 +118,7 @@ def verify(folder: Path, head: str | None, outcomes: bool, as_json: bool) -> Non
 
 
 def _verify_archive(archive: Path, outcomes: bool, as_json: bool) -> None:
-    from engine.storage.archive.verifying import verify_archive
+    from engine.storage.archive.verify import verify_archive
 
     reports = verify_archive(archive, outcomes=outcomes)
     require(bool(reports), ExitCode.DATA_MISSING, f"{archive} is empty: its first backup did not end, run it again")

@@ -40,15 +40,15 @@ def end_with_parent(parent: int) -> None:
         os.kill(os.getpid(), signal.SIGTERM)
 
 
-_PACKAGES: Final = ("engine", "router", "cli", "matching", "chaos", "postingengine")
+_PACKAGES: Final = ("engine", "router", "cli", "apps", "chaos", "postingengine")
 _SHARES: Final = (
     ("engine.core.kernel.steps", "engine.core.kernel.step_replay"),
     (
         "engine.core.kernel.apply",
-        "engine.core.kernel.faults",
+        "engine.core.kernel.check_request",
         "engine.core.kernel.replay",
         "engine.service.hot_accounts.sketch",
-        "engine.core.chains.digests",
+        "engine.core.cross_group.digests",
         "engine.storage.ids.index",
         "engine.storage.views.tail",
     ),

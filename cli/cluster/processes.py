@@ -25,7 +25,7 @@ def node(config_path: Path, group: int, replica: str) -> None:
     # Imported here: `--help` must not wait for the compiled kernels.
     from engine.rpc.process.process import run_process
     from engine.service.node import run_node
-    from router.at_leaders import LeadersFigures
+    from router.direct_post_metrics import LeadersFigures
 
     set_up_logs({"cluster": config.cluster_id, "group": group, "replica": replica})
     if isinstance(config.security, SecurityConfig):

@@ -16,13 +16,13 @@ from weakref import WeakKeyDictionary
 import grpc
 import msgspec
 
+from apps.common.cluster_reader import ClusterReader
+from apps.common.connection import holds, until_serving
+from apps.common.credentials import own_credentials
 from cli.cluster.children import Child, Launch, Mended
 from cli.cluster.fork_server.client import ForkServers, Host
-from cli.cluster.obstacles import left_out, obstacles, router_addresses, step_of, why_needed
-from cli.cluster.running import HALT_FILE, Reloaded, Running, Runs, forget_halt, note_reloaded
-from cli.cluster_reader import ClusterReader
-from cli.security.credentials import own_credentials
-from cli.server import holds, until_serving
+from cli.cluster.preflight import left_out, obstacles, router_addresses, step_of, why_needed
+from cli.cluster.up_state import HALT_FILE, Reloaded, Running, Runs, forget_halt, note_reloaded
 from engine.config import (
     ClusterConfig,
     GroupConfig,
@@ -37,7 +37,7 @@ from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.raft.identity import IDENTITY_FILE, decode_identity
 from engine.rpc.process.new_groups import READ_AGAIN, knows, only_adds_groups
 from engine.rpc.server import CAUGHT_UP, LEADS
-from engine.service.kept_data import has_data
+from engine.service.data_marker import has_data
 from engine.storage.environment import disk_bytes_free
 from engine.storage.files import write_durably
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
@@ -404,7 +404,7 @@ class Supervisor:
 
     def _described(self) -> DescribeClusterResponse:
         """Ask the nodes themselves: no router need be up."""
-        from cli.nodes import Nodes  # here: few reloads need all that a router does
+        from apps.common.direct_nodes import Nodes  # here: few reloads need all that a router does
 
         with Nodes(self.config, DESCRIBE_S_MAX, self.credentials) as nodes:
             return ClusterReader(nodes.ask, DESCRIBE_S_MAX).description

@@ -15,12 +15,23 @@ from typing import Final
 import click
 import grpc
 
+from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, open_or_make, parse_ledgers, write_new_cluster
+from apps.common.connection import Server
+from apps.common.credentials import own_credentials
 from cli.cluster.children import Child
-from cli.cluster.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, open_or_make, parse_ledgers, write_new_cluster
 from cli.cluster.fork_server.client import read_hosts
 from cli.cluster.kernels import compile_once, end_with_parent
-from cli.cluster.obstacles import left_out
-from cli.cluster.running import (
+from cli.cluster.preflight import left_out
+from cli.cluster.supervisor import (
+    DESCRIBE_S_MAX,
+    READY_S_MAX,
+    RELOAD,
+    Supervisor,
+    lost_data,
+    note_begun,
+    run,
+)
+from cli.cluster.up_state import (
     HALT_FILE,
     PROMOTING_FILE,
     forget_halt,
@@ -30,15 +41,6 @@ from cli.cluster.running import (
     until_free,
     until_reloaded,
     write_atomically,
-)
-from cli.cluster.supervisor import (
-    DESCRIBE_S_MAX,
-    READY_S_MAX,
-    RELOAD,
-    Supervisor,
-    lost_data,
-    note_begun,
-    run,
 )
 from cli.options import (
     config_option,
@@ -51,12 +53,10 @@ from cli.options import (
     secure_option,
 )
 from cli.security.certs import secure_cluster
-from cli.security.credentials import own_credentials
-from cli.server import Server
 from engine.config import ClusterConfig, SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.formatting import as_text
 from engine.rpc.process.logs import utc_text
-from engine.shown import as_text
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 
 LOGS_FOLDER: Final = "logs"

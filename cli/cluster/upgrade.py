@@ -12,16 +12,16 @@ from typing import Final, NamedTuple
 
 import click
 
-from cli.cluster.cluster_file import config_of
-from cli.cluster.obstacles import left_out, obstacles, why_needed
-from cli.cluster.running import loads_anew, running_of, supervisor_of
+from apps.common.cluster_file import config_of
+from apps.common.cluster_reader import cluster_reader
+from apps.common.connection import Server, until_serving
+from apps.common.output import say
+from cli.admin.describe import voters_of
+from cli.admin.replicas import hand_over
+from cli.cluster.preflight import left_out, obstacles, why_needed
 from cli.cluster.up import LOGS_FOLDER, reload_cluster
-from cli.cluster_reader import cluster_reader
-from cli.operating.describe import voters_of
-from cli.operating.replicas import hand_over
+from cli.cluster.up_state import loads_anew, running_of, supervisor_of
 from cli.options import Target, server_options
-from cli.output import say
-from cli.server import Server, until_serving
 from engine.config import ClusterConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.rpc.process.process import installed_version

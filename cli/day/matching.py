@@ -9,14 +9,14 @@ from typing import Final, NamedTuple
 
 import click
 
+from apps.common.connection import Server, is_denied
+from apps.common.values import amount_text, id_text
+from apps.matching.entries import Entries
+from apps.matching.matcher import decide
+from apps.matching.ordering import told_until
+from apps.matching.statement_ledger import LEDGER_SUFFIX, Books
 from cli.matching.session import Matched, faults_told
-from cli.server import Server, is_denied
-from cli.values import amount_text, id_text
 from engine.exit_codes import EngineStopped
-from matching.books import LEDGER_SUFFIX, Books
-from matching.deciding import decide
-from matching.entries import Entries
-from matching.ordering import told_until
 from postingengine import Client, Side
 from postingengine.v1.types_pb2 import Ledger
 

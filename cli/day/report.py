@@ -8,14 +8,14 @@ from html import escape
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from apps.common.account_names import with_names
+from apps.common.output import print_table, say
+from apps.common.values import amount_text, id_text, time_text
+from apps.matching.statement_ledger import is_of_statements
+from apps.statements.spreadsheet import as_cell
 from cli.day.matching import COLUMNS as UNMATCHED_COLUMNS
 from cli.day.matching import Unmatched, unmatched_cells, unmatched_json
-from cli.names import with_names
-from cli.output import print_table, say
-from cli.statements.sheet import as_cell
-from cli.values import amount_text, id_text, time_text
-from engine.shown import as_text
-from matching.books import is_of_statements
+from engine.formatting import as_text
 from postingengine.amounts import signed, unsigned
 from postingengine.v1.day_report_pb2 import DayLine, GroupDay, LateTransfer, ReservationAge
 from postingengine.v1.outcome_pb2 import Outcome
@@ -319,7 +319,7 @@ def report_csv(report: Report) -> str:
 
 # The report of a closed business day as one page to print and keep: in the console's style, with nothing to load.
 
-STYLE: Final = Path(__file__).parents[1] / "console" / "static" / "console.css"
+STYLE: Final = Path(__file__).parents[2] / "apps" / "console" / "static" / "console.css"
 PRINTED: Final = """
 svg { display: block; width: 100%; height: .7rem; }
 .bars td:last-child { width: 45%; }

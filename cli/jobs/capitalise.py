@@ -6,17 +6,17 @@ from typing import Final
 
 import click
 
-from cli.books.accounts import CODE_MAX
+from apps.common.connection import Server
+from apps.common.values import id_text
+from apps.jobs.products import Begun, Done, Product
+from apps.jobs.transfers import Ids, another_try, read_all
+from apps.matching.lines import Refused
 from cli.jobs.exemption import exempted
 from cli.jobs.interest import CAPITALISE, accruals, accrued, closed_days, credits_of, job_of, noted, product_of
-from cli.jobs.paying import Chosen, Fixed, one_sentence, paying, run_list, with_client
+from cli.jobs.runner import Chosen, Fixed, one_sentence, paying, run_list, with_client
+from cli.ledger.accounts import CODE_MAX
 from cli.options import DateType, with_router
-from cli.server import Server
-from cli.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
-from jobs.products import Begun, Done, Product
-from jobs.transfers import Ids, another_try, read_all
-from matching.lines import Refused
 from postingengine import AsyncClient
 from postingengine.v1.outcomes import Outcome
 

@@ -2,14 +2,14 @@
 
 from collections.abc import Sequence
 
-from cli.jobs.paying import SHOWN_MAX, Fixed, List, joined, with_client
-from cli.output import print_json, print_table, say
-from cli.server import Server
-from cli.values import amount_text, id_text
+from apps.common.connection import Server
+from apps.common.output import print_json, print_table, say
+from apps.common.values import amount_text, id_text
+from apps.jobs.input_fingerprint import digest_of, fix
+from apps.jobs.transfers import Job, another_try, read_all
+from cli.jobs.runner import SHOWN_MAX, Fixed, List, joined, with_client
 from engine.core.records import AMOUNT, ID
 from engine.exit_codes import EngineStopped, ExitCode
-from jobs.fixing import digest_of, fix
-from jobs.transfers import Job, another_try, read_all
 from postingengine import Account, AccountFlag, AsyncClient, IdBytes, as_id
 from postingengine.accounts import AccountState
 from postingengine.results import NO_POSITION, REPLAYED, TOOK_EFFECT_MAX, Result
@@ -20,7 +20,8 @@ from postingengine.v1.outcomes import Outcome
 class DryRunClient(AsyncClient):
     """A client that does not store a job's notes, so that a dry run can use the same checks as a real run.
 
-    Jobs keep their progress in note accounts (`jobs.fixing`), and some checks write such notes as a side effect.
+    Jobs keep their progress in note accounts (`apps.jobs.input_fingerprint`), and some checks write such notes as a
+    side effect.
     """
 
     async def create_account(self, account: Account, *, timeout_s: float | None = None) -> Result:

@@ -2,9 +2,9 @@
 
 import click
 
-from cli.jobs.paying import List, with_client
-from cli.server import Server
-from jobs.transfers import may_exempt, with_exemption
+from apps.common.connection import Server
+from apps.jobs.transfers import may_exempt, with_exemption
+from cli.jobs.runner import List, with_client
 from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 
 

@@ -8,13 +8,11 @@ from typing import Final, NamedTuple
 
 import click
 
-from cli.books.accounts import ledger_of
-from cli.books.post import CODE_MAX
-from cli.jobs.exemption import exempted
-from cli.jobs.paying import Chosen, Fixed, List, name_option, paying, run_list, with_client
-from cli.options import ID, with_router
-from cli.server import LedgerInfo, Server
-from cli.statements.reading import (
+from apps.common.connection import LedgerInfo, Server
+from apps.common.values import amount_text, id_text, parse_amount
+from apps.jobs.input_fingerprint import LIST, is_note
+from apps.jobs.transfers import Job, as_amounts, as_ids, transfers
+from apps.statements.monthly_statement import (
     PAGE_ENTRIES,
     MonthType,
     Period,
@@ -23,11 +21,13 @@ from cli.statements.reading import (
     interest_accounts,
     month_end,
 )
+from cli.jobs.exemption import exempted
+from cli.jobs.runner import Chosen, Fixed, List, name_option, paying, run_list, with_client
+from cli.ledger.accounts import ledger_of
+from cli.ledger.post import CODE_MAX
+from cli.options import ID, with_router
 from cli.texts import DESCRIPTION
-from cli.values import amount_text, id_text, parse_amount
 from engine.exit_codes import EngineStopped, ExitCode
-from jobs.fixing import LIST, is_note
-from jobs.transfers import Job, as_amounts, as_ids, transfers
 from postingengine import AccountFlag, AsyncClient, Kind, Side
 from postingengine.ids import NO_ID
 from postingengine.texts import with_texts

@@ -11,25 +11,25 @@ from typing import Any, Final, NamedTuple
 import click
 import numpy as np
 
-from cli.books.accounts import CODE_MAX, ledger_of
-from cli.books.transfers import reversed_not_told
+from apps.common.connection import Server, fault_behind
+from apps.common.output import say
+from apps.jobs.day_counts import BASES, TOLD
+from apps.jobs.input_fingerprint import AGREED
+from apps.jobs.interest import DIVISOR, PERCENT_DECIMALS, PERCENT_MAX, due, weights
+from apps.jobs.products import BASIS_DEFAULT, Agreed, Asked, Note, Product, newly_agreed, note_id, note_text, read_note
+from apps.jobs.transfers import READ_AT_ONCE, Job, another_try, as_amounts, as_ids, transfers
+from apps.matching.lines import Refused
+from apps.statements.monthly_statement import credit_text
 from cli.jobs.exemption import exempted
-from cli.jobs.paying import Chosen, List, Moved, joined, one_sentence, paying, run_list
 from cli.jobs.payroll import PayDayType
+from cli.jobs.runner import Chosen, List, Moved, joined, one_sentence, paying, run_list
+from cli.ledger.accounts import CODE_MAX, ledger_of
+from cli.ledger.transfers import reversed_not_told
 from cli.options import ID, DateType, with_router
-from cli.output import say
-from cli.server import Server, fault_behind
-from cli.statements.reading import credit_text
-from engine.core.days import DAY_NS
+from engine.core.business_days import DAY_NS
 from engine.core.records import EFFECTIVE_AT, FLAGS_SHIFT, LAST, RECORD_WORDS, Flag, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND, Reason
-from jobs.day_counts import BASES, TOLD
-from jobs.fixing import AGREED
-from jobs.interest import DIVISOR, PERCENT_DECIMALS, PERCENT_MAX, due, weights
-from jobs.products import BASIS_DEFAULT, Agreed, Asked, Note, Product, newly_agreed, note_id, note_text, read_note
-from jobs.transfers import READ_AT_ONCE, Job, another_try, as_amounts, as_ids, transfers
-from matching.lines import Refused
 from postingengine.amounts import signed, unsigned
 from postingengine.results import CONFLICT_MAX, CONFLICT_MIN, TOOK_EFFECT_MAX
 from postingengine.texts import with_texts
@@ -195,7 +195,7 @@ def credits_of(server: Server, product: Product, until: date) -> List:
 
 
 def _account_sums(server: Server, product: Product, day: date) -> bytes:
-    """Return what each account has earned until a day and was credited before, as `jobs.interest.due` reads it."""
+    """Return what each account has earned until a day and was credited before, as `apps.jobs.interest.due` reads it."""
     request = SumEntriesRequest(
         date=str(day),
         ledger=product.ledger,

@@ -10,31 +10,12 @@ from typing import Any
 
 import click
 
-from cli.books.accounts import ledger_of
-from cli.books.post import CODE_MAX
-from cli.jobs.dry_run import DryRunClient, preview_list
-from cli.jobs.paying import (
-    Chosen,
-    Fixed,
-    List,
-    day_fault,
-    name_option,
-    one_sentence,
-    paying,
-    require_day,
-    run_list,
-    with_client,
-)
-from cli.options import ID, DateType, with_router
-from cli.server import Server
-from cli.texts import description_option
-from cli.values import amount_text, id_text, parse_id
-from engine.settings.days import FIRST, LAST
-from engine.shown import as_text
-from jobs.fixing import LIST, REPLACED, end, replace_list, require_refused
-from jobs.payroll import Payroll, read_payroll
-from jobs.transfers import Job
-from jobs.unfinished import (
+from apps.common.connection import Server
+from apps.common.values import amount_text, id_text, parse_id
+from apps.jobs.input_fingerprint import LIST, REPLACED, end, replace_list, require_refused
+from apps.jobs.payroll import Payroll, read_payroll
+from apps.jobs.transfers import Job
+from apps.jobs.unfinished_payrolls import (
     Payment,
     Record,
     begun_as,
@@ -47,11 +28,30 @@ from jobs.unfinished import (
     told_of,
     unfinished,
 )
-from matching.decoding import Text, text_of
-from matching.formats import wrong_format
-from matching.given import NotRead, read_given, require_short
-from matching.lines import Refused, Wanted
-from matching.numbers import SIGNS
+from apps.matching.amounts import SIGNS
+from apps.matching.decoding import Text, text_of
+from apps.matching.formats import wrong_format
+from apps.matching.input_files import NotRead, read_given, require_short
+from apps.matching.lines import Refused, Wanted
+from cli.jobs.dry_run import DryRunClient, preview_list
+from cli.jobs.runner import (
+    Chosen,
+    Fixed,
+    List,
+    day_fault,
+    name_option,
+    one_sentence,
+    paying,
+    require_day,
+    run_list,
+    with_client,
+)
+from cli.ledger.accounts import ledger_of
+from cli.ledger.post import CODE_MAX
+from cli.options import ID, DateType, with_router
+from cli.texts import description_option
+from engine.formatting import as_text
+from engine.settings.days import FIRST, LAST
 from postingengine import AsyncClient
 
 

@@ -10,16 +10,13 @@ from typing import Final, NamedTuple
 
 import click
 
-from cli.books.post import CODE_MAX
-from cli.cluster.kernels import processors
-from cli.extras import import_extra
-from cli.jobs.paying import SHOWN_MAX, with_client
-from cli.options import ID, with_router
-from cli.output import json_option, print_json, print_table, progress_told, say
-from cli.server import Server
-from cli.statements.camt import camt_of, require_currency
-from cli.statements.printing import Printers, write_unseen
-from cli.statements.reading import (
+from apps.common.connection import Server
+from apps.common.extras import import_extra
+from apps.common.output import json_option, print_json, print_table, progress_told, say
+from apps.common.values import id_text
+from apps.matching.statement_ledger import is_of_statements
+from apps.statements.camt import camt_of, require_currency
+from apps.statements.monthly_statement import (
     MonthType,
     Period,
     Statement,
@@ -31,12 +28,15 @@ from cli.statements.reading import (
     read_statement,
     with_names,
 )
-from cli.statements.sheet import csv_of
-from cli.values import id_text
+from apps.statements.pdf_workers import Printers, write_unseen
+from apps.statements.spreadsheet import csv_of
+from cli.cluster.kernels import processors
+from cli.jobs.runner import SHOWN_MAX, with_client
+from cli.ledger.post import CODE_MAX
+from cli.options import ID, with_router
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.shown import as_text
+from engine.formatting import as_text
 from engine.storage.files import sync_folder
-from matching.books import is_of_statements
 from postingengine import AccountFlag, AsyncClient, Ledger
 from postingengine.accounts import AccountState
 from postingengine.v1.admin_service_pb2 import ReadDaysRequest
@@ -145,7 +145,7 @@ def _writer(form: str) -> Iterator[Write]:
         told = camt_of if form == CAMT else csv_of
         yield lambda path, statement: write_unseen(path, told(statement))
         return
-    page, printers = import_extra("cli.statements.page", "pdf"), Printers(processors())
+    page, printers = import_extra("apps.statements.pdf", "pdf"), Printers(processors())
     fonts, marked = page.font_files(), dict[Path, set[str]]()
     letters = cache(lambda: page.letters_of(fonts))
 

@@ -6,8 +6,19 @@ from typing import Any, Final
 
 import click
 
-from cli.books.following import client_of
-from cli.matching.following import OpenItems, Reporter, follow, listening, served
+from apps.common.connection import Server
+from apps.common.output import json_option, print_json, say
+from apps.common.values import id_text
+from apps.matching.amounts import SIGNS, units_of
+from apps.matching.dates import ORDERS
+from apps.matching.lines import Wanted
+from apps.matching.matcher import GRACE_DAYS
+from apps.matching.reader import Told
+from apps.matching.settlement import FOLDER, KEYS, READY, Mapping, Spelling, read_mapping, ready_mapping
+from apps.matching.statement_ledger import item_of, knows
+from apps.relay.runner import stopped_by_sigterm
+from cli.ledger.event_options import client_of
+from cli.matching.folder_watch import OpenItems, Reporter, follow, listening, served
 from cli.matching.session import (
     Chosen,
     Session,
@@ -23,18 +34,7 @@ from cli.matching.session import (
     print_matched,
 )
 from cli.options import ID, Command, with_router
-from cli.output import json_option, print_json, say
-from cli.relay.running import stopped_by_sigterm
-from cli.server import Server
-from cli.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
-from matching.books import item_of, knows
-from matching.days import ORDERS
-from matching.deciding import GRACE_DAYS
-from matching.lines import Wanted
-from matching.numbers import SIGNS, units_of
-from matching.reading import Told
-from matching.settlement import FOLDER, KEYS, READY, Mapping, Spelling, read_mapping, ready_mapping
 from postingengine import Side, as_id
 
 SIDES: Final = {"debits": Side.DEBIT, "credits": Side.CREDIT}

@@ -12,19 +12,19 @@ from typing import Final, NamedTuple
 
 import click
 
-from cli.books.accounts import ledger_of
-from cli.operating.ledgers import add_request, require_in_use
-from cli.options import meaning_of
-from cli.output import print_table, say
-from cli.server import Server
-from cli.values import amount_text, id_text
-from engine.core.days import ClosedDay
-from engine.core.outcomes import is_conflict
-from engine.core.settings import Ledger
-from engine.exit_codes import EngineStopped, ExitCode
-from engine.shown import as_text
-from matching.balances import Hole, holes, stated_in
-from matching.books import (
+from apps.common.connection import Server
+from apps.common.output import print_table, say
+from apps.common.values import amount_text, id_text
+from apps.matching.balances import Hole, holes, stated_in
+from apps.matching.deduplicate import beginning_of, covered, file_id, is_told, new_lines, own_lines
+from apps.matching.duplicate_lines import as_taken, require_untold
+from apps.matching.entries import Entries
+from apps.matching.lines import Kind, Refused, Statement, Stored, Wanted, is_closing, is_fee_of, is_of_bank
+from apps.matching.matcher import FREE, Decision, Item, State, decide, taken
+from apps.matching.ordering import Gap, gaps, in_order, new_number, numbers_of, told_until
+from apps.matching.reader import Told, read_file
+from apps.matching.repair_checks import Doubt, Open, doubts, forgotten, is_repaired, turned_of, untold
+from apps.matching.statement_ledger import (
     LEDGER_SUFFIX,
     Books,
     better_accepted,
@@ -35,15 +35,15 @@ from matching.books import (
     settled_by,
     with_free_id,
 )
-from matching.deciding import FREE, Decision, Item, State, decide, taken
-from matching.doubting import Doubt, Open, doubts, forgotten, is_repaired, turned_of, untold
-from matching.entries import Entries
-from matching.lines import Kind, Refused, Statement, Stored, Wanted, is_closing, is_fee_of, is_of_bank
-from matching.ordering import Gap, gaps, in_order, new_number, numbers_of, told_until
-from matching.placing import beginning_of, covered, file_id, is_told, new_lines, own_lines
-from matching.reading import Told, read_file
-from matching.retelling import as_taken, require_untold
-from matching.summing import RUN_DAYS_MAX
+from apps.matching.suggestions import RUN_DAYS_MAX
+from cli.admin.ledgers import add_request, require_in_use
+from cli.ledger.accounts import ledger_of
+from cli.options import meaning_of
+from engine.core.business_days import ClosedDay
+from engine.core.outcomes import is_conflict
+from engine.core.settings import Ledger
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.formatting import as_text
 from postingengine import Client, Fault, Flag, InvalidRequest, Side, Transfer
 
 # What `posting-engine match` shows: counts by state, payouts, and what is open.

@@ -6,11 +6,11 @@ from typing import Final
 
 import click
 
-from cli.cluster.cluster_file import FILE_NAME, config_of
-from cli.cluster.running import write_atomically
+from apps.common.cluster_file import FILE_NAME, config_of
+from apps.common.credentials import OPERATOR
+from apps.common.output import say
+from cli.cluster.up_state import write_atomically
 from cli.options import folder_option
-from cli.output import say
-from cli.security.credentials import OPERATOR
 from engine.config import NAME_PATTERN, ClusterConfig, PlainText, SecurityConfig, folder_of, load_config, parse_config
 from engine.core.roles import Policy
 from engine.core.settings import Settings

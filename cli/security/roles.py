@@ -6,12 +6,12 @@ from typing import Any, Final
 
 import click
 
-from cli.cluster_reader import ClusterReader
-from cli.operating.ledgers import unfinished
+from apps.common.cluster_reader import ClusterReader
+from apps.common.connection import missing_json
+from apps.common.output import json_option, print_json, print_table, say
+from apps.common.values import time_text
+from cli.admin.ledgers import unfinished
 from cli.options import with_cluster
-from cli.output import json_option, print_json, print_table, say
-from cli.server import missing_json
-from cli.values import time_text
 from engine.core.roles import ALL_LEDGERS, PER_LEDGER, Policy, Role
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import client_name, uri_of

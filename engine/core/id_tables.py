@@ -5,8 +5,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.compiled import kept
-from engine.core.limits import GROUPS_MAX
+from engine.core.bounds import GROUPS_MAX
+from engine.core.jit import kept
 from engine.core.placement import hash_id
 from engine.core.records import Words
 

@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from engine.core.days import DayEnds, Days, periods_at
+from engine.core.business_days import DayEnds, Days, periods_at
 
 ZONE_BITS: Final = 6
 ZONE_NUMBERS: Final = 1 << ZONE_BITS

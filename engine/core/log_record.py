@@ -26,15 +26,15 @@ The version also says by which rules the record is judged, on whatever engine an
    account is full. A record that stores no row moves the group's time, and what another group decided to hold is booked
    at its time.
 3. A chain between groups secures what it needs after each of its legs, not only in the end, and counts on what it frees
-   of holds (`engine.core.kernel.securing`).
+   of holds (`engine.core.kernel.prepare`).
 4. As 3, of just those records in which a command names limits over time: earlier engines stop at them, and would
-   otherwise let pass what others refuse (`engine.core.allowances`).
+   otherwise let pass what others refuse (`engine.core.velocity_limits`).
 5. Of just those records with a *measured* step: a RESERVE secures the amount beside it, also on the credit side of a
-   transfer that balances that side, and a bucket keeps what others owe (`engine.core.chains.step_record`).
+   transfer that balances that side, and a bucket keeps what others owe (`engine.core.cross_group.step_record`).
 6. Of just those records in which a caller's run is *kept in order*: what depends on a unit in doubt before it in that
    run is in doubt, too (`engine.core.kernel.in_doubt`).
 7. Only of records that judge a LIMIT_EXEMPT transfer, because earlier engines would check and count it. The rules need
-   not test the version, because earlier leaders refuse the flag and never log it (`engine.core.allowances`).
+   not test the version, because earlier leaders refuse the flag and never log it (`engine.core.velocity_limits`).
 """
 
 import struct
@@ -82,7 +82,7 @@ class RecordKind(IntEnum):
     SETTINGS = 2
     """Replaces the replicated settings; the first record of a group is one (genesis)."""
     STEPS = 3
-    """Steps of cross-group transactions; the payload of `engine.core.chains.step_record` is the extra."""
+    """Steps of cross-group transactions; the payload of `engine.core.cross_group.step_record` is the extra."""
     CHANGE = 4
     """Changes one of the replicated settings, or nothing where it is so already or cannot be. Engines that do not know
     it stop at it."""

@@ -61,7 +61,7 @@ class Outcome(IntEnum):
     CREDIT_LIMIT_EXCEEDED = 71
     """The credit account's limit: its credits would exceed its debits and overdraft limit."""
     DEBIT_PAYMENT_MAX_EXCEEDED = 72
-    """This and the next five: limits over time (`engine.core.allowances`)."""
+    """This and the next five: limits over time (`engine.core.velocity_limits`)."""
     DEBIT_DAY_MAX_EXCEEDED = 73
     DEBIT_MONTH_MAX_EXCEEDED = 74
     CREDIT_PAYMENT_MAX_EXCEEDED = 75

@@ -12,8 +12,8 @@ from llvmlite import ir  # type: ignore[import-untyped]
 from numba import types
 from numba.extending import intrinsic
 
-from engine.core.compiled import kept
-from engine.core.limits import SLOTS
+from engine.core.bounds import SLOTS
+from engine.core.jit import kept
 from engine.core.settings import FIRST_HASH
 
 _MIX_1: Final = np.uint64(0x9E3779B97F4A7C15)

@@ -20,7 +20,7 @@ words  field
 15     code (u16) | kind << 16 (u8) | flags << 24 (u8) | outcome << 32 (u16) | leg << 48 (u16)
 =====  ====================================================================================================
 
-Account commands name limits over time in 4,5, 8,9 and 12 (`engine.core.allowances`).
+Account commands name limits over time in 4,5, 8,9 and 12 (`engine.core.velocity_limits`).
 
 `leg` is the number of a record within its chain (0: alone, or first); it is zero on the wire and set in the journal.
 Formats are for ever: this layout is journal and wire format version 1.
@@ -160,7 +160,7 @@ ACCOUNT: Final = np.dtype(
 """One row of the account table, 128 bytes = 16 words: 0,1 id; 2,3 debits posted; 4,5 credits posted; 6,7 debits
 reserved; 8,9 credits reserved; 10,11 overdraft limit; 12 created at (ns); 13 ledger | version << 32 (1 when created);
 14 code | flags << 16 | partner << 32 (of a bucket's head and share account, the other's row plus one; of an account
-with limits over time, see `engine.core.allowances`); 15 the journal
+with limits over time, see `engine.core.velocity_limits`); 15 the journal
 position of the CREATE_ACCOUNT that made it: its whole body, the reference too, is there. A share account has in 10,11
 what reservations on its head ever gave back, and in 15 the position of the BUCKET that made it; so has a head that is
 not at home."""
@@ -184,7 +184,7 @@ def pairs_at(words: Words, word: int) -> Words:
 # Where the fields of a record stand in its sixteen words, and in the last of them.
 #
 # Numbers of 128 bits take two words, the lower half first. Accounts, reservations and open transactions have words of
-# their own (`engine.core.book`).
+# their own (`engine.core.ledger_state`).
 
 ID: Final = 0
 DEBIT: Final = 2
@@ -206,7 +206,7 @@ LEG_SHIFT: Final = np.uint64(48)
 STEP_SHIFT: Final = np.uint64(61)
 
 
-# The last word of a row taken apart, for whole batches (compiled: `engine.core.kernel.stored`).
+# The last word of a row taken apart, for whole batches (compiled: `engine.core.kernel.stored_records`).
 #
 # From the lowest bit: code (16 bits), kind (8), flags (8), outcome (16), number of the leg (13), step that stored it
 # (3).

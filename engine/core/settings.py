@@ -4,8 +4,8 @@ from typing import Annotated, Final, cast
 
 import msgspec
 
-from engine.core.days import Days
-from engine.core.limits import LEDGERS_MAX, SLOTS
+from engine.core.bounds import LEDGERS_MAX, SLOTS
+from engine.core.business_days import Days
 from engine.core.roles import Roles, problem_with
 
 SETTINGS_VERSION: Final = 1
@@ -38,7 +38,8 @@ class SlotRange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Cut(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Slots that a new group has taken over from another one, with all that was on them (`engine.core.cuts`)."""
+    """Slots that a new group has taken over from another one, with all that was on them
+    (`engine.core.reshard_history`)."""
 
     source: int
     group: int

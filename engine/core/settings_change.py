@@ -14,8 +14,8 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from engine.core.beside import SetBeside
-from engine.core.days import CloseDay, DayEnds, SetCalendar, days_behind, described_days
+from engine.core.account_metadata import SetBeside
+from engine.core.business_days import CloseDay, DayEnds, SetCalendar, days_behind, described_days
 from engine.core.limit_zones import LimitZone
 from engine.core.roles import Roles, described_roles, roles_in
 from engine.core.settings import Cut, Ledger, Settings, check_change
@@ -106,7 +106,7 @@ class BecomeCluster(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag
 
 
 class CutSlots(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="cut slots"):
-    """Lets a new group take slots over from another one, with the accounts on them (`engine.core.cuts`)."""
+    """Lets a new group take slots over from another one, with the accounts on them (`engine.core.reshard_history`)."""
 
     cut: Cut
 
@@ -189,7 +189,7 @@ def changed(settings: Settings, change: Change, time_ns: int = TIME_MAX) -> Sett
         return msgspec.structs.replace(settings, cluster_id=change.cluster_id, roles=roles)
     if isinstance(change, CutSlots):
         # Imported here: with it come the compiled kernels.
-        from engine.core.cuts import problem_with as problem_with_cut  # noqa: PLC0415
+        from engine.core.reshard_history import problem_with as problem_with_cut  # noqa: PLC0415
 
         return None if problem_with_cut(settings, change.cut) else _behind(settings, change.cut)
     if isinstance(change, CloseDay | SetCalendar):
@@ -209,7 +209,7 @@ def noting_change(before: Settings | None, after: Settings, position: int) -> Se
 
 
 def _behind(settings: Settings, cut: Cut) -> Settings:
-    from engine.core.cuts import slots_behind  # noqa: PLC0415 - as above
+    from engine.core.reshard_history import slots_behind  # noqa: PLC0415 - as above
 
     return msgspec.structs.replace(
         settings,

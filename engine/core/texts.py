@@ -23,8 +23,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.record_objects import NO_ID
 from engine.core.records import REFERENCE, Words
-from engine.core.unpacked import NO_ID
 
 _HEAD: Final = struct.Struct("<16sH")
 ID_BYTES: Final = 16

@@ -5,9 +5,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.faults import FAULT_TEXTS, Fault
-from engine.core.kernel.faults import find_faults
+from engine.core.kernel.check_request import find_faults
 from engine.core.records import Words
+from engine.core.request_faults import FAULT_TEXTS, Fault
 
 __all__ = ["Fault", "FaultText", "fault_text", "faults_of"]
 

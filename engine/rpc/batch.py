@@ -11,11 +11,11 @@ import msgspec
 import numpy as np
 from google.protobuf.message import DecodeError
 
-from engine.core.limits import BATCH_TRANSFERS_MAX
+from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unreadable
+from engine.rpc.message_codec import words_of_transfers
 from engine.rpc.texts import Texts, put_into
-from engine.rpc.typed import words_of_transfers
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
 _PACKED_TAG: Final = 0x12

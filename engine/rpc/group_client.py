@@ -18,13 +18,13 @@ import grpc
 
 from engine.config import ClusterConfig, GroupConfig
 from engine.rpc import faults
+from engine.rpc.adaptive_timeout import PATIENCE_S_MAX, Lateness
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
-from engine.rpc.lateness import PATIENCE_S_MAX, Lateness
-from engine.rpc.links.client import LinkFailed, Links
-from engine.rpc.links.frames import Metadata, greeting
 from engine.rpc.process.logs import REFUSED
 from engine.rpc.security.certificates import Security
 from engine.rpc.sockets import open_channel
+from engine.rpc.tcp_transport.client import LinkFailed, Links
+from engine.rpc.tcp_transport.frames import Metadata, greeting
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ServedAt
 
 # Who waits for a group's leader, and for how long in vain.

@@ -11,11 +11,11 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.limits import SLOTS
+from engine.core.bounds import SLOTS
 from engine.core.placement import slots_of
 from engine.core.settings import Settings
 from engine.rpc.faults import CallFailed, Reason, invalid
-from engine.rpc.typed import words_of_ids
+from engine.rpc.message_codec import words_of_ids
 from postingengine.v1.posting_service_pb2 import MakeIdsRequest, MakeIdsResponse
 
 ID_BYTES: Final = 16

@@ -28,9 +28,9 @@ from engine.rpc.faults import (
     too_large,
     unreadable,
 )
-from engine.rpc.line import Line, line_of
 from engine.rpc.process import process as open_files
-from engine.rpc.security.both_ports import BothPorts
+from engine.rpc.read_admission import Line, line_of
+from engine.rpc.security.mixed_tls_port import BothPorts
 from engine.rpc.sockets import GONE_S, HANDSHAKE_S_MAX, address_in_use
 
 LOG: Final = logging.getLogger(__name__)

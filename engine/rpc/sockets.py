@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol
 import grpc
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.doors import Door, bound
+from engine.rpc.security.tls_listener import Door, bound
 
 UNANSWERED_MS_MAX: Final = 5000
 """What the other machine's kernel has not acknowledged for so long: the machine is gone."""

@@ -6,13 +6,13 @@ does so until the deadline.
 
 from typing import Final, NamedTuple
 
-from engine.core.chains.states import Step
-from engine.core.chains.step_answers import AnswersDamaged, StepAnswers, decode_answers
-from engine.core.chains.step_record import StepRecord, encode_steps
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import StepRecord, encode_steps
+from engine.core.cross_group.step_responses import AnswersDamaged, StepAnswers, decode_answers
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.faults import CallFailed, fate_unknown
 from engine.rpc.group_client import GroupClient
-from engine.rpc.links.frames import STEP, Metadata
+from engine.rpc.tcp_transport.frames import STEP, Metadata
 
 ANY_PLACEMENT: Final = 0
 """The placement epoch of chains that some group has on record: they go on under whatever placement."""

@@ -28,8 +28,8 @@ from engine.rpc.faults import (
     unavailable,
     unreadable,
 )
-from engine.rpc.links.frames import Metadata
 from engine.rpc.server import Calls, Context, Watch
+from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.posting_service_pb2 import StreamTransfersRequest, StreamTransfersResponse
 
 LOG: Final = logging.getLogger(__name__)

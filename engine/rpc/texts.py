@@ -7,6 +7,7 @@ from typing import Final, Literal, Protocol, TypeAlias
 
 import numpy as np
 
+from engine.core.record_objects import NO_ID
 from engine.core.records import REFERENCE, Words
 from engine.core.texts import (
     Said,
@@ -19,7 +20,6 @@ from engine.core.texts import (
     reference_value,
     text_of,
 )
-from engine.core.unpacked import NO_ID
 from engine.peer.v1.peer_service_pb2 import KeepTextsRequest
 from engine.rpc.faults import CallFailed, Logged, Reason, invalid
 from engine.rpc.group_client import GroupClient

@@ -5,13 +5,13 @@ from typing import Final
 
 import grpc
 
-from engine.core.chains.states import Step
-from engine.core.chains.step_record import decode_steps
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import decode_steps
 from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.rpc.group_client import Answer, GroupClient
-from engine.rpc.links.client import Links
-from engine.rpc.links.frames import STEP, Metadata
 from engine.rpc.process.tracing import Tracing, traceparent_in
+from engine.rpc.tcp_transport.client import Links
+from engine.rpc.tcp_transport.frames import STEP, Metadata
 
 GROUP: Final = "postingengine.group"
 STEPS: Final = "postingengine.steps"

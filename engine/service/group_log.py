@@ -5,18 +5,18 @@ from typing import Any
 
 from engine.config import group_config
 from engine.exit_codes import EngineStopped
-from engine.replication.behind import BehindCopy, SnapshotsBehindCopy
 from engine.replication.interface import ComparedClock, ReplicatedLog
+from engine.replication.new_group_log import BehindCopy, SnapshotsBehindCopy
 from engine.replication.raft.boot import Placement, has_peers, meet_first_peers, this_machine
 from engine.replication.raft.log import RaftLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.raft.snapshot import SnapshotStore
-from engine.replication.single import SingleLog, SingleLogLimits
+from engine.replication.single_replica_log import SingleLog, SingleLogLimits
 from engine.replication.transport.transport import AsyncioTransport, PeerSecurity
 from engine.replication.wal.disk import Disk
 from engine.replication.wal.segment_format import Identity as LogIdentity
 from engine.rpc.security.certificates import node_name, uri_of, uris_in
-from engine.service.place import Members, Place
+from engine.service.replica_identity import Members, Place
 from engine.service.snapshots import StoreSnapshots
 from engine.service.standby import ArchiveLog
 from engine.storage.folder import STANDBY_FILE, DataFolder

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final
 
-from engine.core.days import Calendar, DayEnds
+from engine.core.business_days import Calendar, DayEnds
 from engine.core.limit_zones import (
     BUSINESS_DAYS,
     SELECT_BUSINESS_DAYS,
@@ -16,12 +16,12 @@ from engine.core.limit_zones import (
     zone_number,
 )
 from engine.core.settings_change import encode_change
+from engine.formatting import EPOCH
 from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, invalid
-from engine.rpc.typed import ZONE_FIELD
+from engine.rpc.message_codec import ZONE_FIELD
 from engine.service.replica import Replica
 from engine.service.upgrade import upgrade_fault
 from engine.settings.days import day_ends, is_known_zone
-from engine.shown import EPOCH
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 
 LOG: Final = logging.getLogger(__name__)

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.replication.interface import LogStatus
-from engine.rpc.links.frames import POST_TRANSFERS, STEP
 from engine.rpc.process.tracing import CURRENT, Span, Tracing
 from engine.rpc.server import Context, Unary
+from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 
 LOOK_S: Final = 0.001

@@ -13,11 +13,8 @@ from engine.core.roles import Roles
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.peer.v1 import peer_service_pb2
 from engine.replication.interface import LogStatus, Role
-from engine.replication.raft.followers import Freshness
+from engine.replication.raft.follower_acks import Freshness
 from engine.rpc.faults import MILLISECOND_NS
-from engine.rpc.links.callers import ClientLinks, Handler
-from engine.rpc.links.frames import POST_TRANSFERS, READS, STEP, greeting
-from engine.rpc.links.server import LinkServer
 from engine.rpc.process.metrics import MetricsServer
 from engine.rpc.process.new_groups import NewGroups
 from engine.rpc.process.process import Lifetime, settle_memory
@@ -29,35 +26,38 @@ from engine.rpc.security.certificates import kept_fresh, node_name, security_of,
 from engine.rpc.server import CAUGHT_UP, LEADS, NEEDS, Calls, Server, Service, Wrap, behaviour_of, method_handlers
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
+from engine.rpc.tcp_transport.caller_connections import ClientLinks, Handler
+from engine.rpc.tcp_transport.frames import POST_TRANSFERS, READS, STEP, greeting
+from engine.rpc.tcp_transport.server import LinkServer
 from engine.service.api.admin import AdminServicer
 from engine.service.api.callers import AT_LEADER, by_placement, owns_all
 from engine.service.api.journal import RAW_JOURNAL, JournalServicer
 from engine.service.api.peers import PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
-from engine.service.background import begun, ended
-from engine.service.cutting.reaching import takers_of
-from engine.service.data_watch import FolderWatch, Rereading
-from engine.service.following.feed import Feed
-from engine.service.following.telling import Teller
+from engine.service.background_tasks import begun, ended
+from engine.service.data_marker import has_data, require_kept
+from engine.service.disk_monitor import FolderWatch, Rereading
 from engine.service.group_log import LOG_FOLDER, make_log
-from engine.service.kept_data import has_data, require_kept
+from engine.service.health_monitors import HEARD_S_MAX
 from engine.service.log_spans import Traces
 from engine.service.metrics.exposition import NodeMetrics, TimedDisk
 from engine.service.metrics.tally import Tally
-from engine.service.place import CallerFigures, Members, Place
 from engine.service.reading.accounts import counted
 from engine.service.reading.statements import Statements
-from engine.service.recovery.neighbours import Neighbours
+from engine.service.recovery.group_clients import Neighbours
 from engine.service.recovery.refusals import Refusals
 from engine.service.recovery.worker import OpenChain, RecoveryWorker, pages_of
 from engine.service.replica import Replica
+from engine.service.replica_identity import CallerFigures, Members, Place
+from engine.service.resharding.peer_clients import takers_of
 from engine.service.reused_ids.worker import ReachedGroups, ReusedIds
 from engine.service.snapshots import StoreSnapshots
 from engine.service.standby import ArchiveLog, Standby
 from engine.service.store_size import StoreSizeWatch, require_address_space
-from engine.service.watches import HEARD_S_MAX
+from engine.service.subscriptions.feed import Feed
+from engine.service.subscriptions.publisher import Teller
 from engine.service.writing.clock import GroupClock, since_boot_ns
-from engine.storage.chains.open_chains import OpenChain as Found
+from engine.storage.cross_group.open_transactions import OpenChain as Found
 from engine.storage.folder import DataFolder, Identity, fatal_errors_noted, open_folder
 from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine

@@ -9,7 +9,7 @@ from math import ceil
 from typing import Final, TypeVar, cast
 
 from engine.config import ClusterConfig, initial_settings
-from engine.core.chains.step_record import StepRecord
+from engine.core.cross_group.step_record import StepRecord
 from engine.core.log_record import RecordKind, kind_of
 from engine.core.records import Words
 from engine.core.settings import Settings, encode_settings
@@ -17,21 +17,21 @@ from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
 from engine.replication.interface import Grade, NotProposed, ReplicatedLog, Role, Trouble
 from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, overloaded, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts, needed
-from engine.service.background import shared
+from engine.service.background_tasks import shared
+from engine.service.health_monitors import ClockWatch, QuorumWatch
 from engine.service.hot_accounts.statistics import HotAccountStatistics
-from engine.service.place import Members, Place
 from engine.service.recovery.outbox import Circles
+from engine.service.replica_identity import Members, Place
 from engine.service.reused_ids.findings import Findings
-from engine.service.watches import ClockWatch, QuorumWatch
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import Batcher
-from engine.service.writing.chain_pause import ChainPause
-from engine.service.writing.chains_ended import ChainsEnded
 from engine.service.writing.clock import GroupClock
+from engine.service.writing.cross_group_pause import ChainPause
 from engine.service.writing.in_doubt import InDoubt, StepsInDoubt
 from engine.service.writing.step_queue import LoneStep, StepSubmission
 from engine.service.writing.submission import RECORD_WAIT_S_MAX, Caller, Submission, duplicates_among
-from engine.storage.repeats import Repeats
+from engine.service.writing.transaction_waiters import ChainsEnded
+from engine.storage.retry_log import Repeats
 from engine.storage.state_machine import StateMachine
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 

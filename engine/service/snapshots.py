@@ -9,9 +9,9 @@ from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.raft.snapshot import Snapshot
-from engine.service.following.feed import Feed
 from engine.service.reading.statements import Statements
 from engine.service.replica import Replica
+from engine.service.subscriptions.feed import Feed
 from engine.service.writing.applier import Applier
 from engine.storage.environment import disk_bytes_free
 from engine.storage.folder import DataFolder, Identity

@@ -21,11 +21,11 @@ from engine.replication.interface import (
     VoterChange,
 )
 from engine.rpc.faults import FAILED_PRECONDITION, Fault, Reason
-from engine.service.background import begun, ended
+from engine.service.background_tasks import begun, ended
 from engine.service.replica import Replica
 from engine.service.snapshots import take_over
 from engine.storage.archive.manifest import Manifest, newest_archive, read_manifest
-from engine.storage.archive.reading import ArchivedJournal
+from engine.storage.archive.reader import ArchivedJournal
 
 LOG: Final = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.service.background import begun, ended
+from engine.service.background_tasks import begun, ended
 from engine.storage.environment import address_space_bytes_max, data_file_bytes
 from engine.storage.folder import STORE_FOLDER, VIEWS_FOLDER
 

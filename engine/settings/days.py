@@ -19,7 +19,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from engine.core.days import (
+from engine.core.business_days import (
     DAY_NS,
     HOLIDAYS_MAX,
     MIDNIGHT,
@@ -34,6 +34,7 @@ from engine.core.days import (
     decode_days,
 )
 from engine.core.limit_zones import ZONE_NUMBERS
+from engine.formatting import EPOCH, NS_PER_US, time_text
 from engine.rpc.faults import (
     DEADLINE_EXCEEDED,
     UNAVAILABLE,
@@ -46,7 +47,6 @@ from engine.rpc.faults import (
     status_of,
 )
 from engine.settings.ledgers import ROUNDS_MAX, Ask, Changes
-from engine.shown import EPOCH, NS_PER_US, time_text
 from postingengine.v1.admin_service_pb2 import (
     BusinessCalendar,
     BusinessDay,

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from engine.core.limits import LEDGERS_MAX
+from engine.core.bounds import LEDGERS_MAX
 from engine.core.settings import SCALE_MAX, Settings
 from engine.core.settings import Ledger as LedgerSetting
 from engine.core.settings_change import AnnounceLedger, Change, OpenLedger, RenameLedger, encode_change

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from engine.core.limits import IDENTITY_BYTES_MAX
+from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.roles import ALL_LEDGERS, PER_LEDGER, Grant, Policy, Role, Roles, decode_roles, problem_with
 from engine.core.settings_change import SetRoles
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, invalid, overloaded, refused, status_of

@@ -5,7 +5,7 @@ which is the only part that apply waits for, a little at a time. The copies go t
 time, beside the journal's blocks, under a new generation; the transaction that writes the last of them lets the new
 checkpoint count and deletes what it replaces. A start loads it and rolls the journal forward from its position.
 
-A chunk of accounts has their allowances behind them (`engine.core.allowances`), where there are any.
+A chunk of accounts has their allowances behind them (`engine.core.velocity_limits`), where there are any.
 """
 
 import struct
@@ -16,10 +16,10 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.book import CHUNK_ROWS, Book, BookScalars, allowances_of
-from engine.core.days import DayEnds
+from engine.core.business_days import DayEnds
 from engine.core.kernel.arrays import RESERVATION_HIGH
 from engine.core.kernel.reservations import OPEN
+from engine.core.ledger_state import CHUNK_ROWS, Book, BookScalars, allowances_of
 from engine.core.limit_zones import LimitZones
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.settings import Settings
@@ -28,7 +28,7 @@ from engine.exit_codes import DerivedDamaged
 from engine.storage.environment import has_checksum, seal, unseal, with_checksum, writing
 from engine.storage.journal.block import GENESIS_HASH
 from engine.storage.journal.journal import Head
-from engine.storage.reading_ahead import ValuesAhead
+from engine.storage.read_ahead import ValuesAhead
 from engine.storage.store import Store
 from engine.storage.sums.settings_changes import cuts_noted
 

@@ -45,7 +45,7 @@ def open_environment(
     folder: Path, *, map_bytes_max: int, readonly: bool = False, reads_ahead: bool = True
 ) -> lmdb.Environment:
     """Open, or create, the environment in `folder`. reads_ahead: let the system decide how much it reads; else whoever
-    reads much says so (`engine.storage.reading_ahead`). Raises `EngineStopped`."""
+    reads much says so (`engine.storage.read_ahead`). Raises `EngineStopped`."""
     if readonly:
         map_bytes_max = 1  # LMDB rounds this up to the pages in use, and a read-only file does not grow.
     else:

@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.allowances import NAMES_LIMITS, naming_limits, without_limits
-from engine.core.chains.states import Step
+from engine.core.cross_group.states import Step
 from engine.core.log_record import HEADER, Caller, callers_of
 from engine.core.outcomes import EFFECT_MAX
+from engine.core.record_objects import Event, unpack
 from engine.core.records import (
     LAST,
     RECORD_BYTES,
@@ -35,7 +35,7 @@ from engine.core.records import (
     outcomes_of,
 )
 from engine.core.texts import may_have_texts
-from engine.core.unpacked import Event, unpack
+from engine.core.velocity_limits import NAMES_LIMITS, naming_limits, without_limits
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import steps_of_block, steps_of_rows
@@ -80,7 +80,7 @@ class Filter(NamedTuple):
     accounts: frozenset[bytes] = frozenset()
     kinds: frozenset[int] = KINDS
     codes: frozenset[int] = frozenset()
-    """`Reader` does not know that of an EXPIRE, and lets it pass: see `engine.storage.sums.day_holds`."""
+    """`Reader` does not know that of an EXPIRE, and lets it pass: see `engine.storage.sums.day_reservations`."""
     with_refusals: bool = False
     from_ns: int = 0
     """Nothing that was booked before; times rise with positions."""

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 
-from engine.core.book import Book
+from engine.core.ledger_state import Book
 from engine.core.log_record import LogRecordDamaged, kind_of
 from engine.exit_codes import DerivedDamaged, EngineStopped, ExitCode
 from engine.storage.checkpoint import JOURNAL_BYTES, Checkpoints, Manifest, forget_checkpoint
@@ -66,7 +66,7 @@ def open_state_machine(
     folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS, source: int | None = None
 ) -> tuple[StateMachine, Recovered]:
     """Open, or create, the store in a data folder as a state machine; raises `EngineStopped`. source: the group with
-    whose journal that of a new one begins (`engine.core.cuts`)."""
+    whose journal that of a new one begins (`engine.core.reshard_history`)."""
     state, recovered = open_state(folder, group, limits, source)
     return StateMachine(state), recovered
 

@@ -18,12 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine import threads
-from engine.core.book import Book
-from engine.core.chains.outline import Outline, outline_of
-from engine.core.chains.states import State, Step
-from engine.core.chains.step_answers import ON_RECORD, StepAnswers
-from engine.core.chains.step_record import StepRecord, StepsDamaged, decode_steps
-from engine.core.events import (
+from engine.core.apply_batch import (
     Ready,
     advance,
     apply_change,
@@ -33,16 +28,22 @@ from engine.core.events import (
     pass_time,
     replay_rows,
 )
-from engine.core.known import RESULT, Applied, AppliedSteps
+from engine.core.apply_steps import ReadySteps, apply_ready_steps, make_steps_ready, replay_steps
+from engine.core.batch_io import RESULT, Applied, AppliedSteps
+from engine.core.cross_group.states import State, Step
+from engine.core.cross_group.step_record import StepRecord, StepsDamaged, decode_steps
+from engine.core.cross_group.step_responses import ON_RECORD, StepAnswers
+from engine.core.cross_group.step_summary import Outline, outline_of
+from engine.core.ledger_state import Book
 from engine.core.log_record import LogRecord, LogRecordDamaged, RecordKind, decode_log_record, kind_of, version_of
 from engine.core.outcomes import ResultFlag
 from engine.core.records import Words
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
-from engine.core.steps import ReadySteps, apply_ready_steps, make_steps_ready, replay_steps
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.chains.answering import Answering, are_complete
-from engine.storage.chains.open_chains import (
+from engine.storage.batch_loader import Loader
+from engine.storage.checkpoint import COPIED_PER_SAVE, Checkpoints
+from engine.storage.cross_group.open_transactions import (
     ChainsOnAccounts,
     OpenAt,
     OpenChain,
@@ -52,7 +53,7 @@ from engine.storage.chains.open_chains import (
     overdue_on,
     still_open,
 )
-from engine.storage.checkpoint import COPIED_PER_SAVE, Checkpoints
+from engine.storage.cross_group.stored_responses import Answering, are_complete
 from engine.storage.environment import writing
 from engine.storage.ids.index import IdempotencyIndex, Later, Named, is_whole, later_of
 from engine.storage.ids.stored_runs import DueWrites
@@ -60,7 +61,6 @@ from engine.storage.journal.block import Block, BlockDamaged, Room, check_block,
 from engine.storage.journal.journal import Begun, Head, write_head
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.step_rows import FIRST_STEPS, LATER_STEPS
-from engine.storage.loading import Loader
 from engine.storage.store import Space, Store
 
 # One save of a store: what goes into its next transaction, chosen while nothing else changes.
@@ -406,7 +406,7 @@ class StateMachine:
         return answers
 
     def open_ages(self) -> Words:
-        """Return position and time of each open chain (`engine.storage.chains.open_chains.ages_of`)."""
+        """Return position and time of each open chain (`engine.storage.cross_group.open_transactions.ages_of`)."""
         return ages_of(self.book)
 
     def open_chains(self, after_position: int, count: int) -> list[OpenChain]:
@@ -427,7 +427,8 @@ class StateMachine:
         return opened_at(self.book, self.loader.chain_states, found, count)
 
     def overdue_on(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenAt:
-        """Return the overdue holds of other groups on accounts, by their rows (`engine.storage.chains.open_chains`)."""
+        """Return the overdue holds of other groups on accounts, by their rows
+        (`engine.storage.cross_group.open_transactions`)."""
         return overdue_on(self.book, accounts, now_ns)
 
     def under_way(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenAt:

@@ -25,13 +25,13 @@ import numpy.typing as npt
 from engine.core.records import Words
 from engine.core.settings import Settings
 from engine.exit_codes import ExitCode, require
-from engine.storage.beside import StoredBeside
+from engine.storage.account_metadata import StoredBeside
 from engine.storage.environment import disk_bytes_free, explained, open_environment, writing
 from engine.storage.ids.run_store import RunStore
 from engine.storage.journal.journal import Begun, Head, Journal, read_begun, read_head, write_begun
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.texts import StoredTexts
-from engine.storage.reading_ahead import advise, mapped_at
+from engine.storage.read_ahead import advise, mapped_at
 
 # Which pages of a data file count as this process's memory.
 #

@@ -11,15 +11,15 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.chains.plan import ChainFault, lay_out
-from engine.core.chains.plan import Side as Groups
-from engine.core.chains.states import took_effect
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
+from engine.core.cross_group.plan import ChainFault, lay_out
+from engine.core.cross_group.plan import Side as Groups
+from engine.core.cross_group.states import took_effect
 from engine.core.outcomes import Outcome
+from engine.core.record_objects import Event, pack
 from engine.core.records import Flag, Kind
 from engine.core.split.buckets import Presence, bucket_row, bucket_states
 from engine.core.split.pools import Bucket, Counters, Pull, Side, limited_side, sum_of
-from engine.core.unpacked import Event, pack
 from engine.peer.v1.peer_service_pb2 import (
     MakeBucketsRequest,
     MakeBucketsResponse,
@@ -28,20 +28,20 @@ from engine.peer.v1.peer_service_pb2 import (
 )
 from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
 from engine.rpc.group_client import by_epoch
-from engine.rpc.links.frames import Metadata
 from engine.rpc.steps import ANY_PLACEMENT, SentAs
+from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.amounts import unsigned
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
-from router.ask_groups import all_of, answers_of
-from router.calls import CALLER_KEY
-from router.chains.individual import IndividualChain, OriginalElsewhere, ShortAt
-from router.chains.network import BackgroundCommits, Splits
-from router.chains.sending import StepSenders
+from router.cross_group.general_driver import IndividualChain, OriginalElsewhere, ShortAt
+from router.cross_group.network import BackgroundCommits, Splits
+from router.cross_group.step_sender import StepSenders
 from router.directory import Directory
+from router.fan_out import all_of, answers_of
+from router.request_context import CALLER_KEY
 from router.split.funds import Funds, Late, SplitState, Whole
 from router.split.map import Split, SplitMap
-from router.split.short_units import BALANCES, Draw, Rests, Source
+from router.split.required_amount import BALANCES, Draw, Rests, Source
 
 GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
 READ_BUCKETS: Final = "/engine.peer.v1.PeerService/ReadBuckets"

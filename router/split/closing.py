@@ -24,12 +24,12 @@ import math
 import secrets
 from typing import Final, NamedTuple
 
-from engine.core.chains.plan import Side as Groups
+from engine.core.cross_group.plan import Side as Groups
+from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.split.pools import Side, balance_of, drains_to, held_of, limited_side
-from engine.core.unpacked import Event, pack
 from engine.rpc.faults import NOT_FROZEN, CallFailed, Reason, unavailable
-from engine.rpc.typed import ID_BYTES
+from engine.rpc.message_codec import ID_BYTES
 from router.split.buckets import NONCE_BYTES, Buckets
 from router.split.funds import SplitState
 

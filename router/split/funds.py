@@ -35,7 +35,7 @@ from engine.core.split.pools import (
     sum_of,
 )
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, fate_unknown, unavailable
-from router.ask_groups import answers_of
+from router.fan_out import answers_of
 
 STUCK_S: Final = 1.0
 """So long the next round waits for the moves of the last one, and at least so long their callers do. And a proof, which

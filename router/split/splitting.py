@@ -18,7 +18,7 @@ from engine.core.split.buckets import Presence, is_internal_id
 from engine.core.split.pools import Side, drains_to, held_of, limited_side, pool_of
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown
-from engine.rpc.typed import ID_BYTES
+from engine.rpc.message_codec import ID_BYTES
 from postingengine.amounts import uint128, unsigned
 from postingengine.v1.account_pb2 import AccountResult, AccountUpdate
 from postingengine.v1.admin_service_pb2 import (
@@ -27,8 +27,8 @@ from postingengine.v1.admin_service_pb2 import (
     SplitAccountRequest,
     SplitAccountResponse,
 )
-from router.calls import Handler, ServerContext, deadline_of, parsed
 from router.directory import Directory
+from router.request_context import Handler, ServerContext, deadline_of, parsed
 from router.split.buckets import DIRECTORY_GROUP, NONCE_BYTES, Buckets, Held, row_of
 from router.split.closing import Closing
 from router.split.funds import Need, SplitState, Verdict, Want

@@ -19,7 +19,7 @@ import uvloop
 from crc32c import crc32c
 
 from engine.exit_codes import EngineStopped
-from engine.replication.single import SingleLog, SingleLogLimits
+from engine.replication.single_replica_log import SingleLog, SingleLogLimits
 from engine.replication.wal.disk import Disk
 from engine.replication.wal.segment_format import Identity
 

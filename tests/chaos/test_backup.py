@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cli.values import time_text
+from apps.common.values import time_text
 from engine.exit_codes import ExitCode
 from engine.storage.archive.manifest import is_archive, newest_archive, read_manifest
 from postingengine import Account, Client

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from engine.exit_codes import ExitCode
-from engine.service.kept_data import has_data, note_of
+from engine.service.data_marker import has_data, note_of
 from tests.chaos.processes import Cluster, run
 
 pytestmark = pytest.mark.long

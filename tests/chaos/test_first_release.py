@@ -10,7 +10,7 @@ import pytest
 
 from engine.core.log_record import version_of
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reading import read_blocks
+from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from postingengine import AccountUpdate, Client, Outcome
 from tests.chaos.archived import restored

@@ -10,8 +10,8 @@ from typing import Any
 import grpc
 import pytest
 
-from engine.core.days import CloseDay, ClosedDay
-from engine.core.limits import SLOTS
+from engine.core.bounds import SLOTS
+from engine.core.business_days import CloseDay, ClosedDay
 from engine.core.placement import slot_of
 from engine.core.settings import NEWEST_HASH
 from engine.core.settings_change import encode_change

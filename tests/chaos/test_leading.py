@@ -5,7 +5,7 @@ import json
 import msgspec
 import pytest
 
-from cli.server import Server
+from apps.common.connection import Server
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.admin_service_pb2 import TransferLeadershipRequest
 from tests.chaos.processes import Cluster, run

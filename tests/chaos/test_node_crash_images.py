@@ -18,14 +18,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.limits import BATCH_TRANSFERS_MAX
+from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind, as_records
 from engine.exit_codes import EngineStopped
-from engine.replication.single import SingleLog, SingleLogLimits
+from engine.replication.single_replica_log import SingleLog, SingleLogLimits
 from engine.replication.wal.segment_format import Identity as LogIdentity
+from engine.storage.batch_loader import Loader
 from engine.storage.folder import Identity, open_folder
-from engine.storage.loading import Loader
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify

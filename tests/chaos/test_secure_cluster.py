@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.cluster.cluster_file import FILE_NAME
+from apps.common.cluster_file import FILE_NAME
 from cli.cluster.up import LOGS_FOLDER
 from cli.security.certificates import AUTHORITY_KEY, callers, make
 from engine.config import load_config

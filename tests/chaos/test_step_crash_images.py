@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.core.days import DAY_NS
+from engine.core.business_days import DAY_NS
 from engine.storage.verify.verify import verify
 from tests.chaos.recorded_writes import Recording, build_recorder
 from tests.step_histories import Logged, opened_group, world

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from chaos.breaking.machines import Machines
+from chaos.fault_injection.machines import Machines
 from tests.chaos.forked import Forked
 from tests.chaos.processes import COMMAND, START_S_MAX, STOP_S_MAX, Cluster, started
 

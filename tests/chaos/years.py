@@ -12,7 +12,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from cli.values import time_text
+from apps.common.values import time_text
 from postingengine import Account, Client, Transfer
 from tests.chaos.archived import (
     ACCOUNTS,

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from chaos.breaking.bad_machine import BadMachine, Troubles, compiled
+from chaos.fault_injection.bad_machine import BadMachine, Troubles, compiled
 from postingengine.testing import executable
 from tests.ports import free_port
 

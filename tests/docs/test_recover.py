@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from cli.values import parse_id
+from apps.common.values import parse_id
 from engine.exit_codes import ExitCode
 from engine.storage.archive.manifest import read_manifest
 from postingengine import Account, Client

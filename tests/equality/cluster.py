@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from engine.config import ClusterConfig, GroupConfig, LimitsConfig, ReplicaConfig
-from engine.core.limits import SLOTS
+from engine.core.bounds import SLOTS
 from engine.core.placement import slot_of
 from engine.core.settings import NEWEST_HASH, Ledger
 from engine.exit_codes import EngineStopped
-from engine.service.cutting.making import AGAIN_S
 from engine.service.reading.statements import Statements
 from engine.service.recovery.worker import SCAN_EVERY_S
+from engine.service.resharding.cutover_participant import AGAIN_S
 from engine.storage.verify.outcomes import Outcomes
 from engine.storage.views.views import Views
 from tests.simulation.groups.node import Node, RouterNode

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Sequence
 
-from engine.core.limits import SLOTS
+from engine.core.bounds import SLOTS
 from engine.core.placement import slot_of
 from engine.core.settings import NEWEST_HASH
 from tests.equality.acts import Grow, Line, Opening

@@ -8,16 +8,16 @@ import copy
 from collections.abc import Iterator, Sequence
 
 from engine.config import initial_settings
-from engine.core.chains.plan import ChainFault, Plan, Side, chain_of
-from engine.core.chains.states import Order
-from engine.core.chains.states import Step as ChainStep
-from engine.core.chains.step_record import StepRecord
-from engine.core.chains.step_record import steps_of as steps_of_orders
-from engine.core.faults import Fault
+from engine.core.cross_group.plan import ChainFault, Plan, Side, chain_of
+from engine.core.cross_group.states import Order
+from engine.core.cross_group.states import Step as ChainStep
+from engine.core.cross_group.step_record import StepRecord
+from engine.core.cross_group.step_record import steps_of as steps_of_orders
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Flag, Kind
-from engine.core.unpacked import Event, pack
+from engine.core.request_faults import Fault
 from tests.equality.acts import LIMITS, Act, Batch, Chain, Line, Opening, Read, Update, Wait
 from tests.equality.cluster import Layout, config_of
 from tests.equality.play import LATE, account_text, day_ns, id_of, parted

@@ -9,11 +9,11 @@ from typing import Any
 
 import grpc
 
-from engine.core.allowances import NO_LIMIT
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.records import AccountFlag, Flag
+from engine.core.velocity_limits import NO_LIMIT
 from engine.rpc.faults import Fault, fault_of, fault_of_error
-from engine.rpc.typed import LIMIT_FIELDS
+from engine.rpc.message_codec import LIMIT_FIELDS
 from postingengine import wire
 from postingengine.amounts import uint128
 from postingengine.v1 import (

@@ -8,7 +8,7 @@ import pytest
 
 from engine.core.log_record import version_of
 from engine.rpc.faults import CallFailed, Reason, fate_unknown
-from router.chains.individual import IndividualChain
+from router.cross_group.general_driver import IndividualChain
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import LATE, Player
@@ -148,7 +148,7 @@ def test_what_was_measured_is_posted_by_the_groups_if_its_router_gets_no_further
 
 @pytest.mark.parametrize("payer", ["a", "b"])
 def test_nothing_is_measured_while_a_replica_would_stop_at_it_and_the_id_stays_free(payer: str, monkeypatch) -> None:
-    monkeypatch.setattr("engine.service.api.stepping.earlier_replicas", lambda _: ["b"])
+    monkeypatch.setattr("engine.service.api.transaction_steps.earlier_replicas", lambda _: ["b"])
 
     async def story(one: Cluster, player: Player) -> list[str]:
         history = f"reserve d c 2 id=h\npost {payer} c 9 id=t2 flags=BALANCING_CREDIT\npost {payer} c 6 id=t2"

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from engine.service.api import stepping
+from engine.service.api import transaction_steps
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout, cluster
 from tests.equality.play import LATE, Player, play
@@ -94,7 +94,7 @@ def test_who_only_shares_an_account_with_what_it_waits_for_is_in_no_circle(monke
 
 
 def test_a_circle_is_found_behind_many_that_wait_for_a_group(monkeypatch):
-    monkeypatch.setattr(stepping, "DOUBTS_MAX", 1)
+    monkeypatch.setattr(transaction_steps, "DOUBTS_MAX", 1)
     asked = """
     post bank x 1 id=w1 + post r x 1 id=w2 ; post p x 10 id=a1 + post q x 10 id=a2
     & post q y 10 id=b1 + post p y 10 id=b2

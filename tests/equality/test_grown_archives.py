@@ -18,12 +18,12 @@ from engine.config import ClusterConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process.process import Lifetime
 from engine.service.node import serve_node
-from engine.service.place import Place
+from engine.service.replica_identity import Place
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reading import read_blocks
-from engine.storage.archive.rebuilding import rebuild
-from engine.storage.archive.verifying import verify_archive
-from engine.storage.archive.writing import open_archive
+from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.rebuild import rebuild
+from engine.storage.archive.verify import verify_archive
+from engine.storage.archive.writer import open_archive
 from engine.storage.folder import Identity, open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.verify.verify import verify

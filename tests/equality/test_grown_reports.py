@@ -2,8 +2,8 @@
 
 from typing import TypeAlias
 
-from engine.core.days import NEVER, ClosedDay
-from engine.storage.sums.day_books import Window, accounts_of, day_books
+from engine.core.business_days import NEVER, ClosedDay
+from engine.storage.sums.day_totals import Window, accounts_of, day_books
 from postingengine import wire
 from postingengine.v1 import posting_service_pb2
 from postingengine.v1.day_report_pb2 import DayLine, ReportDayRequest, ReportDayResponse

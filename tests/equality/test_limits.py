@@ -225,7 +225,8 @@ def test_an_exempt_transfer_waits_for_its_coordinators_upgrade_and_is_then_poste
 ) -> None:
     too_new = refusal(Reason.CALL_UNKNOWN, "a replica is older")
     monkeypatch.setattr(
-        "engine.service.api.stepping.upgrade_fault", lambda replica, _: too_new if replica.place.group == 1 else None
+        "engine.service.api.transaction_steps.upgrade_fault",
+        lambda replica, _: too_new if replica.place.group == 1 else None,
     )
 
     async def story(running: Cluster, player: Player) -> None:

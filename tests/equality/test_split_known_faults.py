@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from engine.core.chains.states import Step
+from engine.core.cross_group.states import Step
 from tests.equality.cluster import OTHER_ROUTER
 from tests.equality.play import id_of
 from tests.support.split_cluster import NO_ANSWER, SplitCluster, run_scenario

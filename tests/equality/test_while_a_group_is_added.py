@@ -12,8 +12,8 @@ from engine.core.settings import Cut
 from engine.core.settings_change import CutSlots, decode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from engine.rpc.faults import CallFailed
-from engine.service.cutting.making import make_cut
-from engine.service.writing.chain_pause import ChainPause
+from engine.service.resharding.cutover_participant import make_cut
+from engine.service.writing.cross_group_pause import ChainPause
 from router.split.rebalancing import Rebalancing
 from router.split.splitting import Splitting
 from tests.equality import cluster as clusters

@@ -14,8 +14,8 @@ How it stays small, and still covers what a network and dying processes do:
   starting from its own group's record, drive on until nothing is logged any more, once patiently and once with every
   deadline past.
 
-What is the engine's own: the plan and its digest (`engine.core.chains.plan`), the lifecycles
-(`engine.core.chains.states`), the driver (`engine.core.chains.driver`) and the routes of split accounts
+What is the engine's own: the plan and its digest (`engine.core.cross_group.plan`), the lifecycles
+(`engine.core.cross_group.states`), the driver (`engine.core.cross_group.driver`) and the routes of split accounts
 (`engine.core.split.buckets`). What is modelled: a group's accounts, limits and judgement (`ledger.py`, `judge.py`,
 `group.py`); replication, ledgers, closed accounts, `FORCE`, overflow, queues and clocks are not. Each rule is a switch
 (`rules.py`): with all of them on, the scenarios hold; with one off, a planted fault, the shortest trace to the harm is

@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 
-from engine.core.chains.driver import Facts, answer, next_steps
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import REFUSALS, ChainState, Order, State, Step, took_effect
+from engine.core.cross_group.driver import Facts, answer, next_steps
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import REFUSALS, ChainState, Order, State, Step, took_effect
 from engine.core.outcomes import Outcome, is_conflict
 from tests.model.rules import RULES, Rules
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
-from engine.core.chains.driver import ROUTER, Facts
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import ChainState
+from engine.core.cross_group.driver import ROUTER, Facts
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import ChainState
 from tests.model.drivers import told
 from tests.model.world import Event, State, World, is_for_worker
 

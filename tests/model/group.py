@@ -1,8 +1,18 @@
 """A group's rules: what one log record does to its accounts and states. The lifecycles are `chains.states`'s own."""
 
-from engine.core.chains.needs import Taken, needs
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import JUDGED, REFUSALS, ChainState, Judged, Order, State, Step, is_accepted, next_state
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.required_funds import Taken, needs
+from engine.core.cross_group.states import (
+    JUDGED,
+    REFUSALS,
+    ChainState,
+    Judged,
+    Order,
+    State,
+    Step,
+    is_accepted,
+    next_state,
+)
 from engine.core.records import AMOUNT_ALL
 from tests.model.chains import ALL
 from tests.model.judge import SHORT, Draft, judge, run_leg

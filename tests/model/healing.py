@@ -1,7 +1,7 @@
 """Healing: no router, no message in flight; only recovery workers, each from its own group's record, until nothing
 happens."""
 
-from engine.core.chains.plan import Chain
+from engine.core.cross_group.plan import Chain
 from tests.model.driving import recovery_worker, router
 from tests.model.group import due
 from tests.model.invariants import check_rest, require

@@ -1,7 +1,7 @@
 """What must hold in every state, I1 to I9 of ARCHITECTURE.md as far as the protocol has a part in them."""
 
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import ChainState, State, took_effect
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import ChainState, State, took_effect
 from engine.core.outcomes import Outcome, is_conflict
 from engine.core.records import Kind
 from tests.model.group import net

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import (
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import (
     REFUSALS,
     WHY_ENDED,
     ChainState,

@@ -24,9 +24,9 @@ After every step the invariants of the model are checked.
 import re
 from pathlib import Path
 
-from engine.core.chains.driver import outcomes
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import ChainState, Order, Step, hold_of
+from engine.core.cross_group.driver import outcomes
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import ChainState, Order, Step, hold_of
 from engine.core.records import Flag, Kind
 from tests.model.chains import ALL, Layout, Leg, Request, plan
 from tests.model.drivers import told

@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import ChainState
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import ChainState
 from engine.core.records import Kind
 from tests.model.chains import Following, Leg, Request, chains_of, ids_of, index_of_ids
 from tests.model.ledger import Account, Accounts

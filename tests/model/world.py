@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from itertools import product
 from typing import NamedTuple
 
-from engine.core.chains.driver import ROUTER, Facts, outcomes
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import ChainState, Judged, Order, Step, is_open, next_state
-from engine.core.chains.states import State as Logged
+from engine.core.cross_group.driver import ROUTER, Facts, outcomes
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import ChainState, Judged, Order, Step, is_open, next_state
+from engine.core.cross_group.states import State as Logged
 from engine.core.outcomes import Outcome
 from tests.model.drivers import orders, told
 from tests.model.group import apply, due, freeze, split

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import pytest
 
-from engine.core import cutting
+from engine.core import apply_cutover
 from tests.core_cut_histories import run_cut_history
 from tests.seeds import seeds
 
@@ -31,7 +31,7 @@ def test_histories_cut_groups_and_move_holds() -> None:
 
 @pytest.mark.parametrize("part", FAULTS)
 def test_a_part_that_is_left_out_is_missed(part: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cutting, part, FAULTS[part])
+    monkeypatch.setattr(apply_cutover, part, FAULTS[part])
     with pytest.raises(AssertionError):
         for seed in range(HISTORIES_MAX):
             run_cut_history(Random(seed), RECORDS)

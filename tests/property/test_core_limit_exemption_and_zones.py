@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
-from engine.core.allowances import NO_LIMIT, limits_in, with_limits, zone_in
-from engine.core.days import Calendar, DayEnds, SetCalendar
+from engine.core.business_days import Calendar, DayEnds, SetCalendar
 from engine.core.limit_zones import SELECT_BUSINESS_DAYS, ZONES_MAX, LimitZone, LimitZones, default_zone, with_zone
 from engine.core.outcomes import Outcome, took_effect
+from engine.core.record_objects import Event
 from engine.core.records import AccountFlag, Flag, Kind
-from engine.core.unpacked import Event
+from engine.core.velocity_limits import NO_LIMIT, limits_in, with_limits, zone_in
 from engine.settings.days import day_ends
 from tests.core_histories import HERE, SECOND, name, settings
 from tests.core_step_histories import HistoryOfLives, check_balanced

@@ -8,13 +8,13 @@ from random import Random
 import msgspec
 import pytest
 
-from engine.core.allowances import NO_LIMIT, with_limits
-from engine.core.days import DAY_NS, Calendar, CloseDay, ClosedDay, DayEnds, SetCalendar
+from engine.core.business_days import DAY_NS, Calendar, CloseDay, ClosedDay, DayEnds, SetCalendar
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, took_effect
+from engine.core.record_objects import Event
 from engine.core.records import TURN, Kind
 from engine.core.settings import Settings
-from engine.core.unpacked import Event
+from engine.core.velocity_limits import NO_LIMIT, with_limits
 from tests.core_cut_histories import run_cut_history
 from tests.core_histories import HERE, OF_LIMITS, SECOND, settings
 from tests.core_step_histories import HistoryOfLives, StepHistory, check_balanced

@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from engine.core.outcomes import took_effect
+from engine.core.record_objects import Event, unpack
 from engine.core.records import Kind
-from engine.core.unpacked import Event, unpack
 from engine.storage.events import Filter, Place, Reader
 from engine.storage.state_machine import StateMachine
 from tests.seeds import seeds

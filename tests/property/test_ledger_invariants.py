@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 from engine.core.outcomes import Outcome, ResultFlag, took_effect
+from engine.core.record_objects import Event, unpack
 from engine.core.records import AccountFlag, Flag, Kind
-from engine.core.unpacked import Event, unpack
 from tests.core_histories import History
 from tests.core_histories import settings as group_settings
 from tests.core_twins import Twins, account_rows

@@ -4,12 +4,12 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.chains.batched import batched_digests
-from engine.core.chains.states import Step
-from engine.core.chains.step_record import StepsDamaged, batched_steps, decode_steps, encode_steps
+from engine.core.cross_group.batched_transactions import batched_digests
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import StepsDamaged, batched_steps, decode_steps, encode_steps
 from engine.core.records import Flag, Kind, as_words
 from engine.rpc.faults import CallFailed
-from engine.service.api.stepping import require_sound
+from engine.service.api.transaction_steps import require_sound
 from engine.service.writing.step_queue import read_lone_step
 from engine.storage.journal.step_rows import times_brought
 from tests.protocol_rows import row

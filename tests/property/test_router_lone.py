@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from engine.core.records import AMOUNT_ALL, Flag, Kind, as_words
 from engine.rpc.steps import SentAs
-from router.chains.lone import LoneRun
-from router.chains.posting import BatchRun
+from router.cross_group.dispatch import BatchRun
+from router.cross_group.single_transfer import LoneRun
 from tests.fake_groups import FakeGroups
 from tests.fake_network import FakeNetwork, Weather, names_in
 from tests.model.ledger import DEBITS_LIMITED, Account

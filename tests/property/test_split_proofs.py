@@ -8,18 +8,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.chains.plan import Chain, Plan, Side, chain_of
-from engine.core.chains.states import Order, State, Step
-from engine.core.chains.step_record import steps_of
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.step_record import steps_of
 from engine.core.model.rules import Rules
 from engine.core.model.state import Account
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import ResultFlag, took_effect
+from engine.core.record_objects import Event, pack, unpack
 from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.split.buckets import bucket_row
 from engine.core.split.pools import Bucket, Counters, bound_of
 from engine.core.split.pools import Side as Drawn
-from engine.core.unpacked import Event, pack, unpack
 from tests.core_histories import SECOND, name
 from tests.step_histories import GROUPS, SETTINGS, group_of
 

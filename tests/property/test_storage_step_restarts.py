@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from engine.core.chains.states import Order, Step
-from engine.core.chains.step_record import steps_of
-from engine.core.known import Known
+from engine.core.batch_io import Known
+from engine.core.cross_group.states import Order, Step
+from engine.core.cross_group.step_record import steps_of
 from engine.core.records import Words
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify

@@ -22,7 +22,7 @@ from engine.core.records import Kind, as_words
 from engine.exit_codes import EngineStopped
 from engine.replication.raft.log import RaftLog
 from engine.rpc.faults import CallFailed
-from engine.service.place import Place
+from engine.service.replica_identity import Place
 from engine.service.writing.clock import AHEAD, BEHIND, DIFFERENCE_NS_MAX, STEADY, GroupClock
 from engine.service.writing.submission import Caller
 from engine.storage.folder import Identity, open_folder

@@ -5,11 +5,11 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-from engine.replication.raft.confirming import Confirmed, Confirming
-from engine.replication.raft.guard import Answer, Guard, Verdict, _library_append
 from engine.replication.raft.identity import Membership
-from engine.replication.raft.library_log import LibraryLog
 from engine.replication.raft.log import Pending, RaftLog
+from engine.replication.raft.message_filter import Answer, Guard, Verdict, _library_append
+from engine.replication.raft.pysyncobj_log import LibraryLog
+from engine.replication.raft.read_index import Confirmed, Confirming
 from engine.replication.raft.sender import Sender
 from engine.replication.raft.snapshot import Incoming, SnapshotReceiver
 from engine.replication.raft.voters import Electorate

@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, TypeVar
 from unittest import mock
 
-from engine.core.chains.states import Step
-from engine.core.chains.step_record import decode_steps
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import decode_steps
 from engine.peer.v1.peer_service_pb2 import StepRequest
-from engine.rpc.links.frames import Metadata
+from engine.rpc.tcp_transport.frames import Metadata
 from router.split.buckets import Buckets
 from router.split.funds import SplitState
 from router.split.rebalancing import Rebalancing

@@ -16,18 +16,18 @@ import pytest
 from blake3 import blake3
 from click.testing import CliRunner, Result
 
+from apps.common.values import time_text
 from cli.main import posting_engine
-from cli.values import time_text
 from engine.config import load_config
-from engine.core.days import Calendar, ClosedDay, Days
+from engine.core.business_days import Calendar, ClosedDay, Days
 from engine.core.roles import Grant, Policy, Role, Roles
 from engine.core.settings_change import AnnounceLedger, BecomeCluster, OpenLedger, changed
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import MANIFEST_FILE, ArchivedGroup, Manifest, Part, read_manifest
-from engine.storage.archive.reading import read_blocks, reread
-from engine.storage.archive.rebuilding import changes_to
+from engine.storage.archive.reader import read_blocks, reread
+from engine.storage.archive.rebuild import changes_to
 from engine.storage.archive.tail import Logged, read_tail, read_tails, times_of, with_tails
-from engine.storage.archive.writing import open_archive
+from engine.storage.archive.writer import open_archive
 from engine.storage.folder import Identity, open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine

@@ -10,9 +10,9 @@ from engine.config import load_config
 from engine.core.settings import Cut
 from engine.core.settings_change import CutSlots
 from engine.storage.archive.manifest import Manifest
-from engine.storage.archive.reading import ends_beyond, read_blocks
+from engine.storage.archive.reader import ends_beyond, read_blocks
 from engine.storage.archive.tail import Logged, times_of
-from engine.storage.archive.writing import open_archive
+from engine.storage.archive.writer import open_archive
 from engine.storage.folder import Identity, open_folder
 from engine.storage.recovery import open_state_machine
 from tests.archives import CLUSTER, PART_BYTES, back_up

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.storage.archive.writing import BUFFER_BYTES, SECTOR_BYTES, GrowingFile
+from engine.storage.archive.writer import BUFFER_BYTES, SECTOR_BYTES, GrowingFile
 
 SIZES = (1, 511, SECTOR_BYTES - 1, SECTOR_BYTES, SECTOR_BYTES + 1, BUFFER_BYTES - 1, BUFFER_BYTES, 3 * BUFFER_BYTES + 7)
 

@@ -13,12 +13,12 @@ import numpy as np
 import pytest
 
 from cli.backups.backup import shortfall
-from cli.backups.copying import Copied
-from engine.core.chains.states import Step
+from cli.backups.journal_copy import Copied
+from engine.core.cross_group.states import Step
 from engine.core.log_record import decode_log_record, encode_log_record
 from engine.storage.archive.manifest import ArchivedGroup, Manifest
-from engine.storage.archive.reading import ends_beyond, read_blocks
-from engine.storage.archive.rebuilding import rebuild
+from engine.storage.archive.reader import ends_beyond, read_blocks
+from engine.storage.archive.rebuild import rebuild
 from engine.storage.folder import open_folder
 from engine.storage.journal.block import decode_block
 from engine.storage.journal.step_rows import steps_of_block

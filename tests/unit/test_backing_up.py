@@ -13,19 +13,19 @@ import pytest
 from click.testing import CliRunner
 
 from cli.backups import backup
-from cli.backups import copying as backing_up
-from cli.backups.copying import MARK_TIME, READ_JOURNAL, Copied, Copier
+from cli.backups import journal_copy as backing_up
+from cli.backups.journal_copy import MARK_TIME, READ_JOURNAL, Copied, Copier
 from cli.main import posting_engine
 from cli.security.certs import secure_cluster
-from engine.core.cuts import INDEX_SHIFT
+from engine.core.reshard_history import INDEX_SHIFT
 from engine.core.settings import Cut
 from engine.core.settings_change import CutSlots
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.tail import Logged, read_tail, times_of
-from engine.storage.archive.verifying import verify_archive
-from engine.storage.archive.writing import ArchiveWriter, open_archive
+from engine.storage.archive.verify import verify_archive
+from engine.storage.archive.writer import ArchiveWriter, open_archive
 from engine.storage.journal.pages import Place
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify

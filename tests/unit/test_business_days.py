@@ -9,8 +9,8 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from cli.values import parse_time
-from engine.core.days import Calendar, CloseDay, ClosedDay, Days, day_text, encode_days
+from apps.common.values import parse_time
+from engine.core.business_days import Calendar, CloseDay, ClosedDay, Days, day_text, encode_days
 from engine.core.outcomes import Outcome
 from engine.core.records import Flag, Kind
 from engine.core.settings import Ledger, Settings, SlotRange, decode_settings, encode_settings

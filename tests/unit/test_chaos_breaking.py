@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from chaos.breaking import breaker as breaking
-from chaos.breaking import processes as acting
-from chaos.breaking.bad_machine import BadMachine, Troubles, compiled
-from chaos.breaking.breaker import EVERYTHING, Breaker, Fault, Hurt
-from chaos.breaking.folders import flip_bit, folder_faults
-from chaos.breaking.processes import NOT_THERE, command_faults, process_faults
+from chaos.fault_injection import injector as breaking
+from chaos.fault_injection import processes as acting
+from chaos.fault_injection.bad_machine import BadMachine, Troubles, compiled
+from chaos.fault_injection.folders import flip_bit, folder_faults
+from chaos.fault_injection.injector import EVERYTHING, Breaker, Fault, Hurt
+from chaos.fault_injection.processes import NOT_THERE, command_faults, process_faults
 from chaos.history import UNMENDED
 from tests.simulation.virtual_loop import virtually
 

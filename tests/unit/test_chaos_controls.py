@@ -10,7 +10,7 @@ import pytest
 from chaos.history import read_history
 from chaos.judge import Judgement, Promise, Verdict, judge
 from chaos.report.summary import summary_of
-from chaos.workload.running import Plan, run, settle
+from chaos.workload.runner import Plan, run, settle
 from tests.plain_ledger import Lie, PlainLedger
 from tests.seeds import seeds
 from tests.simulation.virtual_loop import virtually

@@ -8,10 +8,10 @@ import pytest
 
 from chaos.history import read_history
 from chaos.judge import Promise, judge
-from chaos.workload.running import Plan, run
-from engine.service.reading import whole_reads
+from chaos.workload.runner import Plan, run
+from engine.service.reading import atomic_reads
 from postingengine import AsyncClient
-from router.chains.network import BackgroundCommits, Finish
+from router.cross_group.network import BackgroundCommits, Finish
 from tests.running_cluster import running, two_groups
 
 LATE_S = 0.6
@@ -33,7 +33,7 @@ async def test_reads_that_do_not_wait_for_what_another_group_decided_are_found(
         send(commits, rows, late, together_s)
 
     monkeypatch.setattr(BackgroundCommits, "send", send_late)
-    monkeypatch.setattr(whole_reads, "under_way", lambda *_: np.zeros(0, np.int64))
+    monkeypatch.setattr(atomic_reads, "under_way", lambda *_: np.zeros(0, np.int64))
     config, history = two_groups(tmp_path / "data"), tmp_path / "history"
     async with running(config), AsyncClient(config.routers[0].grpc) as client:
         await run([client], history, PLAN, asyncio.Event(), lambda _: None)

@@ -13,7 +13,7 @@ from cli.main import COMMANDS, posting_engine
 from tests.night import COMMAND, ROOT, alarms_told
 from tests.unit import test_cli_states as states
 
-FOLDERS = ("cli", "engine", "router", "matching", "jobs", "chaos")
+FOLDERS = ("cli", "engine", "router", "apps", "chaos")
 VALUE = "111"
 """Stands for what is only known when the sentence is said: one word, or several."""
 
@@ -71,7 +71,7 @@ def test_a_command_that_is_named_can_be_given(words: str) -> None:
         pytest.fail(f"{NAMED[words]}: {error.format_message()}")
 
 
-OF_OPERATORS = ("cli.operating.", "cli.cluster.", "cli.backups.", "cli.security.", "cli.day.day", "cli.watching.")
+OF_OPERATORS = ("cli.admin.", "cli.cluster.", "cli.backups.", "cli.security.", "cli.day.day", "apps.cluster_watch.")
 ASK_NO_CLUSTER = {"init", "node", "router", "warm-up", "errors"}
 
 

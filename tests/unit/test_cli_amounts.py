@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cli.values import AMOUNT_MAX, amount_text, decimal_places, minor_units, parse_amount
+from apps.common.values import AMOUNT_MAX, amount_text, decimal_places, minor_units, parse_amount
 
 SCALES = st.integers(0, 38)
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from cli.books.audit import require_balanced
-from cli.values import amount_text
+from apps.common.values import amount_text
+from cli.ledger.audit import require_balanced
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.reading.audit import trial_balance_message
 from engine.storage.sums.audit import TrialBalance

@@ -12,11 +12,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from cli.cluster.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, write_new_cluster
+from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, write_new_cluster
+from apps.common.credentials import shown_to
 from cli.main import posting_engine
 from cli.security import certificates
 from cli.security.certs import secure_cluster
-from cli.security.credentials import shown_to
 from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import CONSOLE, client_name, files_of, node_name, router_name, security_of

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from chaos.history import POST, Account, Leg, Writer
-from cli.breaking import command
+from cli.chaos import command
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account as NewAccount

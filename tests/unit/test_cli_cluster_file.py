@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cli.cluster import cluster_file
-from cli.cluster.cluster_file import (
+from apps.common import cluster_file
+from apps.common.cluster_file import (
     DEFAULT_LEDGERS,
     FILE_NAME,
     PORT_FIRST,

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from cli.beancount.posting import Tally
+from apps.beancount.posting import Tally
 from cli.demo import Killing
 
 PID = 7

@@ -5,9 +5,9 @@ from typing import Any, cast
 
 import pytest
 
+from apps.common.connection import LedgerInfo, Server
+from apps.statements.monthly_statement import ledgers_at
 from cli.day.matching import unmatched_at
-from cli.server import LedgerInfo, Server
-from cli.statements.reading import ledgers_at
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, status_of, unavailable
 from postingengine import Client, NotAllowed, Unavailable

@@ -5,9 +5,9 @@ import json
 import pytest
 from click.testing import CliRunner, Result
 
-from cli.books.events import _line
+from apps.common.connection import Server
+from cli.ledger.events import _line
 from cli.main import posting_engine as command
-from cli.server import Server
 from engine.exit_codes import EngineStopped
 from postingengine import Account, AccountUpdate, EventKind, Kind, Transfer, id_of_name, new_id
 from postingengine.testing import Engine

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.extras import CHECKOUT, how_to_install
+from apps.common.extras import CHECKOUT, how_to_install
 
 EXTRAS = sorted(tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]["optional-dependencies"])
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from cli.cluster import cluster_file
-from cli.cluster.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, write_new_cluster
-from cli.operating.groups import PORTS_A_REPLICA, add_group
+from apps.common import cluster_file
+from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, write_new_cluster
+from cli.admin.groups import PORTS_A_REPLICA, add_group
 from cli.security.certs import certify_new_groups, secure_cluster
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode

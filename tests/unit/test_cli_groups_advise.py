@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from cli.operating.groups import PARTNERS_MAX, Crossing, count
+from cli.admin.groups import PARTNERS_MAX, Crossing, count
 from tests.running_cluster import running, two_groups
 
 SHOP, FEES, OTHER = b"shop", b"fees", b"other"

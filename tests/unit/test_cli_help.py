@@ -7,9 +7,9 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from apps.matching.matcher import State
 from cli.main import COMMANDS, posting_engine
 from engine.exit_codes import ExitCode
-from matching.deciding import State
 
 
 def commands(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], click.Command]]:

@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 
-from cli.values import id_of_name, id_text, parse_id
+from apps.common.values import id_of_name, id_text, parse_id
 
 
 def test_a_uuid_and_its_32_digits_are_the_same_id() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cli.server import require_complete
+from apps.common.connection import require_complete
 from engine.exit_codes import EngineStopped
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
 from postingengine.v1.types_pb2 import ReadPoint

@@ -19,7 +19,7 @@ from engine.exit_codes import EngineStopped
 def nothing_compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "cache"))
     machine_code.place.cache_clear()
-    monkeypatch.setattr(kernels, "_SHARES", (("engine.core.limits",), ("engine.core.outcomes",)))
+    monkeypatch.setattr(kernels, "_SHARES", (("engine.core.bounds",), ("engine.core.outcomes",)))
     monkeypatch.setattr(kernels.pkgutil, "walk_packages", lambda *_: [])
     yield tmp_path / "cache"
     machine_code.place.cache_clear()  # later tests start processes, and tell them the place

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from cli.beancount.catalogue import until_settled
+from apps.beancount.catalogue import until_settled
 from tests.running_cluster import running, two_groups
 
 LARGE = 1 << 126

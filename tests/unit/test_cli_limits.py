@@ -13,8 +13,8 @@ import grpc
 import pytest
 from click.testing import CliRunner
 
+from apps.relay.envelope import data_of
 from cli.main import posting_engine as posting_engine_command
-from cli.relay.envelope import data_of
 from postingengine import (
     NO_LIMIT,
     Account,

@@ -3,8 +3,8 @@
 import pytest
 from google.rpc.status_pb2 import Status
 
-from cli.cluster_reader import ReadingServer
-from cli.server import Server
+from apps.common.cluster_reader import ReadingServer
+from apps.common.connection import Server
 from engine.exit_codes import ExitCode
 from engine.rpc.faults import NOT_FOUND, Reason, status_of, unavailable
 from postingengine.v1.admin_service_pb2 import UnreachableGroup

@@ -3,8 +3,8 @@
 import pytest
 from click.testing import CliRunner
 
+from cli.admin import hot
 from cli.main import posting_engine
-from cli.operating import hot
 from engine.config import ADDED_SINCE
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import status_of

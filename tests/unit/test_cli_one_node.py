@@ -13,9 +13,9 @@ import grpc
 import pytest
 from click.testing import CliRunner
 
+from apps.common.connection import Server
+from apps.common.values import id_text
 from cli.main import posting_engine
-from cli.server import Server
-from cli.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import DETAILS_KEY, Reason, status_of, unavailable
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from cli.books.open import _json, _row
-from cli.cluster_reader import holds_of
+from apps.common.cluster_reader import holds_of
+from cli.ledger.open import _json, _row
 from postingengine.v1.admin_service_pb2 import OpenReservation
 
 SECOND = 10**9

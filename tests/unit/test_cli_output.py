@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from cli.output import print_json, print_json_list, print_table, say
-from cli.server import PART, Listing, marked
+from apps.common.connection import PART, Listing, marked
+from apps.common.output import print_json, print_json_list, print_table, say
 
 NAMES = ("[red]EUR[/red]", "[/]", "\x1b[31mEUR", "a\rb", "a\nb", "Ünïcode €", ":smile:")
 SHOWN = ("[red]EUR[/red]", "[/]", "\\x1b[31mEUR", "a\\rb", "a\\nb", "Ünïcode €", ":smile:")

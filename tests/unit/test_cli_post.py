@@ -12,8 +12,8 @@ import grpc
 import pytest
 from click.testing import CliRunner
 
+from apps.common.values import id_of_name, id_text
 from cli.main import posting_engine
-from cli.values import id_of_name, id_text
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason

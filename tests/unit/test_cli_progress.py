@@ -2,7 +2,7 @@
 
 import pytest
 
-from cli import output as progress
+from apps.common import output as progress
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from cli.cluster.running import only_supervisor
+from cli.cluster.up_state import only_supervisor
 from cli.main import posting_engine as command
 from engine.config import load_config, replica_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode

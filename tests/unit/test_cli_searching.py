@@ -5,8 +5,8 @@ from typing import Any, cast
 
 from google.rpc.status_pb2 import Status
 
-from cli.books.transfers import search
-from cli.server import STALE, Server
+from apps.common.connection import STALE, Server
+from cli.ledger.transfers import search
 from postingengine.amounts import uint128
 from postingengine.v1.admin_service_pb2 import ListOpenResponse, OpenChain, OpenLeg, UnreachableGroup
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cli.server import Server
+from apps.common.connection import Server
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.admin_service_pb2 import AuditRequest
 from tests.scripted_admin import serving

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import pytest
 
-from cli.cluster.running import serving_processes
+from cli.cluster.up_state import serving_processes
 
 TITLES = {
     "node 1/b": "posting-engine node --config /data/cluster.yml --group 1 --replica b",

@@ -15,19 +15,19 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
+from apps.common.credentials import own_credentials
 from cli.main import posting_engine
 from cli.security.certs import secure_cluster
-from cli.security.credentials import own_credentials
 from engine.config import ClusterConfig, GroupConfig, PlainText, ReplicaConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed
 from engine.rpc.process.process import Lifetime
-from engine.service import data_watch
+from engine.service import disk_monitor
 from engine.service.api.admin import VERSION
 from engine.service.metrics import exposition
 from engine.service.node import serve_node
-from engine.service.place import NotCounted, Place
 from engine.service.replica import Replica
+from engine.service.replica_identity import NotCounted, Place
 from engine.service.writing.submission import RECORD_WAIT_S_MAX
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription
 from tests.night import advised
@@ -269,7 +269,7 @@ async def test_a_leader_that_cannot_serve_gives_way_and_its_callers_are_answered
 
 
 async def test_the_page_for_the_night_heals_disks_and_replicas(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(data_watch, "ROUND_EVERY_S", 0.05)
+    monkeypatch.setattr(disk_monitor, "ROUND_EVERY_S", 0.05)
     async with three(tmp_path) as group:
         group.leave_room("c", 1 << 60)
         await group.until_figure("c", lambda told: told["disk_nearly_full"])

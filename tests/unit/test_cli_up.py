@@ -14,13 +14,15 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from cli.cluster import obstacles
-from cli.cluster import running as sole
+from cli.cluster import preflight
 from cli.cluster import supervisor as mending
 from cli.cluster import supervisor as supervising
 from cli.cluster import up as up_module
+from cli.cluster import up_state as sole
 from cli.cluster.children import Child
-from cli.cluster.running import (
+from cli.cluster.supervisor import Supervisor
+from cli.cluster.up import PROCESSES_FILE, _require_named
+from cli.cluster.up_state import (
     Reloaded,
     note_reloaded,
     only_supervisor,
@@ -28,8 +30,6 @@ from cli.cluster.running import (
     tells_of_reloads,
     until_reloaded,
 )
-from cli.cluster.supervisor import Supervisor
-from cli.cluster.up import PROCESSES_FILE, _require_named
 from cli.main import posting_engine
 from cli.security.certs import secure_cluster
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, RouterConfig, load_config, split_address
@@ -518,7 +518,7 @@ async def test_a_reload_restarts_nobody_whom_a_leader_needs_though_all_answer(
     async def holds(_: str, __: object, what: str) -> bool:
         return what == "needs/b"
 
-    monkeypatch.setattr(obstacles, "holds", holds)
+    monkeypatch.setattr(preflight, "holds", holds)
     monkeypatch.setattr(supervising, "SPARED_S_MAX", 0.0)
     did, said = await reloaded(tmp_path, monkeypatch)
     assert (did, said.split(",")[0]) == (["router-0", "node-0-a"], "group 0 would stop without replica b")
@@ -569,7 +569,7 @@ async def test_a_reload_restarts_nothing_while_a_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str, started: int
 ) -> None:
     (tmp_path / folder).mkdir()
-    monkeypatch.setattr(obstacles, "disk_bytes_free", lambda path: 3 << 20 if path.name == folder else 1 << 40)
+    monkeypatch.setattr(preflight, "disk_bytes_free", lambda path: 3 << 20 if path.name == folder else 1 << 40)
     did, said = await reloaded(tmp_path, monkeypatch)
     assert len(did) == started
     assert ("runs on as it was: replica b of group 1 has 3 MiB left" in said) == (not started)
@@ -647,7 +647,7 @@ async def test_a_reload_stops_nobody_for_an_empty_folder_or_an_address_that_is_t
     path, folder, address = write_cluster(config, tmp_path), config.groups[0].replicas[1].folder, free_address()
     one, text = Supervisor(config, path, tmp_path / "logs", print), path.read_text()
     monkeypatch.setattr(Child, "pid", 7)
-    monkeypatch.setattr(obstacles, "has_data", lambda asked: asked == Path(folder))
+    monkeypatch.setattr(preflight, "has_data", lambda asked: asked == Path(folder))
     with socket.create_server(split_address(address)), socket.create_server(split_address(config.routers[0].grpc)):
         await one._require_fit(config)
         one.note_reloads()

@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 from cli.cluster import upgrade
-from cli.cluster.running import Reloaded, note_reloaded, only_supervisor
 from cli.cluster.up import PROCESSES_FILE, _require_named
+from cli.cluster.up_state import Reloaded, note_reloaded, only_supervisor
 from cli.cluster.upgrade import heir_of, look_over, not_restarted, require_router_version, require_version
 from cli.main import posting_engine
 from cli.options import Target
@@ -117,7 +117,7 @@ def test_an_upgrade_restarts_nobody_whom_the_leader_needs(tmp_path: Path, monkey
     async def holds(*_: object) -> bool:
         return True
 
-    monkeypatch.setattr("cli.cluster.obstacles.holds", holds)
+    monkeypatch.setattr("cli.cluster.preflight.holds", holds)
     monkeypatch.setattr(upgrade, "_group", lambda *_: group({}).groups[0])
     monkeypatch.setattr(upgrade, "SPARED_S_MAX", 0.0)
     write_cluster(cluster(tmp_path), tmp_path)

@@ -11,12 +11,12 @@ import grpc
 import pytest
 from click.testing import CliRunner
 
-from cli.books.following import client_of
+from apps.common.connection import Server
+from apps.common.direct_nodes import Nodes
+from cli.ledger.event_options import client_of
 from cli.main import posting_engine
-from cli.nodes import Nodes
 from cli.options import Target
 from cli.security.certificates import AUTHORITY_KEY, Wanted, callers, make
-from cli.server import Server
 from engine.config import ClusterConfig
 from engine.exit_codes import EngineStopped
 from engine.rpc.security.certificates import AUTHORITY_FILE, client_name, files_of, router_name

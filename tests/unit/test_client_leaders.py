@@ -10,8 +10,8 @@ import pytest
 
 from engine.rpc import faults
 from engine.rpc.faults import Reason
-from engine.rpc.links.callers import LEADERS_KEY, ClientLinks, told_of
 from engine.rpc.server import streaming
+from engine.rpc.tcp_transport.caller_connections import LEADERS_KEY, ClientLinks, told_of
 from postingengine import AsyncClient, Client, new_id
 from postingengine.sending import direct, link
 from postingengine.sending.link import LeadersPause, LinkCall, offer_in

@@ -11,9 +11,9 @@ import pytest
 
 from engine.config import split_address
 from engine.rpc import faults
-from engine.rpc.links.callers import ROUTER, ClientLinks, told_of
-from engine.rpc.links.frames import greeting
 from engine.rpc.server import streaming
+from engine.rpc.tcp_transport.caller_connections import ROUTER, ClientLinks, told_of
+from engine.rpc.tcp_transport.frames import greeting
 from postingengine import AsyncClient, Client, InvalidRequest, Transfer, new_id
 from postingengine.sending import link, stream
 from postingengine.sending.link import LinkCall, Offer, offer_in

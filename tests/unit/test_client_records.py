@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import numpy as np
 import pytest
 
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.records import CALLER_TRANSFER_KINDS, RECORD, AccountFlag, Flag
 from postingengine import Account, Outcome, Result, Transfer
 from postingengine import AccountFlag as ClientAccountFlag

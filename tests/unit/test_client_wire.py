@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from engine.core.known import RESULT
-from engine.rpc.answers import Answered, post_response
+from engine.core.batch_io import RESULT
 from engine.rpc.batch import encode_varint
+from engine.rpc.responses import Answered, post_response
 from postingengine.results import PACKED_RESULT
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse
 from postingengine.wire import lone_result

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from cli.cluster_reader import ClusterReader
+from apps.common.cluster_reader import ClusterReader
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,

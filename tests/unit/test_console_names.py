@@ -3,9 +3,9 @@
 import re
 from pathlib import Path
 
+from apps.common.credentials import OPERATOR
+from apps.common.values import id_text
 from cli.security.certificates import callers, make
-from cli.security.credentials import OPERATOR
-from cli.values import id_text
 from engine.config import SecurityConfig
 from engine.rpc.security.certificates import client_name
 from postingengine.v1.transfer_pb2 import TransferKind

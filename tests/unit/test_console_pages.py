@@ -13,11 +13,11 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from cli.console import live, reading
-from cli.console.application import below
-from cli.values import id_text, parse_id
-from cli.watching.history import History
-from cli.watching.snapshot import Snapshot
+from apps.cluster_watch.history import History
+from apps.cluster_watch.snapshot import Snapshot
+from apps.common.values import id_text, parse_id
+from apps.console import live, queries
+from apps.console.application import below
 from engine.core.outcomes import Outcome
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
@@ -100,7 +100,7 @@ async def test_each_page_shows_what_it_is_for(tmp_path: Path, monkeypatch: pytes
         assert "<h2>Held <small>1</small>" in account
         another = cluster.pay(*map(parse_id, (ids["here"], ids["there"])), kind=TransferKind.TRANSFER_KIND_RESERVE)
         assert await cluster.post(another) == [1]
-        monkeypatch.setattr(reading, "HOLDS_MAX", 1)
+        monkeypatch.setattr(queries, "HOLDS_MAX", 1)
         assert "<h2>Held <small>1, the oldest</small>" in (await browser.get(f"/account/{ids['here']}")).text
         lost = await browser.get("/nothing")
         assert (lost.status, "There is no page /nothing." in lost.text, "<nav" in lost.text) == (404, True, True)
@@ -113,10 +113,10 @@ async def test_a_statement_that_nobody_tells_is_not_shown_as_empty(
     write_cluster(config, tmp_path)
     async with running(config) as cluster, console(tmp_path) as browser:
         ids = await posted(cluster)
-        monkeypatch.setattr(reading, "last_lines", lambda *_: ([], False))
+        monkeypatch.setattr(queries, "last_lines", lambda *_: ([], False))
         assert "Not known." in (await browser.get(f"/account/{ids['here']}")).text
         assert (await browser.get(f"/account/{ids['here']}/statement.csv")).status == 503
-        monkeypatch.setattr(reading, "last_lines", lambda *_: ([], True))
+        monkeypatch.setattr(queries, "last_lines", lambda *_: ([], True))
         assert "No lines." in (await browser.get(f"/account/{ids['here']}")).text
         assert (await browser.get(f"/account/{ids['here']}/statement.csv")).status == 200
 

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from cli.console.reading import LINES_MAX, LINES_MIN, Reading, Wanted, last_lines
-from cli.values import NS_PER_S
+from apps.common.values import NS_PER_S
+from apps.console.queries import LINES_MAX, LINES_MIN, Reading, Wanted, last_lines
 from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState
 from postingengine.v1.finding_pb2 import ListAccountsResponse
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from cli.console.rendering import Renderer
+from apps.console.rendering import Renderer
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from tests.console_served import console
@@ -81,5 +81,5 @@ def test_where_nobody_asks_who_reads_it_stays_on_the_loopback(tmp_path: Path) ->
 
 def test_it_does_without_the_compiled_kernels() -> None:
     """They would take more memory than all else in it."""
-    look = "import sys, cli.console.serving; sys.exit('numba' in sys.modules)"
+    look = "import sys, apps.console.server; sys.exit('numba' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", look], check=False).returncode == 0

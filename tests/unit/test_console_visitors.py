@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from cli.console.visitors import Visitor, roles_of
+from apps.common.credentials import OPERATOR
+from apps.common.values import id_text
+from apps.console.visitors import Visitor, roles_of
 from cli.security.certificates import callers, make
-from cli.security.credentials import OPERATOR
-from cli.values import id_text
 from engine.config import SecurityConfig
 from engine.core.roles import Grant, Policy, Role, Roles, described_roles
 from engine.exit_codes import EngineStopped, ExitCode

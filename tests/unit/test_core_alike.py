@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from engine.core.chains.plan import Chain, Plan, Side, chain_of
-from engine.core.chains.states import ChainState, Order, State, Step
-from engine.core.chains.step_record import steps_of
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.states import ChainState, Order, State, Step
+from engine.core.cross_group.step_record import steps_of
 from engine.core.outcomes import Outcome
+from engine.core.record_objects import Event, pack
 from engine.core.records import AMOUNT_ALL, AccountFlag, Flag, Kind
-from engine.core.unpacked import Event, pack
 from tests.core_histories import names_here
 from tests.core_story import ALICE, BOB, Story
 

@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 from msgspec import structs
 
-from engine.core.book import CHUNK_ROWS, Book, iterate_accounts
-from engine.core.events import apply_events, apply_settings, replay_rows
-from engine.core.known import Applied, nothing_known
+from engine.core.apply_batch import apply_events, apply_settings, replay_rows
+from engine.core.batch_io import Applied, nothing_known
+from engine.core.ledger_state import CHUNK_ROWS, Book, iterate_accounts
 from engine.core.outcomes import Outcome
+from engine.core.record_objects import Event, pack
 from engine.core.records import FOLLOWERS, Kind, Words, as_words
 from engine.core.settings import Ledger, check_change
-from engine.core.unpacked import Event, pack
 from engine.exit_codes import EngineStopped, ExitCode
 from tests.core_histories import SECOND, name, settings
 from tests.core_known import KnownIds

@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import Order, State, Step
-from engine.core.chains.step_answers import SHORT
-from engine.core.chains.step_record import steps_of
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.step_record import steps_of
+from engine.core.cross_group.step_responses import SHORT
 from engine.core.kernel.arrays import DEADLINE_COUNT
 from engine.core.log_record import FORMAT_VERSION, RULES_5
 from engine.core.model import rules as model_rules
@@ -19,6 +19,7 @@ from engine.core.model.rules import Rules
 from engine.core.model.state import Account
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.record_objects import Event, unpack
 from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.split.buckets import (
     BUCKET_STATE,
@@ -30,7 +31,6 @@ from engine.core.split.buckets import (
     is_share_id,
     share_id,
 )
-from engine.core.unpacked import Event, unpack
 from tests.core_histories import ELSEWHERE, RESERVED_ACCOUNT
 from tests.core_step_histories import run_step_history
 from tests.core_story import ALICE, BOB, CAROL, Story

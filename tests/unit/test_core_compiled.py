@@ -8,17 +8,17 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from engine.core.compiled import ByAddress, cache_folder, entries_kept_in, outlined
-from engine.core.events import warm_up
+from engine.core.apply_batch import warm_up
+from engine.core.jit import ByAddress, cache_folder, entries_kept_in, outlined
 from engine.core.kernel.apply import apply_batch, scan_batch
 from engine.core.kernel.arrays import I64_NUMBER, U64_TYPE, WORDS_TYPE
-from engine.core.kernel.faults import find_faults
+from engine.core.kernel.check_request import find_faults
 from engine.core.kernel.replay import replay
 from engine.core.kernel.reservations import expire_due, fill_deadlines
 from engine.core.kernel.step_replay import replay_step_rows
 from engine.core.kernel.steps import apply_step_batch, scan_steps
 from engine.core.kernel.tables import find_accounts_here, find_rows, index_accounts, index_reservations
-from engine.storage import compiled as of_storage
+from engine.storage import jit as of_storage
 
 ENTRIES = (
     *(apply_batch, scan_batch, fill_deadlines, find_faults, replay, expire_due),
@@ -74,7 +74,7 @@ def test_everything_is_compiled_for_one_signature_when_the_kernel_is_imported() 
 
 def test_a_second_process_loads_the_kernel_from_the_cache() -> None:
     code = (
-        "from engine.core.events import warm_up; warm_up();"
+        "from engine.core.apply_batch import warm_up; warm_up();"
         "from engine.core.kernel.apply import apply_batch as a; print(sum(a.stats.cache_misses.values()))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120)

@@ -3,9 +3,9 @@
 import msgspec
 import numpy as np
 
-from engine.core.book import Book
-from engine.core.cuts import EVER, Era, eras_of, has_slots, own_index, shared_until, slots_behind
-from engine.core.limits import SLOTS
+from engine.core.bounds import SLOTS
+from engine.core.ledger_state import Book
+from engine.core.reshard_history import EVER, Era, eras_of, has_slots, own_index, shared_until, slots_behind
 from engine.core.settings import Cut, Settings, SlotRange
 
 FIRST = Cut(0, 1, ((2048, 4095),), position=100)

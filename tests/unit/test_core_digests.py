@@ -3,9 +3,9 @@ import hashlib
 import numpy as np
 import pytest
 
-from engine.core.chains.batched import batched_digests
-from engine.core.chains.digests import HEAD_WORDS, LANES, ROW_WORDS, digest_all
-from engine.core.chains.plan import DIGEST_BYTES, DIGEST_PERSON, Plan, Side, chain_of
+from engine.core.cross_group.batched_transactions import batched_digests
+from engine.core.cross_group.digests import HEAD_WORDS, LANES, ROW_WORDS, digest_all
+from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON, Plan, Side, chain_of
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, LANES - 1, LANES, LANES + 1, 5 * LANES + 7])

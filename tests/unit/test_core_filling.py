@@ -2,9 +2,9 @@
 
 import pytest
 
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import ChainState, Order, State, Step
-from engine.core.chains.step_record import steps_of
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import ChainState, Order, State, Step
+from engine.core.cross_group.step_record import steps_of
 from engine.core.model.legs import transit_id
 from engine.core.outcomes import Outcome
 from engine.core.records import TURN, Kind, signed

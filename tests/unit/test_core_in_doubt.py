@@ -4,14 +4,14 @@ from random import Random
 
 import pytest
 
-from engine.core.book import Book
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import Order, State, Step
-from engine.core.events import apply_events
-from engine.core.known import nothing_known
+from engine.core.apply_batch import apply_events
+from engine.core.batch_io import nothing_known
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.ledger_state import Book
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Flag, Kind, as_words
-from engine.core.unpacked import Event, pack
 from tests.core_story import ALICE, BEGIN, BOB, CAROL, DAVE
 from tests.core_story import chain as linked
 from tests.unit.test_core_steps import FAR, OURS, STRANGER, FarStory

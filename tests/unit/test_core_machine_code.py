@@ -30,7 +30,7 @@ def forget() -> None:
 
 
 def test_every_source_of_machine_code_is_in_its_mark() -> None:
-    sources = [path for path in ENGINE.rglob("*.py") if "compiled import " in path.read_text()]
+    sources = [path for path in ENGINE.rglob("*.py") if "jit import " in path.read_text()]
     assert sources
     assert not [path for path in sources if not any(path.is_relative_to(ENGINE / room) for room in SOURCES)]
 

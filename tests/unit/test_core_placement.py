@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.book import Book
-from engine.core.chains.plan import sides_of
-from engine.core.limits import SLOTS
+from engine.core.bounds import SLOTS
+from engine.core.cross_group.plan import sides_of
+from engine.core.ledger_state import Book
 from engine.core.model.rules import Rules
 from engine.core.placement import first_hash, hash_id, slot_of, slots_of
 from engine.core.settings import (

@@ -8,8 +8,8 @@ import pytest
 
 from engine.core.model.model import CONFLICTS
 from engine.core.outcomes import PRECEDENCE, Outcome, is_conflict, took_effect
+from engine.core.record_objects import NO_ID, Event
 from engine.core.records import AccountFlag, Flag, Kind
-from engine.core.unpacked import NO_ID, Event
 from tests.core_histories import YESTERDAY, name, settings
 from tests.core_story import Story
 

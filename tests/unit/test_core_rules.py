@@ -1,8 +1,8 @@
 """The rules of the ledger as stories, each told to the plain model and to the kernel."""
 
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.record_objects import Event
 from engine.core.records import AMOUNT_ALL, AccountFlag, Flag, Kind
-from engine.core.unpacked import Event
 from tests.core_histories import SECOND, settings
 from tests.core_story import Story, chain
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import Order, State, Step
-from engine.core.chains.step_record import steps_of
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.step_record import steps_of
 from engine.core.log_record import FORMAT_VERSION, RULES_5
 from engine.core.outcomes import Outcome
 from engine.core.records import Flag, Kind

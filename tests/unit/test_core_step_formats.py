@@ -6,10 +6,25 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.chains.batched import batched_digests
-from engine.core.chains.plan import Chain, Plan, Side, chain_of
-from engine.core.chains.states import ChainState, Hold, Order, State, Step
-from engine.core.chains.step_answers import (
+from engine.core.cross_group.batched_transactions import batched_digests
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.states import ChainState, Hold, Order, State, Step
+from engine.core.cross_group.step_record import (
+    STEP,
+    STEP_AMOUNT,
+    StepRecord,
+    StepsDamaged,
+    batched_steps,
+    decode_steps,
+    encode_steps,
+    join_steps,
+    pairs,
+    sparse_amounts,
+    steps_of,
+    take_steps,
+    time_carried,
+)
+from engine.core.cross_group.step_responses import (
     ANSWER,
     ON_RECORD,
     OTHER_CHAIN,
@@ -26,21 +41,6 @@ from engine.core.chains.step_answers import (
     encode_answers,
     join_answers,
     split_answers,
-)
-from engine.core.chains.step_record import (
-    STEP,
-    STEP_AMOUNT,
-    StepRecord,
-    StepsDamaged,
-    batched_steps,
-    decode_steps,
-    encode_steps,
-    join_steps,
-    pairs,
-    sparse_amounts,
-    steps_of,
-    take_steps,
-    time_carried,
 )
 from engine.core.outcomes import Outcome
 from engine.core.records import AMOUNT_ALL, Kind, as_words

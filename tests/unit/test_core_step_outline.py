@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from engine.core.chains.outline import decided_times, outline_of, sides_of_payload
-from engine.core.chains.states import Step
-from engine.core.chains.step_record import PAYLOAD_HEADER, StepRecord, StepsDamaged, decode_steps, encode_steps
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import PAYLOAD_HEADER, StepRecord, StepsDamaged, decode_steps, encode_steps
+from engine.core.cross_group.step_summary import decided_times, outline_of, sides_of_payload
 from tests.unit.test_core_step_formats import decided_one_after_another, runs_of_batched_steps
 
 RUN_BYTES = 24

@@ -3,19 +3,19 @@
 import numpy as np
 import pytest
 
-from engine.core.book import Book
-from engine.core.chains.plan import Chain, Plan, Side, chain_of
-from engine.core.chains.states import Order, State, Step
-from engine.core.chains.step_record import steps_of
-from engine.core.events import apply_settings
+from engine.core.apply_batch import apply_settings
+from engine.core.apply_steps import apply_steps, replay_steps
+from engine.core.batch_io import NO_POSITION, AppliedSteps, nothing_known
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.step_record import steps_of
 from engine.core.kernel.arrays import CHAIN_HIGH
-from engine.core.known import NO_POSITION, AppliedSteps, nothing_known
+from engine.core.ledger_state import Book
 from engine.core.model.legs import transit_id
 from engine.core.model.steps import StepAnswer
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Flag, Kind, as_words
-from engine.core.steps import apply_steps, replay_steps
-from engine.core.unpacked import Event, pack
 from engine.exit_codes import EngineStopped
 from tests.core_histories import SECOND, settings
 from tests.core_story import ALICE, BEGIN, BOB, Story

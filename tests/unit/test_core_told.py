@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from engine.core.chains.driver import answer, outcomes
-from engine.core.chains.states import REFUSALS, ChainState, State
-from engine.core.chains.told import Ending, Told, Word, told
+from engine.core.cross_group.driver import answer, outcomes
+from engine.core.cross_group.resolve_outcome import Ending, Told, Word, told
+from engine.core.cross_group.states import REFUSALS, ChainState, State
 from engine.core.outcomes import Outcome
 from tests.protocol_rows import laid_out, row
 

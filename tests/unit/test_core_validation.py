@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from engine.core.record_objects import NO_ID, Event, pack
 from engine.core.records import AMOUNT_ALL, AccountFlag, Flag, Kind, as_words
-from engine.core.unpacked import NO_ID, Event, pack
 from engine.core.validation import Fault, fault_text, faults_of
 from tests.core_histories import ALL_ONES, name
 

@@ -9,13 +9,13 @@ from typing import Any, cast
 
 import pytest
 
+from apps.common.values import parse_id
+from apps.jobs.payroll import read_payroll
+from apps.matching.formulas import escape_formulas, unescape_formulas
+from apps.matching.lines import Wanted
+from apps.statements.spreadsheet import as_cell, statement_csv
 from cli.day.report import Line, report_csv
-from cli.jobs.paying import write_unserved
-from cli.statements.sheet import as_cell, statement_csv
-from cli.values import parse_id
-from jobs.payroll import read_payroll
-from matching.formulas import escape_formulas, unescape_formulas
-from matching.lines import Wanted
+from cli.jobs.runner import write_unserved
 from postingengine.v1.statement_pb2 import Entry
 from postingengine.v1.types_pb2 import Ledger
 

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 from google.protobuf.message import Message
 
-from cli.cluster_reader import ClusterReader
+from apps.common.cluster_reader import ClusterReader
 from cli.day import day
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, fate_unknown, overloaded, refused

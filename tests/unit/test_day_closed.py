@@ -6,8 +6,8 @@ import time
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 
-from cli.values import day_start_ns
-from engine.core.days import CloseDay, ClosedDay, decode_days
+from apps.common.values import day_start_ns
+from engine.core.business_days import CloseDay, ClosedDay, decode_days
 from engine.core.settings_change import encode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.settings.ledgers import CHANGE_LEDGERS

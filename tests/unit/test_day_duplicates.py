@@ -15,7 +15,7 @@ from engine.core.log_record import (
 )
 from engine.core.records import KIND_SHIFT, LAST, Kind
 from engine.storage.journal.block import GENESIS_HASH, Block, BlockHeader
-from engine.storage.sums.day_books import Duplicates, DuplicatesOfDay
+from engine.storage.sums.day_totals import Duplicates, DuplicatesOfDay
 from postingengine.v1.day_report_pb2 import GroupDay
 
 BEGIN, CUT = 1000, 2000

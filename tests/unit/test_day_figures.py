@@ -9,7 +9,7 @@ from datetime import date, timedelta
 from pathlib import Path
 from typing import Any, Final
 
-from cli.values import day_start_ns, id_text
+from apps.common.values import day_start_ns, id_text
 from postingengine import AsyncClient, Event, Flag, Kind, Result, Transfer
 from tests.day_recount import Day, balances, late, recount, unmatched
 from tests.running_cluster import Running, running, two_groups

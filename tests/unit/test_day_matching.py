@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from apps.common.values import day_start_ns, id_text
 from cli.day.matching import age_of
-from cli.values import day_start_ns, id_text
 from tests.running_cluster import running, two_groups
 from tests.statement_files import CAMT, camt, entry, payment
 from tests.unit.test_day_closed import close_now

@@ -12,14 +12,14 @@ from typing import Any
 import numpy as np
 import pytest
 
+from apps.common.values import id_text
 from cli.day.report import report_csv, report_json, report_of
-from cli.values import id_text
-from engine.core.days import DAY_NS
+from engine.core.business_days import DAY_NS
 from engine.service.reading import day_report
 from engine.service.replica import Replica
-from engine.storage.sums import day_books, day_holds
-from engine.storage.sums.day_books import Accounts
-from engine.storage.sums.day_holds import by_age
+from engine.storage.sums import day_reservations, day_totals
+from engine.storage.sums.day_reservations import by_age
+from engine.storage.sums.day_totals import Accounts
 from postingengine.amounts import int128
 from postingengine.v1.day_report_pb2 import DayCount, DayLine, GroupDay, LateTransfer, LedgerCount
 from postingengine.v1.outcome_pb2 import Outcome
@@ -144,9 +144,9 @@ async def test_what_is_posted_while_accounts_are_copied_changes_no_report(
             return found
 
         monkeypatch.setattr(Replica, "read", read_slowly)
-        for module in (day_books, day_report):
+        for module in (day_totals, day_report):
             monkeypatch.setattr(module, "ACCOUNTS_AT_ONCE", 2)
-        for module in (day_holds, day_report):
+        for module in (day_reservations, day_report):
             monkeypatch.setattr(module, "HOLDS_AT_ONCE", 1)
         assert await reports(cluster) == before
         assert len(parts) > 2 * len(FORMS)

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 import grpc
 import pytest
 
-from cli.values import day_start_ns
+from apps.common.values import day_start_ns
+from apps.jobs.interest import Terms, weights
 from engine.core.records import Kind
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
-from engine.storage.sums.kept_sums import FILE
-from jobs.interest import Terms, weights
+from engine.storage.sums.date_sum_cache import FILE
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesResponse
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import TransferFlag

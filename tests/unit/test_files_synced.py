@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.cluster.cluster_file import Shape, write_new_cluster
+from apps.common.cluster_file import Shape, write_new_cluster
 from cli.cluster.supervisor import note_begun
 from cli.security.certificates import write
 from engine.core.settings import Ledger

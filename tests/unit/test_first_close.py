@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cli.values import day_start_ns
-from engine.storage.sums.kept_sums import FILE
+from apps.common.values import day_start_ns
+from engine.storage.sums.date_sum_cache import FILE
 from postingengine.v1.outcome_pb2 import Outcome
 from tests.running_cluster import Running, running, two_groups
 from tests.unit.test_day_closed import close_now

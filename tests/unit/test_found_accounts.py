@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from engine.core.records import Words
-from engine.service.reading import finding as found_accounts
+from engine.service.reading import search as found_accounts
 from postingengine.v1.finding_pb2 import ListAccountsRequest
 from tests.storage_histories import History, apply_all, opened
 

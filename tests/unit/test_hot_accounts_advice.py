@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from engine.config import HotAccountsConfig, HotAccountsPolicy, parse_config
-from engine.core.book import Book
-from engine.core.limits import SLOTS
+from engine.core.bounds import SLOTS
+from engine.core.ledger_state import Book
 from engine.core.records import AccountFlag, Kind, Words
 from engine.core.split.buckets import share_id
 from engine.exit_codes import EngineStopped

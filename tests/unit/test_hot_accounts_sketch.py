@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.chains.states import Step
-from engine.core.limits import SLOTS
+from engine.core.bounds import SLOTS
+from engine.core.cross_group.states import Step
 from engine.core.placement import slot_of
 from engine.core.records import Kind, Words
 from engine.service.hot_accounts.sketch import COUNTERS_MAX, ROWS_COUNTED_MAX, Sketch

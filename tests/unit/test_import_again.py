@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from cli.beancount.earlier import leg_of
+from apps.beancount.previous_imports import leg_of
 from cli.main import posting_engine
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
@@ -107,7 +107,7 @@ async def test_payee_and_narration_arrive_and_what_was_imported_without_them_sta
     importing: Importing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as earlier:
-        earlier.setattr("cli.beancount.plan.fitted", lambda _: "")
+        earlier.setattr("apps.beancount.plan.fitted", lambda _: "")
         await importing(HOME + BREAD)
     report = await importing(HOME + BREAD + BREAD.replace('"Bread"', '"Rye\n bread"'))
     assert (report["posted"], report["replayed"], report["refused"]) == (1, 2, 0)

@@ -7,8 +7,8 @@ from decimal import Decimal
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cli.beancount.decompose import AccountKey, Decomposed, decompose
-from cli.beancount.source import Posting, Transaction
+from apps.beancount.decompose import AccountKey, Decomposed, decompose
+from apps.beancount.source import Posting, Transaction
 
 SCALES = {"USD": 2, "GLD": 3}
 

@@ -6,9 +6,9 @@ from decimal import Decimal
 import msgspec
 import pytest
 
-from cli.beancount.plan import Plan, make_plan, needed_scales
-from cli.beancount.source import Posting, Source, Transaction
-from cli.values import parse_time, time_text
+from apps.beancount.plan import Plan, make_plan, needed_scales
+from apps.beancount.source import Posting, Source, Transaction
+from apps.common.values import parse_time, time_text
 from engine.exit_codes import EngineStopped, ExitCode
 
 

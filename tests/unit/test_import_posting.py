@@ -11,8 +11,8 @@ from google.protobuf.any_pb2 import Any as AnyMessage
 from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
 
-from cli.beancount.plan import PlannedTransfer
-from cli.beancount.posting import Pace, Poster, Tally, batches_of, connect
+from apps.beancount.plan import PlannedTransfer
+from apps.beancount.posting import Pace, Poster, Tally, batches_of, connect
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse

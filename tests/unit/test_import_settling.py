@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from cli.beancount import catalogue as settling
+from apps.beancount import catalogue as settling
 from engine.exit_codes import EngineStopped
 from postingengine.v1.admin_service_pb2 import AuditResponse, GroupAudit, ListOpenRequest, ListOpenResponse, OpenChain
 from postingengine.v1.types_pb2 import ReadPoint

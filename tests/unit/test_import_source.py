@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.beancount.source import read_source
+from apps.beancount.source import read_source
 from engine.exit_codes import EngineStopped, ExitCode
 
 LEDGER = """

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import pytest
 
-from cli.values import day_start_ns
+from apps.common.values import day_start_ns
 from engine.exit_codes import ExitCode
 from postingengine import AccountUpdate, AsyncClient, Entry, Side
 from postingengine.v1.account_pb2 import AccountFlag

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from cli.jobs import paying, payroll
+from apps.common.values import id_text
+from apps.jobs.bulk_poster import Pace
+from apps.jobs.input_fingerprint import AWAY_DAYS_MAX, wrong_day
+from cli.jobs import payroll, runner
 from cli.main import posting_engine
-from cli.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
-from jobs.fixing import AWAY_DAYS_MAX, wrong_day
-from jobs.paying import Pace
 from postingengine import AsyncClient
 from tests.running_cluster import Running, running, two_groups
 from tests.unit.test_day_closed import close_now
@@ -120,7 +120,7 @@ class Payer:
             return answer
 
         with pytest.MonkeyPatch.context() as dying:
-            dying.setattr(paying, "Pace", lambda **_: Pace(batch_transfers=1, in_flight_batches=1))
+            dying.setattr(runner, "Pace", lambda **_: Pace(batch_transfers=1, in_flight_batches=1))
             dying.setattr(AsyncClient, "post_batch", post)
             with pytest.raises(ExceptionGroup):
                 await self.pay(lines, days, *more)
@@ -200,7 +200,7 @@ async def test_a_payroll_that_posted_nothing_waits_for_a_stopped_one_until_that_
     payer: Payer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as dying:
-        dying.delattr(paying, "pay")
+        dying.delattr(runner, "pay")
         with pytest.raises(NameError):
             await payer.pay("0:5 1:6", 0)
     await payer.die(1, "0:5 1:6", 1)

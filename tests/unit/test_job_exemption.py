@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 import pytest
 
-from cli.values import id_text
+from apps.common.values import id_text
 from engine.core.roles import Grant, Policy, Role, Roles
 from engine.replication.interface import LogStatus, ReplicaStatus
 from engine.replication.interface import Role as ReplicaRole
-from engine.replication.single import SingleLog
+from engine.replication.single_replica_log import SingleLog
 from engine.rpc.security.access import Access
 from postingengine import Account, AccountFlag, AsyncClient, Fault, Flag, Kind, Limits, Outcome, Transfer
 from tests.running_cluster import Running, running, two_groups

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from apps.common.values import id_text
+from apps.jobs.input_fingerprint import fix
+from apps.jobs.transfers import Job
+from apps.statements.monthly_statement import credit_text, first_calendar
 from cli.main import posting_engine
-from cli.statements.reading import credit_text, first_calendar
-from cli.values import id_text
-from engine.core.days import Calendar, ClosedDay, Days, described_days
+from engine.core.business_days import Calendar, ClosedDay, Days, described_days
 from engine.exit_codes import EngineStopped
-from jobs.fixing import fix
-from jobs.transfers import Job
 from postingengine import Account, AccountFlag, AsyncClient, Transfer
 from postingengine.v1.admin_service_pb2 import SettingChange
 from tests.running_cluster import Running, running, two_groups
@@ -101,7 +101,7 @@ async def test_a_payment_before_the_first_close_is_charged_with_its_own_month(
             return time.time_ns()
 
         january = ClosedDay(date(2026, 1, 30).toordinal(), await pay(3))
-        monkeypatch.setattr("cli.statements.reading.days_before", lambda *_: [january])
+        monkeypatch.setattr("apps.statements.monthly_statement.days_before", lambda *_: [january])
         await close_now(cluster, await pay(2), date(2026, 2, 28))
         terms = ("--per-payment", "0.10")
         for counts in ("paid", "paid_before"):

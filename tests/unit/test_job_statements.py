@@ -14,14 +14,14 @@ from typing import Any, cast
 
 import pytest
 
+from apps.common.values import id_text, parse_time, time_text
+from apps.matching.lines import Wanted
+from apps.matching.reader import Told, read_file
+from apps.statements import pdf
+from apps.statements.monthly_statement import Period, Statement, ValueDates, closed_month, with_texts_of_holds
+from apps.statements.pdf_workers import write_unseen
 from cli.jobs.statements import _writer
-from cli.statements import page
-from cli.statements.printing import write_unseen
-from cli.statements.reading import Period, Statement, ValueDates, closed_month, with_texts_of_holds
-from cli.values import id_text, parse_time, time_text
 from engine.exit_codes import EngineStopped
-from matching.lines import Wanted
-from matching.reading import Told, read_file
 from postingengine import Account, AccountFlag, AsyncClient, Balance, Entry, Kind, Ledger, ReadPoint, Side, Transfer
 from postingengine.accounts import AccountState
 from postingengine.ids import IdBytes
@@ -173,21 +173,21 @@ async def test_what_commits_a_reservation_shows_the_texts_of_that() -> None:
 
 
 def test_a_file_that_is_there_is_known_by_what_it_is_made_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(page, "_folder", lambda: None)
-    statement, fonts, path = filled("rent", 1, 3), page.font_files(), tmp_path / "a.pdf"
-    drawn = page.pdf_of(statement)
+    monkeypatch.setattr(pdf, "_folder", lambda: None)
+    statement, fonts, path = filled("rent", 1, 3), pdf.font_files(), tmp_path / "a.pdf"
+    drawn = pdf.pdf_of(statement)
     for content, is_there in ((drawn, True), (drawn[:-10], False)):
         write_unseen(path, content)
         assert [one.name for one in tmp_path.iterdir()] == ["a.pdf"]
-        assert page.is_drawn(path, page.identity_of(statement, fonts)) == is_there
-        assert not page.is_drawn(path, page.identity_of(filled("rent", 2, 3), fonts))
+        assert pdf.is_drawn(path, pdf.identity_of(statement, fonts)) == is_there
+        assert not pdf.is_drawn(path, pdf.identity_of(filled("rent", 2, 3), fonts))
 
 
 def test_letters_that_no_font_has_are_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(page, "_folder", lambda: None)
-    monkeypatch.setattr(page, "is_drawn", lambda *_: True)
+    monkeypatch.setattr(pdf, "_folder", lambda: None)
+    monkeypatch.setattr(pdf, "is_drawn", lambda *_: True)
     with _writer("pdf") as write:
         write(tmp_path / "a.pdf", filled("Café", 1, 1))
         write(tmp_path / "b.pdf", filled("rent 中", 1, 1))
@@ -197,43 +197,43 @@ def test_letters_that_no_font_has_are_named(
 @pytest.mark.long
 def test_fonts_with_fewer_letters_draw_the_same() -> None:
     for text in ("rent – Żółć Привет", "مرحبا 中文", "\U0010fffd"):
-        small = page.Fonts()
+        small = pdf.Fonts()
         small.shrink()
-        assert page.pdf_of(filled(text, 1, 3), small) == page.pdf_of(filled(text, 1, 3))
+        assert pdf.pdf_of(filled(text, 1, 3), small) == pdf.pdf_of(filled(text, 1, 3))
 
 
 @pytest.mark.parametrize("has_fonts", [True, False])
 def test_a_page_takes_any_text_and_any_amount(monkeypatch: pytest.MonkeyPatch, has_fonts: bool) -> None:
     if not has_fonts:
-        monkeypatch.setattr(page, "_folder", lambda: None)
+        monkeypatch.setattr(pdf, "_folder", lambda: None)
     text = "שלום мир 中文 😀 \ufffe" + "x" * 200
     found = filled(text, 10**38, 15, text)
-    first = page.pdf_of(found)
-    assert first == page.pdf_of(found)
+    first = pdf.pdf_of(found)
+    assert first == pdf.pdf_of(found)
     assert first.count(b"/Type /Page\n") > 1
 
 
 def pages_of(statement: Statement) -> list[bytes]:
     """What is drawn on each."""
-    return [*map(zlib.decompress, re.findall(rb"stream\n(.*?)\nendstream", page.pdf_of(statement), re.DOTALL))]
+    return [*map(zlib.decompress, re.findall(rb"stream\n(.*?)\nendstream", pdf.pdf_of(statement), re.DOTALL))]
 
 
 def test_a_page_has_the_names_of_both_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(page, "_folder", lambda: None)
+    monkeypatch.setattr(pdf, "_folder", lambda: None)
     bare = filled("", 1, 2)
     named = bare._replace(names={bytes(16): "Alice"})
     assert b"".join(pages_of(named)).count(b"Alice") == 3
-    assert page.identity_of(named, []) != page.identity_of(bare, [])
+    assert pdf.identity_of(named, []) != pdf.identity_of(bare, [])
 
 
 def test_a_text_that_looks_like_the_number_of_pages_stays_a_text(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(page, "_folder", lambda: None)
+    monkeypatch.setattr(pdf, "_folder", lambda: None)
     drawn = b"".join(pages_of(filled("pay {nb} of", 1, 60)))
     assert drawn.count(b"pay {nb} of") == drawn.count(b"{nb}") == 61
 
 
 def test_pages_are_filled_whatever_the_height_of_their_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(page, "_folder", lambda: None)
+    monkeypatch.setattr(pdf, "_folder", lambda: None)
     (low,), (high,) = (filled(text, 1, 1).entries for text in ("rent", "rent " * 20))
     for count in range(1, 25):
         statement = filled("", 1, 0)._replace(entries=[high] * count + [low] * 60)
@@ -242,17 +242,17 @@ def test_pages_are_filled_whatever_the_height_of_their_lines(monkeypatch: pytest
 
 
 def test_letters_are_joined_also_where_a_page_begins(monkeypatch: pytest.MonkeyPatch) -> None:
-    if page._folder() is None:
+    if pdf._folder() is None:
         pytest.skip("DejaVu is not installed")
-    joined, write = set[bool](), page._Page.cell
+    joined, write = set[bool](), pdf._Page.cell
 
     def cell(self: Any, width: float, height: float, text: str = "", **more: Any) -> Any:
         if "مرحبا" in text:
             joined.add(self.text_shaping is not None)
         return write(self, width, height, text, **more)
 
-    monkeypatch.setattr(page._Page, "cell", cell)
-    page.pdf_of(filled("مرحبا", 1, 60))
+    monkeypatch.setattr(pdf._Page, "cell", cell)
+    pdf.pdf_of(filled("مرحبا", 1, 60))
     assert joined == {True}
 
 
@@ -313,7 +313,7 @@ def test_a_month_that_is_not_closed_has_no_statements(closed: list[str], upcomin
 
 @pytest.mark.long
 def test_letters_that_no_font_has_need_no_larger_one() -> None:
-    fonts = page.Fonts()
+    fonts = pdf.Fonts()
     fonts.shrink()
     small = [font.ttfont for font in fonts._own()]
     fonts.fit("\U0010fffd")

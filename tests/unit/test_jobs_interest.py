@@ -13,15 +13,15 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
+from apps.common.connection import Server
+from apps.jobs.day_counts import BASES
+from apps.jobs.interest import DIVISOR, Terms, due, weights
+from apps.jobs.products import Agreed, Asked, Begun, Product, newly_agreed
+from apps.jobs.transfers import as_ids
+from apps.matching.lines import Refused
 from cli.jobs.interest import INTEREST, accrued, job_of
 from cli.main import posting_engine
-from cli.server import Server
 from engine.exit_codes import EngineStopped, ExitCode
-from jobs.day_counts import BASES
-from jobs.interest import DIVISOR, Terms, due, weights
-from jobs.products import Agreed, Asked, Begun, Product, newly_agreed
-from jobs.transfers import as_ids
-from matching.lines import Refused
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer

@@ -9,11 +9,11 @@ from typing import Any
 import grpc
 import pytest
 
+from apps.jobs.bulk_poster import Pace, Paid, State, Turns, pay
+from apps.jobs.input_fingerprint import digest_of, fix, is_alone, replace_list
+from apps.jobs.transfers import Job, another_try, as_amounts, as_ids, transfers
+from apps.matching.lines import Refused
 from engine.core.records import CREDIT, ID, REFERENCE, Words
-from jobs.fixing import digest_of, fix, is_alone, replace_list
-from jobs.paying import Pace, Paid, State, Turns, pay
-from jobs.transfers import Job, another_try, as_amounts, as_ids, transfers
-from matching.lines import Refused
 from postingengine import Account, AccountFlag, AccountUpdate, AsyncClient, DeadlineExceeded
 from postingengine.faults import Told, fault_of
 from postingengine.statements import ChainState

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from apps.common.values import amount_text, id_of_name, parse_id
+from apps.jobs.payroll import Payroll, read_payroll
+from apps.jobs.transfers import Job
+from apps.matching.lines import Refused, Wanted
+from apps.statements.spreadsheet import as_cell
 from cli.main import posting_engine
-from cli.statements.sheet import as_cell
-from cli.values import amount_text, id_of_name, parse_id
 from engine.core.records import AMOUNT, ID
 from engine.exit_codes import ExitCode
-from jobs.payroll import Payroll, read_payroll
-from jobs.transfers import Job
-from matching.lines import Refused, Wanted
 from postingengine.ids import id_of_name as named
 from postingengine.texts import with_texts
 from tests.statement_files import EURO
@@ -130,7 +130,7 @@ def test_a_line_may_stand_twice_if_somebody_says_so() -> None:
 
 
 def test_a_long_list_is_kept_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("matching.lines.PIECE_LINES", 2)
+    monkeypatch.setattr("apps.matching.lines.PIECE_LINES", 2)
     text = "account,amount\n" + "".join(f"name:{one},{one}\n" for one in range(1, 7))
     found = read(f"{text}Total,21\n")
     assert [found.told(place)["account"] for place in (5, 0, 3, 1)] == ["name:6", "name:1", "name:4", "name:2"]
@@ -199,7 +199,7 @@ def test_amounts_of_those_who_were_not_served_are_read_with_the_same_options(sca
 
 
 def test_a_file_that_is_too_long_is_refused_before_all_of_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobs.payroll.LINES_MAX", 3)
+    monkeypatch.setattr("apps.jobs.payroll.LINES_MAX", 3)
     with pytest.raises(Refused, match="more than 3 lines"):
         read("account,amount\n" + "name:a,5\n" * 3)
 

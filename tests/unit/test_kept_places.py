@@ -22,8 +22,8 @@ from engine.core.settings_change import (
     places_behind,
 )
 from engine.rpc.faults import CallFailed, Reason, fault_of_error, unavailable
-from engine.service.following import places
 from engine.service.replica import Replica
+from engine.service.subscriptions import cursors
 from engine.storage.folder import open_folder
 from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.verify.verify import verify
@@ -39,7 +39,7 @@ from postingengine.v1.admin_service_pb2 import (
     SubscriptionPlace,
 )
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscribeResponse
-from router.following import KeptPlaces, kept_place
+from router.subscriptions import KeptPlaces, kept_place
 from tests.running_cluster import Running, running, two_groups, until
 from tests.running_node import identity
 from tests.simulation.virtual_loop import virtually
@@ -103,7 +103,7 @@ def test_a_subscription_begins_while_a_group_is_away_and_goes_on_there_once_it_i
     kept = KeptPlaces(cast(Any, SimpleNamespace(groups=[0, 1, 2])), cast(Any, OneAway()))
 
     async def take() -> tuple[Any, float]:
-        request = KeepPlaceRequest(subscription="books", action=places.TAKE, instance=bytes(16))
+        request = KeepPlaceRequest(subscription="books", action=cursors.TAKE, instance=bytes(16))
         answer = KeepPlaceResponse.FromString(await kept.keep(request.SerializeToString(), cast(Any, None)))
         return answer.places, asyncio.get_running_loop().time()
 
@@ -125,7 +125,7 @@ def test_the_first_group_is_the_last_to_forget() -> None:
         return KeepPlaceResponse()
 
     groups: Any = SimpleNamespace(groups=[0, 1, 2], asker=lambda _: ask)
-    request = KeepPlaceRequest(subscription="books", action=places.FORGET, instance=bytes(16))
+    request = KeepPlaceRequest(subscription="books", action=cursors.FORGET, instance=bytes(16))
     virtually(KeptPlaces(groups, groups).keep(request.SerializeToString(), cast(Any, None)))
     assert asked == [1, 2, 0]
 
@@ -174,7 +174,7 @@ async def test_the_next_instance_goes_on_where_the_one_before_ended(cluster: Run
 
 async def test_a_subscription_of_which_one_group_has_not_heard_begins_there(cluster: Running) -> None:
     await paid(cluster, 6)
-    for action in (places.KEEP, places.LEAVE):  # and then its first instance ended
+    for action in (cursors.KEEP, cursors.LEAVE):  # and then its first instance ended
         begin = KeepPlaceRequest(subscription="books", instance=identity(1), action=action, places=[GroupPosition()])
         await cluster.node.posting.KeepPlace(begin, timeout=WAIT_S)
     async with AsyncClient(cluster.node.address) as client, asyncio.timeout(WAIT_S):
@@ -194,7 +194,7 @@ async def test_a_group_that_has_not_heard_of_a_subscription_tells_what_came_sinc
     async with AsyncClient(cluster.node.address) as client, asyncio.timeout(WAIT_S):
         async with aclosing(client.event_batches()) as followed:
             position, time = (await anext(followed)).places[0]
-        for action in (places.KEEP, places.LEAVE):  # its first instance ended while group 1 was away
+        for action in (cursors.KEEP, cursors.LEAVE):  # its first instance ended while group 1 was away
             kept = KeepPlaceRequest(subscription="books", instance=identity(1), action=action)
             kept.places.add(group=0, position=position, time=time)
             await cluster.node.posting.KeepPlace(kept, timeout=WAIT_S)
@@ -237,9 +237,9 @@ async def test_subscriptions_are_listed_with_how_far_they_are_and_forgotten(clus
 async def test_one_instance_is_told_while_the_others_say_that_they_wait_until_it_is_silent(
     cluster: Running, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    hold = places.Places._hold
+    hold = cursors.Places._hold
 
-    def held(self: places.Places, request: KeepPlaceRequest) -> None:
+    def held(self: cursors.Places, request: KeepPlaceRequest) -> None:
         try:
             hold(self, request)
         except CallFailed:  # its time is up once the other one was refused thrice
@@ -249,8 +249,8 @@ async def test_one_instance_is_told_while_the_others_say_that_they_wait_until_it
             raise
 
     refused = list[KeepPlaceRequest]()
-    monkeypatch.setattr(places, "HELD_S", 3600.0)
-    monkeypatch.setattr(places.Places, "_hold", held)
+    monkeypatch.setattr(cursors, "HELD_S", 3600.0)
+    monkeypatch.setattr(cursors.Places, "_hold", held)
     monkeypatch.setattr(subscriptions, "WAIT_S", 0.1)
     monkeypatch.setattr(subscriptions, "KEPT_S", 3600.0)  # the first one is never heard of again
     sent = await paid(cluster, 6)
@@ -265,19 +265,19 @@ async def test_one_instance_is_told_while_the_others_say_that_they_wait_until_it
 
 
 async def test_an_instance_learns_that_another_one_took_over(cluster: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(places, "HELD_S", 0.0)
+    monkeypatch.setattr(cursors, "HELD_S", 0.0)
     monkeypatch.setattr(subscriptions, "KEPT_S", 0.05)
-    hold = places.Places._hold
+    hold = cursors.Places._hold
     async with AsyncClient(cluster.node.address) as client:
         endpoints = client._run().endpoints
         async with subscriptions.Subscription(endpoints, "books") as first:
 
-            def held(self: places.Places, request: KeepPlaceRequest) -> None:
+            def held(self: cursors.Places, request: KeepPlaceRequest) -> None:
                 if request.instance != first._instance:  # no sooner: the first one would hold on for ever
-                    monkeypatch.setattr(places, "HELD_S", 3600.0)
+                    monkeypatch.setattr(cursors, "HELD_S", 3600.0)
                 hold(self, request)
 
-            monkeypatch.setattr(places.Places, "_hold", held)
+            monkeypatch.setattr(cursors.Places, "_hold", held)
             async with subscriptions.Subscription(endpoints, "books"):
                 with pytest.raises(Fault, match="another instance has the subscription books"):
                     for _ in range(400):
@@ -289,17 +289,17 @@ async def test_who_lost_a_subscription_stands_by_and_goes_on_where_that_is_left(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a machine stood still, while another instance took over."""
-    monkeypatch.setattr(places, "HELD_S", 0.0)
+    monkeypatch.setattr(cursors, "HELD_S", 0.0)
     monkeypatch.setattr(subscriptions, "KEPT_S", 0.05)
-    hold, instances, lost = places.Places._hold, list[bytes](), list[bytes]()
+    hold, instances, lost = cursors.Places._hold, list[bytes](), list[bytes]()
 
-    def held(self: places.Places, request: KeepPlaceRequest) -> None:
+    def held(self: cursors.Places, request: KeepPlaceRequest) -> None:
         instances.append(request.instance)
         if request.instance in lost:
-            raise CallFailed(places._taken(request.subscription, 0.0))
+            raise CallFailed(cursors._taken(request.subscription, 0.0))
         hold(self, request)
 
-    monkeypatch.setattr(places.Places, "_hold", held)
+    monkeypatch.setattr(cursors.Places, "_hold", held)
     sent = await paid(cluster, 6)
     async with AsyncClient(cluster.node.address) as client, asyncio.timeout(WAIT_S):
         events = client.events(0, subscription="books", kinds=[EventKind.POST])
@@ -365,26 +365,26 @@ async def test_whoever_keeps_often_is_logged_now_and_then(cluster: Running, monk
     await paid(cluster, 2)
     logged = list[KeptPlace]()
 
-    async def log(self: places.Places, change: KeepPlace, identity: str) -> None:
+    async def log(self: cursors.Places, change: KeepPlace, identity: str) -> None:
         logged.append(change.place)
         await self._replica.batcher.change(encode_change(change), identity)
 
-    async def moved(self: places.Places, name: str, to: GroupPosition, *more: Any, **options: Any) -> None:
+    async def moved(self: cursors.Places, name: str, to: GroupPosition, *more: Any, **options: Any) -> None:
         came.append(to.position)
         await move(self, name, to, *more, **options)
 
     async def until_due(_: float) -> None:
         await until(lambda: len(came) == 31, "all have come")
 
-    came, move = list[int](), places.Places._move
-    monkeypatch.setattr(places.Places, "_log", log)
-    monkeypatch.setattr(places.Places, "_move", moved)
-    monkeypatch.setattr(places, "LOGGED_S_MIN", 3600.0)
-    monkeypatch.setattr(places, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": until_due}))
+    came, move = list[int](), cursors.Places._move
+    monkeypatch.setattr(cursors.Places, "_log", log)
+    monkeypatch.setattr(cursors.Places, "_move", moved)
+    monkeypatch.setattr(cursors, "LOGGED_S_MIN", 3600.0)
+    monkeypatch.setattr(cursors, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": until_due}))
 
     async def keep(position: int) -> int:
         place = GroupPosition(group=0, position=position)
-        request = KeepPlaceRequest(subscription="books", instance=identity(1), action=places.KEEP, places=[place])
+        request = KeepPlaceRequest(subscription="books", instance=identity(1), action=cursors.KEEP, places=[place])
         answer = await cluster.node.posting.KeepPlace(request, timeout=WAIT_S)
         return int(answer.places[0].position)
 
@@ -407,7 +407,7 @@ async def test_a_place_that_the_leader_has_yet_to_apply_is_waited_for(
         return await read(self, *asked)
 
     monkeypatch.setattr(Replica, "read", with_what_is_committed)
-    asked = KeepPlaceRequest(subscription="books", instance=identity(1), action=places.KEEP)
+    asked = KeepPlaceRequest(subscription="books", instance=identity(1), action=cursors.KEEP)
     asked.places.append(GroupPosition(group=0, position=end + 1))
     answer = await cluster.node.posting.KeepPlace(asked, timeout=WAIT_S)
     assert answer.places[0].position == end + 1
@@ -439,16 +439,16 @@ async def test_what_cannot_be_kept_is_said(cluster: Running, asked: dict[str, An
 async def test_names_without_end_are_refused_and_not_remembered(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(places, "SUBSCRIPTIONS_MAX", 3)
-    monkeypatch.setattr(places, "HELD_S", 0.0)
-    made = list[places.Places]()
-    hold = places.Places._hold
+    monkeypatch.setattr(cursors, "SUBSCRIPTIONS_MAX", 3)
+    monkeypatch.setattr(cursors, "HELD_S", 0.0)
+    made = list[cursors.Places]()
+    hold = cursors.Places._hold
 
-    def seen(self: places.Places, request: KeepPlaceRequest) -> None:
+    def seen(self: cursors.Places, request: KeepPlaceRequest) -> None:
         made.append(self)
         hold(self, request)
 
-    monkeypatch.setattr(places.Places, "_hold", seen)
+    monkeypatch.setattr(cursors.Places, "_hold", seen)
 
     async def ask(name: str, action: int, *at: GroupPosition) -> str:
         request = KeepPlaceRequest(subscription=name, instance=identity(1), action=action, places=at)  # type: ignore[arg-type]
@@ -461,19 +461,19 @@ async def test_names_without_end_are_refused_and_not_remembered(
         return ""
 
     for number in range(20):
-        assert await ask(f"taken {number}", places.TAKE) == ""
-        assert await ask(f"left {number}", places.LEAVE) == ""
-        assert await ask(f"kept and ended {number}", places.KEEP, GroupPosition()) == ""
-        assert await ask(f"kept and ended {number}", places.FORGET) == ""
+        assert await ask(f"taken {number}", cursors.TAKE) == ""
+        assert await ask(f"left {number}", cursors.LEAVE) == ""
+        assert await ask(f"kept and ended {number}", cursors.KEEP, GroupPosition()) == ""
+        assert await ask(f"kept and ended {number}", cursors.FORGET) == ""
     assert len(made[0]._holders) <= 3
     assert len(made[0]._moves) <= 3
     for number in range(3):
-        assert await ask(f"kept {number}", places.KEEP, GroupPosition()) == ""
+        assert await ask(f"kept {number}", cursors.KEEP, GroupPosition()) == ""
     head = made[0]._replica.machine.head
-    for action in (places.TAKE, places.KEEP):
+    for action in (cursors.TAKE, cursors.KEEP):
         assert "3 subscriptions have places, the most allowed" in await ask("one more", action, GroupPosition())
     assert made[0]._replica.machine.head == head, "what is refused is not logged"
-    assert await ask("kept 1", places.KEEP, GroupPosition()) == ""
+    assert await ask("kept 1", cursors.KEEP, GroupPosition()) == ""
 
 
 async def test_a_new_leader_forgets_what_it_has_yet_to_apply() -> None:
@@ -489,8 +489,8 @@ async def test_a_new_leader_forgets_what_it_has_yet_to_apply() -> None:
     book, place = SimpleNamespace(places=()), SimpleNamespace(group=0)
     machine, batcher = SimpleNamespace(book=book), SimpleNamespace(change=change)
     leader: Any = SimpleNamespace(machine=machine, batcher=batcher, place=place, is_leader=True, read=read)
-    request = KeepPlaceRequest(subscription="books", instance=identity(1), action=places.FORGET)
-    await places.Places(leader).keep(request, "alice", asyncio.get_running_loop().time() + WAIT_S)
+    request = KeepPlaceRequest(subscription="books", instance=identity(1), action=cursors.FORGET)
+    await cursors.Places(leader).keep(request, "alice", asyncio.get_running_loop().time() + WAIT_S)
     assert logged == [encode_change(ForgetPlace("books"))]
 
 

@@ -14,10 +14,10 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from apps.common.cluster_file import Shape
+from apps.common.connection import status_of
 from cli.cluster import up
-from cli.cluster.cluster_file import Shape
 from cli.main import posting_engine
-from cli.server import status_of
 from engine.config import ClusterConfig
 from engine.core.settings import Ledger
 from engine.core.settings_change import AnnounceLedger, encode_change

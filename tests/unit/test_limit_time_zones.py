@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import pytest
 
-from cli.values import id_text, time_text
+from apps.common.values import id_text, time_text
 from engine.settings import days
 from postingengine import Account, AsyncClient, InvalidRequest, Limits, Transfer
 from postingengine.messages import ignored_limits

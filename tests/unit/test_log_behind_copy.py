@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from engine.core.cuts import INDEX_SHIFT
-from engine.replication import behind
-from engine.replication.behind import BehindCopy
+from engine.core.reshard_history import INDEX_SHIFT
+from engine.replication import new_group_log
+from engine.replication.new_group_log import BehindCopy
 
 FIRST = 3 << INDEX_SHIFT
 
@@ -26,7 +26,7 @@ class Log:
 
 
 async def test_what_comes_while_a_replica_copies_waits_in_the_log_once_it_is_much(monkeypatch: Any) -> None:
-    monkeypatch.setattr(behind, "KEPT_BYTES_MAX", 250)
+    monkeypatch.setattr(new_group_log, "KEPT_BYTES_MAX", 250)
     inner: Any = Log()
     log, applied = BehindCopy(inner, 3), list[tuple[int, int, bytes]]()
     await log.start(lambda *one: applied.append(one), 0)

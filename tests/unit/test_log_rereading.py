@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.wal.rereading import read_again
+from engine.replication.wal.scrub import read_again
 from engine.replication.wal.segment_format import SEGMENT_HEADER_BYTES, Identity
 from engine.replication.wal.segmented_log import SegmentedLog
 

@@ -10,7 +10,7 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import NotProposed, ReplicatedLog, Role
-from engine.replication.single import SingleLog, SingleLogLimits
+from engine.replication.single_replica_log import SingleLog, SingleLogLimits
 from engine.replication.wal.disk import Disk
 from engine.replication.wal.segment_format import Identity
 from engine.replication.wal.segmented_log import SegmentedLog
@@ -365,7 +365,7 @@ async def test_roles_are_told(tmp_path: Path) -> None:
 async def test_a_log_at_rest_is_marked_so_that_damage_to_its_end_is_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("engine.replication.single.REST_EVERY_S", 0.01)
+    monkeypatch.setattr("engine.replication.single_replica_log.REST_EVERY_S", 0.01)
     replica = await Replica(tmp_path / "log").start()
     await soon(replica.propose(b"the very last record"))
     segment = tmp_path / "log" / "segment-0000000001"

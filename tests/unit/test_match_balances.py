@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from apps.common.connection import Server
+from apps.common.values import id_text
+from apps.matching.reader import Told
+from apps.matching.settlement import read_mapping
 from cli.matching import match as command
-from cli.matching.following import Reporter, follow
+from cli.matching.folder_watch import Reporter, follow
 from cli.matching.session import Chosen, Session
-from cli.server import Server
-from cli.values import id_text
-from matching.reading import Told
-from matching.settlement import read_mapping
 from tests.statement_client import ListedClient
 from tests.unit.test_match_session import OTHER, OURS, again_of, client, pay, saved, session, statement
 

@@ -7,11 +7,11 @@ from itertools import count
 
 import pytest
 
-from matching.books import better_accepted, item_of, repair_of
-from matching.deciding import Decision, State, decide
-from matching.entries import NS_PER_DAY, Entries
-from matching.lines import Kind, Line, Statement, Stored
-from matching.placing import new_lines
+from apps.matching.deduplicate import new_lines
+from apps.matching.entries import NS_PER_DAY, Entries
+from apps.matching.lines import Kind, Line, Statement, Stored
+from apps.matching.matcher import Decision, State, decide
+from apps.matching.statement_ledger import better_accepted, item_of, repair_of
 from postingengine import Entry, Side, Transfer
 from postingengine import Kind as TransferKind
 from postingengine.ids import NO_ID, IdBytes, id_of_name

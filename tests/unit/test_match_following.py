@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from cli.matching.following import Arrivals, OpenItems, Reporter, served
+from apps.common.values import id_text
+from apps.matching.deduplicate import new_lines
+from apps.matching.entries import Entries
+from apps.matching.lines import Line, Statement
+from apps.matching.matcher import decide
+from cli.matching.folder_watch import Arrivals, OpenItems, Reporter, served
 from cli.matching.session import Matched
-from cli.values import id_text
-from matching.deciding import decide
-from matching.entries import Entries
-from matching.lines import Line, Statement
-from matching.placing import new_lines
 from postingengine import Entry
 from tests.ports import free_address
 from tests.statement_files import EURO

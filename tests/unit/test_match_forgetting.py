@@ -7,8 +7,8 @@ from datetime import date
 
 import pytest
 
-from matching.lines import Line, Refused, Statement, Stored, digest_of
-from matching.placing import covered, file_id, lines_of, new_lines, own_lines
+from apps.matching.deduplicate import covered, file_id, lines_of, new_lines, own_lines
+from apps.matching.lines import Line, Refused, Statement, Stored, digest_of
 from tests.seeds import seeds
 from tests.statement_files import EURO
 

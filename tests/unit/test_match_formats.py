@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from cli.beancount.source import read_source
+from apps.beancount.source import read_source
+from apps.common.values import parse_id
+from apps.jobs.payroll import Payroll, read_payroll
+from apps.matching.lines import Refused, Wanted
+from apps.matching.reader import Told, read_file
 from cli.jobs.payroll import _read
-from cli.values import parse_id
 from engine.exit_codes import EngineStopped
-from jobs.payroll import Payroll, read_payroll
-from matching.lines import Refused, Wanted
-from matching.reading import Told, read_file
 
 EUR = Wanted("EUR", 2)
 ISO_20022 = '<?xml version="1.0"?>\n<Document xmlns="urn:iso:std:iso:20022:tech:xsd:{}.001.08"><A/></Document>'

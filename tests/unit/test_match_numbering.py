@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from matching.ordering import Numbered, gaps, numbers_of
+from apps.matching.ordering import Numbered, gaps, numbers_of
 from tests.statement_files import CAMT, MT940, read
 
 FRIDAY = date(2027, 1, 8)

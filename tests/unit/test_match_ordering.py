@@ -6,8 +6,8 @@ from itertools import pairwise
 
 import pytest
 
-from matching.lines import Statement
-from matching.ordering import in_order
+from apps.matching.lines import Statement
+from apps.matching.ordering import in_order
 from tests.seeds import seeds
 
 

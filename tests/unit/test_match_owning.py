@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from apps.matching.ordering import is_same
+from apps.matching.reader import Told
 from cli.matching.session import Session
-from matching.ordering import is_same
-from matching.reading import Told
 from tests.statement_files import CAMT
 from tests.unit.test_match_session import client, next_day, saved, session
 

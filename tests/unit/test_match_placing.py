@@ -5,9 +5,9 @@ from datetime import date
 
 import pytest
 
-from matching.lines import Kind, Line, Refused, Statement, Stored
-from matching.ordering import numbers_of
-from matching.placing import new_lines
+from apps.matching.deduplicate import new_lines
+from apps.matching.lines import Kind, Line, Refused, Statement, Stored
+from apps.matching.ordering import numbers_of
 from tests.statement_files import EURO
 
 ACCOUNT = bytes(range(16))

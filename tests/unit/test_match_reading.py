@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from matching.given import NotRead, read_given, require_short
-from matching.lines import Kind, Refused, Wanted
-from matching.reading import Told, read_file
-from matching.remittance import read_remittance, width_of
-from matching.settlement import Spelling, read_mapping
+from apps.matching.input_files import NotRead, read_given, require_short
+from apps.matching.lines import Kind, Refused, Wanted
+from apps.matching.reader import Told, read_file
+from apps.matching.remittance import read_remittance, width_of
+from apps.matching.settlement import Spelling, read_mapping
 from tests.statement_files import ADYEN, ADYEN_TITLES, BAI2, CAMT, MT940, camt, entry, payment, read
 
 
@@ -328,16 +328,16 @@ def test_pieces_of_a_file_may_end_anywhere(
         content.replace("AN", "€𝄞").replace("€𝄞>", "AN>").replace("rent", "€𝄞").replace("\n", "\r\n").encode(encoding)
     )
     whole = read(tmp_path, data)
-    monkeypatch.setattr("matching.decoding.PIECE_CHARACTERS", 1)
-    monkeypatch.setattr("matching.tables.start_of", lambda _: content)
+    monkeypatch.setattr("apps.matching.decoding.PIECE_CHARACTERS", 1)
+    monkeypatch.setattr("apps.matching.csv_tables.start_of", lambda _: content)
     for size in range(41, 45):
-        monkeypatch.setattr("matching.given.PIECE_BYTES", size)
+        monkeypatch.setattr("apps.matching.input_files.PIECE_BYTES", size)
         assert read(tmp_path, data) == whole
 
 
 @pytest.mark.parametrize("content", [MT940, CAMT], ids=["MT940", "camt.053"])
 def test_a_file_is_never_in_memory_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str) -> None:
-    monkeypatch.setattr("matching.given.PIECE_BYTES", 1 << 16)
+    monkeypatch.setattr("apps.matching.input_files.PIECE_BYTES", 1 << 16)
     path = tmp_path / "file.txt"
     path.write_text(content + ("-" if content == MT940 else "<!---->").ljust(999).join("\n" * 4000))
     tracemalloc.start()
@@ -714,7 +714,7 @@ def test_what_does_not_add_up_or_can_mean_two_things_is_refused(
 def test_what_is_longer_or_deeper_than_people_bring_is_refused_by_its_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("matching.reading.require_short", partial(require_short, bytes_max=1 << 18))
+    monkeypatch.setattr("apps.matching.reader.require_short", partial(require_short, bytes_max=1 << 18))
     long = "x" * (1 << 18)
     for content, why in {
         CAMT.replace('Ccy="EUR">4.5', f'Ccy="{long}">4.5'): "line 5: a text or attribute of more than 256 KiB",

@@ -14,17 +14,17 @@ from typing import Any, cast
 import pytest
 from grpc import StatusCode
 
+from apps.common.connection import Server
+from apps.common.values import id_text
+from apps.matching import reader
+from apps.matching.lines import Line, Refused, Statement, is_own
+from apps.matching.matcher import Item, State
+from apps.matching.settlement import read_mapping
+from apps.matching.statement_ledger import Books, better_accepted, item_of
 from cli.matching import session as match_session
-from cli.matching.following import Reporter, follow
+from cli.matching.folder_watch import Reporter, follow
 from cli.matching.session import Chosen, Session, balances_of, before_first, payouts, skipped_batches
-from cli.server import Server
-from cli.values import id_text
 from engine.exit_codes import EngineStopped
-from matching import reading
-from matching.books import Books, better_accepted, item_of
-from matching.deciding import Item, State
-from matching.lines import Line, Refused, Statement, is_own
-from matching.settlement import read_mapping
 from postingengine import Client, Fault, Flag, Side, Transfer, as_id, id_of_name
 from postingengine.faults import Told
 from tests.seeds import seeds
@@ -284,7 +284,7 @@ def test_a_bank_s_csv_is_refused_where_another_file_told_its_days(
     session: Session, tmp_path: Path, first: str, second: str
 ) -> None:
     mapping = saved(tmp_path, "own.toml", '[columns]\ndate = "Day"\nnet = "Sum"\ntext = "Text"\n')
-    session._told = reading.Told(mapping=read_mapping(mapping))
+    session._told = reader.Told(mapping=read_mapping(mapping))
     rows = "Day,Sum,Text\n2027-01-02,12.50,rent\n2027-01-02,-4.50,fee\n"
     files = {"a.xml": CAMT, "b.csv": rows, "c.csv": rows.replace("rent", "RENT")}
     assert session.take_all([saved(tmp_path, first, files[first])]) == {}
@@ -373,7 +373,7 @@ def test_a_repair_stays_while_no_file_tells_of_the_day_of_its_line(
     session: Session, client: ListedClient, tmp_path: Path
 ) -> None:
     told = saved(tmp_path, "own.toml", '[columns]\ndate = "Day"\nnet = "Sum"\ntext = "Text"\naccount = "Konto"')
-    session._told = reading.Told(mapping=read_mapping(told))
+    session._told = reader.Told(mapping=read_mapping(told))
 
     def file(name: str, *rows: str, account: str = "DE01") -> Path:
         return saved(tmp_path, name, "\n".join(["Day;Sum;Text;Konto", *(f"2027-01-{one};{account}" for one in rows)]))
@@ -792,7 +792,7 @@ def test_a_first_statement_that_opens_with_nothing_tells_of_all_its_days(
 def take_rows(session: Session, folder: Path, rows: str) -> str:
     """Take a bank's CSV, and return why it is refused."""
     told = '[columns]\ndate = "Day"\nnet = "Sum"\nreferences = ["Ref"]\ntext = ["Text"]\n'
-    session._told = reading.Told(mapping=read_mapping(saved(folder, "own.toml", told)))
+    session._told = reader.Told(mapping=read_mapping(saved(folder, "own.toml", told)))
     return "".join(map(str, session.take_all([saved(folder, "a.csv", f"Day,Sum,Ref,Text\n{rows}\n")]).values()))
 
 
@@ -1210,7 +1210,7 @@ def test_a_bank_s_code_says_what_is_its_fee_and_earlier_versions_lines_are_known
     assert [is_own(one) for one in session.lines[-2:]] == [False, True]
     other = Session(session._server, session._client, Chosen(OTHER, None, 3))
     with monkeypatch.context() as earlier:
-        earlier.setattr("matching.lines.is_own", lambda _: True)
+        earlier.setattr("apps.matching.lines.is_own", lambda _: True)
         other.take_all([path])
     assert other.take_all([path]) == {}
     assert [is_own(one) for one in other.lines] == [False] * len(session.lines)

@@ -12,7 +12,7 @@ from engine.config import ClusterConfig, LimitsConfig
 from engine.rpc.process.new_groups import READ_AGAIN, knows, only_adds_groups
 from engine.rpc.process.process import Lifetime
 from engine.service.node import serve_node
-from engine.service.place import Place
+from engine.service.replica_identity import Place
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 from tests.running_cluster import routing, two_groups
 from tests.running_node import WAIT_S_MAX, identity, transfer, write_cluster

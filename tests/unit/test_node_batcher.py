@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from engine.config import LimitsConfig
-from engine.core.known import RESULT
-from engine.core.limits import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
+from engine.core.batch_io import RESULT
+from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
 from engine.core.log_record import FORMAT_VERSION, RULES_6
 from engine.core.records import Flag, Kind, Words
 from engine.exit_codes import ExitCode

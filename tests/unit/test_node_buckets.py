@@ -7,11 +7,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.split.buckets import Presence, bucket_row, bucket_states, is_share_id, share_id
-from engine.core.unpacked import Event, pack
 from engine.peer.v1.peer_service_pb2 import (
     MakeBucketsRequest,
     MakeBucketsResponse,

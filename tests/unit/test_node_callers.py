@@ -12,16 +12,16 @@ from prometheus_client.metrics_core import Metric
 
 from engine.config import ClusterConfig, RouterConfig, split_address
 from engine.replication.interface import Role
-from engine.rpc.links.callers import ROUTER
-from engine.rpc.links.frames import greeting
 from engine.rpc.server import streaming
+from engine.rpc.tcp_transport.caller_connections import ROUTER
+from engine.rpc.tcp_transport.frames import greeting
 from engine.service.api import callers as api_callers
 from engine.service.node import CallersOfLeader
 from engine.service.replica import Replica
 from postingengine import Client
 from postingengine.sending import direct
 from postingengine.sending.link import LinkCall
-from router.at_leaders import LeadersFigures
+from router.direct_post_metrics import LeadersFigures
 from tests.ports import free_address
 from tests.running_cluster import routing, running, two_groups
 from tests.running_node import cluster, identity, running_node

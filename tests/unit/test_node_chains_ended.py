@@ -8,12 +8,12 @@ from typing import TypeVar
 import numpy as np
 import pytest
 
-from engine.core.book import Book
 from engine.core.kernel.arrays import ACCOUNT_COUNT, CHAIN_COUNT, CHAIN_HIGH, RESERVATION_COUNT, RESERVATION_HIGH
 from engine.core.kernel.reservations import fill_deadlines
+from engine.core.ledger_state import Book
 from engine.rpc.faults import CallFailed
-from engine.service.writing.chains_ended import ChainsEnded, Patience
-from engine.storage.chains.open_chains import ChainsOnAccounts, OpenAt, OpenChain, overdue_on, still_open
+from engine.service.writing.transaction_waiters import ChainsEnded, Patience
+from engine.storage.cross_group.open_transactions import ChainsOnAccounts, OpenAt, OpenChain, overdue_on, still_open
 from engine.storage.journal.rows import empty_rows
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.replication.interface import ClockReading, ReplicaStatus, ReplicatedLog, Role
-from engine.service.watches import ClockWatch
+from engine.service.health_monitors import ClockWatch
 from engine.service.writing.clock import BROUGHT_AHEAD_NS_MAX, GroupClock, since_boot_ns
 from tests.night import advised
 from tests.ports import free_address

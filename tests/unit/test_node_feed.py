@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from engine.rpc.faults import CallFailed, Reason
-from engine.service.following.feed import Feed
+from engine.service.subscriptions.feed import Feed
 from engine.storage.events import Filter, Place, Reader
 from engine.storage.folder import open_folder
 from engine.storage.recovery import open_state_machine

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from engine.core.chains.states import Order, State, Step
+from engine.core.cross_group.states import Order, State, Step
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind
 from engine.rpc.faults import Logged, fault_of

@@ -5,13 +5,13 @@ from pathlib import Path
 import grpc
 import pytest
 
-from cli.server import status_of
+from apps.common.connection import status_of
 from engine.core.settings_change import BecomeCluster, encode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from engine.rpc.faults import Reason, fault_of
 from engine.settings.ledgers import CHANGE_LEDGERS
 from engine.storage.archive.manifest import ArchivedGroup
-from engine.storage.archive.writing import GroupWriter
+from engine.storage.archive.writer import GroupWriter
 from postingengine.v1.admin_service_pb2 import MarkTimeRequest, ReadJournalRequest
 from tests.running_node import CLUSTER_ID, cluster, identity, running_node, transfer
 

@@ -19,8 +19,8 @@ from engine.config import ClusterConfig
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process.process import installed_version
-from engine.service.data_watch import is_there
-from engine.service.kept_data import note_of
+from engine.service.data_marker import note_of
+from engine.service.disk_monitor import is_there
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, PostTransfersRequest
 from tests.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer, write_cluster
 

@@ -9,7 +9,7 @@ from engine.core.settings import Ledger
 from engine.replication.transport.messages import TELLS_ADDRESSES, AddressesTold
 from engine.replication.transport.transport import Address
 from engine.rpc.group_client import GroupClient, client_of
-from engine.service.place import Members
+from engine.service.replica_identity import Members
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,

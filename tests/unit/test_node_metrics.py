@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from cli.main import posting_engine
 from engine.config import ClusterConfig, metrics_address, parse_config
-from engine.core.book import Book
+from engine.core.ledger_state import Book
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed
 from engine.rpc.process.metrics import Histogram, MetricsServer

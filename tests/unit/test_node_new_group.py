@@ -28,15 +28,15 @@ from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from engine.rpc.faults import UNAVAILABLE, CallFailed, Fault, Reason, unavailable
 from engine.rpc.process.process import Lifetime
 from engine.service.api.ledgers import change_ledgers
-from engine.service.cutting.making import Asking, give_up
 from engine.service.node import serve_node
-from engine.service.place import Place
-from engine.service.writing.chain_pause import PAUSE_S_MAX, ChainPause
+from engine.service.replica_identity import Place
+from engine.service.resharding.cutover_participant import Asking, give_up
+from engine.service.writing.cross_group_pause import PAUSE_S_MAX, ChainPause
 from engine.storage.folder import Identity, open_folder
 from engine.storage.recovery import open_state_machine
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, DescribeClusterRequest, ReadDaysRequest
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
-from router.following import Following
+from router.subscriptions import Following
 from tests.passing_time import let_pass
 from tests.running_cluster import routing, two_groups
 from tests.running_node import Node, channel_to, identity, running_node

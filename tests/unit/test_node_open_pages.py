@@ -8,7 +8,7 @@ import numpy as np
 
 from engine.service.recovery.outbox import PROBE_ORDERS_MAX
 from engine.service.recovery.worker import NONE_BEFORE, OpenPages
-from engine.storage.chains.open_chains import DECIDER, POSITION, OpenAt, OpenChain
+from engine.storage.cross_group.open_transactions import DECIDER, POSITION, OpenAt, OpenChain
 
 AWAY, WELL = 1, 2
 

@@ -6,12 +6,12 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.chains.states import State
-from engine.core.known import Ended
+from engine.core.batch_io import Ended
+from engine.core.cross_group.states import State
 from engine.core.outcomes import Outcome, took_effect
+from engine.core.record_objects import NO_ID, Event, pack
 from engine.core.records import Flag, Kind, as_words
-from engine.core.unpacked import NO_ID, Event, pack
-from engine.rpc.typed import id_if_any
+from engine.rpc.message_codec import id_if_any
 from engine.service.reading.packed_transfers import BYTES_MAX, Columns, stored_transfers
 from postingengine.amounts import uint128
 from postingengine.v1.transfer_pb2 import ChainState, ReservationState, StoredTransfer, Transfer, TransferFlag

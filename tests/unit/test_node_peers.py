@@ -13,14 +13,14 @@ import msgspec
 import pytest
 
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, initial_settings
-from engine.core.chains.plan import Chain, Plan, Side, chain_of
-from engine.core.chains.states import ChainState, Order, State, Step
-from engine.core.chains.step_answers import answered_states
-from engine.core.chains.step_record import StepRecord, steps_of
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.states import ChainState, Order, State, Step
+from engine.core.cross_group.step_record import StepRecord, steps_of
+from engine.core.cross_group.step_responses import answered_states
 from engine.core.placement import slot_of
+from engine.core.record_objects import LAYOUT, NO_ID
 from engine.core.records import Kind
 from engine.core.settings import Settings, group_of_slots
-from engine.core.unpacked import LAYOUT, NO_ID
 from engine.rpc.faults import ABORTED, FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Fault
 from engine.rpc.group_client import EPOCH_KEY, GroupClient
 from engine.rpc.steps import ANY_PLACEMENT, SentAs, send_steps

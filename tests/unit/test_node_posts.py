@@ -10,15 +10,15 @@ import grpc
 import numpy as np
 import pytest
 
-from engine.core.book import Book
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
+from engine.core.ledger_state import Book
 from engine.core.outcomes import Outcome
 from engine.core.records import Flag, Words
 from engine.replication.wal.disk import Disk
 from engine.replication.worker import Pace
 from engine.rpc.faults import fault_of, fault_of_error
+from engine.rpc.message_codec import words_of_transfers
 from engine.rpc.texts import Texts
-from engine.rpc.typed import words_of_transfers
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, Submission
 from postingengine.v1.account_pb2 import AccountFlag

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from engine.service.following import telling as processors
-from engine.service.following.telling import FULL_BYTES_PER_S, Processors
+from engine.service.subscriptions import publisher as processors
+from engine.service.subscriptions.publisher import FULL_BYTES_PER_S, Processors
 
 
 def test_who_tells_events_pauses_only_while_somebody_posts_and_no_processor_is_idle(

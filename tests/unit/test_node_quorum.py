@@ -7,7 +7,7 @@ import pytest
 
 from engine.replication.interface import LogStatus, ReplicaStatus, Role
 from engine.replication.transport.transport import Address
-from engine.service.watches import QuorumWatch
+from engine.service.health_monitors import QuorumWatch
 
 ADDRESSES = {name: Address(f"host-{name}", 7101) for name in "abc"}
 NEVER = 1e9

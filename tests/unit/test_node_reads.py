@@ -10,7 +10,7 @@ import pytest
 
 from engine.core.outcomes import Outcome
 from engine.replication.interface import ReplicaStatus, Role
-from engine.replication.single import SingleLog
+from engine.replication.single_replica_log import SingleLog
 from engine.rpc.faults import fault_of, fault_of_error
 from engine.storage.views.views import Views
 from postingengine.v1 import admin_service_pb2 as admin

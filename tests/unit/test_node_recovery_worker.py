@@ -8,17 +8,17 @@ from typing import Any, cast
 
 import pytest
 
-from engine.core.chains.driver import next_steps
-from engine.core.chains.plan import Chain, Plan, Side
-from engine.core.chains.states import ChainState, Order, State, Step, is_open
-from engine.core.chains.step_answers import SHORT, StepAnswers, blank_answers, encode_answers
-from engine.core.chains.step_record import StepRecord, steps_of
+from engine.core.cross_group.driver import next_steps
+from engine.core.cross_group.plan import Chain, Plan, Side
+from engine.core.cross_group.states import ChainState, Order, State, Step, is_open
+from engine.core.cross_group.step_record import StepRecord, steps_of
+from engine.core.cross_group.step_responses import SHORT, StepAnswers, blank_answers, encode_answers
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, overloaded, stale_placement, unavailable
 from engine.rpc.steps import SentAs
-from engine.service.recovery import neighbours, worker
+from engine.service.recovery import group_clients, worker
 from engine.service.recovery.outbox import Errand, Outbox
 from engine.service.recovery.worker import OpenChain, RecoveryWorker
 from tests.fake_groups import FakeGroups
@@ -430,9 +430,9 @@ async def test_a_group_that_gives_no_answer_in_time_has_more_time_for_the_next(m
             raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "no answer"))
         return StepResponse(answers=encode_answers(blank_answers(1))).SerializeToString()
 
-    monkeypatch.setattr(neighbours, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    monkeypatch.setattr(group_clients, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
     replica: Any = SimpleNamespace(place=SimpleNamespace(group=0, config=SimpleNamespace(cluster_id="")))
-    others = neighbours.Neighbours(replica)
+    others = group_clients.Neighbours(replica)
     others._clients[1] = cast(Any, SimpleNamespace(group=1, call=call))
     send = others.way_to(1)
     for _ in range(6):

@@ -11,13 +11,13 @@ from unittest.mock import AsyncMock, MagicMock
 import numpy as np
 import pytest
 
-from engine.core.chains.plan import Chain, Plan, Side, chain_of
-from engine.core.chains.states import ChainState, Order, State, Step
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.states import ChainState, Order, State, Step
 from engine.core.outcomes import Outcome
 from engine.core.records import LAST, TIMESTAMP, Kind, Words
 from engine.service.recovery import refusals
 from engine.service.reused_ids.worker import ReachedGroups
-from engine.storage.chains import refused
+from engine.storage.cross_group import unreported_refusals
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from tests.protocol_rows import linked
@@ -121,20 +121,22 @@ async def test_what_follows_a_transfer_that_its_coordinator_alone_has_is_left_to
 
 
 def test_of_too_many_refusals_the_newest_are_kept_and_one_that_took_a_place_is_not_forgotten_for_it() -> None:
-    kept, rows = refused.RefusedSteps(), np.zeros((refused.KEPT_MAX, 16), np.uint64)
+    kept, rows = unreported_refusals.RefusedSteps(), np.zeros((unreported_refusals.KEPT_MAX, 16), np.uint64)
     rows[:, TIMESTAMP], rows[:, LAST] = 1, Step.RESERVE << 61 | Outcome.INSUFFICIENT_FUNDS << 32
     kept.note(rows, 0)
     places, entries = kept.since(0, 1)
-    kept.note(rows[:5], refused.KEPT_MAX)
+    kept.note(rows[:5], unreported_refusals.KEPT_MAX)
     kept.forget(places[:6], entries[:6])
-    assert sorted(kept.since(0, 1)[1][:, refused.POSITION]) == list(range(6, refused.KEPT_MAX + 5))
+    assert sorted(kept.since(0, 1)[1][:, unreported_refusals.POSITION]) == list(
+        range(6, unreported_refusals.KEPT_MAX + 5)
+    )
 
 
 def test_a_coordinator_that_is_silent_keeps_no_other_one_from_being_asked_again() -> None:
     async def story() -> None:
         replica, groups, asked = MagicMock(), MagicMock(), list[int]()
         replica.machine.head.next_position = 0
-        due = np.arange(2), np.zeros((2, refused.WORDS), np.uint64), np.array([1, 2])
+        due = np.arange(2), np.zeros((2, unreported_refusals.WORDS), np.uint64), np.array([1, 2])
         replica.applier.run = AsyncMock(return_value=due)
 
         async def find_ids(other: int, _: Any) -> list[int]:

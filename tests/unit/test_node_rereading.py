@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.service import data_watch as rereading
+from engine.service import disk_monitor as rereading
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 from tests.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
 

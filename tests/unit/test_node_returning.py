@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 import numpy as np
 import pytest
 
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.service.writing.submission import Answer, Caller
 from tests.batcher_bench import BatcherBench
 from tests.passing_time import let_pass, standing_still

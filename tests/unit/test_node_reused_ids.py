@@ -19,7 +19,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.peer.v1.peer_service_pb2 import ReadReusedIdsRequest, ReadReusedIdsResponse
 from engine.peer.v1.peer_service_pb2_grpc import PeerServiceStub
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.rpc.typed import words_of_ids
+from engine.rpc.message_codec import words_of_ids
 from engine.service.reused_ids import worker
 from engine.service.reused_ids import worker as reading
 from engine.service.reused_ids.findings import KEPT_MAX, Findings, Reached

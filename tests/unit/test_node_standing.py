@@ -8,7 +8,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from cli.cluster.obstacles import why_needed
+from cli.cluster.preflight import why_needed
 from engine.replication.interface import ReplicaStatus, Role
 from engine.rpc.server import CAUGHT_UP, LEADS, Server
 from engine.service import node as standing

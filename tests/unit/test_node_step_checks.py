@@ -5,15 +5,15 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import Order, Step
-from engine.core.chains.step_record import StepRecord, encode_steps, join_steps, steps_of
-from engine.core.limits import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX
+from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import Order, Step
+from engine.core.cross_group.step_record import StepRecord, encode_steps, join_steps, steps_of
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.log_record import RecordKind, encode_log_record
 from engine.core.records import Kind
 from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault
-from engine.service.api.stepping import STEP_ROWS_MAX, require_sound
+from engine.service.api.transaction_steps import STEP_ROWS_MAX, require_sound
 from tests.protocol_rows import laid_out, row
 
 PLAIN = laid_out(row("t1"), sides=((0, 1),))

@@ -3,12 +3,12 @@ import asyncio
 import numpy as np
 import pytest
 
-from engine.core.chains.plan import Chain, Plan, Side, chain_of
-from engine.core.chains.states import ChainState, Order, State, Step
-from engine.core.chains.step_answers import AnsweredState, StepAnswers, answered_states, answers_of
-from engine.core.chains.step_record import StepRecord, batched_steps, decode_steps, steps_of
-from engine.core.known import RESULT
-from engine.core.limits import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX
+from engine.core.batch_io import RESULT
+from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.states import ChainState, Order, State, Step
+from engine.core.cross_group.step_record import StepRecord, batched_steps, decode_steps, steps_of
+from engine.core.cross_group.step_responses import AnsweredState, StepAnswers, answered_states, answers_of
 from engine.core.log_record import RecordKind
 from engine.core.records import RECORD_BYTES, Flag, Kind
 from engine.replication.interface import NotProposed

@@ -7,13 +7,13 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import ChainState, Hold, Order, State, Step
-from engine.core.chains.step_answers import IN_DOUBT, AnsweredState, StepAnswers, answered_states, answers_of
-from engine.core.chains.step_record import StepRecord, steps_of
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import ChainState, Hold, Order, State, Step
+from engine.core.cross_group.step_record import StepRecord, steps_of
+from engine.core.cross_group.step_responses import IN_DOUBT, AnsweredState, StepAnswers, answered_states, answers_of
 from engine.core.records import Kind
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.service.api.stepping import LINKED_MAX, step
+from engine.service.api.transaction_steps import LINKED_MAX, step
 from engine.service.replica import Replica
 from engine.service.writing.in_doubt import StepsInDoubt
 from engine.service.writing.submission import Caller

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import Kind
 from engine.service.metrics.tally import Sort, Tally

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 import numpy as np
 import pytest
 
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.log_record import RecordKind
 from engine.core.records import Words
 from engine.core.texts import decode_texts, reference_value

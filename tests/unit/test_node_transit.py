@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from engine.core.chains.plan import Chain, Plan, Side
-from engine.core.chains.states import Order, State, Step
+from engine.core.cross_group.plan import Chain, Plan, Side
+from engine.core.cross_group.states import Order, State, Step
 from engine.core.records import Kind
 from engine.service.reading.audit import OnTheWay, own_legs, sum_up
 from tests.fake_groups import FakeGroups

@@ -11,7 +11,7 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service import snapshots
-from engine.service.background import begun, ended
+from engine.service.background_tasks import begun, ended
 from engine.service.replica import Replica
 from engine.service.snapshots import StoreSnapshots
 from engine.storage import snapshot

@@ -10,9 +10,9 @@ from typing import Any
 import grpc
 import pytest
 
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import Order, State, Step
-from engine.core.chains.step_record import steps_of
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.step_record import steps_of
 from engine.core.records import Kind
 from engine.rpc.faults import fault_of_error
 from engine.service.recovery.worker import RecoveryWorker

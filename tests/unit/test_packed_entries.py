@@ -6,8 +6,8 @@ from pathlib import Path
 import grpc
 import pytest
 
+from apps.matching.entries import Columns, columns_of, pages_of
 from engine.rpc.faults import fault_of_error
-from matching.entries import Columns, columns_of, pages_of
 from postingengine.messages import entry_of
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
 from postingengine.v1.transfer_pb2 import TransferKind

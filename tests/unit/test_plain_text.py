@@ -5,10 +5,10 @@ import logging
 
 import pytest
 
-from cli.output import print_json
-from cli.statements.sheet import COLUMNS, as_cell, statement_csv
+from apps.common.output import print_json
+from apps.statements.spreadsheet import COLUMNS, as_cell, statement_csv
+from engine.formatting import plain_json
 from engine.rpc.process.logs import JsonFormatter
-from engine.shown import plain_json
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.types_pb2 import Int128, Ledger, Uint128
 

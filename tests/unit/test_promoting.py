@@ -12,19 +12,19 @@ from typing import Any, TypeVar
 import pytest
 from click.testing import CliRunner, Result
 
+from apps.common.credentials import own_credentials
+from cli.admin.groups import write_group
 from cli.backups import standby as promote_command
 from cli.backups.backup import note_certificates
-from cli.cluster.running import PROMOTING_FILE
+from cli.cluster.up_state import PROMOTING_FILE
 from cli.main import posting_engine
-from cli.operating.groups import write_group
-from cli.security.credentials import own_credentials
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import node_name, security_of
-from engine.service import restoring, standby
+from engine.service import restore, standby
 from engine.storage.archive.manifest import is_secure, read_manifest
 from engine.storage.archive.tail import Logged
-from engine.storage.archive.writing import open_archive
+from engine.storage.archive.writer import open_archive
 from engine.storage.folder import open_existing
 from engine.storage.journal.pages import Place as PagePlace
 from engine.storage.journal.pages import open_page
@@ -183,7 +183,7 @@ def test_a_promotion_is_ended_by_no_second_one_and_once_interrupted_all_say_how_
 
     with monkeypatch.context() as patch:
         patch.setattr("os.kill", lambda *_: pytest.fail("no standby runs"))
-        patch.setattr(restoring, "_become", meanwhile)
+        patch.setattr(restore, "_become", meanwhile)
         assert "interrupted: run this again" in refused(folder, ExitCode.INCOMPLETE)
         patch.setattr("cli.cluster.up.signal.signal", lambda *_: None)
         patch.setattr("cli.cluster.up.Supervisor", None)
@@ -215,8 +215,8 @@ def test_what_was_told_of_is_promoted_though_a_backup_goes_on_meanwhile(
         go_on(machine, tmp_path / "archive", len(RECORDS))
         promote(*arguments, **options)
 
-    promote = restoring.promote
-    monkeypatch.setattr(restoring, "promote", go_on_and_promote)
+    promote = restore.promote
+    monkeypatch.setattr(restore, "promote", go_on_and_promote)
     assert promoted(tmp_path / "standby") == len(RECORDS)
 
 

@@ -5,10 +5,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.chains.batched import GIVES_BACK, batched_digests, batched_families, batched_table
-from engine.core.chains.driver import answer, next_steps
-from engine.core.chains.plan import Chain, Plan, Side, chain_of
-from engine.core.chains.states import ChainState, Hold, State, Step
+from engine.core.cross_group.batched_transactions import GIVES_BACK, batched_digests, batched_families, batched_table
+from engine.core.cross_group.driver import answer, next_steps
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.states import ChainState, Hold, State, Step
 from engine.core.records import CALLER_TRANSFER_KINDS, Kind, as_words
 from tests.protocol_rows import laid_out, row
 

@@ -2,7 +2,7 @@
 
 from itertools import permutations
 
-from engine.core.chains.plan import Side
+from engine.core.cross_group.plan import Side
 from engine.core.split.buckets import Placed, side_of
 
 A, B = 0, 1

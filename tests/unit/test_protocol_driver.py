@@ -1,8 +1,8 @@
 """The driver of cross-group chains: from what is known to what is sent and what is told."""
 
-from engine.core.chains.driver import ROUTER, Facts, answer, next_steps, outcomes
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import ChainState, Hold, Order, State, Step
+from engine.core.cross_group.driver import ROUTER, Facts, answer, next_steps, outcomes
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import ChainState, Hold, Order, State, Step
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind
 from tests.protocol_rows import laid_out, row

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.chains.plan import (
+from engine.core.bounds import CHAIN_GROUPS_MAX, CHAIN_LEGS_MAX, GROUPS_MAX, SLOTS
+from engine.core.cross_group.plan import (
     Chain,
     ChainDamaged,
     ChainFault,
@@ -27,7 +28,6 @@ from engine.core.chains.plan import (
     original_in,
     sides_of,
 )
-from engine.core.limits import CHAIN_GROUPS_MAX, CHAIN_LEGS_MAX, GROUPS_MAX, SLOTS
 from engine.core.outcomes import Outcome
 from engine.core.placement import slot_of
 from engine.core.records import AMOUNT_ALL, Flag, Kind, as_words

@@ -5,8 +5,8 @@ from itertools import product
 import numpy as np
 import pytest
 
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import (
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import (
     NEXT_HOLD,
     NEXT_STATE,
     WHY_ENDED,

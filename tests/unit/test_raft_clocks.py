@@ -6,7 +6,7 @@ import pytest
 
 from engine.replication.interface import ClockReading
 from engine.replication.raft.boot import Machine
-from engine.replication.raft.clocks import DATE_EVERY_S
+from engine.replication.raft.peer_clocks import DATE_EVERY_S
 from engine.replication.transport.messages import (
     COMPARES_CLOCKS,
     Applied,

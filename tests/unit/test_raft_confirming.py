@@ -29,7 +29,7 @@ class Clock:
 def leader(make_bench, monkeypatch):
     """It leads, both followers hold its term's first record, and no tick is near."""
     monkeypatch.setattr(raft_bench, "Machine", partial(Machine, clock=Clock()))
-    monkeypatch.setattr("engine.replication.raft.clocks.DATE_EVERY_S", 1.0)  # those questions are no round's
+    monkeypatch.setattr("engine.replication.raft.peer_clocks.DATE_EVERY_S", 1.0)  # those questions are no round's
     bench = make_bench()
     bench.elect()
     bench.run()

@@ -7,7 +7,7 @@ from engine.replication.interface import Role
 from engine.replication.raft import log as applying
 from engine.replication.raft.core import PATIENCE_MAX, REMEMBERED_S
 from engine.replication.raft.election import OUTRUN_S_MAX
-from engine.replication.raft.handover import FAR_RECORDS
+from engine.replication.raft.leadership_transfer import FAR_RECORDS
 from engine.replication.transport.messages import Ack, Append, Applied, PreVoteRequest, TimeoutNow, VoteRequest
 
 RECORD = b"record"
@@ -44,7 +44,7 @@ def test_who_hears_its_leader_does_not_ask_for_votes(follower):
 
 
 def test_a_leader_that_fell_silent_is_named_no_longer_though_nobody_else_can_be_elected(follower):
-    """What waits for whom is told only while nobody leads (`engine.service.watches`)."""
+    """What waits for whom is told only while nobody leads (`engine.service.health_monitors`)."""
     assert follower.log.status().leader == "b"
     follower.run(1.0)
     assert (follower.log.status().leader, follower.log.status().role) == (None, Role.FOLLOWER)

@@ -9,7 +9,13 @@ from crc32c import crc32c
 
 from engine.exit_codes import ExitCode
 from engine.replication.interface import Grade, NotProposed, Role, Trouble
-from engine.replication.raft.handover import FAR_RECORDS, LACKS_RECORDS_MAX, NEARLY_S, STUCK_S_MAX, UNAPPLIED_S_MAX
+from engine.replication.raft.leadership_transfer import (
+    FAR_RECORDS,
+    LACKS_RECORDS_MAX,
+    NEARLY_S,
+    STUCK_S_MAX,
+    UNAPPLIED_S_MAX,
+)
 from engine.replication.raft.sender import FIRST_S_MAX, LONE_BYTES_MAX, PUT_OFF_BYTES_MAX, USUAL_RECORDS
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.transport.messages import (

@@ -11,7 +11,7 @@ from blake3 import blake3
 from crc32c import crc32c
 from pysyncobj.version import VERSION
 
-from engine.core.limits import LOG_RECORD_BYTES_MAX
+from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import NotProposed, Role
 from engine.replication.raft.boot import LOG_FOLDER

@@ -6,8 +6,8 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import ChangeRefused, Grade, NotProposed, Role
-from engine.replication.raft.changing import CLAIM_S
 from engine.replication.raft.election import OLDER_FIRST_S
+from engine.replication.raft.membership_change import CLAIM_S
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.transport.messages import (
     Applied,

@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner, Result
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 
+from apps.relay import broker, kafka, runner
 from cli.main import posting_engine as command
-from cli.relay import broker, kafka, running
 from engine.exit_codes import EngineStopped
 from postingengine import Account, Client, Event, EventKind, Transfer, new_id
 from postingengine.testing import Engine
@@ -98,11 +98,11 @@ def test_what_brokers_took_of_a_batch_that_failed_is_not_sent_again_and_gaps_are
             failed.append(value)
             producer.produce("again", b"{}", key)
             producer.flush(WAIT_S_MAX)
-            raise running.SinkAway("no acknowledgement came")
+            raise runner.SinkAway("no acknowledgement came")
 
     monkeypatch.setattr(kafka.KafkaSink, "_produce", produce)
     monkeypatch.setattr(broker, "PAGE", 3)
-    monkeypatch.setattr(running, "sleep", lambda pause_s: None)
+    monkeypatch.setattr(runner, "sleep", lambda pause_s: None)
     done = relay(posting_engine, brokers, "again", "--account", str(shop), "--kind", "post")
     assert done.exit_code == 0, done.output
     found = told(brokers, "again", 25)
@@ -122,7 +122,7 @@ def test_brokers_that_are_away_get_all_later(
         return whole({**given, "bootstrap.servers": made[-1], "message.timeout.ms": 1000}, **options)
 
     monkeypatch.setattr(kafka, "Producer", producer)
-    monkeypatch.setattr(running, "sleep", lambda pause_s: None)
+    monkeypatch.setattr(runner, "sleep", lambda pause_s: None)
     monkeypatch.setattr(kafka, "REACHED_S_MAX", 1.0)
     done = relay(posting_engine, brokers, "late", "--account", str(alice))
     assert done.exit_code == 0, done.output
@@ -218,7 +218,7 @@ def test_slow_brokers_take_all_in_order_and_those_that_fall_silent_get_it_again(
     with closing(client.event_batches(0, accounts=[payer], kinds=[EventKind.POST])) as batches:
         batch = next(one for one in batches if len(one) == 7)
     sink.open()
-    with pytest.raises(running.SinkAway, match="2 events were not acknowledged"):
+    with pytest.raises(runner.SinkAway, match="2 events were not acknowledged"):
         sink.write(batch)
     sink.close()
     sink.open()
@@ -243,7 +243,7 @@ def test_what_is_too_large_for_a_broker_is_said_and_comes_once_it_is_taken(
 
     slept = list[float]()
     monkeypatch.setattr(broker, "envelope", large)
-    monkeypatch.setattr(running, "sleep", slept.append)
+    monkeypatch.setattr(runner, "sleep", slept.append)
     done = relay(posting_engine, brokers, "large", "--account", str(alice), "--properties", str(properties))
     assert done.exit_code == 0, done.output
     assert "takes nothing: " in done.output and "Message size too large; waits" in done.output

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from apps.relay import broker, runner
+from apps.relay.nats import NatsSink
 from cli.main import posting_engine as command
-from cli.relay import broker, running
-from cli.relay.nats import NatsSink
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, Client, Transfer, new_id
 from postingengine.subscriptions import Subscription
@@ -102,7 +102,7 @@ def test_a_server_that_is_away_or_full_or_takes_no_such_size_gets_all_later(
             lambda: server.add("few"),
         )
     )
-    monkeypatch.setattr(running, "sleep", lambda pause_s: next(mends)())
+    monkeypatch.setattr(runner, "sleep", lambda pause_s: next(mends)())
     said = relay(posting_engine, server, "few", alice, "few").output.splitlines()
     for line, words in zip(
         said,

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cli.relay.nats import NatsSink
-from cli.relay.running import SinkAway
+from apps.relay.nats import NatsSink
+from apps.relay.runner import SinkAway
 from tests.nats_server import NatsServer
 from tests.ports import free_address
 

@@ -8,12 +8,12 @@ from typing import Any, cast
 
 import pytest
 
-from cli.relay import entry_order
-from cli.relay import running as merging
-from cli.relay.comparing import compare_rows
-from cli.relay.postgres import Postgres, connect, target_of
-from cli.relay.postgres_tables import MIGRATIONS
-from cli.relay.running import Relay
+from apps.relay import entry_order
+from apps.relay import runner as merging
+from apps.relay.postgres import Postgres, connect, target_of
+from apps.relay.postgres_check import compare_rows
+from apps.relay.postgres_tables import MIGRATIONS
+from apps.relay.runner import Relay
 from postingengine import Account, AccountFlag, Client, EventBatch, EventKind, Flag, IdBytes, new_id
 from postingengine.events import Place, cursor_of
 from postingengine.testing import Engine

@@ -14,9 +14,9 @@ import pytest
 from click.testing import CliRunner
 from pyarrow import dataset
 
+from apps.relay import parquet
+from apps.relay.runner import SinkAway
 from cli.main import posting_engine as command
-from cli.relay import parquet
-from cli.relay.running import SinkAway
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, AccountFlag, Client, EventKind, Limits, new_id
 from postingengine.events import cursor_of, places_of

@@ -19,12 +19,12 @@ import psycopg
 import pytest
 from click.testing import CliRunner, Result
 
+from apps.common.extras import how_to_install
+from apps.relay import postgres_tables
+from apps.relay.postgres import SESSION, SILENT_MS_MAX, Postgres, connect, target_of
+from apps.relay.runner import SinkAway
 from bench.postgres_server import as_owner
-from cli.extras import how_to_install
 from cli.main import posting_engine as posting_engine_command
-from cli.relay import postgres_tables
-from cli.relay.postgres import SESSION, SILENT_MS_MAX, Postgres, connect, target_of
-from cli.relay.running import SinkAway
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import NO_LIMIT, Account, AccountFlag, AccountUpdate, Client, EventKind, Limits, new_id
 from postingengine.testing import Engine, executable
@@ -138,7 +138,7 @@ def test_a_library_that_is_missing_is_named_with_its_extra(
     posting_engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for sink, library, extra in (("postgres", "psycopg", "relay"), ("kafka", "confluent_kafka", "kafka")):
-        monkeypatch.delitem(sys.modules, f"cli.relay.{sink}", raising=False)
+        monkeypatch.delitem(sys.modules, f"apps.relay.{sink}", raising=False)
         monkeypatch.setitem(sys.modules, library, None)
         done = CliRunner().invoke(posting_engine_command, ["relay", sink, "there", "--server", posting_engine.address])
         assert str(done.exception).startswith(f"{library} is not installed")

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from apps.relay import postgres, webhook
+from apps.relay.kafka import KafkaSink, read_properties
+from apps.relay.nats import NatsSink
+from apps.relay.redaction import redact_address
+from apps.relay.runner import SinkAway
+from apps.relay.state import State, dead_letters, given_up, letters_in
 from cli.main import posting_engine
-from cli.relay import postgres, webhook
-from cli.relay.kafka import KafkaSink, read_properties
-from cli.relay.nats import NatsSink
-from cli.relay.redaction import redact_address
-from cli.relay.running import SinkAway
-from cli.relay.state import State, dead_letters, given_up, letters_in
 from engine.exit_codes import EngineStopped
 from tests.ports import free_address
 

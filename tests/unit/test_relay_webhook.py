@@ -15,14 +15,14 @@ from urllib.parse import urlunsplit
 import pytest
 from click.testing import CliRunner, Result
 
-from cli.books.following import Chosen
+from apps.common.connection import Server
+from apps.relay import runner, webhook
+from apps.relay.runner import SinkRefuses
+from apps.relay.state import State, dead_letters, given_up, letters_in
+from apps.relay.webhook import WebhookSink
+from cli import relay as relay_command
+from cli.ledger.event_options import Chosen
 from cli.main import posting_engine as command
-from cli.relay import command as relay_command
-from cli.relay import running, webhook
-from cli.relay.running import SinkRefuses
-from cli.relay.state import State, dead_letters, given_up, letters_in
-from cli.relay.webhook import WebhookSink
-from cli.server import Server
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, Client, EventBatch, EventKind, new_id
 from postingengine.testing import Engine, executable
@@ -184,7 +184,7 @@ def test_a_receiver_that_is_away_or_busy_misses_nothing(
         if len(pauses) == 6:
             receiver.start()
 
-    monkeypatch.setattr(running, "sleep", pass_time)
+    monkeypatch.setattr(runner, "sleep", pass_time)
     receiver.answer = lambda event: 503 if len(pauses) < 9 else 204
     receiver.stop()
     hook.pay(1, 2)
@@ -192,14 +192,14 @@ def test_a_receiver_that_is_away_or_busy_misses_nothing(
     assert said.count("does not answer") == said.count("answered 503") == 1, "each reason is told once"
     assert amounts(receiver.taken) == [1, 2]
     assert pauses == sorted(pauses)
-    assert pauses[0] < pauses[-1] <= running.PAUSE_S_MAX
+    assert pauses[0] < pauses[-1] <= runner.PAUSE_S_MAX
 
 
 def test_a_receiver_that_is_busy_now_and_then_is_soon_asked_again(
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses, asked = list[float](), list[str]()
-    monkeypatch.setattr(running, "sleep", pauses.append)
+    monkeypatch.setattr(runner, "sleep", pauses.append)
 
     def answer(event: dict[str, Any]) -> int:
         asked.append(event["id"])
@@ -209,7 +209,7 @@ def test_a_receiver_that_is_busy_now_and_then_is_soon_asked_again(
     hook.pay(*range(1, 9))
     hook.once("--deadline", "600")
     assert amounts(receiver.taken) == list(range(1, 9))
-    assert len(pauses) == 9 and max(pauses[1:]) == running.PAUSE_S_MIN
+    assert len(pauses) == 9 and max(pauses[1:]) == runner.PAUSE_S_MIN
 
 
 def test_an_answer_that_is_cut_short_behind_its_status_counts() -> None:
@@ -270,7 +270,7 @@ def test_carrying_once_ends_where_the_receiver_stays_away(
         pauses.append(pause_s)
         time.sleep(pause_s)
 
-    monkeypatch.setattr(running, "sleep", pass_time)
+    monkeypatch.setattr(runner, "sleep", pass_time)
     receiver.stop()
     hook.pay(1)
     with pytest.raises(EngineStopped, match="not all was carried") as ended:
@@ -339,7 +339,7 @@ def test_a_relay_of_one_ledger_waits_for_the_engine(
 def test_carrying_once_ends_where_another_relay_has_the_subscription(
     hook: Hook, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(running, "FREE_S", 0.0)
+    monkeypatch.setattr(runner, "FREE_S", 0.0)
     name = f"hook of {hook.account}"
     with closing(client.event_batches(subscription=name)) as batches:
         next(batches)
@@ -388,7 +388,7 @@ def test_a_receiver_is_left_alone_for_as_long_as_it_asks_and_for_good_once_it_is
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch, status: int
 ) -> None:
     pauses = list[float]()
-    monkeypatch.setattr(running, "sleep", pauses.append)
+    monkeypatch.setattr(runner, "sleep", pauses.append)
     hook.pay(1)
     receiver.retry_after, receiver.answer = "7", lambda event: 204 if pauses else status
     hook.once()

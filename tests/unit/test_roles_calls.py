@@ -13,9 +13,9 @@ from click.testing import CliRunner
 from google.protobuf import descriptor_pool
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
+from apps.common.connection import status_of
 from cli.main import posting_engine
 from cli.security.certificates import callers, make
-from cli.server import status_of
 from engine.config import ClusterConfig, SecurityConfig
 from engine.core.roles import PER_LEDGER, Role
 from engine.exit_codes import ExitCode

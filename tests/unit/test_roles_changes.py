@@ -10,9 +10,9 @@ import grpc
 import pytest
 from click.testing import CliRunner, Result
 
+from apps.common.connection import status_of
 from cli.main import posting_engine
 from cli.security.certificates import callers, make
-from cli.server import status_of
 from engine.config import ClusterConfig, SecurityConfig
 from engine.core.roles import Grant, Policy, Role, Roles, decode_roles
 from engine.core.settings_change import SetRoles, encode_change

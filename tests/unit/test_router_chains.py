@@ -5,11 +5,11 @@ import pytest
 
 from engine.core.outcomes import ResultFlag
 from engine.core.records import Flag, Kind, Words
-from engine.rpc.answers import no_results
 from engine.rpc.faults import Logged
-from router.chains.answers import BatchAnswers
-from router.chains.batch import Sorted, sort_chains
-from router.chains.network import LocalAnswers
+from engine.rpc.responses import no_results
+from router.cross_group.batch_results import BatchAnswers
+from router.cross_group.classify import Sorted, sort_chains
+from router.cross_group.network import LocalAnswers
 from router.split.funds import contended
 
 

@@ -11,12 +11,12 @@ from engine.core.outcomes import Outcome
 from engine.core.records import as_words
 from engine.rpc.faults import Logged
 from engine.rpc.steps import SentAs
-from router.chains import claims as chains_claims
-from router.chains.answers import BatchAnswers
-from router.chains.claims import Claims
-from router.chains.network import Network
-from router.chains.posting import BatchRun
-from router.chains.unfinished import Unfinished
+from router.cross_group import claims as chains_claims
+from router.cross_group.background_work import Unfinished
+from router.cross_group.batch_results import BatchAnswers
+from router.cross_group.claims import Claims
+from router.cross_group.dispatch import BatchRun
+from router.cross_group.network import Network
 from tests.fake_network import FakeNetwork, Weather
 from tests.protocol_rows import linked, row
 from tests.running_cluster import running, two_groups

@@ -9,14 +9,14 @@ from typing import Any, TypeVar
 import numpy as np
 import pytest
 
-from engine.core.chains.states import State
+from engine.core.cross_group.states import State
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import AMOUNT_ALL, Flag, Kind, as_words
 from engine.rpc.faults import Logged, Reason
 from engine.rpc.steps import SentAs
-from router.chains.answers import BatchAnswers
-from router.chains.network import Network
-from router.chains.posting import BatchRun
+from router.cross_group.batch_results import BatchAnswers
+from router.cross_group.dispatch import BatchRun
+from router.cross_group.network import Network
 from tests.fake_groups import FakeGroups
 from tests.fake_network import FakeNetwork, Weather, names_in
 from tests.model.ledger import DEBITS_LIMITED, Account

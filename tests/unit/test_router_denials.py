@@ -8,20 +8,20 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from engine.core.chains.states import State, Step
-from engine.core.chains.step_answers import IN_DOUBT, SHORT, AnsweredState, answers_of, blank_answers
-from engine.core.chains.step_record import StepRecord
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
+from engine.core.cross_group.states import State, Step
+from engine.core.cross_group.step_record import StepRecord
+from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, AnsweredState, answers_of, blank_answers
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import Words, as_words
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, fate_unknown, overloaded, stale_placement
 from engine.rpc.steps import Replies, SentAs
-from router.chains.answers import BatchAnswers
-from router.chains.network import LocalAnswers, Network
-from router.chains.posting import BatchRun
-from router.chains.sending import Sender
+from router.cross_group.batch_results import BatchAnswers
+from router.cross_group.dispatch import BatchRun
+from router.cross_group.network import LocalAnswers, Network
+from router.cross_group.step_sender import Sender
 from router.split.funds import Funds, Need, Ruling, Verdict
-from router.split.short import REQUEST_ROWS_MAX
+from router.split.shortfall_retry import REQUEST_ROWS_MAX
 from tests.fake_groups import FakeGroups
 from tests.fake_network import FakeNetwork, Weather, names_in
 from tests.model.ledger import Account

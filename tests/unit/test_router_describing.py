@@ -17,7 +17,7 @@ from postingengine.v1.admin_service_pb2 import (
 )
 from postingengine.v1.types_pb2 import Ledger
 from router.administration import Administration
-from router.joining import Answered, joined_description
+from router.merge_responses import Answered, joined_description
 from router.replicas import Heard, Replicas
 from tests.simulation.virtual_loop import virtually
 

@@ -15,7 +15,7 @@ from engine.core.settings import Ledger
 from engine.rpc.group_client import Silence
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, SlotRange
 from router.directory import Directory
-from router.joining import Answered, joined_description
+from router.merge_responses import Answered, joined_description
 from tests.simulation.virtual_loop import virtually
 
 CONFIG = ClusterConfig(

@@ -14,14 +14,14 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.config import LimitsConfig
+from engine.core.record_objects import Event, unpack
 from engine.core.records import Kind
-from engine.core.unpacked import Event, unpack
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.group_client import client_of
 from postingengine import AsyncClient, Unavailable, events
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, SubscriptionPlace
 from postingengine.v1.event_pb2 import EventKind, GroupPosition, SubscribeRequest, SubscribeResponse
-from router.following import AWAY_S_MAX, Following, _Source, _stands_for
+from router.subscriptions import AWAY_S_MAX, Following, _Source, _stands_for
 from tests.running_cluster import GROUPS, Running, routing, running, two_groups, until
 from tests.running_node import cluster as one_group
 from tests.running_node import running_node

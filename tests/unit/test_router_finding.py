@@ -12,8 +12,8 @@ import pytest
 import pytest_asyncio
 from click.testing import CliRunner
 
+from apps.common.values import id_text
 from cli.main import posting_engine
-from cli.values import id_text
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import fault_of_error
 from postingengine.v1.account_pb2 import AccountFlag

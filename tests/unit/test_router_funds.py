@@ -9,27 +9,27 @@ from typing import Any, TypeVar, cast
 import numpy as np
 import pytest
 
-from engine.core.chains.states import ChainState, State
-from engine.core.chains.step_answers import SHORT, AnsweredState, answers_of, blank_answers
-from engine.core.chains.step_record import StepRecord
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
+from engine.core.cross_group.states import ChainState, State
+from engine.core.cross_group.step_record import StepRecord
+from engine.core.cross_group.step_responses import SHORT, AnsweredState, answers_of, blank_answers
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import AccountFlag, Words, as_words
 from engine.core.split.buckets import Presence
 from engine.core.split.pools import Bucket, Counters, Pull, Side
 from engine.rpc.faults import CallFailed, Logged, Reason, unavailable
 from engine.rpc.steps import Replies, SentAs
-from router.chains.claims import Claims
-from router.chains.individual import IndividualChain, ShortAt
-from router.chains.network import BackgroundCommits, LocalAnswers, Network
-from router.chains.posting import BatchRun
-from router.chains.sending import StepSender
-from router.chains.unfinished import ROWS_MAX, Unfinished
+from router.cross_group.background_work import ROWS_MAX, Unfinished
+from router.cross_group.claims import Claims
+from router.cross_group.dispatch import BatchRun
+from router.cross_group.general_driver import IndividualChain, ShortAt
+from router.cross_group.network import BackgroundCommits, LocalAnswers, Network
+from router.cross_group.step_sender import StepSender
 from router.split.buckets import Buckets, Held
 from router.split.funds import Funds, Late, Need, Ruling, SplitState, Verdict, Want, Whole, _Account
 from router.split.map import Split, SplitMap
-from router.split.short import ChainRelief
-from router.split.short_units import Rests
+from router.split.required_amount import Rests
+from router.split.shortfall_retry import ChainRelief
 from tests.fake_groups import id_of
 from tests.fake_network import HASH_SEED, group_of_slot, names_in
 from tests.protocol_rows import laid_out, linked, row
@@ -423,7 +423,7 @@ def test_chains_that_wait_on_for_money_hold_no_more_than_themselves(
     """Also where callers repeat themselves without saying so."""
 
     async def work() -> None:
-        monkeypatch.setattr("router.chains.posting.ROWS_MAX", rows_max)
+        monkeypatch.setattr("router.cross_group.dispatch.ROWS_MAX", rows_max)
         buckets, unfinished, until_s = NeverEnough(0, 0, 60), Unfinished(bool), asyncio.get_running_loop().time() + 1
         legs = [row(f"{chain}/{leg}", debit=SHOP, credit=BUYER, amount=500) for chain in range(20) for leg in "ab"]
         words = as_words(b"".join(linked(*legs[at : at + 2]) for at in range(0, len(legs), 2)))

@@ -13,18 +13,18 @@ import pytest
 from engine.config import ClusterConfig, RouterConfig
 from engine.rpc.process.process import Lifetime
 from engine.service.node import serve_node
-from engine.service.place import Place
-from engine.service.writing import chain_pause
+from engine.service.replica_identity import Place
+from engine.service.writing import cross_group_pause
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, AuditRequest, DescribeClusterRequest
 from postingengine.v1.event_pb2 import SubscribeRequest
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from router import directory
-from router.ask_groups import Caller
+from router.cluster_status import Survey
+from router.fan_out import Caller
 from router.replicas import Placed, now_s
 from router.server import Router
 from router.settings import LoggedSettings
-from router.survey import Survey
 from tests.ports import free_address
 from tests.running_cluster import Running, routing, two_groups
 from tests.running_node import WAIT_S_MAX, Node, channel_to, identity, running_node, transfer
@@ -102,7 +102,7 @@ async def test_each_is_counted_once(tmp_path: Path, count: Callable[[Running], A
 
 async def test_who_does_not_know_of_it_changes_no_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The new group would lack a ledger that all others use."""
-    monkeypatch.setattr(chain_pause, "SETTLES_S", 0.0)
+    monkeypatch.setattr(cross_group_pause, "SETTLES_S", 0.0)
     request = AddLedgerRequest(code="GBP", scale=2)
     async with before_joining(tmp_path) as cluster, joining(cluster.config):
         while not await has_joined(cluster):

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig
-from engine.core.limits import SLOTS
+from engine.core.bounds import SLOTS
 from engine.core.outcomes import Outcome
 from engine.rpc import group_client
 from postingengine.v1 import admin_service_pb2 as admin

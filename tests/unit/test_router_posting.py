@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from engine.config import LimitsConfig
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.outcomes import Outcome
 from engine.core.settings import Settings, SlotRange
 from engine.rpc.faults import CallFailed, Reason, fault_of, stale_placement, unavailable
@@ -18,8 +18,8 @@ from engine.rpc.group_client import EPOCH_KEY, Answer
 from engine.rpc.streams import NumberedBatch, PostBatch
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.types_pb2 import GroupLogIndex
-from router.chains.network import BackgroundCommits
-from router.chains.sending import StepSenders
+from router.cross_group.network import BackgroundCommits
+from router.cross_group.step_sender import StepSenders
 from router.directory import Placement
 from router.posting import MOVING, Posting
 from router.split.buckets import Buckets

@@ -31,8 +31,8 @@ from postingengine.v1.transfer_pb2 import (
 )
 from postingengine.v1.types_pb2 import Basis, Int128, ReadPoint
 from router.directory import Placement
-from router.reading import Reading
-from router.split.reading import SplitReading
+from router.reads import Reading
+from router.split.reads import SplitReading
 
 MISSING = faults.status_of(faults.Fault(faults.NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "no transfer of that id"))
 DOWN = faults.unavailable(Reason.GROUP_UNREACHABLE, "group 1 is down")

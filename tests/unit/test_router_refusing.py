@@ -7,20 +7,20 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from engine.core.chains.plan import Side as Groups
-from engine.core.chains.plan import lay_out_alone
-from engine.core.chains.states import Order, State, Step
-from engine.core.chains.step_answers import ON_RECORD, OTHER_CHAIN, SHORT, blank_answers
-from engine.core.chains.step_record import StepRecord, steps_of
+from engine.core.cross_group.plan import Side as Groups
+from engine.core.cross_group.plan import lay_out_alone
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.step_record import StepRecord, steps_of
+from engine.core.cross_group.step_responses import ON_RECORD, OTHER_CHAIN, SHORT, blank_answers
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import AMOUNT_ALL, Flag, Kind, Words, as_words
 from engine.core.split.pools import Side
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.steps import Replies, SentAs
-from router.chains.sending import StepSender
+from router.cross_group.step_sender import StepSender
 from router.split.funds import Want
-from router.split.short import refuse_alone
-from router.split.short_units import Draw, draw_of, legs_of, single_wants, sources_for, want_of
+from router.split.required_amount import Draw, draw_of, legs_of, single_wants, sources_for, want_of
+from router.split.shortfall_retry import refuse_alone
 from tests.protocol_rows import row
 
 GROUP = 3

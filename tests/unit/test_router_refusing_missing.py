@@ -2,16 +2,16 @@
 
 import pytest
 
-from engine.core.chains.batched import batched_table
-from engine.core.chains.states import ChainState, State, Step
-from engine.core.chains.step_answers import IN_DOUBT, AnsweredState, answers_of
-from engine.core.chains.step_record import StepRecord
+from engine.core.cross_group.batched_transactions import batched_table
+from engine.core.cross_group.states import ChainState, State, Step
+from engine.core.cross_group.step_record import StepRecord
+from engine.core.cross_group.step_responses import IN_DOUBT, AnsweredState, answers_of
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind, as_words
 from engine.rpc.faults import CallFailed
 from engine.rpc.steps import Replies, SentAs
-from router.chains.batched import BatchedRun, Ways
-from router.chains.individual import IndividualChain
+from router.cross_group.general_driver import IndividualChain
+from router.cross_group.vectorized_driver import BatchedRun, Ways
 from tests.protocol_rows import laid_out, row
 from tests.simulation.virtual_loop import virtually
 

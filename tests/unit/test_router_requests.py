@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from engine.config import ClusterConfig, RouterConfig
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.rpc import group_client as silence
 from engine.rpc.faults import BUG, GIVEN_UP, Reason, at_item, invalid, unavailable
@@ -21,8 +21,8 @@ from postingengine.v1.posting_service_pb2 import (
     PostTransfersRequest,
     StreamTransfersRequest,
 )
-from router.calls import Failures, first_id
 from router.metrics import ASIDE_BATCHES_MAX, Posted
+from router.request_context import Failures, first_id
 from tests.ports import free_address
 from tests.running_cluster import routing, running, two_groups
 from tests.running_node import cluster, identity, running_node, transfer
@@ -98,7 +98,7 @@ async def test_what_a_silent_group_fails_is_counted_and_logged_with_the_callers_
         found = await told(config)
     assert found[REQUESTS, "PostTransfers", "fate_unknown"] == 1
     assert found["posting_engine_router_transfers_unanswered_total", "fate_unknown"] == 1
-    lines = [vars(record) for record in caplog.records if record.name == "router.calls"]
+    lines = [vars(record) for record in caplog.records if record.name == "router.request_context"]
     assert [(one["transfer_id"], one["silent_group"], one["reason"]) for one in lines] == [
         (identity(0xABC).hex(), 1, "FATE_UNKNOWN")
     ]

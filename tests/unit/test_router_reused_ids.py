@@ -5,17 +5,17 @@ import asyncio
 import numpy as np
 import pytest
 
-from engine.core.chains.step_record import StepRecord
+from engine.core.cross_group.step_record import StepRecord
 from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome
 from engine.core.records import as_words
 from engine.rpc.faults import CallFailed, stale_placement
 from engine.rpc.steps import ANY_PLACEMENT, Replies, SentAs
-from router.chains.answers import BatchAnswers
-from router.chains.network import Network
-from router.chains.posting import BatchRun
-from router.chains.sending import StepSender
-from router.chains.unfinished import Unfinished
+from router.cross_group.background_work import Unfinished
+from router.cross_group.batch_results import BatchAnswers
+from router.cross_group.dispatch import BatchRun
+from router.cross_group.network import Network
+from router.cross_group.step_sender import StepSender
 from tests.protocol_rows import linked, row
 from tests.unit.test_router_cross_groups import NAMES, run, world
 

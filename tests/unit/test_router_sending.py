@@ -5,17 +5,17 @@ import asyncio
 import numpy as np
 import pytest
 
-from engine.core.chains.plan import Side, chain_of
-from engine.core.chains.states import Order, Step
-from engine.core.chains.step_answers import blank_answers
-from engine.core.chains.step_record import StepRecord, steps_of
+from engine.core.cross_group.plan import Side, chain_of
+from engine.core.cross_group.states import Order, Step
+from engine.core.cross_group.step_record import StepRecord, steps_of
+from engine.core.cross_group.step_responses import blank_answers
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, stale_placement
 from engine.rpc.steps import ANY_PLACEMENT, Replies, SentAs
 from engine.service.api.peers import STEPS_MAX
-from router.chains import sending as chains_sending
-from router.chains.network import LARGE_ROWS, BackgroundCommits
-from router.chains.posting import BATCHED_RUN_ROWS_MAX
-from router.chains.sending import FRESH_REQUESTS_MAX, REQUEST_ROWS_TARGET, StepSender
+from router.cross_group import step_sender as chains_sending
+from router.cross_group.dispatch import BATCHED_RUN_ROWS_MAX
+from router.cross_group.network import LARGE_ROWS, BackgroundCommits
+from router.cross_group.step_sender import FRESH_REQUESTS_MAX, REQUEST_ROWS_TARGET, StepSender
 from tests.passing_time import let_pass
 from tests.protocol_rows import laid_out, row
 

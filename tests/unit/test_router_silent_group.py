@@ -12,8 +12,8 @@ import numpy.typing as npt
 import pytest
 from click.testing import CliRunner
 
+from apps.common.values import id_text
 from cli.main import posting_engine
-from cli.values import id_text
 from engine.config import ClusterConfig, LimitsConfig
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, deadline_passed, fault_of, stale_placement, status_of
@@ -25,8 +25,8 @@ from postingengine.v1.account_pb2 import Account, AccountResult
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.outcome_pb2 import OUTCOME_ACCOUNT_CREATED
 from postingengine.v1.transfer_pb2 import TransferKind
-from router.calls import deadline_of
-from router.reading import Reading
+from router.reads import Reading
+from router.request_context import deadline_of
 from tests.running_cluster import Running, routing, running, two_groups
 from tests.running_node import Node, channel_to, identity, running_node, transfer
 from tests.unit.test_day_closed import SOME_DAY, closed_at

@@ -12,13 +12,13 @@ import msgspec
 import numpy as np
 import pytest
 
+from apps.common.values import id_text
 from bench.contention.journals import JournalRows, Journals
-from cli.values import id_text
 from engine.config import HotAccountsConfig, HotAccountsPolicy
-from engine.core.chains.plan import Chain, lay_out
-from engine.core.chains.states import Order, Step
-from engine.core.chains.step_record import steps_of
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
+from engine.core.cross_group.plan import Chain, lay_out
+from engine.core.cross_group.states import Order, Step
+from engine.core.cross_group.step_record import steps_of
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.split.buckets import Presence
 from engine.core.split.pools import Pull, Side, pool_of

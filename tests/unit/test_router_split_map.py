@@ -11,12 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.chains.plan import sides_of
+from engine.core.cross_group.plan import sides_of
 from engine.core.records import as_words
 from engine.core.split.buckets import BUCKET_STATE, Presence, side_of
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from router.chains.batch import internal_alone
-from router.chains.network import BackgroundCommits
+from router.cross_group.classify import internal_alone
+from router.cross_group.network import BackgroundCommits
 from router.split.buckets import Buckets
 from router.split.map import Split, SplitMap
 from tests.fake_groups import id_of

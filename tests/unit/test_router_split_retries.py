@@ -9,8 +9,8 @@ import pytest
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import AMOUNT_ALL, Flag, Kind
 from engine.rpc.faults import CallFailed, Logged, Reason, unavailable
-from router.chains.answers import BatchAnswers
-from router.chains.network import Network
+from router.cross_group.batch_results import BatchAnswers
+from router.cross_group.network import Network
 from tests.fake_groups import FakeGroups
 from tests.fake_network import FakeNetwork, Weather, names_in
 from tests.model.ledger import Account

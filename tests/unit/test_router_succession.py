@@ -14,10 +14,10 @@ import pytest
 
 from engine.config import RouterConfig, SecurityConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.doors import bound
-from router import succession
+from engine.rpc.security.tls_listener import bound
+from router import hot_restart
+from router.hot_restart import Predecessor, let_in, listening
 from router.server import run_router
-from router.succession import Predecessor, let_in, listening
 from tests.ports import free_address
 from tests.running_cluster import two_groups
 
@@ -63,7 +63,7 @@ def takers(address: tuple[str, int], *listeners: socket.socket) -> set[socket.so
 
 async def test_no_connection_comes_to_a_socket_that_is_about_to_close(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would be reset."""
-    monkeypatch.setattr(succession, "ACCEPTS_S", 0)
+    monkeypatch.setattr(hot_restart, "ACCEPTS_S", 0)
     monkeypatch.setattr(Predecessor, "_send", lambda *_: None)
     named = free_address()
     address = split_address(named)
@@ -72,7 +72,7 @@ async def test_no_connection_comes_to_a_socket_that_is_about_to_close(monkeypatc
         let_in([before.fileno()])
         with monkeypatch.context() as probing:
             probing.setattr(socket.socket, "listen", lambda *_: pytest.fail("who looks whether it may, listens"))
-            assert await succession._is_open(named)
+            assert await hot_restart._is_open(named)
         (after,) = await bound(*address, joins=True)
         assert not has_followed or takers(address, before, after) == {before}
         with sleeping("router") as process:
@@ -88,7 +88,7 @@ async def test_a_port_at_which_nobody_is_let_in_is_not_open() -> None:
     address = free_address()
     (own,) = await bound(*split_address(address))
     with own:
-        assert not await succession._is_open(address)
+        assert not await hot_restart._is_open(address)
 
 
 async def test_a_router_that_knows_of_no_successors_is_ended_first() -> None:

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import grpc
 import pytest
 
-from cli.nodes import Nodes
+from apps.common.direct_nodes import Nodes
 from engine.core.outcomes import Outcome
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
@@ -19,10 +19,10 @@ from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesRespons
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Uint128
-from router.ask_groups import Caller
+from router.cluster_status import Survey
+from router.fan_out import Caller
 from router.replicas import Placed, Replicas, now_s
 from router.settings import LoggedSettings
-from router.survey import Survey
 from tests.equality.cluster import Layout, config_of
 from tests.simulation.groups.wire import failed
 from tests.simulation.virtual_loop import virtually

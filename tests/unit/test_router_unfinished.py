@@ -12,12 +12,12 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import as_words
 from engine.rpc.faults import Logged
 from engine.rpc.steps import SentAs
-from router.chains import unfinished as chains_unfinished
-from router.chains.answers import BatchAnswers
-from router.chains.batch import Rows
-from router.chains.network import Network
-from router.chains.posting import BatchRun, TellRows
-from router.chains.unfinished import Part, Unfinished
+from router.cross_group import background_work as chains_unfinished
+from router.cross_group.background_work import Part, Unfinished
+from router.cross_group.batch_results import BatchAnswers
+from router.cross_group.classify import Rows
+from router.cross_group.dispatch import BatchRun, TellRows
+from router.cross_group.network import Network
 from router.split.funds import contended
 from tests.fake_groups import FakeGroups
 from tests.fake_network import FakeNetwork, Weather, names_in

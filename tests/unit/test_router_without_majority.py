@@ -14,8 +14,8 @@ from postingengine.v1.finding_pb2 import (
     ListTransfersResponse,
 )
 from postingengine.v1.transfer_pb2 import StoredTransfer
-from router.finding import _accounts_of, _Cursor, _pages
 from router.replicas import without_leader
+from router.search import _accounts_of, _Cursor, _pages
 
 
 async def ask(rpc: str, _group: int, request: Any, _answer: type[Any]) -> Any:

@@ -11,11 +11,17 @@ import msgspec
 import pytest
 
 from engine.config import PlainText, SecurityConfig, split_address
-from engine.rpc.links import callers as client_links
-from engine.rpc.links.callers import MESSAGE_BYTES_MAX, RECEIVE_BYTES, ROUTER, UNREAD_MAX, ClientLinks
-from engine.rpc.links.frames import greeting
 from engine.rpc.server import Calls, Context, streaming
 from engine.rpc.streams import NumberedBatch, Streams
+from engine.rpc.tcp_transport import caller_connections as client_links
+from engine.rpc.tcp_transport.caller_connections import (
+    MESSAGE_BYTES_MAX,
+    RECEIVE_BYTES,
+    ROUTER,
+    UNREAD_MAX,
+    ClientLinks,
+)
+from engine.rpc.tcp_transport.frames import greeting
 from postingengine import Client, NotAllowed
 from postingengine.sending.link import LinkCall
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant

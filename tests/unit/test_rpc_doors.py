@@ -9,7 +9,7 @@ import pytest
 from engine.config import ClusterConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc import sockets
-from engine.rpc.security import doors
+from engine.rpc.security import tls_listener
 from engine.rpc.security.certificates import node_name, security_of
 from tests.ports import free_address
 from tests.running_cluster import two_groups, until
@@ -56,12 +56,12 @@ def plainly(address: str, says: bytes) -> bytes:
 async def test_the_oldest_who_have_not_agreed_leave_and_callers_are_served(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch, says: bytes
 ) -> None:
-    monkeypatch.setattr(doors, "UNFINISHED_MAX", 4)
+    monkeypatch.setattr(tls_listener, "UNFINISHED_MAX", 4)
     security = security_of(config, node_name(0, "a"))
     assert security is not None
     address = free_address()
     door = await sockets.listen(Greets, *split_address(address), security.listening)
-    assert isinstance(door, doors.Door)
+    assert isinstance(door, tls_listener.Door)
     storm = []
     try:
         for _ in range(STORM):

@@ -11,22 +11,22 @@ from unittest import mock
 import grpc
 import pytest
 
-from cli.cluster_reader import ClusterReader
+from apps.common.cluster_reader import ClusterReader
+from apps.jobs.input_fingerprint import fix
 from engine.config import LimitsConfig
 from engine.rpc import faults, server, sockets
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.group_client import DESCRIBE_CLUSTER, GroupClient
 from engine.service.api.callers import require_epoch
-from jobs.fixing import fix
 from postingengine import following, subscriptions
 from postingengine.faults import Told, fault_of
 from postingengine.sending import retry
 from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
-from router.ask_groups import ADMIN, Caller
-from router.following import Following
+from router.cluster_status import Survey
+from router.fan_out import ADMIN, Caller
 from router.replicas import Replicas, now_s
-from router.survey import Survey
+from router.subscriptions import Following
 from tests.simulation.groups.virtual_time import virtual_time
 from tests.simulation.groups.wire import failed
 from tests.simulation.virtual_loop import VirtualLoop

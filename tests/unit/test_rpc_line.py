@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from engine.rpc import line as lines
+from engine.rpc import read_admission as lines
 from engine.rpc.faults import CallFailed, Reason
-from engine.rpc.line import Line, line_of
+from engine.rpc.read_admission import Line, line_of
 from engine.rpc.server import REQUEST_BYTES_MAX, Calls, counted
 
 

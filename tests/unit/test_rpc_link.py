@@ -14,9 +14,10 @@ from engine.rpc import faults, group_client
 from engine.rpc.batch import read_batch
 from engine.rpc.faults import CallFailed, Logged, Reason
 from engine.rpc.group_client import GroupClient, client_of
-from engine.rpc.links import server as link_server
-from engine.rpc.links.client import Links
-from engine.rpc.links.frames import (
+from engine.rpc.server import Calls
+from engine.rpc.tcp_transport import server as link_server
+from engine.rpc.tcp_transport.client import Links
+from engine.rpc.tcp_transport.frames import (
     ANNOUNCEMENT,
     CANCEL,
     FRAME_BYTES_MAX,
@@ -34,8 +35,7 @@ from engine.rpc.links.frames import (
     encode_request,
     greeting,
 )
-from engine.rpc.links.server import LinkServer
-from engine.rpc.server import Calls
+from engine.rpc.tcp_transport.server import LinkServer
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, PostTransfersRequest, PostTransfersResponse
 from tests.ports import free_address
 from tests.running_node import CLUSTER_ID, cluster, identity, running_node, transfer

@@ -17,14 +17,14 @@ from engine.peer.v1.peer_service_pb2 import FindIdsRequest
 from engine.replication.transport.frames import encode_frame
 from engine.replication.transport.transport import AsyncioTransport
 from engine.rpc import sockets
-from engine.rpc.links.client import Links
-from engine.rpc.links.frames import STEP, greeting
 from engine.rpc.process import process as open_files
 from engine.rpc.process.logs import Refused
 from engine.rpc.security.callers import name_in
 from engine.rpc.security.certificates import node_name, security_of, unprotected
+from engine.rpc.tcp_transport.client import Links
+from engine.rpc.tcp_transport.frames import STEP, greeting
 from engine.service.group_log import peer_security
-from engine.service.place import Place
+from engine.service.replica_identity import Place
 from postingengine.certificates import credentials_of
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, ReadSettingsRequest
 from postingengine.v1.outcome_pb2 import Outcome

@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cli.security.certificates import AUTHORITY_KEY, Wanted
 from engine.config import ClusterConfig
 from engine.peer.v1.peer_service_pb2 import FindIdsRequest
-from engine.rpc.links.frames import greeting
 from engine.rpc.security.certificates import client_name, router_name
+from engine.rpc.tcp_transport.frames import greeting
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, ChangeRolesRequest, ReadSettingsRequest, RoleGrant
 from tests.running_cluster import running, two_groups
 from tests.running_node import channel_to

@@ -11,8 +11,8 @@ from pathlib import Path
 import grpc
 import pytest
 
+from apps.common.connection import status_of
 from cli.security.certificates import AUTHORITY_KEY, callers, make, processes_of, revoke
-from cli.server import status_of
 from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped
 from engine.rpc.faults import Reason, fault_of

@@ -3,7 +3,7 @@
 import asyncio
 import gc
 
-from engine.service.background import shared
+from engine.service.background_tasks import shared
 
 
 async def test_what_nobody_waits_for_any_more_is_no_error_in_the_log() -> None:

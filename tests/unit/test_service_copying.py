@@ -11,10 +11,10 @@ import pytest
 
 from engine.config import ClusterConfig
 from engine.rpc.faults import CallFailed, overloaded
-from engine.service.cutting import copying
-from engine.service.cutting.copying import Copied, Copying
-from engine.service.cutting.reaching import _reader
-from engine.service.cutting.taking import BEHIND_RECORDS_MAX, Taking
+from engine.service.resharding import journal_copy
+from engine.service.resharding.cutover_driver import BEHIND_RECORDS_MAX, Taking
+from engine.service.resharding.journal_copy import Copied, Copying
+from engine.service.resharding.peer_clients import _reader
 from engine.storage.journal.block import GENESIS_HASH, HEADER, HEADER_BYTES, MAGIC
 from engine.storage.journal.pages import Place
 from postingengine.v1.admin_service_pb2 import ReadJournalResponse
@@ -87,7 +87,7 @@ async def test_accounts_stay_while_the_replica_that_is_copied_is_far_behind_its_
 async def test_a_copy_survives_what_is_no_block_and_is_not_near_while_nobody_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copying, "PAUSE_S", 0)
+    monkeypatch.setattr(journal_copy, "PAUSE_S", 0)
     book, failed, seen = SimpleNamespace(is_copied=True), list[Exception](), list[tuple[bool, int]]()
     answers = iter((Copied(b"", 5), None, Copied(b"x" * HEADER_BYTES, 5), Copied(ENDLESS, 5), Copied(b"", 5)))
 
@@ -140,10 +140,10 @@ def test_a_copy_takes_as_much_of_the_time_as_it_needs_to_arrive(arriving: int, s
     replica: Any = None
     copy, copied, saved, taken = Copying(replica, replica, replica), 0, 20_000, 0.0
     for _ in range(300):
-        if (part := min(500, saved - copied)) > copying.PART_BLOCKS:
+        if (part := min(500, saved - copied)) > journal_copy.PART_BLOCKS:
             taken = copy._share_at(copied, saved, is_far=True)
             copied, saved = copied + part, saved + int(arriving * part / 1000 / taken)
-    assert (saved - copied <= copying.PART_BLOCKS, taken) == (True, share)
+    assert (saved - copied <= journal_copy.PART_BLOCKS, taken) == (True, share)
 
 
 @pytest.mark.parametrize(("rows", "share"), [(1, 0.1), (8000, 1.0)])
@@ -151,7 +151,7 @@ async def test_single_posts_hurry_no_copy_of_bulk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, share: float
 ) -> None:
     """While three records of 8,000 rows are copied, twenty of so many come."""
-    monkeypatch.setattr(copying, "NEAR_S", 0)
+    monkeypatch.setattr(journal_copy, "NEAR_S", 0)
     head = SimpleNamespace(log_index=5, next_position=50)
 
     async def call_replica(*_: object) -> bytes:
@@ -160,7 +160,7 @@ async def test_single_posts_hurry_no_copy_of_bulk(
         told = ReadJournalResponse(saved_log_index=900 + come, saved_position=900 * 8000 + come * rows)
         return told.SerializeToString()
 
-    monkeypatch.setattr(copying, "NEAR_BYTES", -1)
+    monkeypatch.setattr(journal_copy, "NEAR_BYTES", -1)
     machine = SimpleNamespace(book=SimpleNamespace(is_copied=True), head=head)
     replica: Any = SimpleNamespace(place=SimpleNamespace(config=splitting(tmp_path), group=1), machine=machine)
     others: Any = SimpleNamespace(client=lambda _: SimpleNamespace(call_replica=call_replica))

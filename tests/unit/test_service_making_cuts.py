@@ -8,14 +8,14 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from engine.core.cuts import slots_behind
-from engine.core.limits import SLOTS
+from engine.core.bounds import SLOTS
+from engine.core.reshard_history import slots_behind
 from engine.core.settings import Cut, Settings, SlotRange
 from engine.core.settings_change import AwaitCut, Awaited, Change, CutSlots
 from engine.rpc.faults import CallFailed, Fault, fate_unknown, overloaded
-from engine.service.cutting.making import make_cut
-from engine.service.cutting.taking import Taking
-from engine.service.writing.chain_pause import ChainPause
+from engine.service.resharding.cutover_driver import Taking
+from engine.service.resharding.cutover_participant import make_cut
+from engine.service.writing.cross_group_pause import ChainPause
 
 CUT = Cut(0, 1, ((2048, 4095),))
 BEFORE = Settings(cluster_id="", hash_seed=0, ledgers=(), slots=(SlotRange(0, 0, SLOTS - 1),))

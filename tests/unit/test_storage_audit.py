@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from engine.core.book import Book
-from engine.core.cuts import ENGINES_OWN
+from engine.core.ledger_state import Book
 from engine.core.records import evened
+from engine.core.reshard_history import ENGINES_OWN
 from engine.core.settings import Cut
 from engine.core.settings_change import CutSlots, RenameLedger
 from engine.storage.state_machine import StateMachine

@@ -7,14 +7,14 @@ import lmdb
 import msgspec
 import pytest
 
-from engine.core.beside import Beside, SetBeside
+from engine.core.account_metadata import Beside, SetBeside
 from engine.core.log_record import RecordKind, encode_log_record
 from engine.core.settings_change import encode_change
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.account_metadata import DATABASE, StoredBeside
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reading import read_blocks
-from engine.storage.archive.rebuilding import rebuild
-from engine.storage.beside import DATABASE, StoredBeside
+from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.rebuild import rebuild
 from engine.storage.environment import DATABASES_MAX
 from engine.storage.folder import open_folder
 from engine.storage.snapshot import install_snapshot, write_snapshot
@@ -129,7 +129,7 @@ def test_what_stands_beside_accounts_looks_so_in_the_log_for_ever() -> None:
 def test_a_search_sorts_by_the_names_as_of_any_log_index(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys_max: int
 ) -> None:
-    monkeypatch.setattr("engine.storage.beside.NAME_KEYS_PER_PAGE_MAX", keys_max)
+    monkeypatch.setattr("engine.storage.account_metadata.NAME_KEYS_PER_PAGE_MAX", keys_max)
     generator, choices = random.Random(7), ["", "a", "ab", "b", "ba"]
     current = {number_id(number): generator.choice(choices) for number in range(1, 7)}
     with opened(tmp_path, ROOMY) as machine:

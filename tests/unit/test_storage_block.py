@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from engine.core.known import RESULT, Applied
+from engine.core.batch_io import RESULT, Applied
 from engine.core.log_record import Caller, RecordKind, encode_log_record
 from engine.core.records import RECORD, Kind, as_records
 from engine.core.settings import Ledger, Settings, SlotRange, encode_settings

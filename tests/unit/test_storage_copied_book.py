@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.book import CHUNK_ROWS, Book
+from engine.core.ledger_state import CHUNK_ROWS, Book
 from engine.core.records import Words
 from engine.storage import checkpoint as copied_book
 from engine.storage import state_machine

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from engine.core.log_record import decode_log_record
+from engine.core.record_objects import unpack
 from engine.core.records import Kind
-from engine.core.unpacked import unpack
 from engine.storage import events
 from engine.storage.events import Filter, Place, Reader, askers
 from engine.storage.folder import open_folder

@@ -12,17 +12,17 @@ import msgspec
 import numpy as np
 import pytest
 
+from engine.core.record_objects import Event, unpack
 from engine.core.records import RECORD, Kind
-from engine.core.unpacked import Event, unpack
 from engine.storage.environment import seal, unseal
 from engine.storage.events import Filter, Place, Reader
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
-from engine.storage.views import finding
-from engine.storage.views.finding import ROWS_MAX, Stretch, Wanted
-from engine.storage.views.mentions import stretch_of
+from engine.storage.views import transfer_search
 from engine.storage.views.run import Section
 from engine.storage.views.run_store import MANIFEST_KEY, Manifest
+from engine.storage.views.search_index import stretch_of
+from engine.storage.views.transfer_search import ROWS_MAX, Stretch, Wanted
 from engine.storage.views.views import StillListing, Views
 from tests.step_histories import GROUPS, World, group_of, opened_group
 from tests.storage_histories import ROOMY, History, apply_all, number_id, opened, record_of
@@ -195,7 +195,7 @@ def test_pages_that_end_early_join_without_gaps(
     wanted = [Wanted(account, codes=frozenset({2}), with_refusals=True) for account in sample.accounts[:4]]
     wanted += [Wanted(reference=reference, kinds=frozenset({2, 3})) for reference in REFERENCES]
     whole = [find_all(sample.views, one, newest_first=newest_first, limit=8000) for one in wanted]
-    monkeypatch.setattr(finding, "ROWS_MAX", looked)
+    monkeypatch.setattr(transfer_search, "ROWS_MAX", looked)
     for one, expected in zip(wanted, whole, strict=True):
         assert len(expected) > 5
         for limit in (1, 4):
@@ -349,7 +349,7 @@ def assert_in_time(views: Views, account: bytes, monkeypatch: pytest.MonkeyPatch
     moved = [row for row in newest if row.kind in (1, 3)]
     with monkeypatch.context() as early:
         for looked in (ROWS_MAX, 5):
-            early.setattr(finding, "ROWS_MAX", looked)
+            early.setattr(transfer_search, "ROWS_MAX", looked)
             wanted = Wanted(account, kinds=frozenset({1, 3}))
             assert find_all(views, wanted, newest_first=True, limit=2) == moved
             assert find_all(views, wanted, limit=2) == moved[::-1]

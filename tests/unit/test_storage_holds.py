@@ -7,9 +7,9 @@ import pytest
 
 from engine.core.outcomes import Outcome
 from engine.core.records import AMOUNT_ALL, RECORD, Flag, Kind
-from engine.storage.loading import Loader
+from engine.storage.batch_loader import Loader
 from engine.storage.state_machine import StateMachine
-from engine.storage.sums.day_holds import followed_after
+from engine.storage.sums.day_reservations import followed_after
 from tests.storage_histories import GENESIS_NS, ROOMY, History, Rows, apply_all, number_id, opened, record_of
 
 HOLDS = 40

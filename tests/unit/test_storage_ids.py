@@ -10,18 +10,18 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from engine.core.known import Ended
+from engine.core.batch_io import Ended
 from engine.core.records import Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.compiled import COPIED_BYTES_MAX, mapped
 from engine.storage.environment import DATA_FILE, open_environment, writing
 from engine.storage.ids.entries import WIDTH, Family
 from engine.storage.ids.filter import IdFilter
 from engine.storage.ids.index import IdempotencyIndex, IdLimits
-from engine.storage.ids.newest import NewestEntries
+from engine.storage.ids.memtable import NewestEntries
 from engine.storage.ids.run_store import RunStore
 from engine.storage.ids.runs import Run, directory_of, find_entries
-from engine.storage.reading_ahead import mapped_at
+from engine.storage.jit import COPIED_BYTES_MAX, mapped
+from engine.storage.read_ahead import mapped_at
 
 TINY = IdLimits(newest_entries=64, part_bytes=256, filter_keys=128)
 """Runs of 64 entries in parts of 16: a few hundred rows make runs, merges of merges and filter segments."""

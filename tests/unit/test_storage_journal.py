@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from engine.core.known import RESULT, Applied
+from engine.core.batch_io import RESULT, Applied
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import open_environment, writing
 from engine.storage.journal.block import GENESIS_HASH, encode_block

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.storage.sums.kept_sums import Kept, write_kept
+from engine.storage.sums.date_sum_cache import Kept, write_kept
 
 
 class Sums(Kept, frozen=True):

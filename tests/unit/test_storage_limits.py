@@ -9,17 +9,17 @@ from random import Random
 import numpy as np
 import pytest
 
-from engine.core.allowances import NO_LIMIT, allowance_in, is_limit, limits_in, with_limits, without_limits
-from engine.core.book import CHUNK_ROWS
-from engine.core.days import DAY_NS, Calendar, DayEnds, Days, periods_at
+from engine.core.business_days import DAY_NS, Calendar, DayEnds, Days, periods_at
+from engine.core.ledger_state import CHUNK_ROWS
 from engine.core.limit_zones import LimitZone
+from engine.core.record_objects import Event, pack
 from engine.core.records import Kind, as_words
-from engine.core.unpacked import Event, pack
+from engine.core.velocity_limits import NO_LIMIT, allowance_in, is_limit, limits_in, with_limits, without_limits
 from engine.exit_codes import EngineStopped
 from engine.settings.days import business_day_at, day_ends, ending
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reading import read_blocks
-from engine.storage.archive.rebuilding import rebuild
+from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.rebuild import rebuild
 from engine.storage.folder import open_folder
 from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.state_machine import StateMachine

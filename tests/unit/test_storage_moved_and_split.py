@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from engine.core.chains.plan import Chain, Plan, Side, chain_of
-from engine.core.chains.states import Order, State, Step
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.states import Order, State, Step
 from engine.core.records import RECORD, Flag, Kind
 from engine.core.settings_change import AnnounceLedger
-from engine.storage.chains.chain_states import StateReader
-from engine.storage.chains.open_chains import open_chains
 from engine.storage.checkpoint import Checkpoints
+from engine.storage.cross_group.open_transactions import open_chains
+from engine.storage.cross_group.transaction_states import StateReader
 from tests.split_histories import NEW, SOURCE, SplitWorld
 from tests.step_histories import GROUPS, opened_group
 from tests.storage_histories import ROOMY, change_record, number_id, record_of

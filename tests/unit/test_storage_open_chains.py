@@ -3,9 +3,15 @@
 import numpy as np
 import pytest
 
-from engine.core.book import Book
 from engine.core.kernel.arrays import CHAIN_COUNT, CHAIN_HIGH, RESERVATION_HIGH
-from engine.storage.chains.open_chains import ChainsOnAccounts, ages_of, holds_behind, reserved_until, still_open
+from engine.core.ledger_state import Book
+from engine.storage.cross_group.open_transactions import (
+    ChainsOnAccounts,
+    ages_of,
+    holds_behind,
+    reserved_until,
+    still_open,
+)
 from engine.storage.journal.rows import StoredRows, empty_rows
 
 

@@ -7,16 +7,16 @@ import lmdb
 import numpy as np
 import pytest
 
-from engine.storage import reading_ahead
+from engine.storage import read_ahead
 from engine.storage.environment import open_environment, writing
-from engine.storage.reading_ahead import ValuesAhead
+from engine.storage.read_ahead import ValuesAhead
 
 SIZES = (100, 3000, 5000, 70_000, 300_000)
 
 
 def test_the_system_is_told_where_each_large_value_lies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[tuple[int, int]] = []
-    monkeypatch.setattr(reading_ahead, "advise", lambda first, size, _: told.append((first, first + size)))
+    monkeypatch.setattr(read_ahead, "advise", lambda first, size, _: told.append((first, first + size)))
     environment = open_environment(tmp_path, map_bytes_max=1 << 24)
     database = environment.open_db(b"values")
     with writing(environment, tmp_path) as transaction:

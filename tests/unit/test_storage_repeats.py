@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.storage import repeats
-from engine.storage.repeats import NOTE, Repeats
+from engine.storage import retry_log
+from engine.storage.retry_log import NOTE, Repeats
 
 
 def noted(folder: Path, position: int) -> list[int]:
@@ -26,11 +26,11 @@ def test_notes_are_found_by_position_and_a_record_applied_again_counts_once(tmp_
 def test_old_notes_make_room_and_what_was_cut_off_spoils_no_later_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(repeats, "BYTES_MAX", 2 * NOTE.itemsize)
+    monkeypatch.setattr(retry_log, "BYTES_MAX", 2 * NOTE.itemsize)
     for log_index in range(1, 6):
         Repeats(tmp_path).note(np.array([7], np.uint64), log_index)
     assert noted(tmp_path, 7) == [3, 4, 5]
-    with (tmp_path / repeats.FILE).open("ab") as file:
+    with (tmp_path / retry_log.FILE).open("ab") as file:
         file.write(b"cut")
     Repeats(tmp_path).note(np.array([7], np.uint64), 6)
     assert noted(tmp_path, 7) == [5, 6], "and those before went when the file was full again"
@@ -39,7 +39,7 @@ def test_old_notes_make_room_and_what_was_cut_off_spoils_no_later_one(
 def test_nobody_is_kept_from_posting_by_a_file_that_cannot_be_written(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (tmp_path / repeats.FILE).mkdir()
+    (tmp_path / retry_log.FILE).mkdir()
     notes = Repeats(tmp_path)
     for _ in range(2):
         notes.note(np.array([7], np.uint64), 1)

@@ -9,16 +9,16 @@ import msgspec
 import numpy as np
 import pytest
 
-from engine.core.known import Known
+from engine.core.batch_io import Known
 from engine.core.records import RECORD, Kind, as_records, as_words
 from engine.core.settings import Cut
 from engine.core.settings_change import CutSlots
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.compiled import MappedWords
 from engine.storage.environment import DATA_FILE, seal, writing
 from engine.storage.folder import open_folder
 from engine.storage.ids import index, run_store
 from engine.storage.ids.index import IdLimits
+from engine.storage.jit import MappedWords
 from engine.storage.journal.block import decode_header
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.core.chains.states import Step
+from engine.core.cross_group.states import Step
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import with_checksum
 from engine.storage.folder import open_folder

@@ -9,13 +9,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.book import Book
-from engine.core.chains.states import Order, State, Step
-from engine.core.chains.step_record import steps_of
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.step_record import steps_of
+from engine.core.ledger_state import Book
 from engine.core.records import AccountFlag
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.audit import reserved_totals, secured_totals, transit_balances, trial_balances
-from engine.storage.views.answers import TIME_MAX, Basis
+from engine.storage.views.query_types import TIME_MAX, Basis
 from engine.storage.views.views import Views
 from tests.step_histories import GROUPS, World, world
 

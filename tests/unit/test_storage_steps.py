@@ -7,11 +7,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import Order, State, Step
-from engine.core.chains.step_answers import ON_RECORD, AnsweredState, answered_state, answered_states, answers_of
-from engine.core.chains.step_record import StepRecord, encode_steps, steps_of
-from engine.core.kernel.open_chains import BODY
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.step_record import StepRecord, encode_steps, steps_of
+from engine.core.cross_group.step_responses import ON_RECORD, AnsweredState, answered_state, answered_states, answers_of
+from engine.core.kernel.open_transactions import BODY
 from engine.core.log_record import RecordKind, encode_log_record
 from engine.core.placement import slot_of
 from engine.core.records import Kind, as_records, as_words

@@ -6,7 +6,7 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reading import ArchivedJournal
+from engine.storage.archive.reader import ArchivedJournal
 from engine.storage.recovery import StoreLimits
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify

@@ -7,13 +7,13 @@ import lmdb
 import numpy as np
 import pytest
 
+from engine.core.record_objects import NO_ID
 from engine.core.records import RECORD, Kind
 from engine.core.texts import Said, decode_texts, description_value, encode_texts, may_have_text, reference_value
-from engine.core.unpacked import NO_ID
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reading import read_blocks
-from engine.storage.archive.rebuilding import rebuild
+from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.rebuild import rebuild
 from engine.storage.environment import DATABASES_MAX
 from engine.storage.folder import open_folder
 from engine.storage.journal.texts import DATABASE
@@ -21,7 +21,7 @@ from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.state_machine import StateMachine
 from engine.storage.store import Store
 from engine.storage.verify.verify import verify
-from engine.storage.views.finding import Stretch, Wanted
+from engine.storage.views.transfer_search import Stretch, Wanted
 from engine.storage.views.views import Views
 from postingengine.texts import described, reference_of
 from tests.archives import back_up

@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from engine.core.known import Ended
+from engine.core.batch_io import Ended
 from engine.core.records import RECORD, Flag, Kind
 from engine.core.settings import Cut
 from engine.core.settings_change import CutSlots

@@ -17,9 +17,9 @@ from engine.storage.journal.block import Block, BlockHeader
 from engine.storage.state_machine import StateMachine
 from engine.storage.views import run_store
 from engine.storage.views import views as module
-from engine.storage.views.mentions import Mentions
 from engine.storage.views.run import Section, _by_time, build_run, entries_of
 from engine.storage.views.run_store import Manifest, RunInfo, ViewStore
+from engine.storage.views.search_index import Mentions
 from engine.storage.views.statements import TIME_MAX, Basis, Page, Posted, Resume
 from engine.storage.views.tail import Movements
 from engine.storage.views.views import Views, joined

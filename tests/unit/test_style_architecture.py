@@ -13,9 +13,9 @@ LINES_MAX: Final = 120
 ASKS: Final = re.compile(r"client(?:_of)?(?:\([^()]*\))?\.(?:call|ask)\(")
 WHO_ASK: Final = {
     "router/administration.py": "has replicas change",
-    "router/ask_groups.py": "reads",
+    "router/fan_out.py": "reads",
     "router/local_posts.py": "posts",
-    "router/reading.py": "changes accounts",
+    "router/reads.py": "changes accounts",
     "router/split/buckets.py": "moves money between buckets",
     "router/split/rebalancing.py": "moves money between buckets",
 }
@@ -48,4 +48,4 @@ def test_the_page_stays_short_and_its_links_lead_somewhere() -> None:
 
 def test_routers_read_from_groups_in_one_way() -> None:
     found = {str(one.relative_to(ROOT)) for one in (ROOT / "router").rglob("*.py") if ASKS.search(one.read_text())}
-    assert found == WHO_ASK.keys(), "whoever reads asks by `router/ask_groups.py`"
+    assert found == WHO_ASK.keys(), "whoever reads asks by `router/fan_out.py`"

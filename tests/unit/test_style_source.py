@@ -11,7 +11,7 @@ from typing import Final
 import pytest
 
 ROOT: Final = Path(__file__).parents[2]
-ROOMS: Final = ("engine", "router", "cli", "matching", "jobs", "chaos", "client/postingengine", "bench")
+ROOMS: Final = ("engine", "router", "cli", "apps", "chaos", "client/postingengine", "bench")
 GENERATED: Final = ("client/postingengine/v1", "engine/peer/v1")
 FUNCTION_LINES_MAX: Final = 65
 COMPILED_FUNCTION_LINES_MAX: Final = 150

@@ -11,7 +11,7 @@ import grpc
 import numpy as np
 import pytest
 
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.outcomes import Outcome, is_conflict
 from engine.core.records import RECORD, Kind
 from engine.rpc.faults import CallFailed, Reason, fault_of, unavailable

@@ -12,8 +12,8 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
+from cli.admin.top import ROWS_MAX, Glance, Held, OnItsWay, drawn
 from cli.main import posting_engine
-from cli.watching.top import ROWS_MAX, Glance, Held, OnItsWay, drawn
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.transfer_pb2 import TransferKind
 from tests.running_cluster import Running, running, two_groups

@@ -10,12 +10,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from apps.cluster_watch import watch as scraping
+from apps.cluster_watch import watch as watch_module
+from apps.cluster_watch.metrics import per_s
+from apps.cluster_watch.watch import watching
 from cli.options import Target
 from cli.security.certs import secure_cluster
-from cli.watching import watch as scraping
-from cli.watching import watch as watch_module
-from cli.watching.figures import per_s
-from cli.watching.watch import watching
 from engine.config import ClusterConfig
 from engine.exit_codes import EngineStopped
 from postingengine.v1.transfer_pb2 import TransferKind

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cli.watching.figures import Figures, per_s, per_s_by, quantile
+from apps.cluster_watch.metrics import Figures, per_s, per_s_by, quantile
 
 
 def told(at_s: float, text: str) -> Figures:

@@ -1,8 +1,8 @@
 """What became of callers' transfers of late, over several looks at the routers."""
 
-from cli.watching.figures import Figures
-from cli.watching.history import ENDS_S, History
-from cli.watching.snapshot import Process, Snapshot
+from apps.cluster_watch.history import ENDS_S, History
+from apps.cluster_watch.metrics import Figures
+from apps.cluster_watch.snapshot import Process, Snapshot
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 
 

@@ -38,7 +38,7 @@ def _load() -> None:
     """Import what processes would import, and leave it out of their collections, which would copy its pages. One that
     is started after an upgrade must not have some of its modules from before that, and others from behind it."""
     import engine.service.node  # noqa: F401
-    import router.at_leaders
+    import router.direct_post_metrics
     import router.server  # noqa: F401
     from cli.cluster.kernels import keep_loaded
 

@@ -1,1 +1,1 @@
-"""The kernel: the rules of the ledger, compiled, on arrays. Called by `engine.core.events` and `steps`."""
+"""The kernel: the rules of the ledger, compiled, on arrays. Called by `engine.core.apply_batch` and `steps`."""

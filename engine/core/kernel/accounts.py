@@ -8,24 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.allowances import (
-    COUNTED,
-    DAY,
-    LIMIT_BITS,
-    LIMIT_WORDS,
-    MONTH,
-    NAMES_LIMITS,
-    NONE,
-    REST_BITS,
-    SINCE,
-    UNDECIDED,
-    UNTIL,
-    ZEROS_BITS,
-    ZONE_BIT,
-    ZONE_FLAGS,
-    ZONE_SHIFT,
-)
-from engine.core.compiled import helper, outlined
+from engine.core.jit import helper, outlined
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     ALLOWANCE_COUNT,
@@ -58,6 +41,23 @@ from engine.core.kernel.u128 import FULL, I64, ONE, TOP_BIT, U64, ZERO, add, les
 from engine.core.limit_zones import SELECT_BUSINESS_DAYS, ZONE_BITS
 from engine.core.placement import hash_id
 from engine.core.records import AMOUNT, DEBIT, EASED_FROM, FLAGS_SHIFT, ID, LAST, LEDGER, TIMESTAMP, AccountFlag, Words
+from engine.core.velocity_limits import (
+    COUNTED,
+    DAY,
+    LIMIT_BITS,
+    LIMIT_WORDS,
+    MONTH,
+    NAMES_LIMITS,
+    NONE,
+    REST_BITS,
+    SINCE,
+    UNDECIDED,
+    UNTIL,
+    ZEROS_BITS,
+    ZONE_BIT,
+    ZONE_FLAGS,
+    ZONE_SHIFT,
+)
 
 DEBITS_POSTED: Final = 2
 CREDITS_POSTED: Final = 4
@@ -376,7 +376,7 @@ def update_account(tables: Tables, rows: Words, at: I64, row: I64) -> None:
     touch_account(tables, row)
 
 
-# Allowances (`engine.core.allowances`). They change with their account's row, and are saved with it.
+# Allowances (`engine.core.velocity_limits`). They change with their account's row, and are saved with it.
 
 DEBITS_COUNTED: Final = np.uint64(COUNTED[0] << 16)
 CREDITS_COUNTED: Final = np.uint64(COUNTED[1] << 16)

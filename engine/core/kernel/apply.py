@@ -4,7 +4,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.compiled import entry, helper, outlined
+from engine.core.jit import entry, helper, outlined
 from engine.core.kernel.accounts import ACCEPTED, NAMING_LIMITS, allowance_of, create_account, refuse_create
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
@@ -40,7 +40,7 @@ from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_CREATED,
 )
 from engine.core.kernel.in_doubt import waits_in_line
-from engine.core.kernel.stored import answer_replayed, answer_unstored, conflict, flags_of, kind_of, store_row
+from engine.core.kernel.stored_records import answer_replayed, answer_unstored, conflict, flags_of, kind_of, store_row
 from engine.core.kernel.tables import (
     find_account,
     find_home,

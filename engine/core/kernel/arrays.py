@@ -7,7 +7,7 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core import log_record
-from engine.core.compiled import ByAddress
+from engine.core.jit import ByAddress
 from engine.core.limit_zones import ZONE_NUMBERS
 from engine.core.records import Words
 
@@ -71,7 +71,7 @@ RULES_5: Final = np.uint64(log_record.RULES_5)
 
 
 class Tables(NamedTuple):
-    """The book's arrays; the layouts are in `engine.core.book`."""
+    """The book's arrays; the layouts are in `engine.core.ledger_state`."""
 
     accounts: Words
     account_slots: U64Array
@@ -163,7 +163,7 @@ class Steps(NamedTuple):
     """Shape (s,)."""
     nets: U64Array
     """Scratch: per account of one chain, its row and what it takes and brings; then per ledger
-    (`engine.core.kernel.securing`)."""
+    (`engine.core.kernel.prepare`)."""
     net_slots: npt.NDArray[np.uint32]
     """Scratch: hash table of the accounts' rows; zeros between chains."""
 

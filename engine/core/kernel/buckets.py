@@ -4,7 +4,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.compiled import outlined
+from engine.core.jit import outlined
 from engine.core.kernel.accounts import (
     ACCEPTED,
     BUCKET,
@@ -32,7 +32,7 @@ from engine.core.kernel.constants import (
     OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER,
     OUTCOME_LEDGER_UNKNOWN,
 )
-from engine.core.kernel.stored import answer, answer_unstored, flags_of, store_row
+from engine.core.kernel.stored_records import answer, answer_unstored, flags_of, store_row
 from engine.core.kernel.tables import delete, find_account_anywhere, insert, is_ours
 from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO
 from engine.core.outcomes import ResultFlag

@@ -4,9 +4,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.compiled import helper, outlined
+from engine.core.jit import helper, outlined
 from engine.core.kernel.accounts import ACCEPTED, count, is_counted, move, uncount, update_account
-from engine.core.kernel.amounts import SHORT
 from engine.core.kernel.arrays import (
     ALLOWANCE_COUNT,
     FIRST_POSITION,
@@ -18,6 +17,8 @@ from engine.core.kernel.arrays import (
     Tables,
     Work,
 )
+from engine.core.kernel.check_amount import SHORT
+from engine.core.kernel.check_transfer import judge
 from engine.core.kernel.constants import (
     FLAG_KEEP_REST,
     FLAG_LINKED,
@@ -29,7 +30,6 @@ from engine.core.kernel.constants import (
     STATE_RELEASED,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT, begin_line, meet_line
-from engine.core.kernel.judge import judge
 from engine.core.kernel.reservations import (
     COMMITTED,
     POSITION,
@@ -40,7 +40,7 @@ from engine.core.kernel.reservations import (
     release,
     reserve,
 )
-from engine.core.kernel.stored import (
+from engine.core.kernel.stored_records import (
     COMMIT,
     POST,
     RELEASE,

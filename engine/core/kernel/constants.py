@@ -4,10 +4,10 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.chains.states import State, Step
-from engine.core.faults import Fault
+from engine.core.cross_group.states import State, Step
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import Flag, Kind
+from engine.core.request_faults import Fault
 
 KIND_BUCKET: Final = np.uint64(Kind.BUCKET)
 KIND_COMMIT: Final = np.uint64(Kind.COMMIT)

@@ -18,7 +18,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.compiled import entry, helper, outlined
+from engine.core.jit import entry, helper, outlined
 from engine.core.kernel.accounts import (
     BUCKET,
     CREDIT_LIMITED,
@@ -55,7 +55,7 @@ from engine.core.kernel.constants import (
     OUTCOME_LIMIT_BELOW_USE,
 )
 from engine.core.kernel.reservations import is_stale
-from engine.core.kernel.stored import RESERVE, REVERSE, answer_unsettled, flags_of, kind_of
+from engine.core.kernel.stored_records import RESERVE, REVERSE, answer_unsettled, flags_of, kind_of
 from engine.core.kernel.u128 import FULL, I64, ONE, TOP_BIT, U64, ZERO, add, less, subtract
 from engine.core.placement import hash_id
 from engine.core.records import CREDIT, DEBIT, FOLLOWED, ID, LAST

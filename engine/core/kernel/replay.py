@@ -4,7 +4,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.compiled import entry, outlined
+from engine.core.jit import entry, outlined
 from engine.core.kernel.accounts import count, create_account, move, uncount, update_account
 from engine.core.kernel.arrays import (
     LAST_TIMESTAMP,
@@ -18,7 +18,7 @@ from engine.core.kernel.arrays import (
 from engine.core.kernel.buckets import make_bucket
 from engine.core.kernel.constants import FLAG_KEEP_REST, KIND_BUCKET, KIND_CREATE_ACCOUNT, KIND_EXPIRE, KIND_SETTINGS
 from engine.core.kernel.reservations import commit, release, reserve
-from engine.core.kernel.stored import (
+from engine.core.kernel.stored_records import (
     COMMIT,
     POST,
     RELEASE,

@@ -4,7 +4,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.compiled import entry, helper, outlined
+from engine.core.batch_io import Ended
+from engine.core.jit import entry, helper, outlined
 from engine.core.kernel.accounts import (
     CHUNK_SHIFT,
     CREDITS_POSTED,
@@ -38,7 +39,6 @@ from engine.core.kernel.arrays import (
 )
 from engine.core.kernel.tables import delete, insert, prefetch_row
 from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO, add, subtract
-from engine.core.known import Ended
 from engine.core.outcomes import Outcome
 from engine.core.placement import hash_id
 from engine.core.records import AMOUNT, EFFECTIVE_AT, FOLLOWED, LAST, LEDGER, REFERENCE, TIMESTAMP, Kind, Words

@@ -1,5 +1,5 @@
 """What steps do to accounts, in the compiled kernel: which accounts a leg has here, and running decided legs. (What is
-secured until then: `engine.core.kernel.securing`.)
+secured until then: `engine.core.kernel.prepare`.)
 
 The accounts of a leg are this group's rows, the far side being the transit account; a leg that this group does not run
 has none (`NOT_RUN`). Applying and rolling forward both come here, so that they cannot differ.
@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.compiled import helper, outlined
+from engine.core.jit import helper, outlined
 from engine.core.kernel.accounts import M32, has_new_day, is_counted, move_between_groups, settle_counted, uncount
 from engine.core.kernel.accounts import count as count_payment
 from engine.core.kernel.arrays import (
@@ -25,7 +25,8 @@ from engine.core.kernel.arrays import (
 )
 from engine.core.kernel.buckets import drop_accounts
 from engine.core.kernel.constants import FLAG_KEEP_REST, STEP_RELEASE
-from engine.core.kernel.open_chains import SECURED, SECURED_AT
+from engine.core.kernel.open_transactions import SECURED, SECURED_AT
+from engine.core.kernel.prepare import find_transit, make_transit
 from engine.core.kernel.reservations import (
     COMMITTED,
     RELEASED,
@@ -37,8 +38,7 @@ from engine.core.kernel.reservations import (
     reserve,
     rest_after,
 )
-from engine.core.kernel.securing import find_transit, make_transit
-from engine.core.kernel.stored import COMMIT, POST, RESERVE, REVERSE, flags_of, is_payment, kind_of, leg_of
+from engine.core.kernel.stored_records import COMMIT, POST, RESERVE, REVERSE, flags_of, is_payment, kind_of, leg_of
 from engine.core.kernel.tables import find_account, find_account_anywhere, find_reservation
 from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO, subtract
 from engine.core.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, LAST, LEDGER, STEP_SHIFT

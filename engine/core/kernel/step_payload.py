@@ -1,5 +1,5 @@
 """Batched steps in and out of their payload's runs, and what a leader checks of them, each in one pass
-(`engine.core.chains.step_record`)."""
+(`engine.core.cross_group.step_record`)."""
 
 from typing import Final
 
@@ -7,12 +7,12 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.chains.states import Step
-from engine.core.compiled import entry, helper
+from engine.core.bounds import GROUPS_MAX
+from engine.core.cross_group.states import Step
+from engine.core.jit import entry, helper
 from engine.core.kernel.arrays import U64_NUMBER, WORDS_TYPE
 from engine.core.kernel.constants import FLAG_LINKED, STEP_ABORT, STEP_ASK, STEP_DECIDE, STEP_RESERVE
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
-from engine.core.limits import GROUPS_MAX
 from engine.core.records import FLAGS_SHIFT, ID, LAST, Words
 
 RUN_WORDS: Final = 3

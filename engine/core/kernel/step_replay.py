@@ -4,7 +4,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.compiled import entry, helper, outlined
+from engine.core.batch_io import Ended
+from engine.core.jit import entry, helper, outlined
 from engine.core.kernel.arrays import (
     FIRST_POSITION,
     LAST_TIMESTAMP,
@@ -29,7 +30,7 @@ from engine.core.kernel.constants import (
     STEP_RELEASE,
     STEP_RESERVE,
 )
-from engine.core.kernel.open_chains import (
+from engine.core.kernel.open_transactions import (
     ACCOUNTS,
     SECURED,
     body_kept,
@@ -46,8 +47,8 @@ from engine.core.kernel.open_chains import (
     row_count_of,
     step_of,
 )
+from engine.core.kernel.prepare import count_freed, secure_needs, secure_one
 from engine.core.kernel.reservations import OPEN, obey
-from engine.core.kernel.securing import count_freed, secure_needs, secure_one
 from engine.core.kernel.step_effects import (
     count_decided,
     count_secured,
@@ -56,10 +57,9 @@ from engine.core.kernel.step_effects import (
     place_leg,
     run_leg,
 )
-from engine.core.kernel.stored import kind_of, outcome_of
+from engine.core.kernel.stored_records import kind_of, outcome_of
 from engine.core.kernel.tables import find_reservation
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
-from engine.core.known import Ended
 from engine.core.records import AMOUNT, ID, LAST, STEP_SHIFT, TIMESTAMP
 
 _EXPIRED: Final = np.uint64(Ended.EXPIRED)

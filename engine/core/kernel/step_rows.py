@@ -4,13 +4,13 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.chains.step_answers import IN_DOUBT, ON_RECORD, SHORT
-from engine.core.compiled import helper, outlined
+from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, SHORT
+from engine.core.jit import helper, outlined
 from engine.core.kernel.accounts import M32, SHIFT_32
 from engine.core.kernel.arrays import ASKED_OTHERWISE, FIRST_POSITION, FIRST_TIMESTAMP, Steps, Work
 from engine.core.kernel.constants import STATE_NONE, STEP_ABORT, STEP_DECIDE, STEP_RESERVE
-from engine.core.kernel.open_chains import STEP_DIGEST, step_of
-from engine.core.kernel.stored import find_in_batch, list_in_batch, stored_asked, stored_position
+from engine.core.kernel.open_transactions import STEP_DIGEST, step_of
+from engine.core.kernel.stored_records import find_in_batch, list_in_batch, stored_asked, stored_position
 from engine.core.kernel.u128 import FULL, I64, ONE, U8, U64, ZERO
 from engine.core.records import AMOUNT, ID, LAST, LEG_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP
 

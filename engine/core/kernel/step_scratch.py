@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from engine.core.compiled import helper, outlined
+from engine.core.jit import helper, outlined
 from engine.core.kernel.accounts import ACCEPTED, CREDITS_RESERVED, DEBITS_RESERVED, move, raise_counter, uncount
 from engine.core.kernel.accounts import count as count_payment
 from engine.core.kernel.arrays import (
@@ -18,6 +18,7 @@ from engine.core.kernel.arrays import (
     Work,
 )
 from engine.core.kernel.chain import add_reversed, note_committed, note_origin
+from engine.core.kernel.check_transfer import find_followed, judge
 from engine.core.kernel.constants import (
     FLAG_KEEP_REST,
     OUTCOME_AMOUNT_EXCEEDS_RESERVATION,
@@ -25,8 +26,7 @@ from engine.core.kernel.constants import (
     OUTCOME_ID_REUSED_WITH_DIFFERENT_CHAIN,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT
-from engine.core.kernel.judge import find_followed, judge
-from engine.core.kernel.open_chains import decider_of, first_row_of, is_followed, row_count_of
+from engine.core.kernel.open_transactions import decider_of, first_row_of, is_followed, row_count_of
 from engine.core.kernel.reservations import (
     COMMITTED,
     RELEASED,
@@ -39,7 +39,7 @@ from engine.core.kernel.reservations import (
 )
 from engine.core.kernel.step_effects import groups_of
 from engine.core.kernel.step_rows import stored_of_id
-from engine.core.kernel.stored import (
+from engine.core.kernel.stored_records import (
     COMMIT,
     POST,
     RELEASE,

@@ -1,6 +1,6 @@
 """The compiled loop over the steps of a STEPS record: is each heard, what does it change, what is answered.
 
-The lifecycles are those of `engine.core.chains.states`; whatever they do not have is ignored, and answered with a
+The lifecycles are those of `engine.core.cross_group.states`; whatever they do not have is ignored, and answered with a
 stored row of the chain that is on record. As in `engine.core.kernel.apply`, the batch turns into the journal block in
 place.
 """
@@ -9,9 +9,9 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.compiled import entry, helper, outlined
+from engine.core.batch_io import Ended
+from engine.core.jit import entry, helper, outlined
 from engine.core.kernel.accounts import ACCEPTED, M32, SHIFT_32
-from engine.core.kernel.amounts import SHORT, judge_left
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     FIRST_POSITION,
@@ -29,6 +29,8 @@ from engine.core.kernel.arrays import (
     Work,
 )
 from engine.core.kernel.chain import add_reversed, note_committed, note_origin
+from engine.core.kernel.check_amount import SHORT, judge_left
+from engine.core.kernel.check_transfer import find_followed, judge
 from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_IN_ANOTHER_GROUP,
     OUTCOME_CHAIN_FAILED,
@@ -51,8 +53,7 @@ from engine.core.kernel.constants import (
     STEP_RESERVE,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT
-from engine.core.kernel.judge import find_followed, judge
-from engine.core.kernel.open_chains import (
+from engine.core.kernel.open_transactions import (
     ACCOUNTS,
     BODY,
     POSITION,
@@ -75,8 +76,8 @@ from engine.core.kernel.open_chains import (
     step_leg_of,
     step_of,
 )
+from engine.core.kernel.prepare import count_freed, secure_needs, secure_one
 from engine.core.kernel.reservations import OPEN, REMAINING, decided_here, mark_ended, obey
-from engine.core.kernel.securing import count_freed, secure_needs, secure_one
 from engine.core.kernel.step_effects import (
     count_decided,
     count_secured,
@@ -101,7 +102,7 @@ from engine.core.kernel.step_rows import (
     stored_of_id,
 )
 from engine.core.kernel.step_scratch import judge_on_scratch
-from engine.core.kernel.stored import (
+from engine.core.kernel.stored_records import (
     COMMIT,
     RELEASE,
     RESERVE,
@@ -124,7 +125,6 @@ from engine.core.kernel.tables import (
     want_slot,
 )
 from engine.core.kernel.u128 import FULL, I64, ONE, U8, U64, ZERO, add, less
-from engine.core.known import Ended
 from engine.core.outcomes import ranks
 from engine.core.placement import hash_id
 from engine.core.records import AMOUNT, DEBIT, EFFECTIVE_AT, FOLLOWED, ID, LAST, LEDGER, REFERENCE, TIMESTAMP, Kind

@@ -15,7 +15,7 @@ from numba.core import cgutils
 from numba.extending import intrinsic
 from numba.np.arrayobj import make_array
 
-from engine.core.compiled import entry, helper, outlined
+from engine.core.jit import entry, helper, outlined
 from engine.core.kernel.arrays import (
     ELSEWHERE,
     HASH_SEED,

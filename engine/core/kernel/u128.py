@@ -8,7 +8,7 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from engine.core.compiled import helper
+from engine.core.jit import helper
 
 U64: TypeAlias = Any
 """A u64 in the kernel. Numba infers the types there; NumPy's own say too little about scalars to check them."""

@@ -4,7 +4,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.compiled import helper, outlined
+from engine.core.jit import helper, outlined
 from engine.core.kernel.accounts import BUCKET, FLAGS_WORD, OVERDRAFT, SHIFT_32, allowance_of, is_counted
 from engine.core.kernel.arrays import UNDO_COUNT, Tables, Work
 from engine.core.kernel.reservations import REMAINING, relist_reservation, touch_reservation, unlist_reservation

@@ -6,10 +6,9 @@ from contextlib import contextmanager
 from enum import Enum
 from typing import Final, NamedTuple
 
-from engine.core.allowances import is_payment
-from engine.core.chains.needs import Taken, needs
-from engine.core.chains.plan import Side
-from engine.core.chains.states import ChainState, State
+from engine.core.cross_group.plan import Side
+from engine.core.cross_group.required_funds import Taken, needs
+from engine.core.cross_group.states import ChainState, State
 from engine.core.log_record import RULES_2, RULES_5
 from engine.core.model.rules import (
     BALANCE_BOUND,
@@ -23,8 +22,9 @@ from engine.core.model.rules import (
 )
 from engine.core.model.state import NS_PER_S, Account, Chain, Held, Place, Stored
 from engine.core.outcomes import Outcome, took_effect
+from engine.core.record_objects import Event
 from engine.core.records import AMOUNT_ALL, FOLLOWERS, AccountFlag, Flag, Kind, signed
-from engine.core.unpacked import Event
+from engine.core.velocity_limits import is_payment
 
 _ENDED_BY: Final = {
     Kind.COMMIT: Outcome.RESERVATION_ALREADY_COMMITTED,

@@ -1,7 +1,8 @@
 """The rules of the ledger in plain Python: the specification that the compiled kernel is held equal to.
 
 `Model` keeps everything in dicts of Python values, and its whole history inside. It shares no code with the kernel:
-only the record format and the names. It answers as `engine.core.events.apply_events` does: results, and packed journal
+only the record format and the names. It answers as `engine.core.apply_batch.apply_events` does: results, and packed
+journal
 rows.
 """
 
@@ -9,19 +10,19 @@ import heapq
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from engine.core.allowances import COUNTED, NAMES_LIMITS
-from engine.core.days import DayEnds
-from engine.core.known import NO_POSITION
+from engine.core.batch_io import NO_POSITION
+from engine.core.bounds import EXPIRIES_PER_RECORD_MAX
+from engine.core.business_days import DayEnds
 from engine.core.limit_zones import LimitZone, with_zone
-from engine.core.limits import EXPIRIES_PER_RECORD_MAX
 from engine.core.log_record import RULES_2
 from engine.core.model.rules import Doubt, Rules, Short, is_own_account
 from engine.core.model.state import Account, Chain, Stored
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.record_objects import Event, pack, unpack
 from engine.core.records import FOLLOWERS, AccountFlag, Flag, Kind
 from engine.core.settings import Cut, Settings, check_change, group_of_slots
 from engine.core.settings_change import Change, CutSlots, changed, noting_change
-from engine.core.unpacked import Event, pack, unpack
+from engine.core.velocity_limits import COUNTED, NAMES_LIMITS
 
 CONFLICTS: Final = (
     ("kind", Outcome.ID_REUSED_WITH_DIFFERENT_KIND),
@@ -124,7 +125,7 @@ class Model(Rules):
         return self._finish([]) if settings is None else self._adopt(settings)
 
     def may_cut(self, _: Cut) -> bool:
-        """Whether accounts can go to a new group now: `engine.core.model.cutting` knows about that."""
+        """Whether accounts can go to a new group now: `engine.core.model.apply_cutover` knows about that."""
         return False
 
     def make_cut(self, cut: Cut) -> None:

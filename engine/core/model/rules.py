@@ -8,7 +8,16 @@ import heapq
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from engine.core.allowances import (
+from engine.core.business_days import DayEnds, Days, day_begins, month_ends, periods_at
+from engine.core.limit_zones import SELECT_BUSINESS_DAYS, LimitZones, calendar_periods_at, default_zone
+from engine.core.log_record import FORMAT_VERSION, RULES_2
+from engine.core.model.state import Account, Stored
+from engine.core.outcomes import Outcome, took_effect
+from engine.core.placement import slot_of
+from engine.core.record_objects import Event
+from engine.core.records import AMOUNT_ALL, BALANCE_BITS, FOLLOWERS, RECORD_WORDS, AccountFlag, Flag, Kind
+from engine.core.settings import Settings
+from engine.core.velocity_limits import (
     COUNTED,
     NO_LIMIT,
     ZONE_FLAGS,
@@ -19,15 +28,6 @@ from engine.core.allowances import (
     limits_in,
     zone_in,
 )
-from engine.core.days import DayEnds, Days, day_begins, month_ends, periods_at
-from engine.core.limit_zones import SELECT_BUSINESS_DAYS, LimitZones, calendar_periods_at, default_zone
-from engine.core.log_record import FORMAT_VERSION, RULES_2
-from engine.core.model.state import Account, Stored
-from engine.core.outcomes import Outcome, took_effect
-from engine.core.placement import slot_of
-from engine.core.records import AMOUNT_ALL, BALANCE_BITS, FOLLOWERS, RECORD_WORDS, AccountFlag, Flag, Kind
-from engine.core.settings import Settings
-from engine.core.unpacked import Event
 
 BALANCE_BOUND: Final = 1 << BALANCE_BITS
 LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
@@ -425,7 +425,8 @@ class Rules:
                 share = self.accounts[account.partner]
                 share.given_back = (share.given_back + amount) % _U128
 
-    # Limits over time (`engine.core.allowances`) ----------------------------------------------------------------------
+    # Limits over time (`engine.core.velocity_limits`)
+    # ----------------------------------------------------------------------
 
     def _refuse_allowances(self, event: Event) -> Refusal | None:
         """The month is told before the day: it says rightly when more is free."""

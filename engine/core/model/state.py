@@ -4,11 +4,11 @@ from dataclasses import dataclass, field
 from dataclasses import replace as replace_fields
 from typing import Final, NamedTuple
 
-from engine.core.allowances import Allowance
-from engine.core.chains import plan
+from engine.core.cross_group import plan
 from engine.core.outcomes import Outcome, took_effect
+from engine.core.record_objects import Event
 from engine.core.records import EASED_FROM, TURN, AccountFlag, Kind
-from engine.core.unpacked import Event
+from engine.core.velocity_limits import Allowance
 
 NS_PER_S: Final = 1_000_000_000
 

@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.allowances import is_payment
-from engine.core.chains.plan import Chain, Plan, Side, chain_of
-from engine.core.chains.states import (
+from engine.core.batch_io import NO_POSITION
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.states import (
     JUDGED,
     WHOLE,
     ChainState,
@@ -22,9 +22,15 @@ from engine.core.chains.states import (
     is_accepted,
     next_state,
 )
-from engine.core.chains.step_answers import IN_DOUBT, SHORT, AnsweredState, asked_amount
-from engine.core.chains.step_record import StepRecord, dense_amounts, encode_steps, pairs, sparse_amounts, take_steps
-from engine.core.known import NO_POSITION
+from engine.core.cross_group.step_record import (
+    StepRecord,
+    dense_amounts,
+    encode_steps,
+    pairs,
+    sparse_amounts,
+    take_steps,
+)
+from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, AnsweredState, asked_amount
 from engine.core.log_record import RULES_2, RULES_3, RULES_5
 from engine.core.model.legs import Leg, Legs
 from engine.core.model.model import Model, Result
@@ -32,8 +38,9 @@ from engine.core.model.rules import Doubt, Short
 from engine.core.model.state import Chain as StoredChain
 from engine.core.model.state import Stored
 from engine.core.outcomes import PRECEDENCE, Outcome, ResultFlag, took_effect
+from engine.core.record_objects import Event, pack, unpack
 from engine.core.records import FOLLOWERS, Flag, Kind
-from engine.core.unpacked import Event, pack, unpack
+from engine.core.velocity_limits import is_payment
 
 # A STEPS record taken apart into its steps, for the plain model.
 

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.chains.plan import Side
+from engine.core.cross_group.plan import Side
+from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Kind
-from engine.core.unpacked import Event, pack
 
 INTERNAL_PREFIX: Final = b"\xff" * 8
 """The first eight bytes of the ids of the engine's own accounts."""

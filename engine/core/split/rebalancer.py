@@ -10,7 +10,7 @@ wait for is the router's to pull.
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from engine.core.limits import CHAIN_GROUPS_MAX
+from engine.core.bounds import CHAIN_GROUPS_MAX
 
 MOVE_EVERY_NS: Final = 60 * 10**9
 """A bucket that took part in a move rests for so long."""

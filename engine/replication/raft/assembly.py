@@ -7,15 +7,15 @@ from typing import NamedTuple
 
 from engine.exit_codes import EngineStopped
 from engine.replication.raft.boot import Booted, Machine, Placement
-from engine.replication.raft.changing import VoterChanger
-from engine.replication.raft.clocks import Addresses, Clocks
 from engine.replication.raft.components import Components
-from engine.replication.raft.confirming import Confirming
 from engine.replication.raft.core import CoreOwner, RaftCore
 from engine.replication.raft.election import Election
-from engine.replication.raft.followers import Acks, StateHashes
-from engine.replication.raft.guard import Guard
-from engine.replication.raft.handover import Backlog, HandOver
+from engine.replication.raft.follower_acks import Acks, StateHashes
+from engine.replication.raft.leadership_transfer import Backlog, HandOver
+from engine.replication.raft.membership_change import VoterChanger
+from engine.replication.raft.message_filter import Guard
+from engine.replication.raft.peer_clocks import Addresses, Clocks
+from engine.replication.raft.read_index import Confirming
 from engine.replication.raft.sender import Precedence, Sender
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.raft.snapshot import CatchingUp, Installer, SnapshotReceiver, SnapshotSender, SnapshotStore

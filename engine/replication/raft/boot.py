@@ -26,7 +26,7 @@ from engine.replication.raft.identity import (
     make_identity,
     make_replacement,
 )
-from engine.replication.raft.library_log import LibraryLog
+from engine.replication.raft.pysyncobj_log import LibraryLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.raft.voters import Voters, read_voters
 from engine.replication.wal.disk import Disk

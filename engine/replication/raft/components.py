@@ -3,16 +3,16 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from engine.replication.raft.changing import VoterChanger
-from engine.replication.raft.clocks import Addresses, Clocks
-from engine.replication.raft.confirming import Confirming
 from engine.replication.raft.core import RaftCore
 from engine.replication.raft.election import Election
-from engine.replication.raft.followers import Acks, StateHashes
-from engine.replication.raft.guard import Guard
-from engine.replication.raft.handover import Backlog, HandOver
+from engine.replication.raft.follower_acks import Acks, StateHashes
 from engine.replication.raft.identity import Membership
-from engine.replication.raft.library_log import LibraryLog
+from engine.replication.raft.leadership_transfer import Backlog, HandOver
+from engine.replication.raft.membership_change import VoterChanger
+from engine.replication.raft.message_filter import Guard
+from engine.replication.raft.peer_clocks import Addresses, Clocks
+from engine.replication.raft.pysyncobj_log import LibraryLog
+from engine.replication.raft.read_index import Confirming
 from engine.replication.raft.sender import Sender
 from engine.replication.raft.snapshot import CatchingUp, Installer, SnapshotReceiver, SnapshotSender
 from engine.replication.raft.voters import Electorate

@@ -19,8 +19,8 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from engine.replication.interface import Role
-from engine.replication.raft.guard import LibraryMessage
-from engine.replication.raft.library_log import LibraryLog
+from engine.replication.raft.message_filter import LibraryMessage
+from engine.replication.raft.pysyncobj_log import LibraryLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.transport.frames import Record
 

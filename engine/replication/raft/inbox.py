@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.raft.components import Components
-from engine.replication.raft.followers import Freshness
+from engine.replication.raft.follower_acks import Freshness
 from engine.replication.transport.frames import Record, split_records
 from engine.replication.transport.messages import (
     Ack,

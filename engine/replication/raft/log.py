@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import pysyncobj.syncobj as library
 
-from engine.core.limits import LOG_RECORD_BYTES_MAX
+from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import (
     NEVER_HEARD_S,
@@ -37,10 +37,10 @@ from engine.replication.raft.assembly import Dependencies, assemble
 from engine.replication.raft.boot import Booted, Machine, Placement, boot, this_machine
 from engine.replication.raft.components import Components
 from engine.replication.raft.core import NO_OP, RaftCore
-from engine.replication.raft.followers import Freshness, StateHashes
-from engine.replication.raft.guard import LibraryMessage
+from engine.replication.raft.follower_acks import Freshness, StateHashes
 from engine.replication.raft.inbox import Inbox
-from engine.replication.raft.library_log import LibraryLog
+from engine.replication.raft.message_filter import LibraryMessage
+from engine.replication.raft.pysyncobj_log import LibraryLog
 from engine.replication.raft.sender import Sender
 from engine.replication.raft.settings import TICK_S, RaftSettings
 from engine.replication.raft.snapshot import SnapshotStore

@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
-from engine.core.limits import LOG_RECORD_BYTES_TARGET
+from engine.core.bounds import LOG_RECORD_BYTES_TARGET
 from engine.replication.raft.core import RaftCore
-from engine.replication.raft.library_log import LibraryLog
+from engine.replication.raft.pysyncobj_log import LibraryLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.raft.voters import Electorate
 from engine.replication.transport.connection import JOIN_BYTES_MAX

@@ -19,10 +19,10 @@ from crc32c import crc32c
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.raft.core import RaftCore
-from engine.replication.raft.followers import StateHashes
-from engine.replication.raft.handover import Backlog
+from engine.replication.raft.follower_acks import StateHashes
 from engine.replication.raft.identity import Installation, Membership
-from engine.replication.raft.library_log import LibraryLog
+from engine.replication.raft.leadership_transfer import Backlog
+from engine.replication.raft.pysyncobj_log import LibraryLog
 from engine.replication.raft.sender import Sender
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.transport.frames import Buffer, FrameRefused

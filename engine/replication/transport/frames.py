@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 import msgspec
 from crc32c import crc32c
 
-from engine.core.limits import LOG_RECORD_BYTES_MAX
+from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.replication.transport.messages import AnyMessage, Append
 
 Buffer = bytes | bytearray | memoryview

@@ -16,7 +16,7 @@ from typing import Final, NoReturn, TextIO
 import msgspec
 from setproctitle import getproctitle, setproctitle
 
-from engine.shown import plain_json
+from engine.formatting import plain_json
 from postingengine.certificates import why_by_grpc
 
 # The file that gets the output of a process of `up`, kept within bounds: a full one is renamed, and a new one begins.

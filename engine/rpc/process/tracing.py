@@ -20,9 +20,9 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from engine.rpc.faults import BUG, CODES, CallFailed, Fault
-from engine.rpc.links.frames import Metadata
 from engine.rpc.server import Context, Unary
 from engine.rpc.streams import NumberedBatch, PostBatch
+from engine.rpc.tcp_transport.frames import Metadata
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider

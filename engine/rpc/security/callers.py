@@ -17,9 +17,9 @@ from engine.core.roles import Policy
 from engine.rpc.faults import PERMISSION_DENIED, UNAUTHENTICATED, CallFailed, Fault, Reason, abort, unavailable
 from engine.rpc.process.logs import REFUSED
 from engine.rpc.security.access import NEEDS, Need, ledger_of_account
-from engine.rpc.security.both_ports import BEHIND
 from engine.rpc.security.caller_limits import CallerRules
 from engine.rpc.security.certificates import Security
+from engine.rpc.security.mixed_tls_port import BEHIND
 from engine.rpc.server import Context, Handlers, Server
 from engine.rpc.streams import NumberedBatch, PostBatch
 

@@ -8,8 +8,8 @@ from engine.config import ReplicaConfig, SecurityConfig, metrics_address, settin
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
-from engine.replication.behind import BehindCopy
 from engine.replication.interface import ChangeRefused, LogStatus, NotProposed, ReplicaStatus, Role
+from engine.replication.new_group_log import BehindCopy
 from engine.rpc.faults import (
     FAILED_PRECONDITION,
     INVALID_ARGUMENT,
@@ -26,6 +26,7 @@ from engine.rpc.security.callers import asker_of
 from engine.rpc.security.certificates import unprotected
 from engine.rpc.server import Context, deadline_s
 from engine.service.api.callers import IDENTITY_KEY, identity_of
+from engine.service.health_monitors import HEARD_S_MAX
 from engine.service.hot_accounts.statistics import Advice, Window
 from engine.service.reading.accounts import counted
 from engine.service.reading.audit import audit
@@ -36,7 +37,6 @@ from engine.service.reading.settings import read_settings
 from engine.service.reading.statements import Statements
 from engine.service.replica import Replica
 from engine.service.standby import STANDBY, ArchiveLog
-from engine.service.watches import HEARD_S_MAX
 from engine.settings.days import DayChanges
 from engine.settings.ledgers import CHANGE_LEDGERS, Ask, LedgerChanges, in_use, ledger_messages, unfinished
 from engine.settings.roles import RoleChanges

@@ -6,25 +6,25 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.book import Book
-from engine.core.chains.states import Step
-from engine.core.known import NO_POSITION
-from engine.core.limits import BATCH_TRANSFERS_MAX
+from engine.core.batch_io import NO_POSITION
+from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.core.cross_group.states import Step
+from engine.core.ledger_state import Book
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import RECORD, RECORD_BYTES, AccountFlag, Words, kinds_of
 from engine.core.records import Kind as RecordKind
 from engine.core.split.buckets import BUCKET_STATE, CARRIED_FLAGS, Presence
 from engine.core.validation import faults_of
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest, ReadBucketsResponse
-from engine.rpc.answers import Answered
 from engine.rpc.batch import require_count
 from engine.rpc.checks import spread_over_chains
 from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, after_unknown, at_item, invalid
-from engine.rpc.typed import ID_BYTES
-from engine.service.reading.whole_reads import AS_IT_IS, read_after
+from engine.rpc.message_codec import ID_BYTES
+from engine.rpc.responses import Answered
+from engine.service.reading.atomic_reads import AS_IT_IS, read_after
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, Submission
-from engine.storage.chains.open_chains import OpenAt
+from engine.storage.cross_group.open_transactions import OpenAt
 from engine.storage.journal.step_rows import steps_of_rows
 from postingengine.v1.types_pb2 import Consistency
 

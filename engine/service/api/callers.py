@@ -4,12 +4,12 @@ import asyncio
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from engine.core.limits import IDENTITY_BYTES_MAX
+from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.settings import Settings
 from engine.rpc.faults import CallFailed, stale_placement
 from engine.rpc.group_client import EPOCH_KEY, MOMENT_KEY, SPLIT_EPOCH_KEY, only_reads
-from engine.rpc.links.frames import Metadata
 from engine.rpc.server import Context, Unary, Wrap
+from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.replica import Replica
 
 IDENTITY_KEY: Final = "postingengine-caller"

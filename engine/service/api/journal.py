@@ -6,12 +6,12 @@ from typing import Final, NamedTuple, TypeAlias
 
 from google.protobuf.message import DecodeError
 
-from engine.core.cuts import path_to
+from engine.core.reshard_history import path_to
 from engine.rpc.batch import encode_varint
 from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, fate_unknown, unreadable
 from engine.rpc.server import Context, deadline_s
-from engine.service.following.feed import Feed
 from engine.service.replica import Replica
+from engine.service.subscriptions.feed import Feed
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.pages import Place, open_page
 from postingengine.v1.admin_service_pb2 import (

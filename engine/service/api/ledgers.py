@@ -4,7 +4,7 @@ import asyncio
 
 import numpy as np
 
-from engine.core.days import encode_days
+from engine.core.business_days import encode_days
 from engine.core.limit_zones import LimitZone
 from engine.core.records import Words
 from engine.core.roles import encode_roles
@@ -14,10 +14,10 @@ from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, invalid, overloaded, unavailable
 from engine.service.api.callers import as_identity, require_epoch
-from engine.service.cutting.making import await_cut, end_attempt, make_cut
 from engine.service.limit_days import keep_day_ends
-from engine.service.reading.whole_reads import AS_IT_IS
+from engine.service.reading.atomic_reads import AS_IT_IS
 from engine.service.replica import Replica
+from engine.service.resharding.cutover_participant import await_cut, end_attempt, make_cut
 from engine.service.upgrade import upgrade_fault
 from engine.settings.ledgers import ledger_messages
 from postingengine.v1.types_pb2 import Consistency

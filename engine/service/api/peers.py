@@ -3,8 +3,8 @@ the buckets of split accounts."""
 
 from typing import Final, TypeAlias
 
-from engine.core.chains.step_answers import encode_answers
-from engine.core.chains.step_record import StepRecord, StepsDamaged, decode_steps
+from engine.core.cross_group.step_record import StepRecord, StepsDamaged, decode_steps
+from engine.core.cross_group.step_responses import encode_answers
 from engine.core.records import RECORD_BYTES
 from engine.peer.v1.peer_service_pb2 import (
     ChangeLedgersRequest,
@@ -30,7 +30,7 @@ from engine.rpc.texts import read_texts
 from engine.service.api.buckets import Directory, make_buckets, read_buckets
 from engine.service.api.callers import identity_of, require_epoch, sender_of
 from engine.service.api.ledgers import change_ledgers
-from engine.service.api.stepping import require_sound, step
+from engine.service.api.transaction_steps import require_sound, step
 from engine.service.replica import Replica
 from engine.service.reused_ids.worker import find_ids
 from engine.service.writing.step_queue import LoneStep, read_lone_step

@@ -8,38 +8,38 @@ from typing import Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.allowances import exempt_rows, has_exempt_row, naming_limits
-from engine.core.known import NO_POSITION
+from engine.core.batch_io import NO_POSITION
 from engine.core.outcomes import Outcome
 from engine.core.records import ACCOUNT, RECORD, AccountFlag, Words
-from engine.rpc.answers import Answered, Results, account_results, log_indexes, no_results, post_response
+from engine.core.velocity_limits import exempt_rows, has_exempt_row, naming_limits
 from engine.rpc.batch import attempt_of, read_batch, require_count
 from engine.rpc.checks import faults_in, refuse_commands, spread_over_chains
 from engine.rpc.faults import NOT_FROZEN, CallFailed, Fault, Logged, at_item, fate_unknown, time_to_answer_s
+from engine.rpc.message_codec import words_of_accounts, words_of_updates
 from engine.rpc.near_ids import make_ids
+from engine.rpc.responses import Answered, Results, account_results, log_indexes, no_results, post_response
 from engine.rpc.security.callers import denied_transfers, limited
 from engine.rpc.server import Context, deadline_s
 from engine.rpc.streams import NumberedBatch, Streams
 from engine.rpc.texts import NO_TEXTS, Texts
-from engine.rpc.typed import words_of_accounts, words_of_updates
+from engine.service.account_metadata import note_created, note_updated, require_upgraded
 from engine.service.api.buckets import left_to_drivers, missing_buckets
 from engine.service.api.callers import address_of, identity_of, placed_by, require_placement, sender_of
 from engine.service.api.ledgers import not_in_use
-from engine.service.beside import note_created, note_updated, require_upgraded
-from engine.service.following.places import Places
 from engine.service.limit_days import keep_day_ends, keep_default_zone, zone_numbers
 from engine.service.reading import accounts, transfers
-from engine.service.reading.finding import list_accounts, list_transfers
+from engine.service.reading.atomic_reads import under_way
 from engine.service.reading.history import get_history
-from engine.service.reading.moments import accounts_at
 from engine.service.reading.packed_entries import list_packed
+from engine.service.reading.search import list_accounts, list_transfers
+from engine.service.reading.snapshot_reads import accounts_at
 from engine.service.reading.statements import Statements
-from engine.service.reading.whole_reads import under_way
 from engine.service.replica import Replica
+from engine.service.subscriptions.cursors import Places
 from engine.service.upgrade import upgrade_fault
 from engine.service.writing.submission import Caller, Priority, Submission, words_of_results
 from engine.settings.ledgers import list_ledgers
-from engine.storage.chains.open_chains import OpenAt
+from engine.storage.cross_group.open_transactions import OpenAt
 from postingengine.v1.account_pb2 import AccountResult
 from postingengine.v1.event_pb2 import KeepPlaceRequest, KeepPlaceResponse
 from postingengine.v1.finding_pb2 import (

@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.chains.states import Step
-from engine.core.compiled import cache_folder, entries_kept_in, helper, outlined
+from engine.core.cross_group.states import Step
+from engine.core.jit import cache_folder, entries_kept_in, helper, outlined
 from engine.core.kernel.tables import find_hashed, insert
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
 from engine.core.placement import hash_id, slot_in

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from engine.config import HotAccountsConfig, HotAccountsPolicy
-from engine.core.book import Book
+from engine.core.ledger_state import Book
 from engine.core.records import AccountFlag, Words
 from engine.core.split.buckets import is_internal_id
 from engine.service.hot_accounts.sketch import Counted, Sketch

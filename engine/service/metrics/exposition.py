@@ -14,8 +14,8 @@ import numpy as np
 import numpy.typing as npt
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from engine.core.book import Book
 from engine.core.kernel.arrays import RESERVATION_HIGH
+from engine.core.ledger_state import Book
 from engine.replication.interface import Role
 from engine.replication.wal.disk import Disk
 from engine.rpc.process.metrics import PREFIX, Histogram, counter, gauge, histogram_metric
@@ -51,7 +51,7 @@ class TimedDisk(Disk):
 
 PART_ROWS: Final = 1 << 17
 """Looked at by one job: a millisecond or two."""
-# Words of an open reservation (`engine.core.book`).
+# Words of an open reservation (`engine.core.ledger_state`).
 _RESERVED_AT: Final = 11
 _OPEN: Final = 15
 _NEVER: Final = (1 << 64) - 1

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.chains.states import Step
-from engine.core.chains.step_answers import ANSWER, ON_RECORD
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_responses import ANSWER, ON_RECORD
 from engine.core.outcomes import Outcome, ResultFlag, is_conflict
 from engine.core.records import Kind, Words
 from engine.rpc.process.metrics import Histogram, word_counts

@@ -13,18 +13,18 @@ from typing import Final, NamedTuple, cast
 import numpy as np
 import numpy.typing as npt
 
-from engine.core import allowances
-from engine.core.book import Book, allowances_of
+from engine.core import velocity_limits
+from engine.core.ledger_state import Book, allowances_of
 from engine.core.limit_zones import BUSINESS_DAYS
+from engine.core.record_objects import unpack
 from engine.core.records import ACCOUNT, TURN, AccountFlag, Words
 from engine.core.split.buckets import is_share_id
 from engine.core.split.pools import Counters
-from engine.core.unpacked import unpack
 from engine.rpc.batch import require_count
 from engine.rpc.faults import FAILED_PRECONDITION, NOT_FOUND, CallFailed, Fault, Reason, at_item, invalid, status_of
-from engine.rpc.typed import ID_BYTES, LIMIT_FIELDS, id_if_any, words_of_ids
-from engine.service.beside import tell_beside
-from engine.service.reading.whole_reads import AS_IT_IS, read_whole, tell_texts
+from engine.rpc.message_codec import ID_BYTES, LIMIT_FIELDS, id_if_any, words_of_ids
+from engine.service.account_metadata import tell_beside
+from engine.service.reading.atomic_reads import AS_IT_IS, read_whole, tell_texts
 from engine.service.replica import Replica
 from engine.storage.state_machine import StateMachine
 from postingengine.amounts import int128, uint128
@@ -63,7 +63,7 @@ class Read(NamedTuple):
     creations: Words
     """The CREATE_ACCOUNT rows of those that are told next, shape (k, 16)."""
     read_at: ReadPoint
-    allowances: dict[int, list[allowances.Allowance]]
+    allowances: dict[int, list[velocity_limits.Allowance]]
     """Of those of `rows` that have any: both."""
     periods: dict[int, Periods]
     """The current day and month of each account in `allowances`."""
@@ -168,12 +168,12 @@ def _read(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], *, is_sta
     under_way = machine.book.tables.in_doubt[placed[here]] if is_stale else None
     placed[here] = np.arange(len(here))
     book, pairs, periods = machine.book, {}, {}
-    if book.allowance_count and len(counted := np.flatnonzero(rows["flags"] & sum(allowances.COUNTED))):
+    if book.allowance_count and len(counted := np.flatnonzero(rows["flags"] & sum(velocity_limits.COUNTED))):
         words = book.tables.allowances[allowances_of(rows.view(np.uint64).reshape(len(rows), -1))]
         for at, both in zip(counted.tolist(), words.reshape(len(counted), 2, -1).tolist(), strict=True):
-            pairs[at] = [own if is_stale else _decided(own) for own in map(allowances.allowance_in, both)]
+            pairs[at] = [own if is_stale else _decided(own) for own in map(velocity_limits.allowance_in, both)]
         now_ns = max(replica.now_ns(), book.last_timestamp_ns)
-        zones = (rows["flags"][counted] >> allowances.ZONE_SHIFT).tolist()
+        zones = (rows["flags"][counted] >> velocity_limits.ZONE_SHIFT).tolist()
         names = [BUSINESS_DAYS, *(zone.name for zone in book.zones)]
         by_zone = {zone: Periods(names[zone], now_ns, *book.periods_at(now_ns, zone)) for zone in set(zones)}
         periods = {row: by_zone[zone] for row, zone in zip(counted.tolist(), zones, strict=True)}
@@ -181,12 +181,12 @@ def _read(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], *, is_sta
     return Read(placed, rows, under_way, creations, replica.read_point(), pairs, periods)
 
 
-def _decided(own: allowances.Allowance) -> allowances.Allowance:
+def _decided(own: velocity_limits.Allowance) -> velocity_limits.Allowance:
     """Return an allowance without what is under way, as balances are told: that has begun since the read came."""
     return uncounted(own, own.undecided, own.day.since_ns)
 
 
-def uncounted(own: allowances.Allowance, amount: int, since_ns: int) -> allowances.Allowance:
+def uncounted(own: velocity_limits.Allowance, amount: int, since_ns: int) -> velocity_limits.Allowance:
     """Return an allowance without an amount, in its day and month if they had begun when that came to count."""
     day, month = (
         one._replace(spent=max(0, one.spent - amount)) if since_ns >= one.since_ns else one
@@ -206,7 +206,7 @@ def _answers(read: Read, first_item: int, group: int) -> "list[AccountAnswer]":
             under_way = None if read.under_way is None else read.under_way[at]
             state = _state(read.rows[at], under_way, next(creations))
             for side, own in enumerate(read.allowances.get(at, ())):
-                if int(read.rows[at]["flags"]) & allowances.COUNTED[side]:
+                if int(read.rows[at]["flags"]) & velocity_limits.COUNTED[side]:
                     _tell_allowance(state, side, own, read.periods[at])
             answers.append(AccountAnswer(state=state, read_at=read.read_at))
         else:
@@ -215,9 +215,11 @@ def _answers(read: Read, first_item: int, group: int) -> "list[AccountAnswer]":
     return answers
 
 
-def _tell_allowance(state: AccountState, side: int, own: allowances.Allowance, periods: Periods) -> None:
+def _tell_allowance(state: AccountState, side: int, own: velocity_limits.Allowance, periods: Periods) -> None:
     """Say which limits over time an account's debits (side 0) or credits have, and what they leave."""
-    limits = {name: most for name, most in zip(LIMIT_FIELDS, own.limits, strict=True) if most != allowances.NO_LIMIT}
+    limits = {
+        name: most for name, most in zip(LIMIT_FIELDS, own.limits, strict=True) if most != velocity_limits.NO_LIMIT
+    }
     if not limits:
         return
     now_ns = periods.now_ns

@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.book import Book
-from engine.core.chains.needs import OwnLeg, own_legs, secured_by_ledger
+from engine.core.cross_group.required_funds import OwnLeg, own_legs, secured_by_ledger
+from engine.core.ledger_state import Book
 from engine.core.log_record import RULES_3
 from engine.core.records import TURN, Kind, Words, kinds_of, signed
 from engine.service.reading.open_list import LINEARIZABLE
@@ -33,7 +33,7 @@ _OTHER_OWN: Final = b"2"
 """Stand for the own accounts of batched chains: which they are does not matter."""
 _LEDGER: Final = 13
 """Word of an account's row."""
-# Words of an open chain's row (`engine.core.book`).
+# Words of an open chain's row (`engine.core.ledger_state`).
 _POSITION: Final = 6
 _PLAN: Final = 7
 _ACCOUNT_ROWS: Final = 10

@@ -9,21 +9,22 @@ from typing import Final, TypeVar, cast
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.days import NEVER, ClosedDay, Days, day_text
+from engine.core.business_days import NEVER, ClosedDay, Days, day_text
+from engine.core.record_objects import unpack
 from engine.core.records import Kind, Words
 from engine.core.settings import Ledger, Settings
-from engine.core.unpacked import unpack
 from engine.rpc.faults import CallFailed, Reason, refused, unavailable
+from engine.service.reading.atomic_reads import AS_IT_IS
 from engine.service.reading.statements import Statements
-from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
 from engine.settings.days import day_of
-from engine.storage.chains.open_chains import reserved_until
+from engine.storage.cross_group.open_transactions import reserved_until
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import steps_of_rows
 from engine.storage.store import Store
-from engine.storage.sums.day_books import (
+from engine.storage.sums.day_reservations import AGES, HOLDS_AT_ONCE, Followed, ages_at, followed_after, still_open
+from engine.storage.sums.day_totals import (
     ACCOUNTS_AT_ONCE,
     DECIDED,
     ITEMS_MAX,
@@ -34,7 +35,6 @@ from engine.storage.sums.day_books import (
     day_books,
     joined_accounts,
 )
-from engine.storage.sums.day_holds import AGES, HOLDS_AT_ONCE, Followed, ages_at, followed_after, still_open
 from engine.storage.sums.settings_changes import settings_behind
 from engine.storage.views.views import Views
 from postingengine.amounts import int128, uint128

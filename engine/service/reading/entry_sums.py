@@ -10,17 +10,19 @@ from typing import Final, NamedTuple
 import numpy as np
 import xxhash
 
-from engine.core.days import ClosedDay, day_text
+from engine.core.business_days import ClosedDay, day_text
 from engine.core.records import Words
 from engine.core.settings import Settings
+from engine.formatting import EPOCH
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid, refused
 from engine.rpc.page_tokens import arguments_of, make_token, read_token
+from engine.service.reading.atomic_reads import AS_IT_IS
 from engine.service.reading.day_report import closed_day, until_decided
 from engine.service.reading.statements import Statements
-from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
 from engine.settings.days import day_of, days_before
-from engine.shown import EPOCH
+from engine.storage.sums.account_sum_cache import Asked, KeptAccounts
+from engine.storage.sums.date_sum_cache import KeptSums, add_kept
 from engine.storage.sums.entry_sums import (
     WEIGHT_MAX,
     Calendar,
@@ -31,8 +33,6 @@ from engine.storage.sums.entry_sums import (
     calendar_of,
     sum_entries,
 )
-from engine.storage.sums.kept_accounts import Asked, KeptAccounts
-from engine.storage.sums.kept_sums import KeptSums, add_kept
 from engine.storage.sums.settings_changes import first_closed_by
 from engine.storage.views.views import Views
 from postingengine.amounts import int128

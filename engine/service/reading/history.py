@@ -10,24 +10,24 @@ from typing import Final, NamedTuple, cast
 
 import numpy as np
 
-from engine.core.chains.states import Step
+from engine.core.cross_group.states import Step
 from engine.core.log_record import callers_of
 from engine.core.outcomes import Outcome, took_effect
+from engine.core.record_objects import NO_ID, Event, unpack
 from engine.core.records import ID, LAST, LEG_SHIFT, TIMESTAMP, Kind, outcomes_of
-from engine.core.unpacked import NO_ID, Event, unpack
 from engine.rpc.faults import CallFailed, Reason, fault_of, invalid
-from engine.rpc.typed import ID_BYTES, words_of_ids
-from engine.service.reading.finding import still_listing
+from engine.rpc.message_codec import ID_BYTES, words_of_ids
+from engine.service.reading.atomic_reads import AS_IT_IS
+from engine.service.reading.search import still_listing
 from engine.service.reading.statements import Statements
 from engine.service.reading.transfers import get_transfers, given_back
-from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
-from engine.storage.chains.open_chains import RESERVED_NS, OpenAt
+from engine.storage.cross_group.open_transactions import RESERVED_NS, OpenAt
 from engine.storage.events import asker
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import LATER_STEPS, booked_times, sides_of_block
 from engine.storage.state_machine import StateMachine
-from engine.storage.views.answers import TIME_MAX, Basis
+from engine.storage.views.query_types import TIME_MAX, Basis
 from engine.storage.views.views import StillListing, Views
 from postingengine.amounts import int128, uint128
 from postingengine.v1.event_pb2 import EventKind

@@ -8,17 +8,17 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.book import Book
-from engine.core.chains.plan import Side
+from engine.core.cross_group.plan import Side
 from engine.core.kernel.arrays import RESERVATION_HIGH
+from engine.core.ledger_state import Book
+from engine.core.record_objects import Event, unpack
 from engine.core.records import RECORD_WORDS, Words
-from engine.core.unpacked import Event, unpack
+from engine.rpc.message_codec import id_if_any
 from engine.rpc.page_tokens import PAGE_SIZE_MAX, make_token, not_ours, page_size_of, read_token
-from engine.rpc.typed import id_if_any
 from engine.service.reading.accounts import IDS_PER_JOB_MAX
-from engine.service.reading.whole_reads import AS_IT_IS, tell_texts, until_expired
+from engine.service.reading.atomic_reads import AS_IT_IS, tell_texts, until_expired
 from engine.service.replica import Replica
-from engine.storage.chains.open_chains import OpenAt, OpenChain, holds_behind
+from engine.storage.cross_group.open_transactions import OpenAt, OpenChain, holds_behind
 from postingengine.amounts import uint128
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse, OpenLeg, OpenReservation
 from postingengine.v1.admin_service_pb2 import OpenChain as OpenChainMessage

@@ -4,14 +4,14 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.record_objects import NO_ID
 from engine.core.records import LAST, LEDGER, Words
 from engine.core.texts import Said, names_in
-from engine.core.unpacked import NO_ID
 from engine.rpc.page_tokens import make_token, page_size_of
+from engine.service.reading.atomic_reads import AS_IT_IS
 from engine.service.reading.statements import Statements, account_of, resume_of
-from engine.service.reading.whole_reads import AS_IT_IS
 from engine.service.replica import Replica
-from engine.storage.views.answers import TIME_MAX, Basis, Page
+from engine.storage.views.query_types import TIME_MAX, Basis, Page
 from engine.storage.views.views import Views
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
 from postingengine.v1.transfer_pb2 import PackedText

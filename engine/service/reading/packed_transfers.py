@@ -11,9 +11,9 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.chains.states import State
-from engine.core.compiled import cache_folder, entries_kept_in, helper
-from engine.core.known import Ended
+from engine.core.batch_io import Ended
+from engine.core.cross_group.states import State
+from engine.core.jit import cache_folder, entries_kept_in, helper
 from engine.core.outcomes import EFFECT_MAX, Outcome
 from engine.core.records import (
     AMOUNT,
@@ -84,7 +84,7 @@ class Columns(NamedTuple):
     chain_last: npt.NDArray[np.bool_]
     """Shape (m,): whether it is the last leg of its chain, or alone."""
     ended: npt.NDArray[np.uint8]
-    """Shape (m,): see `engine.core.known.Ended`."""
+    """Shape (m,): see `engine.core.batch_io.Ended`."""
 
 
 # -- the format: a field begins with its number, and in the lowest three bits how it is written

@@ -8,13 +8,13 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.allowances import NO_LIMIT, limits_in
 from engine.core.log_record import callers_of
 from engine.core.records import Kind, as_words, kinds_of
 from engine.core.settings import Settings
 from engine.core.settings_change import described
+from engine.core.velocity_limits import NO_LIMIT, limits_in
+from engine.formatting import amount_text
 from engine.service.replica import Replica
-from engine.shown import amount_text
 from engine.storage.events import Events
 from engine.storage.journal.journal import Journal
 from engine.storage.sums.settings_changes import settings_changed

@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 from uuid import UUID
 
-from engine.core.unpacked import NO_ID, Event, unpack
+from engine.core.record_objects import NO_ID, Event, unpack
 from engine.exit_codes import EngineStopped, JournalDamaged
+from engine.formatting import NS_PER_S
 from engine.rpc.faults import (
     NOT_FOUND,
     CallFailed,
@@ -30,15 +31,14 @@ from engine.rpc.faults import (
     overloaded,
     unavailable,
 )
+from engine.rpc.message_codec import ID_BYTES, id_if_any, words_of_ids
 from engine.rpc.page_tokens import make_token, not_ours, page_size_of, read_token
-from engine.rpc.typed import ID_BYTES, id_if_any, words_of_ids
 from engine.service.reading.accounts import not_here
-from engine.service.reading.moments import advance, booked_after, leave_out
-from engine.service.reading.whole_reads import AS_IT_IS, tell_texts
+from engine.service.reading.atomic_reads import AS_IT_IS, tell_texts
+from engine.service.reading.snapshot_reads import advance, booked_after, leave_out
 from engine.service.replica import Replica
 from engine.service.store_access import StoreAccess
-from engine.shown import NS_PER_S
-from engine.storage.chains.open_chains import RESERVED_NS, OpenAt
+from engine.storage.cross_group.open_transactions import RESERVED_NS, OpenAt
 from engine.storage.journal.block import decode_header
 from engine.storage.store import Store
 from engine.storage.views.statements import TIME_MAX, Basis, Covered, Page, Posted, Resume

@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.book import Book
-from engine.core.chains.states import State, Step
-from engine.core.known import Ended
+from engine.core.batch_io import Ended
+from engine.core.cross_group.states import State, Step
+from engine.core.ledger_state import Book
 from engine.core.outcomes import took_effect
 from engine.core.records import (
     CALLER_TRANSFER_KINDS,
@@ -24,18 +24,18 @@ from engine.core.records import (
     kinds_of,
 )
 from engine.rpc.faults import NOT_FOUND, Fault, Reason, at_item, status_of
-from engine.rpc.typed import words_of_ids
+from engine.rpc.message_codec import words_of_ids
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
+from engine.service.reading.atomic_reads import AS_IT_IS, tell_texts, until_expired
 from engine.service.reading.packed_transfers import Columns, stored_transfers
-from engine.service.reading.whole_reads import AS_IT_IS, tell_texts, until_expired
 from engine.service.replica import Replica
-from engine.storage.chains.open_chains import OpenAt
+from engine.storage.batch_loader import Loader
+from engine.storage.cross_group.open_transactions import OpenAt
 from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import StoredRows
 from engine.storage.journal.step_rows import LEG_MASK, StepRows
-from engine.storage.loading import Loader
-from engine.storage.sums.day_holds import COMMITS_COUNTED
+from engine.storage.sums.day_reservations import COMMITS_COUNTED
 from postingengine.amounts import uint128, unsigned
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
@@ -44,7 +44,7 @@ from postingengine.v1.types_pb2 import Consistency, ReadPoint, Uint128
 # What is left of stored reservations, and what was committed of them. Used on the apply thread.
 
 REMAINING: Final = slice(6, 8)
-"""Of an open reservation's row (`engine.core.book`)."""
+"""Of an open reservation's row (`engine.core.ledger_state`)."""
 
 
 class Hold(NamedTuple):

@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine import failpoints
-from engine.core.chains.plan import ChainDamaged
-from engine.core.chains.states import ChainState, Order, Step
-from engine.core.chains.step_answers import IN_DOUBT, SHORT, AnswersDamaged, StepAnswers, answered_states
-from engine.core.chains.step_record import StepRecord, steps_of
+from engine.core.cross_group.plan import ChainDamaged
+from engine.core.cross_group.states import ChainState, Order, Step
+from engine.core.cross_group.step_record import StepRecord, steps_of
+from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, AnswersDamaged, StepAnswers, answered_states
 from engine.failpoints import Failpoint
 from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault, Reason
 
@@ -128,7 +128,7 @@ class Errand(NamedTuple):
 
     order: Order
     time_ns: int
-    """Of the step: see `engine.core.chains.step_record.STEP`."""
+    """Of the step: see `engine.core.cross_group.step_record.STEP`."""
     learn: Callable[["Errand", ChainState | None, "Hindrance | None"], None]
     fail: Callable[["Errand"], None]
 

@@ -2,7 +2,7 @@
 
 Nearly all are known there within milliseconds, by their routers. So the leader asks the coordinators by the thousand,
 which costs them no log record, and has the recovery worker drive what they do not know. It sends what any router would
-that finds the refusal on record, however late (`engine.core.chains.driver`), and asks again until they know.
+that finds the refusal on record, however late (`engine.core.cross_group.driver`), and asks again until they know.
 
 A few stay without an outcome until their callers ask again: of those that no router carried, what more than `KEPT_MAX`
 newer refusals, or a start of all replicas, came behind while the coordinator was away; one in thousands, as a group may
@@ -18,16 +18,16 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.chains.states import ChainState, State
+from engine.core.cross_group.states import ChainState, State
 from engine.core.outcomes import EFFECT_MAX, Outcome
 from engine.core.records import RECORD_BYTES, Words
 from engine.core.settings import group_of_slots
 from engine.rpc.faults import MILLISECOND_NS, CallFailed
-from engine.service.background import Turns, begun, ended
+from engine.service.background_tasks import Turns, begun, ended
 from engine.service.recovery.worker import OpenChain
 from engine.service.replica import Replica
 from engine.service.reused_ids.worker import IDS_MAX, Groups
-from engine.storage.chains.refused import DECIDER, POSITION, Places, RefusedSteps
+from engine.storage.cross_group.unreported_refusals import DECIDER, POSITION, Places, RefusedSteps
 
 LOG: Final = logging.getLogger(__name__)
 

@@ -14,17 +14,17 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.chains.driver import Facts, next_steps
-from engine.core.chains.plan import is_followed
-from engine.core.chains.states import ChainState, Order, State, Step
-from engine.core.chains.step_record import time_carried
+from engine.core.cross_group.driver import Facts, next_steps
+from engine.core.cross_group.plan import is_followed
+from engine.core.cross_group.states import ChainState, Order, State, Step
+from engine.core.cross_group.step_record import time_carried
 from engine.core.records import Words
 from engine.rpc.faults import MILLISECOND_NS
 from engine.service.recovery.outbox import PROBE_ORDERS_MAX, Circles, Errand, Hindrance, Outbox, Send
 from engine.service.replica import Replica
-from engine.storage.chains.open_chains import DECIDER, OPEN_AT_WORDS, OpenAt
-from engine.storage.chains.open_chains import POSITION as OPEN_POSITION
-from engine.storage.chains.open_chains import OpenChain as Found
+from engine.storage.cross_group.open_transactions import DECIDER, OPEN_AT_WORDS, OpenAt
+from engine.storage.cross_group.open_transactions import POSITION as OPEN_POSITION
+from engine.storage.cross_group.open_transactions import OpenChain as Found
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -321,7 +321,7 @@ REMEMBERED_NS: Final = 5_000_000_000
 """For how long one slow chain makes a recovery worker more patient."""
 POSITION: Final = 0
 TIMESTAMP: Final = 1
-"""Of an open chain, as a look sees it (`engine.storage.chains.open_chains.ages_of`)."""
+"""Of an open chain, as a look sees it (`engine.storage.cross_group.open_transactions.ages_of`)."""
 
 
 class GracePeriod:

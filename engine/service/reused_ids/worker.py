@@ -23,10 +23,10 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError, Message
 
-from engine.core.chains.states import Step
-from engine.core.cuts import shared_until
+from engine.core.cross_group.states import Step
 from engine.core.outcomes import FIRST_CONFLICT
 from engine.core.records import CALLER_TRANSFER_KINDS, LEG_SHIFT, STEP_SHIFT, Words, kinds_of, outcomes_of
+from engine.core.reshard_history import shared_until
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import (
     FindIdsRequest,
@@ -34,14 +34,14 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadReusedIdsRequest,
     ReadReusedIdsResponse,
 )
+from engine.rpc.adaptive_timeout import PATIENCE_S_MAX
 from engine.rpc.faults import CallFailed, Reason, invalid
-from engine.rpc.lateness import PATIENCE_S_MAX
-from engine.rpc.typed import ID_BYTES
-from engine.service.background import Turns
+from engine.rpc.message_codec import ID_BYTES
+from engine.service.background_tasks import Turns
 from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.reading.statements import Statements
 from engine.service.reading.transfers import get_transfers
-from engine.service.recovery.neighbours import Neighbours
+from engine.service.recovery.group_clients import Neighbours
 from engine.service.replica import Replica
 from engine.service.reused_ids.findings import Findings, Reached, stands
 from engine.storage.files import write_durably

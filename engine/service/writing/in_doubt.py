@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.chains.plan import chain_starts
-from engine.core.chains.step_answers import IN_DOUBT, StepAnswers, blank_answers
-from engine.core.chains.step_record import StepRecord
+from engine.core.cross_group.plan import chain_starts
+from engine.core.cross_group.step_record import StepRecord
+from engine.core.cross_group.step_responses import IN_DOUBT, StepAnswers, blank_answers
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import Kind, Words, kinds_of
 from engine.replication.interface import NEVER_HEARD_S, LogStatus
@@ -26,9 +26,9 @@ from engine.rpc.batch import GRACE_S, PATIENCE_S
 from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import Batcher
-from engine.service.writing.chains_ended import ChainsEnded
 from engine.service.writing.submission import Submission
-from engine.storage.chains.open_chains import OpenAt
+from engine.service.writing.transaction_waiters import ChainsEnded
+from engine.storage.cross_group.open_transactions import OpenAt
 from engine.storage.state_machine import StateMachine
 
 AGAIN_AFTER_S: Final = 0.01

@@ -18,11 +18,10 @@ import numpy.typing as npt
 
 from engine import failpoints
 from engine.config import LimitsConfig
-from engine.core.allowances import exempt_rows, has_exempt_row
-from engine.core.chains.batched import batched_digests
-from engine.core.chains.states import Step
-from engine.core.chains.step_answers import StepAnswers, join_answers, split_answers
-from engine.core.chains.step_record import (
+from engine.core.bounds import GROUPS_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
+from engine.core.cross_group.batched_transactions import batched_digests
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import (
     COMPACT_VERSION,
     STEP,
     STEP_AMOUNT,
@@ -34,12 +33,13 @@ from engine.core.chains.step_record import (
     measured,
     step_words,
 )
+from engine.core.cross_group.step_responses import StepAnswers, join_answers, split_answers
 from engine.core.kernel.step_payload import RUN_WORDS
-from engine.core.limits import GROUPS_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
 from engine.core.log_record import CALLER, FORMAT_VERSION, RULES_5, RULES_7, RecordKind, encode_log_record
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import RECORD_BYTES, Flag, as_words
 from engine.core.validation import faults_of
+from engine.core.velocity_limits import exempt_rows, has_exempt_row
 from engine.failpoints import Failpoint
 from engine.rpc.faults import CallFailed, Fault, Logged, deadline_passed, fate_unknown, overloaded
 from engine.rpc.steps import reserves
@@ -49,7 +49,8 @@ from engine.storage.journal.step_rows import times_brought
 
 # One first step of a single transfer, as live traffic between groups has them: read, checked and logged without arrays.
 #
-# It is what `engine.core.chains.step_record` and `engine.service.api.stepping` would make of the same bytes. Whatever
+# It is what `engine.core.cross_group.step_record` and `engine.service.api.transaction_steps` would make of the same
+# bytes. Whatever
 # is not plainly so is for them, who also say what is wrong with it.
 
 _SENT: Final = struct.Struct("<HHIII16s16sQIHHHHHBBQHH4x")

@@ -10,10 +10,10 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.chains.states import State, Step
-from engine.core.chains.step_answers import ON_RECORD, OTHER_CHAIN, StepAnswers
-from engine.core.chains.step_record import StepRecord
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
+from engine.core.cross_group.states import State, Step
+from engine.core.cross_group.step_record import StepRecord
+from engine.core.cross_group.step_responses import ON_RECORD, OTHER_CHAIN, StepAnswers
 from engine.core.log_record import DUPLICATES, NO_DUPLICATES
 from engine.core.outcomes import ResultFlag
 from engine.core.records import LINKED_BIT, Kind, Words, kinds_of
@@ -21,7 +21,7 @@ from engine.replication.interface import ReplicatedLog
 from engine.rpc.faults import Fault, fate_unknown
 
 _FLAGS_AT: Final = 18
-"""Byte of a result with the lower half of its flags (`engine.core.known.RESULT`)."""
+"""Byte of a result with the lower half of its flags (`engine.core.batch_io.RESULT`)."""
 _KIND_MASK: Final = np.uint64(0xFF << 16)
 _ACCOUNT_KINDS: Final = np.uint64(Kind.CREATE_ACCOUNT << 16)
 """This kind and all above it are no transfers, and have no chains."""

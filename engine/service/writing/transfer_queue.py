@@ -14,8 +14,7 @@ import msgspec
 import numpy as np
 
 from engine.config import LimitsConfig
-from engine.core.allowances import has_exempt_row
-from engine.core.limits import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
+from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX, LOG_RECORD_CALLERS_MAX
 from engine.core.log_record import (
     CALLER,
     FORMAT_VERSION,
@@ -28,6 +27,7 @@ from engine.core.log_record import (
 )
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import RECORD_BYTES, Words, as_words
+from engine.core.velocity_limits import has_exempt_row
 from engine.rpc.faults import CallFailed, Fault, deadline_passed, fate_unknown, overloaded
 from engine.service.writing.submission import (
     Caller,

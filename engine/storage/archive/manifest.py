@@ -58,7 +58,8 @@ class ArchivedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """Spans of time, first and end, within which this group had obeyed what other groups logged at their end only, as
     their clocks were ahead: no moment within them is whole over all groups. Ascending, and apart."""
     path: tuple[int, ...] = ()
-    """Of a group that was added: with whose journals its own begins (`engine.core.cuts`), in order, and itself;"""
+    """Of a group that was added: with whose journals its own begins (`engine.core.reshard_history`), in order, and
+    itself;"""
     own_ns: int = 0
     """since when it has accounts."""
 

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, TypeAlias
 import msgspec
 from blake3 import blake3
 
-from engine.core.chains.step_record import StepRecord, StepsDamaged, decode_steps
+from engine.core.cross_group.step_record import StepRecord, StepsDamaged, decode_steps
 from engine.core.log_record import (
     LogRecord,
     LogRecordDamaged,

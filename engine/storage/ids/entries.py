@@ -29,7 +29,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.chains.states import Step
+from engine.core.batch_io import Ended
+from engine.core.cross_group.states import Step
 from engine.core.kernel.constants import (
     KIND_CREATE_ACCOUNT,
     KIND_EXPIRE,
@@ -41,10 +42,9 @@ from engine.core.kernel.constants import (
     STEP_RESERVE,
 )
 from engine.core.kernel.u128 import ONE, ZERO
-from engine.core.known import Ended
 from engine.core.placement import hash_id
 from engine.core.records import FOLLOWERS, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Kind, Words
-from engine.storage.compiled import BYTE, LAST_EFFECTIVE, SIXTEEN_BITS, entry, helper
+from engine.storage.jit import BYTE, LAST_EFFECTIVE, SIXTEEN_BITS, entry, helper
 
 
 class Family(IntEnum):

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.kernel.u128 import ONE
-from engine.storage.compiled import SHIFT_32, entry
+from engine.storage.jit import SHIFT_32, entry
 
 KEYS_PER_BLOCK: Final = 16
 FIRST_SEGMENT_KEYS: Final = 1 << 22

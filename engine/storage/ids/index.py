@@ -11,13 +11,12 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.chains.states import Step
-from engine.core.chains.step_record import step_words
-from engine.core.events import plain
+from engine.core.apply_batch import plain
+from engine.core.batch_io import Ended
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import step_words
 from engine.core.kernel.constants import STEP_COMMIT, STEP_HOLD, STEP_RELEASE
-from engine.core.known import Ended
 from engine.core.records import LAST, LEG_SHIFT, STEP_SHIFT, Kind, Words
-from engine.storage.compiled import BYTE, SHIFT_32, SHIFT_48, SIXTEEN_BITS, MappedWords, entry
 from engine.storage.ids.entries import (
     ENDED_MASK,
     WIDTH,
@@ -29,10 +28,11 @@ from engine.storage.ids.entries import (
     id_entries,
 )
 from engine.storage.ids.filter import FIRST_SEGMENT_KEYS, IdFilter
-from engine.storage.ids.newest import NEWEST_ENTRIES, NewestEntries, combine
+from engine.storage.ids.memtable import NEWEST_ENTRIES, NewestEntries, combine
 from engine.storage.ids.run_store import RunStore
 from engine.storage.ids.runs import PART_BYTES, find_entries, is_altered, keys_in, part_entries
 from engine.storage.ids.stored_runs import UNMERGED_RUNS_MAX, StoredRuns, index_damaged
+from engine.storage.jit import BYTE, SHIFT_32, SHIFT_48, SIXTEEN_BITS, MappedWords, entry
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import steps_of_block
 

@@ -20,11 +20,11 @@ import msgspec
 
 from engine.core.records import Words
 from engine.exit_codes import DerivedDamaged
-from engine.storage.compiled import MappedWords, mapped
 from engine.storage.environment import CHECKSUM_BYTES, has_checksum, seal, unseal, with_checksum, writing
 from engine.storage.ids.entries import WIDTH, Family
 from engine.storage.ids.runs import Run, with_outline
-from engine.storage.reading_ahead import ValuesAhead
+from engine.storage.jit import MappedWords, mapped
+from engine.storage.read_ahead import ValuesAhead
 
 if TYPE_CHECKING:
     from lmdb import _Database

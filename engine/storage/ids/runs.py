@@ -12,8 +12,8 @@ import numpy.typing as npt
 
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.records import Words
-from engine.storage.compiled import SHIFT_16, SHIFT_32, SHIFT_48, MappedWords, entry, helper, outlined, state_at
 from engine.storage.ids.entries import WIDTH, Family
+from engine.storage.jit import SHIFT_16, SHIFT_32, SHIFT_48, MappedWords, entry, helper, outlined, state_at
 
 # What is kept in memory of each part of a run that lies in LMDB: of every 4 KiB the first key, and a sum.
 #

@@ -12,11 +12,11 @@ import lmdb
 from engine import threads
 from engine.core.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.compiled import mapped
 from engine.storage.ids.entries import WIDTH, Family
-from engine.storage.ids.merging import Merge, due
+from engine.storage.ids.run_merger import Merge, due
 from engine.storage.ids.run_store import Manifest, Read, RunEntry, RunStore
 from engine.storage.ids.runs import PART_BYTES, Directory, Run, directory_of, part_entries
+from engine.storage.jit import mapped
 
 PARTS_PER_SAVE: Final = 2
 """Parts of new runs that one transaction of the store carries beside its blocks, and of merged ones: 1 MiB each;"""

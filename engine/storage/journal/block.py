@@ -21,7 +21,7 @@ Layout, little-endian; every section begins at a multiple of 8::
              requested: indices into the rows, u32 each, padded to a multiple of 8; then the amounts, 16 bytes each
              origins: of reversals that gave back to allowances, the row and a time, u64 each (`known.Applied`)
              extra: SETTINGS, CHANGE, TEXTS, as it stands in the log record; STEPS, the payload of the steps that
-             changed something (`engine.core.chains.step_record`), for the last rows
+             changed something (`engine.core.cross_group.step_record`), for the last rows
 
 The hash is BLAKE3 over bytes 0 to 95 and from 128 to the end. As the hash of the block before stands among them, the
 last hash vouches for the whole journal. A block holds nothing that differs between replicas.
@@ -34,8 +34,8 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from engine.core.known import NO_ORIGINS, Applied, AppliedSteps
-from engine.core.limits import EXPIRIES_PER_RECORD_MAX, LOG_RECORD_BYTES_MAX
+from engine.core.batch_io import NO_ORIGINS, Applied, AppliedSteps
+from engine.core.bounds import EXPIRIES_PER_RECORD_MAX, LOG_RECORD_BYTES_MAX
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
 
 FORMAT_VERSION: Final = 1

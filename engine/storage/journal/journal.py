@@ -19,8 +19,8 @@ import xxhash
 from engine.core.log_record import version_of
 from engine.core.records import RECORD_BYTES, Words
 from engine.exit_codes import ExitCode, JournalDamaged, require
-from engine.storage.compiled import COPIED_BYTES_MAX
 from engine.storage.environment import database_if_any
+from engine.storage.jit import COPIED_BYTES_MAX
 from engine.storage.journal.block import (
     GENESIS_HASH,
     HEADER_BYTES,
@@ -45,7 +45,7 @@ from engine.storage.journal.rows import (
     read_rows,
 )
 from engine.storage.journal.step_rows import TELLING, StepRows, fill_booked, fill_steps, steps_of_rows
-from engine.storage.reading_ahead import ValuesAhead, fetch
+from engine.storage.read_ahead import ValuesAhead, fetch
 
 if TYPE_CHECKING:
     from lmdb import _Database
@@ -448,7 +448,7 @@ class Journal:
         """Return the block that the cursor stands on.
 
         LMDB's binding touches every page of what it hands over, which takes longer than to read a row. A large block
-        stays where it is (`engine.storage.compiled`), as none is ever deleted: so it is asked for once.
+        stays where it is (`engine.storage.jit`), as none is ever deleted: so it is asked for once.
         """
         key = bytes(cursor.key())
         data = self._known.get(key)
@@ -559,7 +559,7 @@ def write_head(transaction: lmdb.Transaction, state: "_Database", head: Head) ->
 
 
 class Begun(NamedTuple):
-    """How a new group's store began (`engine.core.cuts`)."""
+    """How a new group's store began (`engine.core.reshard_history`)."""
 
     path: tuple[int, ...]
     """With whose journals, in order, and the group itself at the end."""

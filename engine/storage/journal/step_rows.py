@@ -21,15 +21,15 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.chains.outline import decided_times, sides_of_payload
-from engine.core.chains.states import Step
-from engine.core.chains.step_record import Sides, StepRecord, StepsDamaged, decode_steps, dense_amounts, step_words
-from engine.core.events import plain
+from engine.core.apply_batch import plain
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import Sides, StepRecord, StepsDamaged, decode_steps, dense_amounts, step_words
+from engine.core.cross_group.step_summary import decided_times, sides_of_payload
 from engine.core.kernel.constants import STEP_HOLD
 from engine.core.log_record import RULES_2, RecordKind, kind_of, version_of
 from engine.core.records import KIND_SHIFT, LEG_SHIFT, STEP_SHIFT, Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.compiled import BYTE, SHIFT_32, SHIFT_48, SIXTEEN_BITS, entry
+from engine.storage.jit import BYTE, SHIFT_32, SHIFT_48, SIXTEEN_BITS, entry
 from engine.storage.journal.block import Block, decode_block
 from engine.storage.journal.rows import Holding, by_block
 

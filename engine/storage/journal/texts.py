@@ -13,9 +13,9 @@ import lmdb
 import numpy as np
 
 from engine.core.log_record import RecordKind, kind_of
+from engine.core.record_objects import NO_ID
 from engine.core.records import REFERENCE, Words
 from engine.core.texts import Said, Sort, TextsDamaged, beside, decode_texts, may_have_texts, names_in, said_by
-from engine.core.unpacked import NO_ID
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import Brought
 from engine.storage.journal.block import HEADER_BYTES, Block, peek_header

@@ -10,20 +10,20 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.book import Book
-from engine.core.chains.needs import own_legs, secured_by_ledger
-from engine.core.chains.states import ChainState
+from engine.core.cross_group.required_funds import own_legs, secured_by_ledger
+from engine.core.cross_group.states import ChainState
 from engine.core.kernel.arrays import I64_NUMBER, RESERVATION_HIGH, TABLES_TYPE, U64_TYPE, WORDS_TYPE, Tables, U64Array
 from engine.core.kernel.tables import is_ours
 from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO
+from engine.core.ledger_state import Book
 from engine.core.records import AccountFlag, Words, evened, signed
-from engine.storage.compiled import HALF, SHIFT_32, entry, helper
+from engine.storage.jit import HALF, SHIFT_32, entry, helper
 
 _FLAGS_SHIFT: Final = np.uint64(16)
 _OTHER_SHIFT: Final = np.uint64(16)
 """Of the other group, in the upper word of a transit account's id."""
 _FLAGS_MASK: Final = np.uint64(0xFFFF)
-# Words of an account's row, and of an open reservation's (`engine.core.book`).
+# Words of an account's row, and of an open reservation's (`engine.core.ledger_state`).
 _COUNTERS: Final = 2
 _LEDGER: Final = 13
 _META: Final = 14

@@ -15,13 +15,13 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.book import Book
-from engine.core.days import DAY_NS, ClosedDay
+from engine.core.business_days import DAY_NS, ClosedDay
 from engine.core.kernel.u128 import FULL, I64, ONE, TOP_BIT, U64, ZERO
+from engine.core.ledger_state import Book
 from engine.core.records import CREDIT, DEBIT, AccountFlag, Words
 from engine.exit_codes import ExitCode, require
-from engine.shown import EARLY_DAYS
-from engine.storage.compiled import HALF, SHIFT_32, entry, helper
+from engine.formatting import EARLY_DAYS
+from engine.storage.jit import HALF, SHIFT_32, entry, helper
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import booked_times, sides_of_block

@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from engine.core.cuts import noting_cuts
-from engine.core.days import Calendar
+from engine.core.business_days import Calendar
 from engine.core.log_record import RecordKind, kind_of
+from engine.core.reshard_history import noting_cuts
 from engine.core.settings import Settings, decode_settings
 from engine.core.settings_change import changed, decode_change, described
 from engine.storage.journal.block import Block

@@ -7,25 +7,25 @@ import numpy as np
 import numpy.typing as npt
 from msgspec import structs
 
-from engine.core.book import Book
-from engine.core.chains.states import Step
-from engine.core.kernel.open_chains import BODY
-from engine.core.known import Ended
+from engine.core.batch_io import Ended
+from engine.core.cross_group.states import Step
+from engine.core.kernel.open_transactions import BODY
+from engine.core.ledger_state import Book
 from engine.core.outcomes import took_effect
 from engine.core.records import FOLLOWERS, Kind, Words, as_records
 from engine.storage.checkpoint import Checkpoints
-from engine.storage.compiled import MappedWords
 from engine.storage.ids.entries import WIDTH, Family
 from engine.storage.ids.index import IdempotencyIndex, later_of_block, legs_behind_first
+from engine.storage.jit import MappedWords
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import IS_LATER, steps_of_rows
 from engine.storage.store import Store
 from engine.storage.verify.report import differs, expect
-from engine.storage.views.finding import is_listed
 from engine.storage.views.run import Section
 from engine.storage.views.run_store import NOT_NOTED, Manifest, RunInfo, RunReader, ViewStore
 from engine.storage.views.tail import Tail
+from engine.storage.views.transfer_search import is_listed
 from engine.storage.views.views import make_run
 
 _WITH_ID: Final = np.array([*range(Kind.POST, Kind.REVERSE + 1), Kind.UPDATE_ACCOUNT])

@@ -6,16 +6,17 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.book import Book
-from engine.core.chains.states import WHOLE, Judged, State, Step
-from engine.core.chains.step_answers import AnsweredState
-from engine.core.chains.step_record import STEP_AMOUNT, StepRecord, measured
+from engine.core.cross_group.states import WHOLE, Judged, State, Step
+from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, measured
+from engine.core.cross_group.step_responses import AnsweredState
+from engine.core.ledger_state import Book
 from engine.core.log_record import RecordKind, kind_of, version_of
-from engine.core.model.cutting import CutModel
+from engine.core.model.apply_cutover import CutModel
 from engine.core.model.model import Answer
 from engine.core.model.state import Account
 from engine.core.model.steps import Received, StepAnswer, rank_of
 from engine.core.outcomes import EFFECT_MAX, Outcome
+from engine.core.record_objects import Event, unpack
 from engine.core.records import (
     ACCOUNT,
     AMOUNT_ALL,
@@ -29,7 +30,6 @@ from engine.core.records import (
 )
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
-from engine.core.unpacked import Event, unpack
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import LEG_MASK, steps_of_block
 from engine.storage.verify.report import differs, expect
@@ -72,7 +72,7 @@ class Outcomes:
     """Judges block after block; at the end, compares all state with a book that was rolled forward."""
 
     def __init__(self, group: int, becomes: tuple[int, ...] = ()) -> None:
-        """Begin before genesis. becomes: see `engine.core.book.Book`."""
+        """Begin before genesis. becomes: see `engine.core.ledger_state.Book`."""
         self._model = _Rules(group, becomes=becomes)
 
     def judge(self, block: Block) -> None:

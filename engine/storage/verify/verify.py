@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from engine.core.book import Book
-from engine.core.cuts import INDEX_SHIFT, own_index
+from engine.core.ledger_state import Book
+from engine.core.reshard_history import INDEX_SHIFT, own_index
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.beside import Values, note_change
-from engine.storage.chains.chain_states import StateReader
-from engine.storage.chains.open_chains import OpenChain, open_chains
+from engine.storage.account_metadata import Values, note_change
 from engine.storage.checkpoint import Checkpoints
+from engine.storage.cross_group.open_transactions import OpenChain, open_chains
+from engine.storage.cross_group.transaction_states import StateReader
 from engine.storage.environment import DATA_FILE, check_pages, damaged
 from engine.storage.folder import DataFolder, open_existing
 from engine.storage.ids.index import IdempotencyIndex

@@ -19,8 +19,8 @@ import numpy.typing as npt
 from engine.core.kernel.tables import prefetch
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.records import Words
-from engine.storage.compiled import HALF, SHIFT_32, entry, helper
-from engine.storage.reading_ahead import fetched
+from engine.storage.jit import HALF, SHIFT_32, entry, helper
+from engine.storage.read_ahead import fetched
 from engine.storage.views.tail import Movements
 
 SUMMED_ENTRIES_MIN: Final = 16
@@ -54,7 +54,7 @@ class Section(IntEnum):
     BOOKED_SUMS = 26
     BOOKED_TIMES = 27
     MENTIONS = 31
-    """See `engine.storage.views.mentions`; older engines made none."""
+    """See `engine.storage.views.search_index`; older engines made none."""
     MENTION_TIMES = 32
 
 

@@ -12,11 +12,11 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.compiled import COPIED_BYTES_MAX
 from engine.storage.environment import DATA_FILE, LOCK_FILE, explained, open_environment, seal, unseal, writing
+from engine.storage.jit import COPIED_BYTES_MAX
 from engine.storage.journal.block import GENESIS_HASH
 from engine.storage.journal.journal import Journal
-from engine.storage.reading_ahead import ValuesAhead
+from engine.storage.read_ahead import ValuesAhead
 from engine.storage.views.run import Section, Sections
 
 LOG: Final = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ NOT_NOTED: Final = -1
 
 Kept: TypeAlias = dict[tuple[int, Section], npt.NDArray[Any]]
 """Large sections, by the first position of their run, where they lie in LMDB's map. They stay there
-(`engine.storage.compiled`), since a run's sections are written once: those that an older engine made are read only
+(`engine.storage.jit`), since a run's sections are written once: those that an older engine made are read only
 when they were made anew. A search needs a few of their pages, and reads no others."""
 
 

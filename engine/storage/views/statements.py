@@ -10,9 +10,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.records import RECORD_WORDS, Words
-from engine.storage.compiled import HALF, SHIFT_32, entry
+from engine.storage.jit import HALF, SHIFT_32, entry
 from engine.storage.journal.journal import Journal
-from engine.storage.views.answers import TIME_MAX, Asked, Basis, Covered, Page, Posted, Resume, Seen, posted_of
+from engine.storage.views.query_types import TIME_MAX, Asked, Basis, Covered, Page, Posted, Resume, Seen, posted_of
 from engine.storage.views.run import (
     BOOKED,
     ENTRIES_PER_SUM,

@@ -13,18 +13,18 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.book import Book
-from engine.core.chains.step_record import Sides
+from engine.core.cross_group.step_record import Sides
 from engine.core.kernel.constants import KIND_COMMIT, KIND_POST, KIND_REVERSE, STEP_RESERVE
-from engine.core.kernel.securing import transit_high
+from engine.core.kernel.prepare import transit_high
 from engine.core.kernel.tables import find_hashed, want_id, want_slot
 from engine.core.kernel.u128 import FULL, ZERO
+from engine.core.ledger_state import Book
 from engine.core.placement import hash_id
 from engine.core.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
-from engine.storage.compiled import BYTE, LAST_EFFECTIVE, SIXTEEN_BITS, entry, helper
+from engine.storage.jit import BYTE, LAST_EFFECTIVE, SIXTEEN_BITS, entry, helper
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import booked_times, sides_of_block
-from engine.storage.views.mentions import NEVER_NS, Mentions, MentionTail
+from engine.storage.views.search_index import NEVER_NS, Mentions, MentionTail
 
 RUN_ROWS: Final = 1 << 19
 """Journal rows of one run; the tail takes 12 MiB when full."""

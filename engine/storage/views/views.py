@@ -13,25 +13,25 @@ import msgspec
 import numpy as np
 
 from engine import threads
-from engine.core.book import Book
-from engine.core.chains.states import Step
-from engine.core.cuts import EVER
-from engine.core.events import AS_ASKED
+from engine.core.apply_batch import AS_ASKED
+from engine.core.cross_group.states import Step
 from engine.core.kernel.tables import find_rows
+from engine.core.ledger_state import Book
 from engine.core.outcomes import took_effect
+from engine.core.record_objects import Event, unpack
 from engine.core.records import RECORD_BYTES, Flag, Kind, Words, as_words
-from engine.core.unpacked import Event, unpack
+from engine.core.reshard_history import EVER
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import booked_times, sides_of_block
 from engine.storage.store import MAP_BYTES_MAX, Store
-from engine.storage.views.answers import Asked, Basis, Covered, Page, Posted, Resume, Seen
-from engine.storage.views.finding import Finding, Found, Stretch, Wanted, is_listed
-from engine.storage.views.mentions import ACCOUNTS, FOLLOWED, Mentions, MentionTail
+from engine.storage.views.query_types import Asked, Basis, Covered, Page, Posted, Resume, Seen
 from engine.storage.views.run import Section, Sections, U64Array, build_run
 from engine.storage.views.run_store import MENTIONS_VERSION, Manifest, RunInfo, RunReader, discard, noted, open_views
+from engine.storage.views.search_index import ACCOUNTS, FOLLOWED, Mentions, MentionTail
 from engine.storage.views.statements import Statements
 from engine.storage.views.tail import RUN_ROWS, Tail
+from engine.storage.views.transfer_search import Finding, Found, Stretch, Wanted, is_listed
 
 # What reservations held of an account at a moment of the past: those that were made by then, less what ended them.
 

@@ -5,7 +5,7 @@ import asyncio
 import grpc
 import numpy as np
 
-from engine.core.known import RESULT
+from engine.core.batch_io import RESULT
 from engine.core.records import RECORD_BYTES
 from engine.rpc.batch import encode_varint
 from engine.rpc.faults import INVALID_ARGUMENT, fault_of, fault_of_error

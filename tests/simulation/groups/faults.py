@@ -7,15 +7,15 @@ from unittest import mock
 
 import numpy as np
 
-from engine.core.chains.driver import ROUTER, Facts, next_steps
-from engine.core.chains.plan import Chain
-from engine.core.chains.states import ChainState, Order, State, Step
-from engine.core.chains.step_answers import blank_answers
-from engine.core.chains.step_record import StepRecord, decode_steps, join_steps, steps_of
-from engine.core.cuts import Relaid
+from engine.core.cross_group.driver import ROUTER, Facts, next_steps
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import ChainState, Order, State, Step
+from engine.core.cross_group.step_record import StepRecord, decode_steps, join_steps, steps_of
+from engine.core.cross_group.step_responses import blank_answers
 from engine.core.records import Kind
-from engine.service.api import stepping
-from engine.service.writing.chain_pause import ChainPause
+from engine.core.reshard_history import Relaid
+from engine.service.api import transaction_steps
+from engine.service.writing.cross_group_pause import ChainPause
 from engine.service.writing.step_queue import slice_steps
 from engine.storage.state_machine import StateMachine
 
@@ -26,9 +26,9 @@ LATER = (Step.COMMIT, Step.HOLD, Step.RELEASE)
 
 def answered_unlogged(step: Step, state: State) -> AbstractContextManager[Any]:
     """A group answers requests of just this step, for plain transfers, from memory, and forgets them."""
-    logged = stepping._logged
+    logged = transaction_steps._logged
 
-    async def answer(replica: Any, record: StepRecord, caller: Any, deadline_s: float) -> stepping.Stepped:
+    async def answer(replica: Any, record: StepRecord, caller: Any, deadline_s: float) -> transaction_steps.Stepped:
         kinds = (record.rows[:, 15] >> KIND_SHIFT) & BYTE
         plain = (
             (record.steps["step"] == step).all() and (record.steps["legs"] == 1).all() and (kinds == Kind.POST).all()
@@ -38,9 +38,9 @@ def answered_unlogged(step: Step, state: State) -> AbstractContextManager[Any]:
         answers = blank_answers(len(record.steps))
         answers.answers["state"], answers.answers["reason"] = state, record.steps["reason"]
         answers.answers["digest"], answers.answers["timestamp"] = record.steps["digest"], replica.now_ns()
-        return stepping.Stepped(answers, 0)
+        return transaction_steps.Stepped(answers, 0)
 
-    return mock.patch.object(stepping, "_logged", answer)
+    return mock.patch.object(transaction_steps, "_logged", answer)
 
 
 def decision_not_logged() -> AbstractContextManager[Any]:
@@ -78,7 +78,7 @@ def plan_not_checked() -> Iterator[None]:
         mock.patch.object(StateMachine, "_judge", judge_by),
         mock.patch("engine.storage.state_machine.decode_steps", decode),
         mock.patch("engine.service.recovery.worker.next_steps", steps),
-        mock.patch("router.chains.individual.next_steps", steps),
+        mock.patch("router.cross_group.general_driver.next_steps", steps),
     ):
         yield
 
@@ -115,7 +115,7 @@ def accounts_move_at_once() -> Iterator[None]:
 
     with (
         mock.patch.object(ChainPause, "begin", begin),
-        mock.patch("engine.core.events.may_cut", lambda book, cut: True),
+        mock.patch("engine.core.apply_batch.may_cut", lambda book, cut: True),
     ):
         yield
 

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from engine.config import ClusterConfig, GroupConfig, LimitsConfig, ReplicaConfig
-from engine.core.limits import SLOTS
+from engine.core.bounds import SLOTS
 from engine.core.placement import slot_of
 from engine.core.records import AccountFlag
 from engine.core.settings import NEWEST_HASH, Ledger, Settings, group_of_slots

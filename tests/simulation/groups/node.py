@@ -6,26 +6,26 @@ from pathlib import Path
 from typing import Any, cast
 
 from engine.config import ClusterConfig, group_config, replica_config
-from engine.core.cuts import path_to
 from engine.core.records import Words
+from engine.core.reshard_history import path_to
 from engine.exit_codes import EngineStopped
 from engine.peer.v1 import peer_service_pb2
-from engine.replication.behind import BehindCopy
 from engine.replication.interface import ReplicatedLog
+from engine.replication.new_group_log import BehindCopy
 from engine.rpc.server import Calls, Service, Wrap, counted, method_handlers
 from engine.rpc.streams import Streams
 from engine.service.api.admin import AdminServicer
 from engine.service.api.callers import by_placement
 from engine.service.api.peers import PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
-from engine.service.cutting.copying import Copied
-from engine.service.cutting.reaching import takers_of
-from engine.service.cutting.taking import Taking
 from engine.service.node import _make_recovery_worker
-from engine.service.place import Place
-from engine.service.recovery.neighbours import Neighbours
+from engine.service.recovery.group_clients import Neighbours
 from engine.service.recovery.worker import RecoveryWorker
 from engine.service.replica import Replica
+from engine.service.replica_identity import Place
+from engine.service.resharding.cutover_driver import Taking
+from engine.service.resharding.journal_copy import Copied
+from engine.service.resharding.peer_clients import takers_of
 from engine.storage.folder import Identity, open_folder
 from engine.storage.ids.index import IdLimits
 from engine.storage.journal.pages import Place as Saved
@@ -33,12 +33,12 @@ from engine.storage.journal.pages import open_page
 from engine.storage.recovery import StoreLimits, open_state_machine
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from router.administration import Administration
-from router.chains.network import BackgroundCommits
-from router.chains.sending import StepSenders
+from router.cross_group.network import BackgroundCommits
+from router.cross_group.step_sender import StepSenders
 from router.directory import Directory
-from router.finding import Finding
 from router.posting import Posting
-from router.reading import Reading
+from router.reads import Reading
+from router.search import Finding
 from router.split.buckets import Buckets
 from router.split.splitting import Splitting
 from tests.simulation.groups.process import Process

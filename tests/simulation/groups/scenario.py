@@ -38,7 +38,7 @@ GROWS_EVERY = 3
 CHAOS_S = 2.0
 STORY_S_MAX = 600.0
 """Virtual seconds in which the longest story must have ended: everything in it has a deadline far below."""
-SLOT_USERS = ("engine.core.settings", "engine.core.book", "router.directory")
+SLOT_USERS = ("engine.core.settings", "engine.core.ledger_state", "router.directory")
 
 
 class Scenario:

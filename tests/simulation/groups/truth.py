@@ -11,15 +11,15 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.chains.states import State, Step
-from engine.core.chains.step_answers import IN_DOUBT, ON_RECORD, SHORT, StepAnswers
-from engine.core.chains.step_record import decode_steps
-from engine.core.cuts import has_slots
-from engine.core.known import NO_POSITION
+from engine.core.batch_io import NO_POSITION
+from engine.core.cross_group.states import State, Step
+from engine.core.cross_group.step_record import decode_steps
+from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, SHORT, StepAnswers
 from engine.core.log_record import LogRecord, RecordKind, decode_log_record
 from engine.core.outcomes import Outcome, is_conflict
 from engine.core.placement import slot_of
 from engine.core.records import RECORD_BYTES, AccountFlag, Flag, Kind, Words
+from engine.core.reshard_history import has_slots
 from engine.core.settings import NEWEST_HASH
 from engine.core.settings_change import CutSlots, decode_change
 from engine.storage.state_machine import StateMachine

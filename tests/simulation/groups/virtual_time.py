@@ -9,15 +9,15 @@ from unittest import mock
 BEGIN_NS = 1_700_000_000_000_000_000
 CLOCKED = (
     "router.split.buckets",
-    "router.ask_groups",
-    "router.calls",
-    "router.chains.posting",
+    "router.fan_out",
+    "router.request_context",
+    "router.cross_group.dispatch",
     "router.local_posts",
     "router.posting",
     "engine.rpc.group_client",
-    "engine.service.recovery.neighbours",
-    "engine.service.cutting.copying",
-    "engine.service.cutting.reaching",
+    "engine.service.recovery.group_clients",
+    "engine.service.resharding.journal_copy",
+    "engine.service.resharding.peer_clients",
     "engine.service.reading.open_list",
 )
 """Modules that look at `time` themselves."""

@@ -10,7 +10,7 @@ from unittest import mock
 import grpc
 
 from engine.rpc.group_client import GroupClient
-from engine.rpc.links.frames import Metadata
+from engine.rpc.tcp_transport.frames import Metadata
 from tests.simulation.groups.process import CURRENT, Died, Process
 
 Handler = Callable[[bytes, Any], Awaitable[bytes]]

@@ -1,0 +1,132 @@
+"""A statement as camt.053, version 8: what accounting programs read. The same bytes each time."""
+
+import re
+import textwrap
+from datetime import UTC, date, datetime
+from typing import Any, Final
+from xml.etree.ElementTree import Element, SubElement, indent, tostring
+
+from apps.common.values import amount_text
+from apps.statements.monthly_statement import Statement, signed
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.formatting import NS_PER_S, time_text
+from postingengine import Entry, Ledger
+
+NAMESPACE: Final = "urn:iso:std:iso:20022:tech:xsd:camt.053.001.08"
+CURRENCY: Final = re.compile(r"[A-Z]{3}")
+AMOUNT_DIGITS_MAX: Final = 18
+DECIMALS_MAX: Final = 5
+REFERENCE_CHARACTERS_MAX: Final = 35
+LINE_CHARACTERS_MAX: Final = 140
+NAME_CHARACTERS_MAX: Final = 70
+IBAN: Final = re.compile(r"[A-Z]{2}[0-9]{2}[A-Z0-9]{11,30}")
+NOT_XML: Final = re.compile("[^\t\n\r\u0020-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
+NO_REFERENCE: Final = "NOTPROVIDED"
+_IBAN_REST: Final = 97
+
+
+def require_currency(ledger: Ledger) -> None:
+    """Raise `EngineStopped` for a ledger that the format has no words for."""
+    if not CURRENCY.fullmatch(ledger.code) or ledger.scale > DECIMALS_MAX:
+        words = f"{ledger.code} is no currency of three letters with up to {DECIMALS_MAX} decimals, as camt.053 has"
+        raise EngineStopped(ExitCode.USAGE, f"{words}: take --format csv or pdf")
+
+
+def camt_of(statement: Statement) -> bytes:
+    """Return the file."""
+    account, period, ledger = statement.account, statement.period, statement.ledger
+    name = f"{period.first:%Y%m}-{account.id.hex()[-28:]}"
+    made = _time(period.until_ns + 1)
+    root = Element("Document", xmlns=NAMESPACE)
+    message = SubElement(root, "BkToCstmrStmt")
+    _put(message, "GrpHdr", MsgId=name, CreDtTm=made)
+    told = SubElement(message, "Stmt")
+    _put(told, Id=name, ElctrncSeqNb=str(period.first.month), CreDtTm=made)
+    _put(told, "FrToDt", FrDtTm=_time(period.after_ns + 1 if period.after_ns else account.created_at), ToDtTm=made)
+    holder = SubElement(told, "Acct")
+    _account(SubElement(holder, "Id"), account.id, account.reference.text)
+    _put(holder, Ccy=ledger.code)
+    if called := ", ".join(dict.fromkeys(filter(None, (statement.names.get(account.id), account.description)))):
+        _put(holder, Nm=called[:NAME_CHARACTERS_MAX])
+    _balance(told, "OPBD", statement.opening, ledger, period.first)
+    _balance(told, "CLBD", statement.closing, ledger, period.last)
+    _summary(told, statement)
+    for entry in statement.entries:
+        _entry(told, entry, statement)
+    indent(root, "")
+    return bytes(tostring(root, "utf-8", xml_declaration=True)) + b"\n"
+
+
+def _entry(told: Element, entry: Entry, statement: Statement) -> None:
+    own, ledger = entry.transfer_id.hex(), statement.ledger
+    line = SubElement(told, "Ntry")
+    _put(line, NtryRef=own)
+    _amount(line, signed(entry), ledger)
+    _put(line, "Sts", Cd="BOOK")
+    _put(line, "BookgDt", Dt=str(statement.period.day_of(entry.timestamp)))
+    _put(line, "ValDt", Dt=time_text(entry.effective_at)[:10])
+    _put(line, AcctSvcrRef=own)
+    _put(SubElement(line, "BkTxCd"), "Prtry", Cd=str(entry.code))
+    detail = SubElement(SubElement(line, "NtryDtls"), "TxDtls")
+    reference = entry.reference.text or (entry.reference.hex() if any(entry.reference) else "")
+    fits = 0 < len(reference) <= REFERENCE_CHARACTERS_MAX
+    _put(detail, "Refs", AcctSvcrRef=own, EndToEndId=reference if fits else NO_REFERENCE)
+    _amount(detail, signed(entry), ledger)
+    other = SubElement(SubElement(detail, "RltdPties"), "DbtrAcct" if signed(entry) > 0 else "CdtrAcct")
+    _account(SubElement(other, "Id"), entry.counter_account, "")
+    if called := statement.names.get(entry.counter_account):
+        _put(other, Nm=called[:NAME_CHARACTERS_MAX])
+    words = textwrap.wrap(f"{'' if fits else reference} {entry.description}".strip(), LINE_CHARACTERS_MAX)
+    if words:
+        remittance = SubElement(detail, "RmtInf")
+        for one in words:
+            _put(remittance, Ustrd=one)
+
+
+def _summary(told: Element, statement: Statement) -> None:
+    summary = SubElement(told, "TxsSummry")
+    amounts = [signed(one) for one in statement.entries]
+    for name, some in (
+        ("TtlCdtNtries", [one for one in amounts if one > 0]),
+        ("TtlDbtNtries", [one for one in amounts if one < 0]),
+    ):
+        _put(summary, name, NbOfNtries=str(len(some)), Sum=_digits(abs(sum(some)), statement.ledger))
+
+
+def _balance(told: Element, kind: str, amount: int, ledger: Ledger, day: date) -> None:
+    balance = SubElement(told, "Bal")
+    _put(SubElement(balance, "Tp"), "CdOrPrtry", Cd=kind)
+    _amount(balance, amount, ledger)
+    _put(balance, "Dt", Dt=str(day))
+
+
+def _amount(parent: Element, amount: int, ledger: Ledger) -> None:
+    SubElement(parent, "Amt", Ccy=ledger.code).text = _digits(abs(amount), ledger)
+    _put(parent, CdtDbtInd="DBIT" if amount < 0 else "CRDT")
+
+
+def _digits(amount: int, ledger: Ledger) -> str:
+    if len(str(amount)) > AMOUNT_DIGITS_MAX:
+        words = f"{amount_text(amount, ledger.scale)} has more than the {AMOUNT_DIGITS_MAX} digits that camt.053 knows"
+        raise EngineStopped(ExitCode.USAGE, f"{words}: take --format csv or pdf")
+    return amount_text(amount, ledger.scale)
+
+
+def _account(parent: Element, id: bytes, reference: str) -> None:
+    """Name an account by its IBAN, if its reference is one."""
+    iban = reference.replace(" ", "")
+    if IBAN.fullmatch(iban) and int("".join(str(int(one, 36)) for one in iban[4:] + iban[:4])) % _IBAN_REST == 1:
+        _put(parent, IBAN=iban)
+    else:
+        _put(parent, "Othr", Id=id.hex())
+
+
+def _put(parent: Element, within: str = "", **texts: Any) -> None:
+    """Add elements with a text each, in an element of their own if that is named."""
+    place = SubElement(parent, within) if within else parent
+    for name, text in texts.items():
+        SubElement(place, name).text = NOT_XML.sub("\N{REPLACEMENT CHARACTER}", text)
+
+
+def _time(time_ns: int) -> str:
+    return datetime.fromtimestamp(time_ns // NS_PER_S, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -1,0 +1,146 @@
+"""BLAKE2b of many short messages at once: the digests of batched transactions, in a fifth of the time.
+
+As RFC 7693 says, for messages of 144 bytes, digests of 16 and no key, with the personalisation of
+`engine.core.cross_group.plan`. A message is a head and a row, which are read where they are. Messages go in lanes, one
+instruction for several of them. Numba's own cache will do: all of it stands in this file, and what it takes from
+elsewhere is pinned by tests.
+"""
+
+from typing import Final
+
+import numba
+import numpy as np
+import numpy.typing as npt
+from numba import types
+
+from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON
+from engine.core.jit import kept
+
+HEAD_WORDS: Final = 2
+ROW_WORDS: Final = 16
+LANES: Final = 32
+"""Fewer, and LLVM does not find it worth while to use wide registers."""
+
+_IV: Final = np.array(
+    [
+        0x6A09E667F3BCC908,
+        0xBB67AE8584CAA73B,
+        0x3C6EF372FE94F82B,
+        0xA54FF53A5F1D36F1,
+        0x510E527FADE682D1,
+        0x9B05688C2B3E6C1F,
+        0x1F83D9ABFB41BD6B,
+        0x5BE0CD19137E2179,
+    ],
+    np.uint64,
+)
+_SIGMA: Final = np.array(
+    [
+        [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15],
+        [14, 10, 4, 8, 9, 15, 13, 6, 1, 12, 0, 2, 11, 7, 5, 3],
+        [11, 8, 12, 0, 5, 2, 15, 13, 10, 14, 3, 6, 7, 1, 9, 4],
+        [7, 9, 3, 1, 13, 12, 11, 14, 2, 6, 5, 10, 4, 0, 15, 8],
+        [9, 0, 5, 7, 2, 4, 10, 15, 14, 1, 11, 12, 6, 8, 3, 13],
+        [2, 12, 6, 10, 0, 11, 8, 3, 4, 13, 7, 5, 15, 14, 1, 9],
+        [12, 5, 1, 15, 14, 13, 4, 10, 0, 7, 6, 3, 9, 2, 8, 11],
+        [13, 11, 7, 14, 12, 1, 3, 9, 5, 0, 15, 4, 8, 6, 2, 10],
+        [6, 15, 14, 9, 11, 3, 0, 8, 12, 2, 13, 7, 1, 4, 10, 5],
+        [10, 2, 8, 4, 7, 6, 1, 5, 15, 11, 9, 14, 3, 12, 13, 0],
+        [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15],
+        [14, 10, 4, 8, 9, 15, 13, 6, 1, 12, 0, 2, 11, 7, 5, 3],
+    ],
+    np.int64,
+)
+_ROUNDS: Final = 12
+_BLOCK_WORDS: Final = 16
+_BEHIND: Final = _BLOCK_WORDS - HEAD_WORDS
+"""Word of the row with which the second block begins."""
+_READ_ONLY: Final = types.Array(types.uint64, 2, "C", readonly=True)
+_FIRST_BYTES: Final = np.uint64(128)
+_ALL_BYTES: Final = np.uint64(144)
+_ONES: Final = np.uint64(0xFFFF_FFFF_FFFF_FFFF)
+_ZERO: Final = np.uint64(0)
+_16: Final = np.uint64(16)
+_24: Final = np.uint64(24)
+_32: Final = np.uint64(32)
+_40: Final = np.uint64(40)
+_48: Final = np.uint64(48)
+_63: Final = np.uint64(63)
+_1: Final = np.uint64(1)
+
+
+def _begin() -> npt.NDArray[np.uint64]:
+    """Return the state before the first block: the parameters are 16 bytes of digest, no key, and the person."""
+    state = _IV.copy()
+    state[0] ^= np.uint64(0x0101_0000 | DIGEST_BYTES)
+    state[6:8] ^= np.frombuffer(DIGEST_PERSON.ljust(16, b"\0"), "<u8")
+    return state
+
+
+_BEGIN: Final = _begin()
+
+
+@numba.njit(inline="always", error_model="numpy")
+def _mix(v: npt.NDArray[np.uint64], m: npt.NDArray[np.uint64], a: int, b: int, c: int, d: int, x: int, y: int) -> None:
+    for lane in range(LANES):
+        first = v[a, lane] + v[b, lane] + m[x, lane]
+        last = v[d, lane] ^ first
+        last = (last >> _32) | (last << _32)
+        third = v[c, lane] + last
+        second = v[b, lane] ^ third
+        second = (second >> _24) | (second << _40)
+        first = first + second + m[y, lane]
+        last = last ^ first
+        last = (last >> _16) | (last << _48)
+        third = third + last
+        second = second ^ third
+        second = (second >> _63) | (second << _1)
+        v[a, lane], v[b, lane], v[c, lane], v[d, lane] = first, second, third, last
+
+
+@kept("void(u8[:, ::1], u8[:, ::1])", error_model="numpy", nogil=True)
+def _compress(v: npt.NDArray[np.uint64], m: npt.NDArray[np.uint64]) -> None:
+    for number in range(_ROUNDS):
+        s = _SIGMA[number]
+        _mix(v, m, 0, 4, 8, 12, s[0], s[1])
+        _mix(v, m, 1, 5, 9, 13, s[2], s[3])
+        _mix(v, m, 2, 6, 10, 14, s[4], s[5])
+        _mix(v, m, 3, 7, 11, 15, s[6], s[7])
+        _mix(v, m, 0, 5, 10, 15, s[8], s[9])
+        _mix(v, m, 1, 6, 11, 12, s[10], s[11])
+        _mix(v, m, 2, 7, 8, 13, s[12], s[13])
+        _mix(v, m, 3, 4, 9, 14, s[14], s[15])
+
+
+@kept(types.void(_READ_ONLY, _READ_ONLY, types.uint64[:, ::1]), error_model="numpy", nogil=True)
+def digest_all(heads: npt.NDArray[np.uint64], rows: npt.NDArray[np.uint64], digests: npt.NDArray[np.uint64]) -> None:
+    """Fill `digests`, shape (n, 2), with those of messages: `heads`, shape (n, 2), and `rows`, shape (n, 16), of
+    little-endian words, all C-contiguous."""
+    v = np.empty((16, LANES), np.uint64)
+    m = np.empty((_BLOCK_WORDS, LANES), np.uint64)
+    h = np.empty((8, LANES), np.uint64)
+    count = len(rows)
+    for first in range(0, count, LANES):
+        for lane in range(LANES):
+            row = min(first + lane, count - 1)  # lanes behind the last message do its work again, for nobody
+            for word in range(HEAD_WORDS):
+                m[word, lane] = heads[row, word]
+            for word in range(HEAD_WORDS, _BLOCK_WORDS):
+                m[word, lane] = rows[row, word - HEAD_WORDS]
+            for word in range(8):
+                v[word, lane], v[word + 8, lane] = _BEGIN[word], _IV[word]
+            v[12, lane] ^= _FIRST_BYTES
+        _compress(v, m)
+        for lane in range(LANES):
+            row = min(first + lane, count - 1)
+            for word in range(_BLOCK_WORDS):
+                m[word, lane] = rows[row, _BEHIND + word] if word < HEAD_WORDS else _ZERO
+            for word in range(8):
+                h[word, lane] = _BEGIN[word] ^ v[word, lane] ^ v[word + 8, lane]
+                v[word, lane], v[word + 8, lane] = h[word, lane], _IV[word]
+            v[12, lane] ^= _ALL_BYTES
+            v[14, lane] ^= _ONES
+        _compress(v, m)
+        for lane in range(min(LANES, count - first)):
+            for word in range(2):
+                digests[first + lane, word] = h[word, lane] ^ v[word, lane] ^ v[word + 8, lane]

@@ -1,0 +1,296 @@
+"""The faults of a request's records, compiled (`engine.core.validation` is the way in)."""
+
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+from numba import types
+
+from engine.core.jit import entry, helper
+from engine.core.kernel.arrays import U64_NUMBER, WORDS_TYPE, U64Array
+from engine.core.kernel.constants import (
+    FAULT_ACCOUNT_CLOSED_AT_CREATION,
+    FAULT_ACCOUNT_FLAG_RESERVED,
+    FAULT_ACCOUNT_LIMIT_IN_UPDATE,
+    FAULT_ACCOUNT_LIMITED_BOTH_WAYS,
+    FAULT_ACCOUNTS_SAME,
+    FAULT_AMOUNT_UNEXPECTED,
+    FAULT_AMOUNT_ZERO,
+    FAULT_BALANCING_IN_CHAIN,
+    FAULT_BALANCING_OF_WRONG_KIND,
+    FAULT_CHAIN_INVALID,
+    FAULT_CHAIN_OPEN,
+    FAULT_CREDIT_ACCOUNT_ALL_ONES,
+    FAULT_CREDIT_ACCOUNT_UNEXPECTED,
+    FAULT_CREDIT_ACCOUNT_ZERO,
+    FAULT_DEBIT_ACCOUNT_ALL_ONES,
+    FAULT_DEBIT_ACCOUNT_UNEXPECTED,
+    FAULT_DEBIT_ACCOUNT_ZERO,
+    FAULT_EFFECTIVE_AT_UNEXPECTED,
+    FAULT_EXPECTED_VERSION_ZERO,
+    FAULT_FLAG_UNKNOWN,
+    FAULT_FOLLOWED_ITSELF,
+    FAULT_FOLLOWED_MISSING,
+    FAULT_FOLLOWED_UNEXPECTED,
+    FAULT_ID_ALL_ONES,
+    FAULT_ID_TWICE_IN_CHAIN,
+    FAULT_ID_ZERO,
+    FAULT_KIND_UNKNOWN,
+    FAULT_LEDGER_ZERO,
+    FAULT_LEG_NOT_ZERO,
+    FAULT_NONE,
+    FAULT_OUTCOME_NOT_ZERO,
+    FAULT_OVERDRAFT_TOO_LARGE,
+    FAULT_TIMEOUT_UNEXPECTED,
+    FAULT_TIMESTAMP_NOT_ZERO,
+    FLAG_LINKED,
+    KIND_COMMIT,
+    KIND_CREATE_ACCOUNT,
+    KIND_POST,
+    KIND_RELEASE,
+    KIND_RESERVE,
+    KIND_REVERSE,
+    KIND_UPDATE_ACCOUNT,
+)
+from engine.core.kernel.u128 import FULL, I64, ONE, TOP_BIT, U64, ZERO
+from engine.core.placement import hash_id
+from engine.core.records import (
+    AMOUNT,
+    CREDIT,
+    DEBIT,
+    EFFECTIVE_AT,
+    FLAGS_SHIFT,
+    FOLLOWED,
+    ID,
+    KIND_SHIFT,
+    LAST,
+    LEDGER,
+    LEG_SHIFT,
+    OUTCOME_SHIFT,
+    TIMESTAMP,
+    AccountFlag,
+    Flag,
+    Words,
+)
+from engine.core.velocity_limits import NAMES_LIMITS
+
+_BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
+_COMMIT_FLAGS: Final = np.uint64(Flag.LINKED | Flag.KEEP_REST | Flag.LATE)
+_OTHER_FLAGS: Final = np.uint64(Flag.LINKED | Flag.FORCE | Flag.LATE)
+_POST_FLAGS: Final = _OTHER_FLAGS | np.uint64(Flag.LIMIT_EXEMPT)
+_RELEASE_FLAGS: Final = np.uint64(Flag.LINKED | Flag.LATE)
+_LIMITS: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
+_FROZEN: Final = np.uint64(AccountFlag.FROZEN)
+_CLOSED: Final = np.uint64(AccountFlag.CLOSED)
+_NAMES_LIMITS: Final = np.uint64(NAMES_LIMITS)
+_ACCOUNT_FLAGS: Final = _LIMITS | _FROZEN | _CLOSED
+
+_M8: Final = np.uint64(0xFF)
+_M16: Final = np.uint64(0xFFFF)
+_M32: Final = np.uint64(0xFFFFFFFF)
+_SHIFT_16: Final = np.uint64(16)
+_SHIFT_24: Final = np.uint64(24)
+_SHIFT_32: Final = np.uint64(32)
+_SHIFT_48: Final = np.uint64(48)
+
+
+@helper
+def _kind(row: U64Array) -> U64:
+    return (row[LAST] >> KIND_SHIFT) & _M8
+
+
+@helper
+def _flags(row: U64Array) -> U64:
+    return (row[LAST] >> FLAGS_SHIFT) & _M8
+
+
+@helper
+def _is_zero(row: U64Array, word: I64) -> bool:
+    return bool(row[word] | row[word + 1] == ZERO)
+
+
+@helper
+def _is_all_ones(row: U64Array, word: I64) -> bool:
+    return bool(row[word] & row[word + 1] == FULL)
+
+
+@helper
+def _frame_fault(row: U64Array) -> I64:
+    """Faults of the fields that all kinds share."""
+    kind = _kind(row)
+    if not (KIND_POST <= kind <= KIND_REVERSE or kind == KIND_CREATE_ACCOUNT or kind == KIND_UPDATE_ACCOUNT):
+        return FAULT_KIND_UNKNOWN
+    if row[TIMESTAMP] != ZERO:
+        return FAULT_TIMESTAMP_NOT_ZERO
+    if (row[LAST] >> OUTCOME_SHIFT) & _M16 != ZERO:
+        return FAULT_OUTCOME_NOT_ZERO
+    if row[LAST] >> LEG_SHIFT != ZERO:
+        return FAULT_LEG_NOT_ZERO
+    if _is_zero(row, 0):
+        return FAULT_ID_ZERO
+    return FAULT_ID_ALL_ONES if _is_all_ones(row, 0) else FAULT_NONE
+
+
+@helper
+def _places_fault(row: U64Array) -> I64:
+    if _is_zero(row, 2):
+        return FAULT_DEBIT_ACCOUNT_ZERO
+    if _is_all_ones(row, 2):
+        return FAULT_DEBIT_ACCOUNT_ALL_ONES
+    if _is_zero(row, 4):
+        return FAULT_CREDIT_ACCOUNT_ZERO
+    if _is_all_ones(row, 4):
+        return FAULT_CREDIT_ACCOUNT_ALL_ONES
+    return FAULT_ACCOUNTS_SAME if row[DEBIT] == row[CREDIT] and row[DEBIT + 1] == row[CREDIT + 1] else FAULT_NONE
+
+
+@helper
+def _amount_fault(row: U64Array) -> I64:
+    if _kind(row) == KIND_RELEASE:
+        return FAULT_NONE if _is_zero(row, 6) else FAULT_AMOUNT_UNEXPECTED
+    return FAULT_AMOUNT_ZERO if _is_zero(row, 6) else FAULT_NONE
+
+
+@helper
+def _followed_fault(row: U64Array) -> I64:
+    if _kind(row) <= KIND_RESERVE:
+        return FAULT_NONE if _is_zero(row, 8) else FAULT_FOLLOWED_UNEXPECTED
+    if _is_zero(row, 8):
+        return FAULT_FOLLOWED_MISSING
+    return FAULT_FOLLOWED_ITSELF if row[FOLLOWED] == row[ID] and row[FOLLOWED + 1] == row[ID + 1] else FAULT_NONE
+
+
+@helper
+def _flags_fault(row: U64Array) -> I64:
+    kind, flags = _kind(row), _flags(row)
+    known = _OTHER_FLAGS
+    if kind == KIND_POST:
+        known = _POST_FLAGS
+    elif kind == KIND_COMMIT:
+        known = _COMMIT_FLAGS
+    elif kind == KIND_RELEASE:
+        known = _RELEASE_FLAGS
+    if flags & ~(known | _BALANCING) != ZERO:
+        return FAULT_FLAG_UNKNOWN
+    if flags & _BALANCING != ZERO and kind != KIND_POST:
+        return FAULT_BALANCING_OF_WRONG_KIND
+    return FAULT_TIMEOUT_UNEXPECTED if kind != KIND_RESERVE and row[LEDGER] >> _SHIFT_32 != ZERO else FAULT_NONE
+
+
+@helper
+def _transfer_fault(row: U64Array) -> I64:
+    fault = _places_fault(row)
+    if fault == FAULT_NONE:
+        fault = _amount_fault(row)
+    if fault == FAULT_NONE:
+        fault = _followed_fault(row)
+    return fault if fault != FAULT_NONE else _flags_fault(row)
+
+
+@helper
+def _has_limits(row: U64Array) -> bool:
+    """Whether a command has limits over time in the words that others leave empty."""
+    is_empty = _is_zero(row, 4) and _is_zero(row, 8) and row[EFFECTIVE_AT] == ZERO
+    return bool(_flags(row) & _NAMES_LIMITS != ZERO and not is_empty)
+
+
+@helper
+def _account_flags_fault(row: U64Array) -> I64:
+    flags, creates = _flags(row), _kind(row) == KIND_CREATE_ACCOUNT
+    if creates and row[LEDGER] >> _SHIFT_32 != ZERO:
+        return FAULT_TIMEOUT_UNEXPECTED
+    if flags & _LIMITS == _LIMITS:
+        return FAULT_ACCOUNT_LIMITED_BOTH_WAYS
+    if flags & ~_ACCOUNT_FLAGS != ZERO and not (flags & ~_ACCOUNT_FLAGS == _NAMES_LIMITS and _has_limits(row)):
+        return FAULT_ACCOUNT_FLAG_RESERVED
+    if creates and flags & _CLOSED != ZERO:
+        return FAULT_ACCOUNT_CLOSED_AT_CREATION
+    return FAULT_ACCOUNT_LIMIT_IN_UPDATE if not creates and flags & _LIMITS != ZERO else FAULT_NONE
+
+
+@helper
+def _account_fault(row: U64Array) -> I64:
+    creates = _kind(row) == KIND_CREATE_ACCOUNT
+    if not creates and _is_zero(row, 2):
+        return FAULT_DEBIT_ACCOUNT_ZERO
+    if not creates and _is_all_ones(row, 2):
+        return FAULT_DEBIT_ACCOUNT_ALL_ONES
+    has_limits = _has_limits(row)
+    if not has_limits and not _is_zero(row, 8):
+        return FAULT_FOLLOWED_UNEXPECTED
+    fault = _account_flags_fault(row)
+    if fault != FAULT_NONE:
+        return fault
+    if row[AMOUNT + 1] >= TOP_BIT:
+        return FAULT_OVERDRAFT_TOO_LARGE
+    if creates and not _is_zero(row, 2):
+        return FAULT_DEBIT_ACCOUNT_UNEXPECTED
+    if not has_limits and not _is_zero(row, 4):
+        return FAULT_CREDIT_ACCOUNT_UNEXPECTED
+    if not has_limits and row[EFFECTIVE_AT] != ZERO:
+        return FAULT_EFFECTIVE_AT_UNEXPECTED
+    return FAULT_EXPECTED_VERSION_ZERO if not creates and row[LEDGER] >> _SHIFT_32 == ZERO else FAULT_NONE
+
+
+@helper
+def _own_fault(row: U64Array) -> I64:
+    fault = _frame_fault(row)
+    if fault != FAULT_NONE:
+        return fault
+    fault = _transfer_fault(row) if _kind(row) <= KIND_REVERSE else _account_fault(row)
+    return FAULT_LEDGER_ZERO if fault == FAULT_NONE and row[LEDGER] & _M32 == ZERO else fault
+
+
+@helper
+def _is_repeated(batch: Words, start: I64, i: I64, slots: npt.NDArray[np.uint32], seed: U64) -> bool:
+    """List the id of leg `i`; return whether its chain had it already. Slots of earlier chains count as empty."""
+    mask = np.uint64(len(slots) - 1)
+    slot = hash_id(batch[i, ID], batch[i, ID + 1], seed) & mask
+    while np.int64(slots[slot]) > start:
+        other = np.int64(slots[slot]) - 1
+        if batch[other, ID] == batch[i, ID] and batch[other, ID + 1] == batch[i, ID + 1]:
+            return True
+        slot = (slot + ONE) & mask
+    slots[slot] = np.uint32(i + 1)
+    return False
+
+
+@helper
+def _judge_chain(
+    batch: Words, start: I64, end: I64, slots: npt.NDArray[np.uint32], seed: U64, faults: npt.NDArray[np.uint16]
+) -> None:
+    """Add the faults of a chain as such, and spread whatever fault it has over all its legs."""
+    last, faulty = batch[end - 1], False
+    for i in range(start, end):
+        if faults[i] == FAULT_NONE and i == end - 1 and _flags(last) & FLAG_LINKED != ZERO:
+            faults[i] = FAULT_CHAIN_OPEN
+        repeated = _is_repeated(batch, start, i, slots, seed)
+        if faults[i] == FAULT_NONE and repeated:
+            faults[i] = FAULT_ID_TWICE_IN_CHAIN
+        if faults[i] == FAULT_NONE and _flags(batch[i]) & _BALANCING != ZERO:
+            faults[i] = FAULT_BALANCING_IN_CHAIN
+        faulty |= faults[i] != FAULT_NONE or (i == end - 1 and _flags(last) & FLAG_LINKED != ZERO)
+    for i in range(start, end):
+        if faulty and faults[i] == FAULT_NONE:
+            faults[i] = FAULT_CHAIN_INVALID
+
+
+_READ_ONLY_WORDS: Final = types.Array(types.uint64, 2, "C", readonly=True)
+_SLOTS: Final = types.Array(types.uint32, 1, "C")
+_FAULTS: Final = types.Array(types.uint16, 1, "C")
+
+
+@entry([(words, _SLOTS, U64_NUMBER, _FAULTS) for words in (WORDS_TYPE, _READ_ONLY_WORDS)])
+def find_faults(batch: Words, slots: npt.NDArray[np.uint32], seed: U64, faults: npt.NDArray[np.uint16]) -> None:
+    """Fill `faults`, shape (n,). `slots`: zeros, a power of two above 2n. Legs are transfers, by kind below 64."""
+    start = np.int64(0)
+    for i in range(len(batch)):
+        row = batch[i]
+        faults[i] = _own_fault(row)
+        is_transfer = _kind(row) < KIND_CREATE_ACCOUNT
+        goes_on = is_transfer and _flags(row) & FLAG_LINKED != ZERO
+        followed = i + 1 < len(batch) and _kind(batch[i + 1]) < KIND_CREATE_ACCOUNT
+        if not (goes_on and followed):
+            if goes_on or i > start:
+                _judge_chain(batch, start, i + 1, slots, seed, faults)
+            start = np.int64(i + 1)

@@ -1,0 +1,229 @@
+"""Typed messages to records and back: one item at a time, for people and low rates."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, TypeAlias, TypeVar
+
+import numpy as np
+
+from engine.core.account_metadata import composed
+from engine.core.record_objects import LAYOUT, NO_ID, pack, unpack
+from engine.core.records import RECORD_BYTES, AccountFlag, Flag, Kind, Words, as_words
+from engine.core.velocity_limits import DIGITS_MAX, NO_LIMIT, is_limit, with_limits
+from engine.rpc.faults import Fault, Reason, invalid
+from engine.rpc.texts import TextRefused, Texts, reference_in
+from postingengine.amounts import unsigned
+from postingengine.texts import KEPT_BY_BYTES_MAX, NAME_BYTES_MAX, fault_in
+from postingengine.v1.account_pb2 import Account, AccountUpdate
+from postingengine.v1.transfer_pb2 import Transfer, TransferFlag
+
+ID_BYTES: Final = 16
+CODE_MAX: Final = 0xFFFF
+KIND_MAX: Final = 0xFF
+LIMIT_FIELDS: Final = ("payment_max", "day_max", "month_max")
+ZONE_FIELD: Final = "limits_time_zone"
+
+ZoneNumbers: TypeAlias = Mapping[str, int | Fault]
+"""For each time zone that commands name, its number in the group, or the fault that refuses it."""
+
+Item = TypeVar("Item")
+
+
+class _NotARecord(Exception):
+    """A field of an item does not fit its place in the record."""
+
+    def __init__(self, reason: Reason, field: str, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+        self.field = field
+
+
+def words_of_transfers(transfers: Sequence[Transfer], texts: Texts) -> tuple[Words, list[Fault]]:
+    """Convert transfers to rows, shape (n, 16), and the faults of those that cannot be rows; what the rows refer to is
+    added to `texts`."""
+    return _words_of(transfers, lambda one: _record_of_transfer(one, texts), _linked_only)
+
+
+def words_of_accounts(accounts: Sequence[Account], texts: Texts, zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
+    """Convert accounts to CREATE_ACCOUNT rows, shape (n, 16), as `words_of_transfers`."""
+    return _words_of(accounts, lambda one: _record_of_account(one, texts, zones), lambda _: 0)
+
+
+def words_of_updates(updates: Sequence[AccountUpdate], zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
+    """Convert updates to UPDATE_ACCOUNT rows, shape (n, 16), and the faults of those that cannot be rows."""
+    return _words_of(updates, lambda one: _record_of_update(one, zones), lambda _: 0)
+
+
+def words_of_ids(ids: Sequence[bytes]) -> Words:
+    """Return ids of 16 bytes as words, shape (n, 2)."""
+    return np.frombuffer(b"".join(ids), "<u8").reshape(len(ids), 2).astype(np.uint64)
+
+
+def id_if_any(identity: bytes) -> bytes:
+    """Return an id for the wire: empty where the row has none."""
+    return b"" if identity == NO_ID else identity
+
+
+def _words_of(
+    items: Sequence[Item], record_of: Callable[[Item], bytes], flags_of: Callable[[Item], int]
+) -> tuple[Words, list[Fault]]:
+    packed, faults = bytearray(len(items) * RECORD_BYTES), list[Fault]()
+    for number, item in enumerate(items):
+        try:
+            record = record_of(item)
+        except _NotARecord as problem:
+            faults.append(invalid(problem.reason, str(problem), field=problem.field, item=number))
+            record = LAYOUT.pack(NO_ID, NO_ID, NO_ID, 0, 0, NO_ID, NO_ID, 0, 0, 0, 0, 0, 0, flags_of(item), 0, 0)
+        packed[number * RECORD_BYTES : (number + 1) * RECORD_BYTES] = record
+    return as_words(packed), faults
+
+
+def _record_of_transfer(transfer: Transfer, texts: Texts) -> bytes:
+    amount = transfer.amount
+    return LAYOUT.pack(
+        _id(transfer.id, "id"),
+        _id(transfer.debit_account, "debit_account"),
+        _id(transfer.credit_account, "credit_account"),
+        amount.low,
+        amount.high,
+        _id_or_none(transfer.followed, "followed"),
+        _reference(transfer, texts),
+        transfer.effective_at,
+        0,
+        transfer.ledger,
+        transfer.timeout_s,
+        _at_most(transfer.code, CODE_MAX, "code"),
+        _at_most(transfer.kind, KIND_MAX, "kind"),
+        _bits(transfer.flags, Flag),
+        0,
+        0,
+    )
+
+
+def _record_of_account(account: Account, texts: Texts, zones: ZoneNumbers) -> bytes:
+    overdraft = account.overdraft_limit
+    _check_name(account.name)
+    _check_text(account.kept_by, "kept_by", KEPT_BY_BYTES_MAX)
+    record = LAYOUT.pack(
+        _id(account.id, "id"),
+        NO_ID,
+        NO_ID,
+        overdraft.low,
+        overdraft.high,
+        NO_ID,
+        _reference(account, texts),
+        0,
+        0,
+        account.ledger,
+        0,
+        _at_most(account.code, CODE_MAX, "code"),
+        Kind.CREATE_ACCOUNT,
+        _bits(account.flags, AccountFlag),
+        0,
+        0,
+    )
+    return _with_limits(record, account, zones)
+
+
+def _record_of_update(update: AccountUpdate, zones: ZoneNumbers) -> bytes:
+    overdraft = update.overdraft_limit
+    _check_name(update.name)
+    marks = update.frozen * AccountFlag.FROZEN | update.closed * AccountFlag.CLOSED
+    record = LAYOUT.pack(
+        _id(update.id, "id"),
+        _id(update.account, "account"),
+        NO_ID,
+        overdraft.low,
+        overdraft.high,
+        NO_ID,
+        _id_or_none(update.reference, "reference"),
+        0,
+        0,
+        update.ledger,
+        update.expected_version,
+        _at_most(update.code, CODE_MAX, "code"),
+        Kind.UPDATE_ACCOUNT,
+        marks,
+        0,
+        0,
+    )
+    return _with_limits(record, update, zones)
+
+
+def _with_limits(record: bytes, command: Account | AccountUpdate, zones: ZoneNumbers) -> bytes:
+    """Return a command's record with the limits over time that it names."""
+    if not (command.HasField("debit_limits") or command.HasField("credit_limits") or command.limits_time_zone):
+        return record
+    zone = zones[command.limits_time_zone] if command.limits_time_zone else 0
+    if isinstance(zone, Fault):
+        raise _NotARecord(Reason.VALUE_OUT_OF_RANGE, ZONE_FIELD, zone.message)
+    limits = list[int | None]()
+    for side, named in (("debit_limits", command.debit_limits), ("credit_limits", command.credit_limits)):
+        for field in LIMIT_FIELDS:
+            limit = unsigned(getattr(named, field)) if named.HasField(field) else None
+            if limit is not None and not is_limit(limit):
+                words = (
+                    f"a limit is below 2^127, with at most {DIGITS_MAX} digits before the zeros at its end: round it"
+                )
+                raise _NotARecord(Reason.VALUE_OUT_OF_RANGE, f"{side}.{field}", f"{field} is {limit}; {words}")
+            limits.append(None if limit == NO_LIMIT and isinstance(command, Account) else limit)
+    if zone and isinstance(command, Account) and all(limit is None for limit in limits):
+        message = f"{ZONE_FIELD} is {command.limits_time_zone!r}, but there is no limit: set one, or omit the zone"
+        raise _NotARecord(Reason.REQUEST_INVALID, ZONE_FIELD, message)
+    return pack(with_limits(next(unpack(record)), limits, zone))
+
+
+def _linked_only(transfer: Transfer) -> int:
+    """A faulty item still says where its chain goes on, so that the chain fails with it and its neighbours do not."""
+    return int(Flag.LINKED) if TransferFlag.TRANSFER_FLAG_LINKED in transfer.flags else 0
+
+
+def _reference(item: Transfer | Account, texts: Texts) -> bytes:
+    given = _id_or_none(item.reference, "reference")
+    if not (item.reference_text or item.description):
+        return given
+    try:
+        return reference_in(given, item, texts)
+    except TextRefused as refused:
+        raise _NotARecord(Reason.TEXT_INVALID, refused.field, str(refused)) from refused
+
+
+def _check_name(name: str) -> None:
+    """As it was sent, and as it is kept: a few letters take up to three times as much then, and the store has room for
+    the bytes that are allowed, not for those."""
+    if not name:
+        return
+    _check_text(name, "name", NAME_BYTES_MAX)
+    fault = fault_in(composed(name), "name, composed as Unicode's NFC,", NAME_BYTES_MAX)
+    if fault is not None:
+        raise _NotARecord(Reason.TEXT_INVALID, "name", fault)
+
+
+def _check_text(text: str, field: str, bytes_max: int) -> None:
+    fault = fault_in(text, field, bytes_max) if text else None
+    if fault is not None:
+        raise _NotARecord(Reason.TEXT_INVALID, field, fault)
+
+
+def _id(value: bytes, field: str) -> bytes:
+    if len(value) != ID_BYTES:
+        raise _NotARecord(Reason.ID_LENGTH_INVALID, field, f"{field} has {len(value)} bytes; an id has {ID_BYTES}")
+    return value
+
+
+def _id_or_none(value: bytes, field: str) -> bytes:
+    return _id(value, field) if value else NO_ID
+
+
+def _at_most(value: int, most: int, field: str) -> int:
+    if not 0 <= value <= most:
+        raise _NotARecord(Reason.VALUE_OUT_OF_RANGE, field, f"{field} is {value}; it may be 0 to {most}")
+    return value
+
+
+def _bits(flags: Iterable[int], known: type[Flag] | type[AccountFlag]) -> int:
+    bits = 0
+    for flag in flags:
+        if flag and (flag not in known._value2member_map_ or flag & bits):
+            raise _NotARecord(Reason.FLAGS_INVALID, "flags", f"flag {flag} is unknown, or set twice")
+        bits |= flag
+    return bits

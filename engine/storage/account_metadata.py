@@ -1,0 +1,188 @@
+"""Stores account metadata (`engine.core.account_metadata`) in its own database, by account id and in an index of names.
+
+===================  ==================================================================================================
+key                  value
+===================  ==================================================================================================
+`i` id               msgpack of `Beside`
+`n` name 0 id        `since`: the account has this name now
+`f` name 0 id until  `since`: the account had this name formerly
+===================  ==================================================================================================
+
+`since` and `until` are the log indexes of the renames that gave and took the name, as 8 bytes in big-endian order.
+`since` is empty for an account's first name, and for every name that an earlier release stored. Earlier releases
+ignore `since` and the former names.
+
+Former names exist for paged searches. A search is sorted by name, so a rename between two pages would move an account
+across the cursor, and the search would repeat or skip the account. Every page therefore sorts by the names as of one
+log index, which the page token carries.
+
+The journal holds every change in the block of its log record, and the transaction that appends the block also updates
+this database. Changes that are applied but not yet saved are in memory. Any thread may read.
+"""
+
+import heapq
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
+from typing import Final
+
+import lmdb
+import msgspec
+
+from engine.core.account_metadata import Beside, SetBeside, newer
+from engine.core.log_record import RecordKind, kind_of
+from engine.core.settings_change import decode_change
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.environment import Brought
+from engine.storage.journal.block import HEADER_BYTES, Block, peek_header
+from engine.storage.journal.rows import PackedBlock
+
+DATABASE: Final = b"beside"
+ID_BYTES: Final = 16
+_BY_ID: Final = b"i"
+NAME_KEYS_PER_PAGE_MAX: Final = 1 << 16
+"""Bounds the work for one page of a search that passes over many former names."""
+_BY_NAME: Final = b"n"
+_BY_FORMER_NAME: Final = b"f"
+_LOG_INDEX_BYTES: Final = 8
+_decoder: Final = msgspec.msgpack.Decoder(Beside)
+
+Values = dict[bytes, Beside]
+"""By account."""
+
+
+class StoredBeside(Brought[Beside]):
+    """What stands beside the accounts of one group."""
+
+    def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
+        super().__init__(environment, DATABASE, folder)
+
+    def take(self, change: object) -> None:
+        """Know a change that is being applied, if it is one of this."""
+        if isinstance(change, SetBeside):
+            before = self.of([account for account, _ in change.accounts])
+            for account, value in change.accounts:
+                if newer(before.get(account), value):
+                    before[account] = self._unsaved[account] = value
+            self.has_any = True
+
+    def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
+        """Make the changes of blocks that are being appended, in the caller's transaction."""
+        for block in blocks:
+            if kind_of(memoryview(block.data)[HEADER_BYTES:]) == RecordKind.CHANGE:
+                change = decode_change(bytes(memoryview(block.data)[peek_header(block.data).extra_at :]))
+                if isinstance(change, SetBeside):
+                    self.has_any = True
+                    self._put(transaction, change, block.log_index)
+
+    def of(self, accounts: Iterable[bytes]) -> Values:
+        """Return what stands beside accounts, by these; those that have nothing are left out."""
+        if not self.has_any:
+            return Values()
+        found, saved = self._look_up(list(accounts), _BY_ID)
+        return found | {key[1:]: self._decoded(value) for key, value in saved}
+
+    def find(self, name: str, *, begins: bool, behind: bytes, count: int, log_index: int) -> tuple[list[bytes], bytes]:
+        """Return up to `count` accounts that had a name at `log_index`, sorted by that name, and the next cursor.
+
+        The search reads only saved changes. An account that got its first name after `log_index` is found by that name.
+
+        begins: `name` is a prefix. behind: the cursor that the previous page returned; the last page returns b"".
+        """
+        accounts = list[bytes]()
+        if self._database is None:
+            return accounts, b""
+        prefix = name.encode() + (b"" if begins else b"\0")
+        with self._environment.begin(db=self._database) as transaction:
+            entries = heapq.merge(
+                _current_names(transaction, prefix, behind, log_index),
+                _former_names(transaction, prefix, behind, log_index),
+            )
+            # An account that returned to a former name has several entries with the same key.
+            for keys_read, (key, periods) in enumerate(groupby(entries, itemgetter(0))):
+                was_valid = any(is_valid for _, is_valid in periods)
+                if keys_read == NAME_KEYS_PER_PAGE_MAX or (was_valid and len(accounts) == count):
+                    return accounts, behind
+                if was_valid:
+                    accounts.append(key[-ID_BYTES:])
+                behind = key
+        return accounts, b""
+
+    def is_just(self, expected: Mapping[bytes, Beside]) -> bool:
+        """Return whether the saved metadata and the index of current names match `expected` exactly."""
+        if self._database is None:
+            return not expected
+        with self._environment.begin(db=self._database) as transaction:
+            saved = {key[1:]: self._decoded(value) for key, value in _items(transaction, _BY_ID)}
+            names = [key for key, _ in _items(transaction, _BY_NAME)]
+        expected_names = sorted(_name_key(account, value) for account, value in expected.items() if value.name)
+        return saved == expected and names == expected_names
+
+    def _put(self, transaction: lmdb.Transaction, change: SetBeside, log_index: int) -> None:
+        database = self._database
+        now = log_index.to_bytes(_LOG_INDEX_BYTES, "big")
+        for account, value in change.accounts:
+            found = transaction.get(_BY_ID + account, db=database)
+            before = None if found is None else self._decoded(found)
+            if not newer(before, value):
+                continue
+            transaction.put(_BY_ID + account, msgspec.msgpack.encode(value), db=database)
+            if before is not None and before.name == value.name:
+                continue
+            if before is not None and before.name:
+                key = _name_key(account, before)
+                since = transaction.pop(key, db=database) or b""
+                if since != now:  # No search can see a name that one log record both gave and took.
+                    transaction.put(_BY_FORMER_NAME + key[1:] + now, since, db=database)
+            if value.name:
+                transaction.put(_name_key(account, value), b"" if before is None else now, db=database)
+
+    def _decoded(self, value: bytes | memoryview) -> Beside:
+        try:
+            return _decoder.decode(value)
+        except msgspec.MsgspecError as error:
+            words = f"{self._folder} has something beside an account that this engine does not know ({error})"
+            raise EngineStopped(ExitCode.DATA_DAMAGED, f"{words}: upgrade it") from error
+
+
+def note_change(values: Values, block: Block) -> None:
+    """Let what a block changed be in `values`."""
+    change = decode_change(block.extra) if kind_of(block.preamble) == RecordKind.CHANGE else None
+    if isinstance(change, SetBeside):
+        for account, value in change.accounts:
+            if newer(values.get(account), value):
+                values[account] = value
+
+
+def _name_key(account: bytes, beside: Beside) -> bytes:
+    return _BY_NAME + beside.name.encode() + b"\0" + account
+
+
+def _current_names(
+    transaction: lmdb.Transaction, prefix: bytes, cursor: bytes, log_index: int
+) -> Iterator[tuple[bytes, bool]]:
+    """Yield the keys of current names after a cursor, each with whether the account had the name at `log_index`."""
+    for key, since in _items(transaction, _BY_NAME + prefix, cursor):
+        yield key, int.from_bytes(since, "big") <= log_index
+
+
+def _former_names(
+    transaction: lmdb.Transaction, prefix: bytes, cursor: bytes, log_index: int
+) -> Iterator[tuple[bytes, bool]]:
+    """Yield former names as `_current_names` yields current names, under the keys that they had then."""
+    after = _BY_FORMER_NAME + cursor[1:] + b"\xff" * _LOG_INDEX_BYTES if cursor else b""
+    for key, since in _items(transaction, _BY_FORMER_NAME + prefix, after):
+        until = int.from_bytes(key[-_LOG_INDEX_BYTES:], "big")
+        yield _BY_NAME + key[1:-_LOG_INDEX_BYTES], int.from_bytes(since, "big") <= log_index < until
+
+
+def _items(transaction: lmdb.Transaction, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+    """Yield the items whose keys start with `prefix` and are greater than `after`, in ascending order."""
+    cursor = transaction.cursor()
+    if not cursor.set_range(max(prefix, after + b"\0")):
+        return  # An unpositioned cursor would iterate from the first key.
+    for key, value in cursor:
+        if key[: len(prefix)] != prefix:
+            return
+        yield bytes(key), bytes(value)
