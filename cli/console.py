@@ -8,7 +8,8 @@ import click
 
 from apps.common.extras import import_extra
 from apps.common.output import say
-from cli.options import Target, server_options
+from apps.common.target import Target
+from cli.options import server_options
 from engine.config import split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process.process import Lifetime

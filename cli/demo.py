@@ -27,9 +27,9 @@ from apps.common.cluster_reader import reader_of
 from apps.common.connection import Server, require_complete
 from apps.common.credentials import own_credentials
 from apps.common.extras import how_to_install
+from apps.common.trial_balance import require_balanced
 from cli.cluster.supervisor import READY_S_MAX
 from cli.cluster.up_process import POLL_PAUSE_S, UpProcess
-from cli.ledger.audit import require_balanced
 from cli.ledger.reconcile import require_reconciled
 from cli.options import groups_option, replicas_option, secure_option
 from cli.security.certs import secure_cluster

@@ -1,28 +1,26 @@
 """Options and parameter types that several commands share."""
 
 import functools
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from datetime import date
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 from unicodedata import normalize
 
 import click
-import grpc
 
 from apps.common.account_names import TYPED
 from apps.common.cluster_file import FILE_NAME, LEDGER_PATTERN, REPLICA_NAMES, config_of
-from apps.common.cluster_reader import AllGroupsServer, ReadingServer, cluster_reader, reader_of
-from apps.common.connection import STALE, Server
-from apps.common.credentials import shown_to
+from apps.common.cluster_reader import AllGroupsServer, cluster_reader
+from apps.common.connection import STALE
 from apps.common.output import member_sentences
+from apps.common.target import Target
 from apps.common.values import id_text, parse_id, parse_time
 from engine.config import ROUTERS_MAX, split_address
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.adaptive_timeout import USUAL_S
-from postingengine.certificates import Shown
 from postingengine.ids import NAME_PREFIX
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.types_pb2 import Basis
@@ -188,40 +186,6 @@ stale_option = click.option(
 )
 
 
-class Target(NamedTuple):
-    """The cluster that a command asks, as its options say."""
-
-    server: str | None
-    folder: Path
-    deadline: float
-    ca: Path | None
-    cert: Path | None
-    key: Path | None
-    token: Path | None
-
-    def shown(self) -> Shown | None:
-        """Return what to show to it (`shown_to`)."""
-        return shown_to(self.server, self.folder, self.ca, self.cert, self.key, self.token)
-
-    def credentials(self) -> grpc.ChannelCredentials | None:
-        """Return the same for gRPC."""
-        shown = self.shown()
-        return None if shown is None else shown.channel
-
-    def connect(self, kind: type[Server] = Server) -> Server:
-        """Open a connection to the server, or to a router of the folder's cluster."""
-        return kind(self.server or router_of(self.folder), self.deadline, self.shown())
-
-    @contextmanager
-    def connect_to_read(self) -> Iterator[ReadingServer]:
-        """Likewise, for questions of which living groups can answer their part: at the end it says what was lacking."""
-        address = self.server or router_of(self.folder)
-        with ReadingServer(address, self.deadline, self.shown(), without_group=ExitCode.INCOMPLETE) as connection:
-            reader_of(connection).wait_for_late()
-            yield connection
-            connection.require_whole()
-
-
 def with_server(command: Command) -> Command:
     """Give a command a connection as its first argument, of `--server`, the environment, or cluster.yml."""
     return _connected(command, Target.connect)
@@ -318,12 +282,6 @@ def _seconds(ctx: click.Context, param: click.Parameter, value: float) -> float:
     if not 0 < value <= DEADLINE_S_MAX:
         raise click.BadParameter(f"{value:g} is not above 0 and up to {DEADLINE_S_MAX:g}", ctx=ctx, param=param)
     return value
-
-
-def router_of(folder: Path) -> str:
-    """Return the address of the first router, or without one of the first node, of a folder's cluster.yml."""
-    config = config_of(folder)
-    return config.routers[0].grpc if config.routers else config.groups[0].replicas[0].grpc
 
 
 def token_port_of(folder: Path) -> str:

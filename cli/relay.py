@@ -10,6 +10,7 @@ from typing import Any, Final, Unpack
 import click
 
 from apps.common.connection import Server
+from apps.common.event_stream import client_of
 from apps.common.extras import import_extra
 from apps.common.output import json_option, print_json, print_table, say
 from apps.common.values import NS_PER_S, id_text, time_text
@@ -19,7 +20,7 @@ from apps.relay.rows import names_of
 from apps.relay.runner import PAUSE_S_MIN, Relay, Sink, SinkAway, SinkRefuses, say_on_stderr, stopped_by_sigterm
 from apps.relay.state import dead_letters, letters_in
 from cli.ledger.accounts import require_there
-from cli.ledger.event_options import Chosen, choosing, client_of, wanted_of
+from cli.ledger.event_options import Chosen, choosing, wanted_of
 from cli.options import TIME, Command, with_router
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, Client, Fault

@@ -2,27 +2,17 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 from unicodedata import normalize
 
 import click
 
-from apps.common.values import id_text, parse_id
+from apps.common.references import TEXT_PREFIX, Reference, either_of
+from apps.common.values import parse_id
 from cli.options import Command, Parsed
 from engine.rpc.texts import Worded
 from postingengine.ids import NAME_PREFIX
 from postingengine.texts import DESCRIPTION_BYTES_MAX, NAME_BYTES_MAX, REFERENCE_BYTES_MAX, fault_in
-
-TEXT_PREFIX: Final = "text:"
-"""Before the text of a reference that could be an id as well."""
-
-
-class Reference(NamedTuple):
-    """A business key, as messages have it: one of the two."""
-
-    reference: bytes = b""
-    reference_text: str = ""
-
 
 NO_REFERENCE: Final = Reference()
 
@@ -55,12 +45,6 @@ DESCRIPTION: Final = Parsed("text", lambda typed: _checked(typed, "the descripti
 NAME: Final = Parsed("text", lambda typed: _checked(typed.removeprefix(NAME_PREFIX), "the name", NAME_BYTES_MAX))
 
 
-def either_of(read: Reference, typed: str) -> tuple[Reference, ...]:
-    """Return what somebody may mean who looks for a reference that was read so."""
-    is_text = not read.reference or fault_in(typed, "the reference", REFERENCE_BYTES_MAX)
-    return (read,) if is_text else (read, Reference(reference_text=typed))
-
-
 def is_same_text(one: str, other: str) -> bool:
     """Whether two texts read the same, whatever their Unicode forms."""
     return normalize("NFC", one) == normalize("NFC", other)
@@ -81,11 +65,6 @@ def sought_option(what: str) -> Callable[[Command], Command]:
 description_option = click.option(
     "--description", type=DESCRIPTION, default="", help="For people to read: payee, purpose."
 )
-
-
-def reference_of(one: Worded) -> str:
-    """Return the reference in an answer as people read it; empty where there is none."""
-    return one.reference_text or (id_text(one.reference) if one.reference else "")
 
 
 def texts_json(one: Worded) -> dict[str, object]:

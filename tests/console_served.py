@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from apps.common.target import Target
 from apps.console.server import Place, serve
-from cli.options import Target
 from engine.rpc.process.process import Lifetime
 from tests.ports import LOOPBACK, free_port
 

@@ -12,8 +12,8 @@ import grpc
 
 from apps.beancount.catalogue import ask
 from apps.beancount.plan import PlannedTransfer, part_digest
+from apps.common.transfer_display import reversed_not_told
 from apps.common.values import id_text
-from cli.ledger.transfers import reversed_not_told
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.amounts import unsigned
 from postingengine.v1.outcome_pb2 import Outcome

@@ -24,7 +24,7 @@ from apps.common.cluster_file import FILE_NAME, config_of
 from apps.common.cluster_reader import Ask, ClusterReader, holds_of, reader_of, transactions_of
 from apps.common.connection import Server, answering
 from apps.common.direct_nodes import Nodes
-from cli.options import Target
+from apps.common.target import Target
 from engine.config import ClusterConfig, metrics_address, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc import sockets

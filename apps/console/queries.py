@@ -14,11 +14,11 @@ from google.protobuf.message import Message
 from apps.common.account_names import IDS_PER_CALL_MAX
 from apps.common.cluster_reader import ClusterReader
 from apps.common.connection import STALE, Server, names_missing_group
+from apps.common.reconciliation import PairState, ReusedPair, findings, fitting_cut
+from apps.common.references import TEXT_PREFIX, Reference, either_of
+from apps.common.transfer_history import Funds, funds_at_refusal
 from apps.common.values import NS_PER_S, NS_PER_US, id_text, parse_id
 from apps.console.visitors import ANYBODY, Visitor
-from cli.ledger.reconcile import PairState, ReusedPair, findings, fitting_cut
-from cli.ledger.transfer import Funds, funds_at_refusal
-from cli.texts import TEXT_PREFIX, Reference, either_of
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.ids import NAME_PREFIX

@@ -8,15 +8,22 @@ from typing import Any, Final
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
 
+from apps.common.account_display import flag_names, limits_over_time, reserved_in
 from apps.common.cluster_reader import DECISIONS
 from apps.common.connection import name_of
 from apps.common.output import member_sentences
+from apps.common.reconciliation import is_move
+from apps.common.references import reference_of
+from apps.common.transfer_display import (
+    is_refused_somewhere,
+    kind_of,
+    outcome_of,
+    reservation_of,
+    reversed_not_told,
+    units_of,
+)
+from apps.common.transfer_history import refuses, waits_text
 from apps.common.values import NS_PER_S, NS_PER_US, amount_text, id_text, time_text
-from cli.ledger.accounts import flag_names, limits_over_time, reserved_in
-from cli.ledger.reconcile import is_move
-from cli.ledger.transfer import refuses, waits_text
-from cli.ledger.transfers import is_refused_somewhere, kind_of, outcome_of, reservation_of, reversed_not_told, units_of
-from cli.texts import reference_of
 from engine.core.records import AMOUNT_ALL
 from engine.formatting import as_text
 from postingengine.amounts import signed, uint128, unsigned

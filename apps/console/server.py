@@ -15,11 +15,11 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from apps.cluster_watch.watch import watching
 from apps.common.cluster_file import FILE_NAME, config_of
+from apps.common.target import Target
 from apps.console.application import Console
 from apps.console.live import Live, Servers
 from apps.console.queries import Reading
 from apps.console.visitors import VISITOR, Visitors
-from cli.options import Target
 from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed

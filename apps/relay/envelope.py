@@ -3,8 +3,8 @@
 import json
 from typing import Any, Final
 
+from apps.common.event_stream import ACCOUNTS
 from apps.common.values import id_text, time_text
-from cli.ledger.event_options import ACCOUNTS
 from postingengine import AMOUNT_ALL, NO_LIMIT, Event, EventKind
 from postingengine.ids import NO_ID
 

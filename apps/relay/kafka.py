@@ -11,11 +11,11 @@ from typing import Any, Final, TypeVar
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
+from apps.common.event_stream import ACCOUNTS
 from apps.relay.broker import PAGE, Broker
 from apps.relay.envelope import CONTENT_TYPE
 from apps.relay.redaction import redact_address, redact_urls
 from apps.relay.runner import SinkAway
-from cli.ledger.event_options import ACCOUNTS
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Event, EventBatch, EventKind
 from postingengine.ids import NO_ID

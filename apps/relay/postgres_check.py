@@ -19,6 +19,7 @@ from psycopg import sql
 from psycopg.adapt import Loader
 from psycopg.pq import Format
 
+from apps.common.event_stream import until
 from apps.relay.postgres import (
     Held,
     Rows,
@@ -33,7 +34,6 @@ from apps.relay.postgres import (
 from apps.relay.postgres_tables import ASKED, TRANSFERS
 from apps.relay.rows import TRANSFER_KINDS, asked_of, moment, transfer_row
 from apps.relay.runner import SinkAway, end_of, require_same_history
-from cli.ledger.event_options import until
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, AccountState, Client, Event, EventBatch, EventKind, IdBytes
 from postingengine.events import Place, places_of

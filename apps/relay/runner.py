@@ -14,8 +14,8 @@ from typing import Final, Protocol, Unpack
 
 import click
 
+from apps.common.event_stream import until
 from apps.relay.redaction import redact_urls
-from cli.ledger.event_options import until
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import as_text
 from postingengine import Client, Event, EventBatch, Fault

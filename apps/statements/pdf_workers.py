@@ -12,9 +12,9 @@ from queue import SimpleQueue
 from threading import Lock
 from typing import Final, NoReturn
 
+from apps.common.child_process import end_with_parent
 from apps.common.extras import import_extra
 from apps.statements.monthly_statement import Statement
-from cli.cluster.kernels import end_with_parent
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.files import sync_descriptor, write_whole
 

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from datetime import date
 from typing import Final
 
+from apps.common.references import reference_of
 from apps.common.values import amount_text, id_text, time_text
 from apps.matching.formulas import escape_formulas
 from apps.statements.monthly_statement import Statement, signed
-from cli.texts import reference_of
 from engine.formatting import as_text
 from postingengine import amounts
 from postingengine.v1.statement_pb2 import Entry, EntrySide

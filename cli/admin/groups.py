@@ -16,13 +16,14 @@ import msgspec
 from apps.common.cluster_file import FILE_NAME, REPLICA_NAMES, config_of, free_ports, group_lines, loopback
 from apps.common.cluster_reader import ClusterReader, cluster_reader, reader_of
 from apps.common.connection import Server, require_complete
+from apps.common.event_stream import client_of, events_until_now, explained
 from apps.common.output import json_option, print_json, print_table, say
+from apps.common.target import Target
 from apps.common.values import NS_PER_S, id_text, time_text
 from cli.admin.ledgers import unfinished
 from cli.cluster.kernels import compile_in_sight
 from cli.cluster.up_state import write_atomically
-from cli.ledger.event_options import client_of, events_until_now, explained
-from cli.options import TIME, Target, server_options, with_cluster, with_server
+from cli.options import TIME, server_options, with_cluster, with_server
 from cli.security.certs import certify_new_groups
 from engine.config import ClusterConfig, folder_of, group_config, load_config, parse_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode

@@ -13,7 +13,8 @@ from apps.common.cluster_file import parse_ledgers
 from apps.common.cluster_reader import ClusterReader
 from apps.common.connection import Server, missing_json, missing_sentence
 from apps.common.output import json_option, print_json, print_table, say
-from cli.options import NEW_LEDGER, Target, server_options, with_cluster
+from apps.common.target import Target
+from cli.options import NEW_LEDGER, server_options, with_cluster
 from engine.config import ledger_entry
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode

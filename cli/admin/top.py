@@ -19,8 +19,9 @@ from apps.cluster_watch.watch import Watch, watching
 from apps.common.cluster_reader import Hold, Transaction
 from apps.common.connection import age_text
 from apps.common.output import print_json
+from apps.common.target import Target
 from apps.common.values import NS_PER_S, amount_text, id_text, time_text
-from cli.options import Target, server_options
+from cli.options import server_options
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import as_text
 from postingengine.amounts import unsigned

@@ -14,9 +14,10 @@ import grpc
 
 from apps.common.cluster_reader import cluster_reader
 from apps.common.output import say, say_now
+from apps.common.target import Target
 from apps.common.values import time_text
 from cli.cluster.kernels import compile_in_sight
-from cli.options import Target, archive_argument, server_options
+from cli.options import archive_argument, server_options
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.archive.manifest import (
     NAME,

@@ -16,6 +16,7 @@ from apps.common.cluster_file import config_of
 from apps.common.cluster_reader import AllGroupsServer
 from apps.common.connection import Server
 from apps.common.output import print_json, say
+from apps.common.target import Target
 from chaos.history import Account, History, HistoryBroken, read_history
 from chaos.judge import Judgement, Verdict, judge
 from chaos.report.page import page_of
@@ -24,7 +25,7 @@ from chaos.workload.runner import Plan, Progress, run, settle
 from cli.admin.ledgers import add_request, require_in_use
 from cli.chaos.cluster import breaker_of
 from cli.chaos.sandbox_cluster import move_to_own_network, own_cluster
-from cli.options import Target, server_options
+from cli.options import server_options
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND

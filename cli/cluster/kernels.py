@@ -3,7 +3,6 @@ its own.
 """
 
 import compileall
-import ctypes
 import fcntl
 import importlib
 import multiprocessing
@@ -23,21 +22,11 @@ from typing import Final
 
 import click
 
+from apps.common.child_process import end_with_parent
 from engine.core.machine_code import ENGINE, is_complete, is_writable, mark, place
 from engine.exit_codes import ExitCode, require
 
 # Ending with the process that started this one, however that ends (prctl(2); elsewhere than on Linux: not at all).
-
-PR_SET_PDEATHSIG: Final = 1
-
-
-def end_with_parent(parent: int) -> None:
-    """Ask the kernel for SIGTERM when the process `parent` ends; end at once if it has ended already."""
-    if not sys.platform.startswith("linux"):
-        return
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
-    if os.getppid() != parent:
-        os.kill(os.getpid(), signal.SIGTERM)
 
 
 _PACKAGES: Final = ("engine", "router", "cli", "apps", "chaos", "postingengine")

@@ -15,12 +15,13 @@ from typing import Final
 import click
 import grpc
 
+from apps.common.child_process import end_with_parent
 from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, open_or_make, parse_ledgers, write_new_cluster
 from apps.common.connection import Server
 from apps.common.credentials import own_credentials
 from cli.cluster.children import Child
 from cli.cluster.fork_server.client import read_hosts
-from cli.cluster.kernels import compile_once, end_with_parent
+from cli.cluster.kernels import compile_once
 from cli.cluster.preflight import left_out
 from cli.cluster.supervisor import (
     DESCRIBE_S_MAX,

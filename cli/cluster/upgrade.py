@@ -16,12 +16,13 @@ from apps.common.cluster_file import config_of
 from apps.common.cluster_reader import cluster_reader
 from apps.common.connection import Server, until_serving
 from apps.common.output import say
+from apps.common.target import Target
 from cli.admin.describe import voters_of
 from cli.admin.replicas import hand_over
 from cli.cluster.preflight import left_out, obstacles, why_needed
 from cli.cluster.up import LOGS_FOLDER, reload_cluster
 from cli.cluster.up_state import loads_anew, running_of, supervisor_of
-from cli.options import Target, server_options
+from cli.options import server_options
 from engine.config import ClusterConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.rpc.process.process import installed_version

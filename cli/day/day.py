@@ -8,15 +8,16 @@ import click
 
 from apps.common.cluster_reader import ClusterReader, cluster_reader
 from apps.common.connection import PASSING, fault_behind, missing_json, missing_sentence, require_complete
+from apps.common.event_stream import client_of
 from apps.common.output import json_option, print_json, print_table, say
+from apps.common.target import Target
 from apps.common.values import NS_PER_S, time_text
 from apps.matching.dates import day_of
 from apps.matching.statement_ledger import is_of_statements
 from cli.admin.ledgers import operator, unfinished
 from cli.day.matching import unmatched_at
 from cli.day.report import print_report, report_csv, report_json, report_of, report_page
-from cli.ledger.event_options import client_of
-from cli.options import DateType, Target, server_options, with_cluster
+from cli.options import DateType, server_options, with_cluster
 from engine.core.business_days import MIDNIGHT, WEEKDAYS
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason

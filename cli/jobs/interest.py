@@ -13,6 +13,7 @@ import numpy as np
 
 from apps.common.connection import Server, fault_behind
 from apps.common.output import say
+from apps.common.transfer_display import reversed_not_told
 from apps.jobs.day_counts import BASES, TOLD
 from apps.jobs.input_fingerprint import AGREED
 from apps.jobs.interest import DIVISOR, PERCENT_DECIMALS, PERCENT_MAX, due, weights
@@ -24,7 +25,6 @@ from cli.jobs.exemption import exempted
 from cli.jobs.payroll import PayDayType
 from cli.jobs.runner import Chosen, List, Moved, joined, one_sentence, paying, run_list
 from cli.ledger.accounts import CODE_MAX, ledger_of
-from cli.ledger.transfers import reversed_not_told
 from cli.options import ID, DateType, with_router
 from engine.core.business_days import DAY_NS
 from engine.core.records import EFFECTIVE_AT, FLAGS_SHIFT, LAST, RECORD_WORDS, Flag, Words

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import click
 
+from apps.common.account_display import SPANS, WAYS, _limits, flag_names, limit_name, limits_over_time, reserved_in
 from apps.common.account_names import shown
 from apps.common.cluster_reader import reader_of
 from apps.common.connection import (
@@ -25,6 +26,7 @@ from apps.common.connection import (
     say_more,
 )
 from apps.common.output import json_option, print_json, print_json_list, print_table, say
+from apps.common.references import Reference, reference_of
 from apps.common.values import amount_text, id_text, parse_amount, time_text
 from cli.options import (
     BASES,
@@ -40,10 +42,8 @@ from cli.options import (
 )
 from cli.texts import (
     NAME,
-    Reference,
     description_option,
     is_same_text,
-    reference_of,
     reference_option,
     sought_option,
     texts_json,
@@ -91,9 +91,6 @@ COLUMNS: Final = ("account", "ledger", "balance", "available", "debits", "credit
 BUCKET_COLUMNS: Final = ("bucket of", "group", "balance", "available", *RESERVED, "moved in", "moving out")
 UNDER_WAY: Final = "is on its way between groups, and may yet be posted or given back: `posting-engine open` lists it"
 NUMBERS: Final = ("balance", "available", "debits", "credits", *RESERVED, "version")
-SPANS: Final = {"payment_max": "one payment", "day_max": "a day", "month_max": "a month"}
-WAYS: Final = {"debit": "leave", "credit": "reach"}
-"""By side: what a payment does to the account."""
 
 
 def read_accounts(
@@ -183,22 +180,6 @@ def _print_table(server: Server, shown: Sequence[AccountAnswer], above: dict[str
             say(f"{id_text(answer.state.account.id)}: of what is reserved, {amount} {UNDER_WAY}")
 
 
-def _limits(account: Account | AccountUpdate, side: str) -> dict[str, int]:
-    """Return the limits over time that one side has."""
-    limits = getattr(account, f"{side}_limits")
-    return {name: unsigned(getattr(limits, name)) for name in SPANS if limits.HasField(name)}
-
-
-def limit_name(side: str, name: str) -> str:
-    """Return what its option is called."""
-    return (name if side == "debit" else f"{side}_{name}").replace("_", "-")
-
-
-def limits_over_time(account: Account) -> dict[str, int]:
-    """Return all that an account has, by the names of their options."""
-    return {limit_name(side, name): most for side in WAYS for name, most in _limits(account, side).items()}
-
-
 def _left_today(server: Server, state: AccountState, side: str) -> str:
     told: Allowance = getattr(state.balances, f"{side}_allowance")
     if not told.HasField("left_today"):
@@ -279,19 +260,6 @@ def account_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
             "stale_ms": answer.read_at.stale_ms if answer.read_at.HasField("stale_ms") else None,
         },
     }
-
-
-def flag_names(flags: Iterable[AccountFlag]) -> list[str]:
-    """Return flags as words: `debits-must-not-exceed-credits`."""
-    return [name_of(AccountFlag, flag).lower().replace("_", "-") for flag in flags]
-
-
-def reserved_in(balances: Balances) -> tuple[int, int]:
-    """Return what is reserved to go out, and what may come in, with what is on its way between groups."""
-    return (
-        unsigned(balances.debits_reserved) + unsigned(balances.debits_under_way),
-        unsigned(balances.credits_reserved) + unsigned(balances.credits_under_way),
-    )
 
 
 def _under_way(balances: Balances) -> int:

@@ -7,10 +7,10 @@ import click
 from apps.common.cluster_reader import ClusterReader
 from apps.common.connection import missing_json, missing_sentence, require_complete
 from apps.common.output import json_option, print_json, print_table, say
+from apps.common.trial_balance import SUMS, _difference, _sums, require_balanced
 from apps.common.values import amount_text
 from cli.options import with_cluster
-from engine.exit_codes import EngineStopped, ExitCode
-from postingengine.amounts import signed, unsigned
+from postingengine.amounts import signed
 from postingengine.v1.admin_service_pb2 import GroupAudit, LedgerTrialBalance, UnreachableGroup
 
 COLUMNS: Final = (
@@ -23,9 +23,6 @@ COLUMNS: Final = (
     "reserved credits",
     "difference",
 )
-
-
-SUMS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "reservations_remaining")
 
 
 @click.command()
@@ -50,28 +47,6 @@ def audit(cluster: ClusterReader, as_json: bool) -> None:
             say(f"missing: {missing_sentence(one)}")
     require_balanced(groups)
     require_complete(cluster.missing)
-
-
-def require_balanced(groups: list[GroupAudit]) -> None:
-    """Raise `EngineStopped` unless every group says, and its sums show, that debits equal credits.
-
-    A group without accounts has no sums, and balances: of few accounts all may have been hashed to others.
-    """
-    for group in groups:
-        sums_equal = all(_difference(one) == 0 for one in group.trial_balances)
-        if not group.balanced or not sums_equal:
-            where = f"group {group.read_at.group} at log index {group.read_at.log_index}"
-            raise EngineStopped(ExitCode.CHECK_FAILED, f"{where} is not balanced: stop posting, keep its data folders")
-
-
-def _sums(one: LedgerTrialBalance) -> dict[str, int]:
-    """Return the sums by name, put together: they may be larger than 128 bits."""
-    return {name: unsigned(getattr(one, name)) + (getattr(one.carries, name) << 128) for name in SUMS}
-
-
-def _difference(one: LedgerTrialBalance) -> int:
-    sums = _sums(one)
-    return sums["debits_posted"] - sums["credits_posted"]
 
 
 def _row(cluster: ClusterReader, group: int, one: LedgerTrialBalance) -> list[str]:

@@ -8,24 +8,23 @@ from typing import Final
 
 import click
 
+from apps.common.account_display import limit_name
 from apps.common.account_names import IDS_PER_CALL_MAX, names_of
 from apps.common.cluster_reader import ClusterReader, reader_of
 from apps.common.connection import Server, marked, missing_json, require_complete, say_more, up_to
-from apps.common.output import json_option, print_json, print_table, say, with_texts
-from apps.common.values import amount_or_all, amount_text, id_text, time_text
-from apps.relay.envelope import balances_of, limits_named
-from cli.ledger.accounts import limit_name, require_there
-from cli.ledger.event_options import (
+from apps.common.event_stream import (
     ACCOUNTS,
-    Chosen,
-    choosing,
     client_of,
     events_until_now,
     explained,
     forget_subscription,
     missing_subscription,
-    wanted_of,
 )
+from apps.common.output import json_option, print_json, print_table, say, with_texts
+from apps.common.values import amount_or_all, amount_text, id_text, time_text
+from apps.relay.envelope import balances_of, limits_named
+from cli.ledger.accounts import require_there
+from cli.ledger.event_options import Chosen, choosing, wanted_of
 from cli.options import with_cluster, with_server
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import plain_json

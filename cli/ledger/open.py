@@ -26,11 +26,12 @@ from apps.common.connection import (
     say_more,
 )
 from apps.common.output import json_option, print_json, print_table, say
+from apps.common.reconciliation import is_move
+from apps.common.references import reference_of
 from apps.common.values import NS_PER_S, amount_text, id_text, time_text
-from cli.ledger.reconcile import is_move
 from cli.ledger.transfers import found_transfers, transfer_json
 from cli.options import ID, stale_option, with_cluster, with_server_to_read
-from cli.texts import reference_of, texts_json, with_descriptions
+from cli.texts import texts_json, with_descriptions
 from engine.core.records import AMOUNT_ALL
 from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import OpenLeg, OpenReservation

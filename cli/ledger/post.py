@@ -21,10 +21,11 @@ from apps.common.connection import (
     worth_telling,
 )
 from apps.common.output import json_option, print_json
+from apps.common.references import Reference
 from apps.common.values import id_text, parse_amount, time_text
 from cli.ledger.accounts import ledger_of, what_is_left
 from cli.options import ID, TIME, refused_transfer, with_server
-from cli.texts import Reference, description_option, reference_option
+from cli.texts import description_option, reference_option
 from engine.core.records import AMOUNT_ALL
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.amounts import uint128

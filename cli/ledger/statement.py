@@ -7,10 +7,11 @@ import click
 
 from apps.common.connection import Listing, Server, keep_read_at, name_of, pages, say_age, say_if_nothing_fits, say_more
 from apps.common.output import json_option, print_json_list, print_table
+from apps.common.references import reference_of
 from apps.common.values import amount_text, id_text, time_text
 from cli.ledger.accounts import ledger_of
 from cli.options import BASES, ID, TIME, basis_option, stale_option, with_server_to_read
-from cli.texts import reference_of, texts_json, with_descriptions
+from cli.texts import texts_json, with_descriptions
 from postingengine.amounts import signed, unsigned
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 from postingengine.v1.statement_pb2 import Entry, EntrySide

@@ -1,30 +1,26 @@
 """`posting-engine transfer`: what became of transfers, and how."""
 
-from collections.abc import Callable
-from time import time_ns
-from typing import Final, NamedTuple
+from typing import Final
 
 import click
 import grpc
 
 from apps.common.connection import STALE, Server, name_of, names_missing_group, require_complete, say_age, status_code
 from apps.common.output import json_option, print_json, print_table, say
-from apps.common.values import NS_PER_S, amount_text, id_text, time_text
-from cli.ledger.transfers import (
+from apps.common.references import reference_of
+from apps.common.transfer_display import (
     asks_for_all,
     chain_of,
-    flags_of,
-    id_if_any,
     is_refused_somewhere,
     kind_of,
     outcome_of,
     reservation_of,
     reversed_not_told,
-    transfer_json,
 )
+from apps.common.transfer_history import Funds, funds_at_refusal, refuses, waits_text
+from apps.common.values import amount_text, id_text, time_text
+from cli.ledger.transfers import flags_of, id_if_any, transfer_json
 from cli.options import ID, as_typed, meaning_of, stale_option, with_server_to_read
-from cli.texts import reference_of
-from engine.core.outcomes import took_effect
 from engine.exit_codes import EngineStopped
 from postingengine import AMOUNT_ALL
 from postingengine.amounts import signed, unsigned
@@ -38,14 +34,11 @@ from postingengine.v1.history_pb2 import (
     TransferStep,
 )
 from postingengine.v1.outcome_pb2 import Outcome
-from postingengine.v1.outcomes import Outcome as ClientOutcome
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
-    GetBalanceAtRequest,
-    GetBalanceAtResponse,
     GetTransfersRequest,
 )
-from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, Transfer, TransferKind
+from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer
 from postingengine.v1.types_pb2 import Consistency, Int128, Uint128
 
 # The life of a transfer as commands show it: what each group did, who asked, what followed.
@@ -77,20 +70,6 @@ def life_of(server: Server, one: StoredTransfer, consistency: Consistency | None
         if isinstance(stopped.__cause__, grpc.RpcError) and status_code(stopped.__cause__) is OLDER:
             return None
         raise
-
-
-def waits_text(one: StoredTransfer, life: GetTransferHistoryResponse, time: Callable[[int], str] = time_text) -> str:
-    """Return for whom what is open waits; empty where nothing is. time: how to write one."""
-    if life.waits_for:
-        return " and ".join(f"group {group}" for group in life.waits_for) + " to decide"
-    if one.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
-        return ""
-    if not one.transfer.timeout_s:
-        return "a commit or release"
-    until_ns = one.timestamp + one.transfer.timeout_s * NS_PER_S
-    if until_ns <= time_ns():  # it ends in that moment, but who would say so is away
-        return f"group {one.coordinator} to say how it ended: its time was up at {time(until_ns)}"
-    return f"a commit or release, until {time(until_ns)}"
 
 
 def asked_text(one: StoredTransfer, life: GetTransferHistoryResponse) -> str:
@@ -141,11 +120,6 @@ def life_json(life: GetTransferHistoryResponse) -> dict[str, object]:
     return {"waits_for": list(life.waits_for), "history": events, "missing": list(life.missing)}
 
 
-def refuses(one: TransferEvent) -> bool:
-    """Whether a group was to reserve its part, and refused."""
-    return one.step == TransferStep.TRANSFER_STEP_RESERVED and bool(one.outcome) and not took_effect(one.outcome)
-
-
 def _is_of_all(one: TransferEvent) -> bool:
     """Whether it is for all that was left, as far as the group had counted that."""
     amount = unsigned(one.amount)
@@ -193,39 +167,6 @@ def _json(one: TransferEvent) -> dict[str, object]:
 
 
 # What an account had when it could not pay: for whoever is asked about it later.
-
-
-class Funds(NamedTuple):
-    """Of the account that was to pay, minor units."""
-
-    balance: int
-    held: int
-    """Of that, by reservations."""
-
-
-def funds_at_refusal(
-    server: Server, one: StoredTransfer, life: GetTransferHistoryResponse, consistency: Consistency | None
-) -> Funds | None:
-    """Return what the payer had when a transfer was refused for want of money. None of all else, and where that does
-    not explain it: earlier legs of its chain had spent some, or transfers between groups had secured the rest."""
-    asked, outcome = one.transfer, int(ClientOutcome.INSUFFICIENT_FUNDS)
-    refused = [event for event in life.events if event.transfer_id == asked.id and int(event.outcome) == outcome]
-    if int(one.outcome) != outcome or chain_of(one) or not refused:
-        return None
-    is_reversal = asked.kind == TransferKind.TRANSFER_KIND_REVERSE
-    request = GetBalanceAtRequest(
-        account=asked.credit_account if is_reversal else asked.debit_account,
-        time=min(refused, key=lambda event: event.step).timestamp,
-        with_reserved=True,
-        consistency=consistency,
-    )
-    try:
-        found: GetBalanceAtResponse = server.ask(server.posting.GetBalanceAt, request)
-    except EngineStopped:  # its group is away
-        return None
-    balance, held = signed(found.balance.balance), unsigned(found.balance.debits_reserved)
-    explains = found.balance.HasField("debits_reserved") and balance - held < unsigned(asked.amount)
-    return Funds(balance, held) if explains else None
 
 
 NOT_DECIDED: Final = "none yet: it is on its way between groups"

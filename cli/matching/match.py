@@ -7,6 +7,7 @@ from typing import Any, Final
 import click
 
 from apps.common.connection import Server
+from apps.common.event_stream import client_of
 from apps.common.output import json_option, print_json, say
 from apps.common.values import id_text
 from apps.matching.amounts import SIGNS, units_of
@@ -17,7 +18,6 @@ from apps.matching.reader import Told
 from apps.matching.settlement import FOLDER, KEYS, READY, Mapping, Spelling, read_mapping, ready_mapping
 from apps.matching.statement_ledger import item_of, knows
 from apps.relay.runner import stopped_by_sigterm
-from cli.ledger.event_options import client_of
 from cli.matching.folder_watch import OpenItems, Reporter, follow, listening, served
 from cli.matching.session import (
     Chosen,

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from apps.common.trial_balance import require_balanced
 from apps.common.values import amount_text
-from cli.ledger.audit import require_balanced
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.reading.audit import trial_balance_message
 from engine.storage.sums.audit import TrialBalance

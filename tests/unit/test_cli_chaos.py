@@ -161,7 +161,7 @@ def test_ctrl_c_before_the_load_is_no_bug(tmp_path: Path, monkeypatch: pytest.Mo
     def stopped(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("cli.options.Target.connect", stopped)
+    monkeypatch.setattr("apps.common.target.Target.connect", stopped)
     done = CliRunner().invoke(posting_engine, ["chaos", "--history", str(tmp_path / "run.jsonl")])
     assert isinstance(done.exception, EngineStopped)
     assert (done.exception.code, str(done.exception)) == (ExitCode.INCOMPLETE, "stopped: no load had begun")

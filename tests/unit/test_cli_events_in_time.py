@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import pytest
 
-from cli.ledger.event_options import in_time, until
+from apps.common.event_stream import in_time, until
 from engine.exit_codes import EngineStopped
 from postingengine import EventBatch, EventKind
 from postingengine.events import Place, places_of

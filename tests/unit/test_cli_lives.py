@@ -2,7 +2,8 @@
 
 import time
 
-from cli.ledger.transfer import asked_text, waits_text
+from apps.common.transfer_history import waits_text
+from cli.ledger.transfer import asked_text
 from postingengine.v1.history_pb2 import GetTransferHistoryResponse, TransferEvent
 from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, Transfer
 

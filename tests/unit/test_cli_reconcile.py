@@ -4,8 +4,8 @@ import json
 
 from google.rpc.status_pb2 import Status
 
+from apps.common.reconciliation import PairState, is_move, pair_states
 from apps.common.values import id_text
-from cli.ledger.reconcile import PairState, is_move, pair_states
 from engine.core.split.buckets import share_id
 from engine.exit_codes import ExitCode
 from engine.rpc.faults import UNAVAILABLE

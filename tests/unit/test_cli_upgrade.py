@@ -10,12 +10,12 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from apps.common.target import Target
 from cli.cluster import upgrade
 from cli.cluster.up import PROCESSES_FILE, _require_named
 from cli.cluster.up_state import Reloaded, note_reloaded, only_supervisor
 from cli.cluster.upgrade import heir_of, look_over, not_restarted, require_router_version, require_version
 from cli.main import posting_engine
-from cli.options import Target
 from engine.config import GroupConfig, ReplicaConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process import process

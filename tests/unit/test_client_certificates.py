@@ -13,9 +13,9 @@ from click.testing import CliRunner
 
 from apps.common.connection import Server
 from apps.common.direct_nodes import Nodes
-from cli.ledger.event_options import client_of
+from apps.common.event_stream import client_of
+from apps.common.target import Target
 from cli.main import posting_engine
-from cli.options import Target
 from cli.security.certificates import AUTHORITY_KEY, Wanted, callers, make
 from engine.config import ClusterConfig
 from engine.exit_codes import EngineStopped

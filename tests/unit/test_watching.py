@@ -14,7 +14,7 @@ from apps.cluster_watch import watch as scraping
 from apps.cluster_watch import watch as watch_module
 from apps.cluster_watch.metrics import per_s
 from apps.cluster_watch.watch import watching
-from cli.options import Target
+from apps.common.target import Target
 from cli.security.certs import secure_cluster
 from engine.config import ClusterConfig
 from engine.exit_codes import EngineStopped

@@ -17,8 +17,8 @@ from typing import Final
 import msgspec
 from setproctitle import setproctitle
 
+from apps.common.child_process import end_with_parent
 from cli.cluster.fork_server.client import REQUEST_BYTES_MAX, Request
-from cli.cluster.kernels import end_with_parent
 from engine.exit_codes import ExitCode, require
 from engine.rpc.process import logs as log_file
 

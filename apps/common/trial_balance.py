@@ -1,0 +1,31 @@
+"""Checks that each group's trial balance is even."""
+
+from typing import Final
+
+from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.amounts import unsigned
+from postingengine.v1.admin_service_pb2 import GroupAudit, LedgerTrialBalance
+
+SUMS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "reservations_remaining")
+
+
+def require_balanced(groups: list[GroupAudit]) -> None:
+    """Raise `EngineStopped` unless every group says, and its sums show, that debits equal credits.
+
+    A group without accounts has no sums, and balances: of few accounts all may have been hashed to others.
+    """
+    for group in groups:
+        sums_equal = all(_difference(one) == 0 for one in group.trial_balances)
+        if not group.balanced or not sums_equal:
+            where = f"group {group.read_at.group} at log index {group.read_at.log_index}"
+            raise EngineStopped(ExitCode.CHECK_FAILED, f"{where} is not balanced: stop posting, keep its data folders")
+
+
+def _sums(one: LedgerTrialBalance) -> dict[str, int]:
+    """Return the sums by name, put together: they may be larger than 128 bits."""
+    return {name: unsigned(getattr(one, name)) + (getattr(one.carries, name) << 128) for name in SUMS}
+
+
+def _difference(one: LedgerTrialBalance) -> int:
+    sums = _sums(one)
+    return sums["debits_posted"] - sums["credits_posted"]
