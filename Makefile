@@ -166,7 +166,7 @@ chaos: setup ## kill and cut the power, at length: KILLS=number IMAGES=number SE
 	AT_LENGTH=1 KILLS=$(KILLS) IMAGES=$(IMAGES) SEED=$(SEED) $(BIN)/pytest -q -s tests/chaos
 
 chaos-controls: setup ## does the judge of `posting-engine chaos` find planted faults?
-	$(BIN)/pytest -q -v tests/unit/test_chaos_controls.py
+	$(BIN)/pytest -q -v tests/unit/chaos/test_judge_planted_faults.py
 
 crashpoints: setup ## kill nodes and routers at each step of cross-group transactions, in turn: SEED=first
 	CRASHPOINTS=all CRASHPOINTS_ENDED_S=5 SEED=$(SEED) $(BIN)/pytest -q -s tests/chaos/test_crashpoints.py

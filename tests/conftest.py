@@ -8,6 +8,8 @@ import os
 
 from hypothesis import HealthCheck, settings
 
+pytest_plugins = ["tests.support.fixtures"]
+
 SLOW = [HealthCheck.too_slow]
 
 settings.register_profile("dev", max_examples=50, derandomize=True, deadline=None, suppress_health_check=SLOW)

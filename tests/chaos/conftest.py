@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.processes import Cluster
+from tests.support.processes.cluster import Cluster
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from apps.common.values import time_text
 from engine.exit_codes import ExitCode
 from engine.storage.archive.manifest import is_archive, newest_archive, read_manifest
 from postingengine import Account, Client
-from tests.chaos.archived import (
+from tests.support.processes.backed_up_cluster import (
     ACCOUNTS,
     CALLERS,
     DEADLINE_S,
@@ -21,7 +21,7 @@ from tests.chaos.archived import (
     restored,
     until_nothing_is_open,
 )
-from tests.chaos.processes import START_S_MAX, Cluster, run
+from tests.support.processes.cluster import START_S_MAX, Cluster, run
 
 pytestmark = pytest.mark.long
 

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 
 from engine.exit_codes import ExitCode
-from tests.chaos.caller import Caller
-from tests.chaos.processes import START_S_MAX, STOP_S_MAX, Cluster
+from tests.support.processes.caller import Caller
+from tests.support.processes.cluster import START_S_MAX, STOP_S_MAX, Cluster
 
 pytestmark = pytest.mark.long
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.processes import Cluster, run
+from tests.support.processes.cluster import Cluster, run
 
 pytestmark = pytest.mark.long
 

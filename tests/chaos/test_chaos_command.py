@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from chaos.history import POST, read_history
-from tests.chaos.processes import LOOK_S, START_S_MAX, STOP_S_MAX, Cluster, run, started
+from tests.support.processes.cluster import LOOK_S, START_S_MAX, STOP_S_MAX, Cluster, run, started
 
 pytestmark = pytest.mark.long
 

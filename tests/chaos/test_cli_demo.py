@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.chaos.processes import run
+from tests.support.processes.cluster import run
 
 pytestmark = pytest.mark.long
 

@@ -6,7 +6,7 @@ import pytest
 
 from engine.exit_codes import ExitCode
 from engine.service.data_marker import has_data, note_of
-from tests.chaos.processes import Cluster, run
+from tests.support.processes.cluster import Cluster, run
 
 pytestmark = pytest.mark.long
 

@@ -4,65 +4,18 @@ import json
 import os
 import re
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlunsplit
 
 import msgspec
 import pytest
 
 from engine.exit_codes import ExitCode
-from tests.chaos.processes import run
-from tests.ports import free_address
-
-WAIT_S_MAX = 120
-
-
-class Up:
-    """A running `up`."""
-
-    def __init__(self, folder: Path, *before: str, replicas: int = 1, groups: int = 1) -> None:
-        """`before`: of the command line."""
-        self.folder = folder
-        self.ready = folder / "ready.json"
-        self.output = folder / "up.txt"
-        with self.output.open("wb") as output:
-            self.process = subprocess.Popen(
-                [
-                    *before,
-                    sys.executable,
-                    "-m",
-                    "cli",
-                    "up",
-                    "--groups",
-                    str(groups),
-                    "--replicas",
-                    str(replicas),
-                    "--folder",
-                    str(folder / "c"),
-                    "--ready-file",
-                    str(self.ready),
-                ],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-            )
-
-    def state(self) -> dict[str, Any]:
-        self.wait_for(self.ready.exists)
-        state: dict[str, Any] = json.loads(self.ready.read_text())
-        return state
-
-    def wait_for(self, condition: Any) -> None:
-        deadline = time.monotonic() + WAIT_S_MAX
-        while not condition():
-            assert self.process.poll() is None, self.output.read_text()
-            assert time.monotonic() < deadline, self.output.read_text()
-            time.sleep(0.05)
+from tests.support.ports import free_address
+from tests.support.processes.cluster import run
+from tests.support.supervised_cluster import WAIT_S_MAX, Up
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from typing import Any, Final
 import pytest
 
 from postingengine import Account, Client, Fault, Id, id_of_name
-from tests.chaos.processes import Cluster, started
-from tests.ports import LOOPBACK, free_port
+from tests.support.ports import LOOPBACK, free_port
+from tests.support.processes.cluster import Cluster, started
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed: `make setup` brings it")
 CHROMIUM: Final = shutil.which("chromium")

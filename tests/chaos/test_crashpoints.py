@@ -11,8 +11,8 @@ from typing import Final
 
 import pytest
 
-from tests.chaos.mixed_caller import HOLD_S_MAX, MixedCaller
-from tests.chaos.processes import Cluster
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.mixed_caller import HOLD_S_MAX, MixedCaller
 
 pytestmark = pytest.mark.long
 

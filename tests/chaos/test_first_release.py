@@ -13,10 +13,10 @@ from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from postingengine import AccountUpdate, Client, Outcome
-from tests.chaos.archived import restored
-from tests.chaos.processes import Cluster
-from tests.ports import LOOPBACK, free_address
 from tests.release import requests, second, third
+from tests.support.ports import LOOPBACK, free_address
+from tests.support.processes.backed_up_cluster import restored
+from tests.support.processes.cluster import Cluster
 
 STORED = Path(requests.__file__).parent
 Opened = Callable[[str], Cluster]

@@ -11,7 +11,7 @@ import pytest
 
 from postingengine import Account, AsyncClient, Transfer, new_id
 from postingengine.transfers import pack_transfer
-from tests.chaos.processes import Cluster
+from tests.support.processes.cluster import Cluster
 
 pytestmark = pytest.mark.long
 

@@ -19,8 +19,8 @@ from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from engine.rpc.process.new_groups import READ_AGAIN
 from engine.settings.ledgers import CHANGE_LEDGERS
 from postingengine import AsyncClient, Outcome, new_id
-from tests.chaos.load import WAIT_S_MAX, Load
-from tests.chaos.processes import Cluster, run
+from tests.support.processes.cluster import Cluster, run
+from tests.support.processes.load import WAIT_S_MAX, Load
 
 pytestmark = pytest.mark.long
 

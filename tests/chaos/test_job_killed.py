@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from postingengine import Account, AsyncClient, id_of_name
-from tests.chaos.processes import Cluster, run
+from tests.support.processes.cluster import Cluster, run
 
 pytestmark = pytest.mark.long
 

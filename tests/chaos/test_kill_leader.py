@@ -13,8 +13,8 @@ from statistics import median
 
 import pytest
 
-from tests.chaos.caller import Caller
-from tests.chaos.processes import Cluster
+from tests.support.processes.caller import Caller
+from tests.support.processes.cluster import Cluster
 
 KILLS = int(os.environ.get("KILLS", "3"))
 SEED = int(os.environ.get("SEED", "1"))

@@ -11,9 +11,9 @@ import time
 import pytest
 
 from engine.storage.verify.verify import verify
-from tests.chaos.caller import Caller
-from tests.chaos.calling import HEAL_S_MAX
-from tests.chaos.processes import Cluster
+from tests.support.processes.caller import Caller
+from tests.support.processes.calls import HEAL_S_MAX
+from tests.support.processes.cluster import Cluster
 
 pytestmark = pytest.mark.long
 

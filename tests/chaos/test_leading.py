@@ -8,7 +8,7 @@ import pytest
 from apps.common.connection import Server
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.admin_service_pb2 import TransferLeadershipRequest
-from tests.chaos.processes import Cluster, run
+from tests.support.processes.cluster import Cluster, run
 
 pytestmark = pytest.mark.long
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.chaos.processes import Cluster, run
+from tests.support.processes.cluster import Cluster, run
 
 pytestmark = pytest.mark.long
 

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from engine.exit_codes import EngineStopped
-from tests.chaos.log_check import check
-from tests.chaos.log_children import LogProcess
-from tests.chaos.log_process import NO_SYNC, Answer
-from tests.chaos.recorded_writes import Recording, build_recorder
+from tests.support.processes.log_check import check
+from tests.support.processes.log_children import LogProcess
+from tests.support.processes.log_process import NO_SYNC, Answer
+from tests.support.processes.recorded_writes import Recording, build_recorder
 
 IMAGES = 60
 ANSWERS = 700

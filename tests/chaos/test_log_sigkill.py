@@ -4,8 +4,8 @@ import random
 import time
 from pathlib import Path
 
-from tests.chaos.log_check import check
-from tests.chaos.log_children import LogProcess
+from tests.support.processes.log_check import check
+from tests.support.processes.log_children import LogProcess
 
 KILLS = 6
 

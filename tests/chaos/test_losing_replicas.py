@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from engine.exit_codes import ExitCode
-from tests.chaos.processes import START_S_MAX, Cluster, run
+from tests.support.processes.cluster import START_S_MAX, Cluster, run
 
 pytestmark = pytest.mark.long
 

@@ -29,10 +29,10 @@ from engine.storage.folder import Identity, open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
-from tests.chaos.caller import Books, Caller
-from tests.chaos.calling import HEAL_S_MAX
-from tests.chaos.processes import Cluster
-from tests.chaos.recorded_writes import build_recorder
+from tests.support.processes.caller import Books, Caller
+from tests.support.processes.calls import HEAL_S_MAX
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.recorded_writes import build_recorder
 
 pytestmark = pytest.mark.long
 

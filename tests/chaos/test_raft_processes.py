@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.raft_node import LINE_BYTES
-from tests.ports import free_port
+from tests.support.paths import ROOT
+from tests.support.ports import free_port
+from tests.support.processes.raft_node import LINE_BYTES
 
 pytestmark = pytest.mark.long
 
-ROOT = Path(__file__).parents[2]
 KILLS = 3
 PATIENCE_S = 120.0
 ACKNOWLEDGED_A_KILL = 100
@@ -28,7 +28,14 @@ class Group:
         self.processes = {name: self.start(name) for name in "abc"}
 
     def start(self, name: str) -> subprocess.Popen[str]:
-        command = [sys.executable, "-m", "tests.chaos.raft_node", name, json.dumps(self.ports), str(self.folder / name)]
+        command = [
+            sys.executable,
+            "-m",
+            "tests.support.processes.raft_node",
+            name,
+            json.dumps(self.ports),
+            str(self.folder / name),
+        ]
         return subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def status(self, name: str) -> list:

@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 from postingengine import AsyncClient, Outcome
-from tests.chaos.load import Load
-from tests.chaos.processes import Cluster, run
+from tests.support.processes.cluster import Cluster, run
+from tests.support.processes.load import Load
 
 pytestmark = pytest.mark.long
 

@@ -6,8 +6,8 @@ import pytest
 
 from engine.exit_codes import ExitCode
 from postingengine import AsyncClient, Outcome
-from tests.chaos.load import Load
-from tests.chaos.processes import Cluster, run
+from tests.support.processes.cluster import Cluster, run
+from tests.support.processes.load import Load
 
 pytestmark = pytest.mark.long
 CLUSTER = {"replicas": 1, "routers": 2}

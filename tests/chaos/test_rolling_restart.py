@@ -11,8 +11,8 @@ import pytest
 from engine.config import split_address
 from engine.service.replica import HAND_OVER_S_MAX
 from postingengine import AsyncClient, Outcome
-from tests.chaos.load import Load
-from tests.chaos.processes import Cluster
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.load import Load
 
 pytestmark = pytest.mark.long
 

@@ -16,7 +16,7 @@ from engine.config import load_config
 from engine.rpc.security.certificates import AUTHORITY_FILE, client_name, files_of
 from postingengine import Account, Client, Fault, new_id
 from postingengine.testing import Engine, executable
-from tests.secure_cluster import Shown
+from tests.support.secure_cluster import Shown
 
 pytestmark = pytest.mark.long
 

@@ -11,7 +11,7 @@ from bench.contention.accounts import BANK, PURSE
 from engine.core.outcomes import Outcome
 from postingengine.v1.admin_service_pb2 import MergeAccountRequest, SplitAccountRequest
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
-from tests.chaos.split_stage import CALL_S, Stage, on_stage
+from tests.support.processes.split_account_cluster import CALL_S, Stage, on_stage
 
 pytestmark = pytest.mark.long
 

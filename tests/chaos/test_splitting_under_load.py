@@ -13,7 +13,7 @@ from bench.contention.accounts import BANK
 from bench.contention.sending import AGAIN
 from engine.core.outcomes import Outcome
 from postingengine.v1.admin_service_pb2 import MergeAccountRequest, SplitAccountRequest
-from tests.chaos.split_stage import CALL_S, Stage, on_stage
+from tests.support.processes.split_account_cluster import CALL_S, Stage, on_stage
 
 pytestmark = pytest.mark.long
 

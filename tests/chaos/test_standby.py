@@ -8,8 +8,8 @@ import pytest
 
 from engine.exit_codes import ExitCode
 from postingengine import Account, Client
-from tests.chaos.archived import ACCOUNTS, DEADLINE_S, PAYMENTS, Paying, until_nothing_is_open
-from tests.chaos.processes import START_S_MAX, Cluster, run
+from tests.support.processes.backed_up_cluster import ACCOUNTS, DEADLINE_S, PAYMENTS, Paying, until_nothing_is_open
+from tests.support.processes.cluster import START_S_MAX, Cluster, run
 
 pytestmark = pytest.mark.long
 CLUSTER = {"groups": 2, "replicas": 1}

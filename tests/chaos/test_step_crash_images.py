@@ -12,9 +12,9 @@ import pytest
 
 from engine.core.business_days import DAY_NS
 from engine.storage.verify.verify import verify
-from tests.chaos.recorded_writes import Recording, build_recorder
-from tests.step_histories import Logged, opened_group, world
-from tests.storage_histories import TINY
+from tests.support.processes.recorded_writes import Recording, build_recorder
+from tests.support.step_histories import Logged, opened_group, world
+from tests.support.storage_histories import TINY
 
 GROUP = 0
 RECORDS = 90
@@ -54,7 +54,7 @@ def recorded(log: list[Logged], tmp_path: Path) -> tuple[Recording, list[tuple[i
     folder.mkdir()
     records.write_bytes(pickle.dumps([logged.record for logged in log]))
     process = subprocess.Popen(
-        [sys.executable, "-m", "tests.chaos.step_store_process", str(folder), str(GROUP), str(records)],
+        [sys.executable, "-m", "tests.support.processes.step_store_process", str(folder), str(GROUP), str(records)],
         stdout=subprocess.PIPE,
         env={**os.environ, **recorder.environment(folder)},
     )

@@ -7,14 +7,15 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+
 KILLS = 15
 DEADLINE_S = 300
 
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_store_killed_while_saving_has_lost_nothing_and_verifies(tmp_path: Path, seed: int) -> None:
-    command = [sys.executable, "-m", "tests.chaos.storage_kills", str(tmp_path), str(seed), str(KILLS)]
+    command = [sys.executable, "-m", "tests.support.processes.storage_kills", str(tmp_path), str(seed), str(KILLS)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout.splitlines()[-1])

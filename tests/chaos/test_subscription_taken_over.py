@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from postingengine import Account, AsyncClient
-from tests.chaos.processes import Cluster
-from tests.chaos.test_events_followed import WAIT_S_MAX, Load
+from tests.support.event_subscriber import WAIT_S_MAX, Load
+from tests.support.processes.cluster import Cluster
 
 pytestmark = pytest.mark.long
 

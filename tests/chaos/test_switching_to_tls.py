@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from postingengine import AsyncClient, Outcome, Unavailable
-from tests.chaos.processes import Cluster, run
-from tests.chaos.test_rolling_restart import Load
+from tests.support.processes.cluster import Cluster, run
+from tests.support.processes.load import Load
 
 pytestmark = pytest.mark.long
 

@@ -17,8 +17,8 @@ import msgspec
 import pytest
 
 from chaos.fault_injection.machines import Machines
-from tests.chaos.forked import Forked
-from tests.chaos.processes import COMMAND, START_S_MAX, STOP_S_MAX, Cluster, started
+from tests.support.processes.cluster import COMMAND, START_S_MAX, STOP_S_MAX, Cluster, started
+from tests.support.processes.forked_servers import Forked
 
 pytestmark = pytest.mark.long
 
@@ -55,10 +55,10 @@ class GroupOnMachines(Cluster):
 
 
 class RemoteCaller:
-    """`tests.chaos.caller_process` on the callers' machine."""
+    """`tests.support.processes.caller_process` on the callers' machine."""
 
     def __init__(self, machines: Machines, address: str) -> None:
-        command = [*machines.on(CALLERS), sys.executable, "-m", "tests.chaos.caller_process", address, SEED]
+        command = [*machines.on(CALLERS), sys.executable, "-m", "tests.support.processes.caller_process", address, SEED]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def __call__(self, command: str) -> Any:

@@ -4,7 +4,7 @@ import grpc
 import pytest
 
 from postingengine.v1 import admin_service_pb2, admin_service_pb2_grpc
-from tests.chaos.processes import Cluster
+from tests.support.processes.cluster import Cluster
 
 pytestmark = pytest.mark.long
 

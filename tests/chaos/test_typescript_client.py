@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from postingengine.testing import Engine
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.long
 
-CLIENT = Path(__file__).parents[2] / "client" / "typescript"
+CLIENT = ROOT / "client" / "typescript"
 NODE_VERSION_MIN = 20
 INSTALL_S_MAX, TEST_S_MAX = 240, 120
 

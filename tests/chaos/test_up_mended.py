@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.processes import run
-from tests.chaos.test_cli_up import Up
-from tests.night import advised
-from tests.ports import free_address
+from tests.support.ports import free_address
+from tests.support.processes.cluster import run
+from tests.support.runbook import advised
+from tests.support.supervised_cluster import Up
 
 pytestmark = pytest.mark.long
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from postingengine import AsyncClient, Outcome
-from tests.chaos.load import Load
-from tests.chaos.processes import Cluster, run
+from tests.support.processes.cluster import Cluster, run
+from tests.support.processes.load import Load
 
 CLUSTER = {"replicas": 3}
 RESTART = '#!/bin/sh\necho "$@" >> "$(dirname "$0")/asked"\n'

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.years import Years
+from tests.support.processes.long_lived_cluster import Years
 
 pytestmark = pytest.mark.long
 

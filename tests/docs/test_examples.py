@@ -17,11 +17,11 @@ import postingengine
 from postingengine import Client, id_of_name
 from postingengine.ids import NameId
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
-from tests.docs.example_cluster import COMMAND_S_MAX, ExampleCluster
-from tests.docs.examples import PRINTED_ADDRESS, Example, output_matches, read_examples, run_examples
-from tests.postgres_server import postgres_server
+from tests.support.example_cluster import COMMAND_S_MAX, ExampleCluster
+from tests.support.manual_examples import PRINTED_ADDRESS, Example, output_matches, read_examples, run_examples
+from tests.support.paths import ROOT
+from tests.support.postgres_server import postgres_server
 
-ROOT: Final = Path(__file__).parents[2]
 CLIENT_GUIDE: Final = ROOT / "docs/clients.md"
 RECIPES: Final = sorted(ROOT.glob("docs/recipes/*.md"))
 OTHER_PAGES: Final = [

@@ -11,8 +11,8 @@ import pytest
 
 from cli.main import posting_engine
 from engine.config import parse_config
+from tests.support.paths import ROOT
 
-ROOT: Final = Path(__file__).parents[2]
 OPERATING: Final = ROOT / "docs" / "operating"
 PAGES: Final = [
     *sorted(OPERATING.glob("*.md")),

@@ -27,10 +27,10 @@ from engine.storage.archive.writer import open_archive
 from engine.storage.folder import Identity, open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.verify.verify import verify
-from tests.archives import add_all, back_up
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout, cluster
 from tests.equality.play import Player
+from tests.support.archives import add_all, back_up
 
 HISTORY = """
 account a

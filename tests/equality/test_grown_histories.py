@@ -7,7 +7,7 @@ from tests.equality.acts import Act, Balance, Batch, Grow, Leg, Line, Opening, S
 from tests.equality.cluster import Layout
 from tests.equality.grown_histories import grown_difference
 from tests.equality.play import play
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 ACTS = 30
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.equality.comparing import first_difference
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 ACTS = 12
 

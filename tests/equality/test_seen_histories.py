@@ -7,7 +7,7 @@ from tests.equality.cluster import Layout
 from tests.equality.comparing import first_difference
 from tests.equality.play import SILENT, play
 from tests.equality.seen_histories import SeenWriter
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 ACTS = 10
 APART = Layout(3, (("a", 0), ("b", 1), ("c", 2)), grows=(0,))

@@ -30,8 +30,8 @@ from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import LATE, Player, id_of, transfers_of
 from tests.equality.seen_histories import DELAYS
-from tests.equality.test_between_pages import Caller
 from tests.simulation.groups.shared_log import ReplicaLog
+from tests.support.paging import Caller
 
 LAYOUT = Layout(3, (("hot", 0), ("h", 0), ("a", 0), ("b", 1), ("c", 2), ("d", 2), ("new", 1)), grows=(0,))
 SPREAD = """

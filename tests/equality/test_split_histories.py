@@ -4,7 +4,7 @@ import pytest
 
 from tests.equality.comparing import first_difference
 from tests.equality.split_histories import BalancingWriter, FreeingWriter, SplitWriter
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 ACTS = 14
 A_CHAIN_DRAWS_ON_TWO_BUCKETS = 405, 24

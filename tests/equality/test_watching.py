@@ -11,7 +11,7 @@ from postingengine.amounts import uint128
 from postingengine.v1 import account_pb2, finding_pb2, posting_service_pb2, transfer_pb2
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import CALL_S, id_of, number
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 ACCOUNTS = ("payer", "shop", "fees")
 LAYOUTS = (

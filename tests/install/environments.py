@@ -12,7 +12,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-ROOT: Final = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+
 PIP: Final = (getattr(sys, "_base_executable", sys.executable), "-m", "pip", "--disable-pip-version-check")
 INSTALL_S_MAX: Final = 900
 START_S_MAX: Final = 900

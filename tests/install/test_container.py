@@ -11,7 +11,7 @@ from typing import Final
 import pytest
 
 from tests.install.environments import INSTALL_S_MAX, LOOK_S, ROOT, START_S_MAX, STOP_S_MAX
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.long
 

@@ -7,8 +7,8 @@ from typing import Any, Final
 import pytest
 
 from engine.core import apply_cutover
-from tests.core_cut_histories import run_cut_history
-from tests.seeds import seeds
+from tests.support.core_cutover_histories import run_cut_history
+from tests.support.seeds import seeds
 
 HISTORIES_MAX: Final = 40
 RECORDS: Final = 8

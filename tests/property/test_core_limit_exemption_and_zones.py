@@ -12,11 +12,11 @@ from engine.core.record_objects import Event
 from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.velocity_limits import NO_LIMIT, limits_in, with_limits, zone_in
 from engine.settings.days import day_ends
-from tests.core_histories import HERE, SECOND, name, settings
-from tests.core_step_histories import HistoryOfLives, check_balanced
-from tests.core_twins import Twins
-from tests.property.test_core_limits_model_equals_kernel import Limited
-from tests.seeds import seeds
+from tests.support.core_histories import HERE, SECOND, name, settings
+from tests.support.core_step_histories import HistoryOfLives, check_balanced
+from tests.support.model_and_kernel import Twins
+from tests.support.seeds import seeds
+from tests.support.velocity_limit_histories import Limited
 
 CARD, SHOP = HERE[3:5]
 BUSINESS_CALENDAR = Calendar(1, "Europe/Berlin", 18 * 60, (6, 7))

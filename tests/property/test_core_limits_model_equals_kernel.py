@@ -8,63 +8,29 @@ from random import Random
 import msgspec
 import pytest
 
-from engine.core.business_days import DAY_NS, Calendar, CloseDay, ClosedDay, DayEnds, SetCalendar
+from engine.core.business_days import Calendar, CloseDay, ClosedDay, DayEnds, SetCalendar
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.record_objects import Event
 from engine.core.records import TURN, Kind
-from engine.core.settings import Settings
-from engine.core.velocity_limits import NO_LIMIT, with_limits
-from tests.core_cut_histories import run_cut_history
-from tests.core_histories import HERE, OF_LIMITS, SECOND, settings
-from tests.core_step_histories import HistoryOfLives, StepHistory, check_balanced
-from tests.core_twins import Twins
-from tests.seeds import play, require_all, seeds
+from engine.core.velocity_limits import with_limits
+from tests.support.core_cutover_histories import run_cut_history
+from tests.support.core_histories import HERE, OF_LIMITS, SECOND, settings
+from tests.support.core_step_histories import HistoryOfLives, check_balanced
+from tests.support.model_and_kernel import Twins
+from tests.support.seeds import play, require_all, seeds
+from tests.support.velocity_limit_histories import Limited
 
 SEEDS = (191, 479, 536, 577, 607, 684)
 """Few whose histories together come upon `EVERYTHING`; in 536 a hold of yesterday ends in the record that begins
 the new day."""
 RECORDS = 24
-LIMITS = ((None, None, None, NO_LIMIT, 11, 10**20), (None, 12, 20, 20, 30, 45), (None, NO_LIMIT, 30, 50, 17 * 10**37))
-LEAPS = (DAY_NS // 3, DAY_NS, DAY_NS, 3 * DAY_NS, 20 * DAY_NS, 400 * DAY_NS)
 EVERYTHING = (
     *(outcome.name for outcome in OF_LIMITS),
     *(f"{step} said {side}_DAY_MAX_EXCEEDED" for step in ("RESERVE", "DECIDE") for side in ("DEBIT", "CREDIT")),
     *("REVERSE by COMMIT", "REVERSE by DECIDE", "EXPIRE by EXPIRE", "RESERVE in doubt"),
     *("in doubt of DEBIT_DAY_MAX_EXCEEDED", "in doubt of CREDIT_MONTH_MAX_EXCEEDED", "held since the day before"),
 )
-
-
-class Limited(StepHistory):
-    """Most accounts have limits over time, and days go by."""
-
-    def next_time(self) -> int:
-        if self.chance(8):
-            self.time += self.random.choice(LEAPS)
-        elif self.chance(8):
-            self.time += DAY_NS - self.time % DAY_NS - self.random.choice((0, 1, SECOND))
-        return super().next_time()
-
-    def in_one_ledger(self, event: Event) -> Event:
-        """Mostly among three accounts, whose days fill."""
-        debit, credit = self.random.sample(HERE[3:6], 2)
-        return super().in_one_ledger(event) if self.chance(8) else event._replace(debit=debit, credit=credit, ledger=1)
-
-    def limited(self, command: Event) -> Event:
-        is_plain = self.chance(4) or command.credit != bytes(16)
-        return command if is_plain else with_limits(command, list(map(self.random.choice, LIMITS * 2)))
-
-    def creation(self, account: bytes) -> Event:
-        return self.limited(super().creation(account)._replace(amount=1000))
-
-    def account_command(self) -> Event:
-        command = super().account_command()
-        return self.limited(command) if command.kind == Kind.UPDATE_ACCOUNT else command
-
-    def settings(self, epoch: int) -> Settings:
-        calendar = Calendar(epoch, "UTC", self.random.choice((1, 1000, 1440)), self.random.choice(((), (6, 7))))
-        found = settings(max(2, len(self.model.ledgers)))
-        return msgspec.structs.replace(found, days=msgspec.structs.replace(found.days, calendar=calendar))
 
 
 class LimitedLives(Limited, HistoryOfLives):

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from engine.core.outcomes import Outcome
 from engine.core.records import CALLER_TRANSFER_KINDS, Kind
 from engine.core.validation import Fault
-from tests.core_histories import OF_LIMITS
-from tests.core_twins import run_history
-from tests.seeds import at_length, play, require_all
+from tests.support.core_histories import OF_LIMITS
+from tests.support.model_and_kernel import run_history
+from tests.support.seeds import at_length, play, require_all
 
 SEEDS = (9, 11, 18, 21, 50, 54, 103, 310, 353, 387, 401)
 """Few whose histories together come upon everything below."""

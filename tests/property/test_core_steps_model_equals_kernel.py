@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from engine.core.outcomes import Outcome
 from engine.core.records import CALLER_TRANSFER_KINDS, Kind
-from tests.core_step_histories import HistoryOfLives, run_step_history
-from tests.seeds import at_length, play, require_all
+from tests.support.core_step_histories import HistoryOfLives, run_step_history
+from tests.support.seeds import at_length, play, require_all
 
 SEEDS = (33, 49, 68, 123, 130, 287, 294, 376, 404, 421, 449, 499, 537)
 """Few whose histories together come upon all `HAPPENINGS`."""

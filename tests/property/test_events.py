@@ -11,9 +11,9 @@ from engine.core.record_objects import Event, unpack
 from engine.core.records import Kind
 from engine.storage.events import Filter, Place, Reader
 from engine.storage.state_machine import StateMachine
-from tests.seeds import seeds
-from tests.step_histories import World, world
-from tests.storage_histories import scratch_folder
+from tests.support.seeds import seeds
+from tests.support.step_histories import World, world
+from tests.support.storage_histories import scratch_folder
 
 RECORDS = 60
 ENDINGS_MAX = 20

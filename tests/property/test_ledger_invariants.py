@@ -11,10 +11,10 @@ import pytest
 from engine.core.outcomes import Outcome, ResultFlag, took_effect
 from engine.core.record_objects import Event, unpack
 from engine.core.records import AccountFlag, Flag, Kind
-from tests.core_histories import History
-from tests.core_histories import settings as group_settings
-from tests.core_twins import Twins, account_rows
-from tests.seeds import seeds
+from tests.support.core_histories import History
+from tests.support.core_histories import settings as group_settings
+from tests.support.model_and_kernel import Twins, account_rows
+from tests.support.seeds import seeds
 
 RECORDS = 14
 RETRIES = 20

@@ -16,10 +16,10 @@ from engine.replication.wal.segment_format import Identity
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.wal.segments import SegmentFiles
 from engine.replication.wal.segments import Write as SegmentWrite
-from tests.crash_images import Operation
-from tests.memory_disk import MemoryDisk
-from tests.seeds import seeds
-from tests.step_worker import StepWorker
+from tests.support.crash_images import Operation
+from tests.support.memory_disk import MemoryDisk
+from tests.support.seeds import seeds
+from tests.support.step_worker import StepWorker
 
 FOLDER: Final = Path("/log")
 OWNER: Final = Identity("ab" * 16, 3, "node-a")

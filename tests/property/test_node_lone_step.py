@@ -12,7 +12,7 @@ from engine.rpc.faults import CallFailed
 from engine.service.api.transaction_steps import require_sound
 from engine.service.writing.step_queue import read_lone_step
 from engine.storage.journal.step_rows import times_brought
-from tests.protocol_rows import row
+from tests.support.protocol_rows import row
 
 GROUP = 1
 NO_CHANGE = (0, 0)

@@ -11,11 +11,11 @@ from engine.core.records import AMOUNT_ALL, Flag, Kind, as_words
 from engine.rpc.steps import SentAs
 from router.cross_group.dispatch import BatchRun
 from router.cross_group.single_transfer import LoneRun
-from tests.fake_groups import FakeGroups
-from tests.fake_network import FakeNetwork, Weather, names_in
 from tests.model.ledger import DEBITS_LIMITED, Account
-from tests.protocol_rows import row
 from tests.simulation.virtual_loop import virtually
+from tests.support.fake_groups import FakeGroups
+from tests.support.fake_network import FakeNetwork, Weather, names_in
+from tests.support.protocol_rows import row
 
 FUNDS = 100
 HERE, THERE = (names_in(at, 2, 2, "account") for at in range(2))

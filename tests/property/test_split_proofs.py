@@ -20,8 +20,8 @@ from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.split.buckets import bucket_row
 from engine.core.split.pools import Bucket, Counters, bound_of
 from engine.core.split.pools import Side as Drawn
-from tests.core_histories import SECOND, name
-from tests.step_histories import GROUPS, SETTINGS, group_of
+from tests.support.core_histories import SECOND, name
+from tests.support.step_histories import GROUPS, SETTINGS, group_of
 
 LIMITS = {
     Drawn.DEBIT: AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,

@@ -13,8 +13,8 @@ from engine.core.settings import decode_settings
 from engine.core.settings_change import AnnounceLedger, OpenLedger, RenameLedger, decode_change
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
-from tests.seeds import seeds
-from tests.storage_histories import TINY, apply_all, change_record, make_records, opened, scratch_folder
+from tests.support.seeds import seeds
+from tests.support.storage_histories import TINY, apply_all, change_record, make_records, opened, scratch_folder
 
 RECORDS = 40
 SAVE_SHARE = 0.6

@@ -10,12 +10,12 @@ import pytest
 
 from engine.storage.sums.audit import TransitBalance, transit_balances
 from engine.storage.verify.verify import verify
-from tests.property.test_storage_step_restarts import apply_again, compare
-from tests.seeds import seeds
-from tests.split_histories import NEW, SOURCE, SplitWorld
-from tests.step_histories import GROUPS, opened_group
-from tests.storage_histories import ROOMY, TINY, scratch_folder
-from tests.unit.test_storage_step_views import finish
+from tests.support.resharding_histories import NEW, SOURCE, SplitWorld
+from tests.support.seeds import seeds
+from tests.support.step_histories import GROUPS, opened_group
+from tests.support.step_views import finish
+from tests.support.storage_histories import ROOMY, TINY, scratch_folder
+from tests.support.storage_step_restarts import apply_again, compare
 
 RECORDS = 30
 """Before the cut, and behind it."""

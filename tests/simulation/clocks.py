@@ -27,7 +27,6 @@ from engine.service.writing.clock import AHEAD, BEHIND, DIFFERENCE_NS_MAX, STEAD
 from engine.service.writing.submission import Caller
 from engine.storage.folder import Identity, open_folder
 from engine.storage.recovery import open_state_machine
-from tests.protocol_rows import row
 from tests.simulation.groups.applying import SimulatedApplier
 from tests.simulation.groups.layout import CLUSTER_ID, configs
 from tests.simulation.groups.node import STORE, SimulatedReplica
@@ -37,6 +36,7 @@ from tests.simulation.groups.virtual_time import BEGIN_NS
 from tests.simulation.history import Violation
 from tests.simulation.rng import obsessions
 from tests.simulation.virtual_loop import VirtualLoop
+from tests.support.protocol_rows import row
 
 NS = 10**9
 DIFFERENCE_S = DIFFERENCE_NS_MAX / NS

@@ -1,13 +1,13 @@
 """The disk of one simulated replica: a `MemoryDisk` that outlives processes and power cuts, and may end the former.
 
 A process that dies leaves all its writes to the kernel. A power cut leaves what was synced, and of the rest whatever
-`tests.crash_images` allows: each operation there, not there, or torn at a sector.
+`tests.support.crash_images` allows: each operation there, not there, or torn at a sector.
 """
 
 import random
 
-from tests.crash_images import Image, Operation
-from tests.memory_disk import MemoryDisk
+from tests.support.crash_images import Image, Operation
+from tests.support.memory_disk import MemoryDisk
 
 
 class Crash(BaseException):

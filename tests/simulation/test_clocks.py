@@ -10,9 +10,9 @@ import pytest
 from engine.service.api.admin import AdminServicer
 from engine.service.writing.clock import GroupClock
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, ReplicaDescription
-from tests.seeds import seeds
 from tests.simulation.clocks import BEGIN_NS, HOUR_S, MONTH_S, NS, Machine, World, clocked_world, run_seed
 from tests.simulation.history import Violation
+from tests.support.seeds import seeds
 
 SEEDS_MAX = 10
 HOLD_S = 30

@@ -4,10 +4,10 @@ import logging
 
 import pytest
 
-from tests.seeds import seeds
 from tests.simulation.groups.faults import GROUP_FAULTS
 from tests.simulation.groups.scenario import Shape, run_seed
 from tests.simulation.history import Violation
+from tests.support.seeds import seeds
 
 SEEDS_OF_FAULTS = ((109, 1), (143, 1), (197, 1), (1, 2), (3, 2), (11, 2))
 """In which payments were once refused for ever, as a group did not know where accounts were; how many are split."""

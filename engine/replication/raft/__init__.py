@@ -1,7 +1,7 @@
 """Raft on PySyncObj's core, its flaws mended.
 
 The flaws of PySyncObj 0.3.17, and what the engine does instead. Comments name them by number, and
-`tests/unit/test_raft_rows.py` has a test for each:
+`tests/unit/engine/replication/raft/test_pysyncobj_flaws.py` has a test for each:
 
 1. a late append cuts off records that match, committed ones too: appends are trimmed to what is new
 2. replies to pipelined appends overwrite the back-off: a livelock: one rejection at a time, with a hint

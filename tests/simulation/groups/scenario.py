@@ -14,7 +14,6 @@ from engine import failpoints
 from engine.core.records import AccountFlag
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, CreateAccountsResponse
-from tests.protocol_rows import row
 from tests.simulation.groups.applying import SimulatedApplier
 from tests.simulation.groups.clients import Clients
 from tests.simulation.groups.layout import flags, id_of, owners
@@ -29,6 +28,7 @@ from tests.simulation.groups.workload import FUNDS
 from tests.simulation.groups.world import ROUTERS, World
 from tests.simulation.history import Violation
 from tests.simulation.virtual_loop import VirtualLoop
+from tests.support.protocol_rows import row
 
 SERVICE = "/postingengine.v1.PostingService/"
 RAFT_EVERY = 10

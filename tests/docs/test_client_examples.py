@@ -1,0 +1,17 @@
+"""What the pages of the manual tell their reader to write or run works."""
+
+import re
+from pathlib import Path
+from typing import Final
+
+from engine.config import parse_config
+from tests.support.paths import ROOT
+
+DOCS: Final = ROOT / "docs"
+
+
+def test_the_file_for_three_machines_is_valid() -> None:
+    (text,) = re.findall(r"```yaml\n(.+?)```", (DOCS / "operating" / "deploy.md").read_text(), re.DOTALL)
+    config = parse_config(text.encode(), folder=Path("/base"))
+    assert [replica.id for replica in config.groups[0].replicas] == ["a", "b", "c"]
+    assert len(config.routers) == 2

@@ -1,0 +1,32 @@
+"""The table of exit codes in the runbook agrees with the code."""
+
+import re
+from typing import Final, NamedTuple
+
+from cli.cluster.children import STAYS_DOWN
+from engine.exit_codes import ExitCode
+from tests.support.paths import ROOT
+
+PAGE: Final = ROOT / "docs" / "operating" / "faults.md"
+ROW: Final = re.compile(r"\| (\d+) \| (\w+) \| (.+?) \|")
+DOWN: Final = re.compile(r"leaves a process down after ([\d,\s]+ and \d+);")
+
+
+class Row(NamedTuple):
+    number: int
+    name: str
+    what_to_do: str
+
+
+def rows() -> list[Row]:
+    return [Row(int(found[1]), *found.groups()[1:]) for found in ROW.finditer(PAGE.read_text())]
+
+
+def test_every_code_has_its_row_and_no_other_has_one() -> None:
+    assert [(row.number, row.name) for row in rows()] == [(int(code), code.name) for code in ExitCode]
+
+
+def test_the_page_says_which_processes_stay_down() -> None:
+    found = DOWN.search(PAGE.read_text())
+    assert found
+    assert set(map(int, re.findall(r"\d+", found[1]))) == set(map(int, STAYS_DOWN))

@@ -1,0 +1,85 @@
+"""The console changes nothing, serves nobody else's pages, and lets no user's text become markup."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from apps.console.rendering import Renderer
+from cli.main import posting_engine
+from engine.exit_codes import EngineStopped, ExitCode
+from tests.support.console_server import console
+from tests.support.running_cluster import running, two_groups
+from tests.support.running_node import write_cluster
+
+
+async def test_only_reading_is_served_and_only_under_its_own_name(tmp_path: Path) -> None:
+    write_cluster(two_groups(tmp_path), tmp_path)
+    async with console(tmp_path) as browser:
+        for method in ("POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE"):
+            for path in ("/", "/find?q=1", "/static/console.js", "/nothing"):
+                assert (await browser.get(path, method)).status == 405, (method, path)
+        assert (await browser.get("/", "HEAD")).status == 200
+        for host in ("evil.example", "127.0.0.1.evil.example", "evil.example:80", "", "localhost.", "[::2]:1"):
+            assert (await browser.get("/", Host=host)).status == 421, host
+        assert (await browser.get("/", Host="LOCALHOST:1")).status == 200
+
+
+async def test_no_page_takes_anything_from_elsewhere_or_can_be_framed(tmp_path: Path) -> None:
+    write_cluster(two_groups(tmp_path), tmp_path)
+    async with console(tmp_path) as browser:
+        for path in ("/", "/now", "/static/console.js", "/nothing"):
+            headers = (await browser.get(path)).headers
+            policy = headers["content-security-policy"].split("; ")
+            assert {"default-src 'self'", "frame-ancestors 'none'"} <= set(policy), path
+            assert headers["x-content-type-options"] == "nosniff"
+            assert headers["cache-control"] == ("no-cache" if path.startswith("/static") else "no-store")
+
+
+async def test_for_health_alone_nothing_names_an_account_or_an_amount(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    write_cluster(config, tmp_path)
+    async with running(config) as cluster, console(tmp_path, only_health=True) as browser:
+        (here, other) = cluster.accounts(0, 2)
+        await cluster.node.make_accounts(here, other)
+        assert await cluster.post(cluster.pay(here, other, 98765)) == [1]
+        for path in (
+            "/load",
+            "/open",
+            "/books",
+            "/subscriptions",
+            "/find?q=1",
+            f"/account/{here.hex()}",
+            "/transfer/1",
+        ):
+            assert (await browser.get(path)).status == 404, path
+        told = json.loads((await browser.get("/now")).text)
+        assert set(told["parts"]) == {"strip", "groups", "now-transfers", "now-waited"}
+        shown = json.dumps(told) + (await browser.get("/")).text
+        assert ("987.65" in shown, here.hex()[-8:] in shown) == (False, False)
+
+
+def test_what_users_name_is_text_on_the_page() -> None:
+    renderer = Renderer(only_health=False, pages=())
+    name = "<img src=x onerror=alert(1)>\u202e\"'&"
+    shown = renderer.page("live/subscriptions", subscriptions=[(name, [None])], seen=type("Seen", (), {"groups": []}))
+    assert "<img" not in shown
+    assert "\u202e" not in shown, "nothing turns the direction of what follows"
+    assert "&lt;img src=x onerror=alert(1)&gt;\\u202e&#34;&#39;&amp;" in shown
+
+
+def test_where_nobody_asks_who_reads_it_stays_on_the_loopback(tmp_path: Path) -> None:
+    write_cluster(two_groups(tmp_path), tmp_path)
+    asked = ["console", "--folder", str(tmp_path), "--listen", "0.0.0.0:7080"]
+    done = CliRunner().invoke(posting_engine, asked, standalone_mode=False)
+    assert isinstance(done.exception, EngineStopped)
+    assert done.exception.code == ExitCode.USAGE
+    assert "loopback" in str(done.exception)
+
+
+def test_it_does_without_the_compiled_kernels() -> None:
+    """They would take more memory than all else in it."""
+    look = "import sys, apps.console.server; sys.exit('numba' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", look], check=False).returncode == 0

@@ -1,0 +1,98 @@
+"""The console of a secure cluster asks who comes, and shows them what their roles allow."""
+
+import json
+import ssl
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from apps.common.credentials import OPERATOR
+from apps.common.values import id_text
+from apps.console.visitors import Visitor, roles_of
+from cli.security.certificates import callers, make
+from engine.config import SecurityConfig
+from engine.core.roles import Grant, Policy, Role, Roles, described_roles
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.security.access import Access
+from engine.rpc.security.certificates import client_name
+from postingengine.v1.transfer_pb2 import TransferKind
+from tests.support.console_server import Served, console
+from tests.support.console_visitors import GRANTED, grant_roles
+from tests.support.running_cluster import running, two_groups
+from tests.support.running_node import CLUSTER_ID, identity, write_cluster
+from tests.support.secure_cluster import DAYS, Shown, secured, shown_by
+from tests.support.tokens import token, write_keys
+
+
+def test_roles_are_read_as_the_settings_tell_them() -> None:
+    grants = (Grant("a, b", Role.READ, 1), Grant("a, b", Role.READ, 2), Grant("spiffe://c/client/x", Role.ADMIN))
+    roles = Roles(1, Policy.ENFORCED, tuple(sorted(grants)))
+    assert roles_of(described_roles(roles)) == roles
+    assert roles_of({"cluster_id": "1"}) == Roles()
+
+
+def test_what_only_a_newer_engine_knows_of_roles_allows_nothing() -> None:
+    told = {"roles": "stricter", "roles of a": "dance, read in ledger 2, dance in ledger 1"}
+    assert roles_of(told) == Roles(1, Policy.ENFORCED, (Grant("a", Role.READ, 2),))
+
+
+def test_nobody_is_told_to_lack_a_role_while_no_node_answers_that_knows() -> None:
+    roles: list[Roles] = []
+    visitor = Visitor("operator", Access("c", lambda: roles[0] if roles else None))
+    with pytest.raises(EngineStopped, match="no node answers that knows what you may see") as told:
+        visitor.require_any()
+    assert told.value.code is ExitCode.UNREACHABLE
+    roles.append(Roles(1, Policy.ENFORCED, ()))
+    with pytest.raises(EngineStopped, match="operator has no role in this cluster"):
+        visitor.require_any()
+
+
+async def test_visitors_see_what_their_roles_allow(tmp_path: Path) -> None:
+    config = secured(two_groups(tmp_path), tmp_path)
+    write_cluster(config, tmp_path)
+    assert isinstance(config.security, SecurityConfig)
+    make(Path(config.security.folder), CLUSTER_ID, callers(GRANTED), DAYS)
+    write_keys(Path(config.security.folder))
+    names = {name: shown_by(config, client_name(name)) for name in GRANTED}
+    async with running(config, names[OPERATOR].credentials) as cluster:
+        here, there = identity(1), identity(2)
+        await cluster.node.make_accounts(here, there)
+        hold = cluster.pay(here, there, 700, kind=TransferKind.TRANSFER_KIND_RESERVE)
+        assert await cluster.post(hold) == [1]
+        await grant_roles(cluster)
+        async with console(tmp_path) as served:
+            seen: dict[str, dict[str, Any]] = {}
+            browsers = {name: served.shown(shown.context) for name, shown in names.items()}
+            await browsers["auditor"].until("/open", "What is open")
+            for name, browser in browsers.items():
+                pages = {
+                    path: await browser.get(path) for path in ("/", "/open", "/books", f"/account/{id_text(here)}")
+                }
+                seen[name] = {path.split("/")[1]: page for path, page in pages.items()}
+                told = await browser.get("/now")
+                assert (told.status == 200) == (name != "nobody")
+                assert (id_text(hold.id) in told.text) == (name in {"auditor", OPERATOR})
+
+            assert {name: pages["account"].status for name, pages in seen.items()} == {
+                OPERATOR: 200,
+                "reader": 200,
+                "auditor": 403,
+                "dollars": 403,
+                "nobody": 403,
+            }
+            shown = {name: id_text(hold.id) in pages["open"].text for name, pages in seen.items()}
+            assert shown == {OPERATOR: True, "reader": False, "auditor": True, "dollars": False, "nobody": False}
+            assert "7.00 EUR" in seen["auditor"]["books"].text
+            assert "EUR" not in seen["dollars"]["books"].text
+            assert "Group" not in seen["nobody"][""].text, "who has no role learns nothing"
+            assert [seen[name][""].status for name in GRANTED] == [200, 200, 200, 200, 403]
+
+            stranger = served.shown(Shown(names["reader"].ca).context)
+            assert (await stranger.get("/")).status == 401
+            by_token = await stranger.get(f"/account/{id_text(here)}", Authorization=f"Bearer {token()}")
+            assert by_token.status == 200
+            assert (await stranger.get("/", Authorization=f"Bearer {token(aud='another')}")).status == 401
+            with pytest.raises((ssl.SSLError, ConnectionError, json.JSONDecodeError)):
+                plain = Served(served.port)
+                await plain.get("/")

@@ -1,0 +1,272 @@
+"""`posting-engine relay kafka`, against the brokers that Kafka's client library brings for tests."""
+
+import json
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
+
+from apps.relay import broker, kafka, runner
+from cli.main import posting_engine as command
+from engine.exit_codes import EngineStopped
+from postingengine import Account, Client, Event, EventKind, Transfer, new_id
+from postingengine.testing import Engine
+from tests.support.ports import free_address
+
+WAIT_S_MAX = 60.0
+SILENT = logging.getLogger("tests.kafka")
+SILENT.propagate = False
+SILENT.addHandler(logging.NullHandler())
+
+
+@pytest.fixture(scope="module")
+def brokers() -> Iterator[str]:
+    """Three brokers, within this process for as long as this producer lives."""
+    owner = Producer({"bootstrap.servers": "none", "test.mock.num.brokers": 3}, logger=SILENT)
+    yield ",".join(f"{one.host}:{one.port}" for one in owner.list_topics(timeout=WAIT_S_MAX).brokers.values())
+    owner.flush(0)
+
+
+@pytest.fixture
+def client(posting_engine: Engine) -> Iterator[Client]:
+    with posting_engine.client() as one:
+        yield one
+
+
+def relay(engine: Engine, brokers: str, topic: str, *options: str) -> Result:
+    asked = ["relay", "kafka", brokers, "--topic", topic, "--subscription", topic, "--server", engine.address]
+    return CliRunner().invoke(command, [*asked, "--from", "2020-01-01", "--once", *options])
+
+
+def told(brokers: str, topic: str, count: int) -> list[tuple[int, bytes, dict[str, Any]]]:
+    """Return the partition, key and event of each message of a topic, of which there are so many."""
+    consumer = Consumer({"bootstrap.servers": brokers, "group.id": topic}, logger=SILENT)
+    partitions = consumer.list_topics(topic, timeout=WAIT_S_MAX).topics[topic].partitions
+    consumer.assign([TopicPartition(topic, number, OFFSET_BEGINNING) for number in partitions])
+    found, deadline_s = [], time.monotonic() + WAIT_S_MAX
+    while len(found) < count:
+        assert time.monotonic() < deadline_s, found
+        message = consumer.poll(1)
+        if message is not None and message.error() is None:
+            found.append((message.partition(), message.key(), json.loads(message.value())))
+    assert consumer.poll(0.5) is None, "more than was posted"
+    consumer.close()
+    return found
+
+
+def test_events_of_one_key_stay_in_order_and_come_once(posting_engine: Engine, client: Client, brokers: str) -> None:
+    payers, shop, invoice = [new_id() for _ in range(5)], new_id(), new_id()
+    client.create_accounts([Account(one, 1) for one in (*payers, shop)])
+    named = [option for one in payers for option in ("--account", str(one))]
+    for amount in range(1, 5):
+        for payer in payers:
+            client.post(payer, shop, amount, ledger=1, reference=invoice)
+        done = relay(posting_engine, brokers, "payments", *named)
+        assert done.exit_code == 0, done.output
+    by_key = defaultdict[bytes, list[int]](list)
+    found = told(brokers, "payments", 25)
+    for _, key, event in found:
+        by_key[key].append(int(event["data"].get("amount", 0)))
+    assert by_key == {str(payer).encode(): [0, 1, 2, 3, 4] for payer in payers}
+    assert len({partition for partition, *_ in found}) > 1
+
+    relay(posting_engine, brokers, "invoices", "--order-by", "reference", *named, "--kind", "post")
+    assert {key for _, key, _ in told(brokers, "invoices", 20)} == {str(invoice).encode()}
+
+
+def test_what_brokers_took_of_a_batch_that_failed_is_not_sent_again_and_gaps_are_filled(
+    posting_engine: Engine, client: Client, brokers: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    payers, shop = [new_id() for _ in range(4)], new_id()
+    client.create_accounts([Account(one, 1) for one in (*payers, shop)])
+    client.post_batch([Transfer(payers[amount % 4], shop, amount, 1) for amount in range(1, 25)])
+    whole, failed = kafka.KafkaSink._produce, list[bytes]()
+
+    def produce(sink: kafka.KafkaSink, producer: Producer, key: bytes, value: bytes) -> None:
+        amount = json.loads(value)["data"]["amount"]
+        if failed or amount != "7":  # which a broker turns away
+            whole(sink, producer, key, value)
+        if amount == "20" and not failed:
+            failed.append(value)
+            producer.produce("again", b"{}", key)
+            producer.flush(WAIT_S_MAX)
+            raise runner.SinkAway("no acknowledgement came")
+
+    monkeypatch.setattr(kafka.KafkaSink, "_produce", produce)
+    monkeypatch.setattr(broker, "PAGE", 3)
+    monkeypatch.setattr(runner, "sleep", lambda pause_s: None)
+    done = relay(posting_engine, brokers, "again", "--account", str(shop), "--kind", "post")
+    assert done.exit_code == 0, done.output
+    found = told(brokers, "again", 25)
+    assert sorted(int(event["data"]["amount"]) for *_, event in found if event) == [*range(1, 25)]
+
+
+def test_brokers_that_are_away_get_all_later(
+    posting_engine: Engine, client: Client, brokers: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alice, shop = new_id(), new_id()
+    client.create_accounts([Account(alice, 1), Account(shop, 1)])
+    client.post(alice, shop, 5, ledger=1)
+    made, whole = list[str](), kafka.Producer
+
+    def producer(given: dict[str, Any], **options: Any) -> Producer:
+        made.append(free_address() if len(made) < 2 else brokers)
+        return whole({**given, "bootstrap.servers": made[-1], "message.timeout.ms": 1000}, **options)
+
+    monkeypatch.setattr(kafka, "Producer", producer)
+    monkeypatch.setattr(runner, "sleep", lambda pause_s: None)
+    monkeypatch.setattr(kafka, "REACHED_S_MAX", 1.0)
+    done = relay(posting_engine, brokers, "late", "--account", str(alice))
+    assert done.exit_code == 0, done.output
+    assert done.output.count("takes nothing") == 2, "two brokers, each told once"
+    assert "Connection refused; waits" in done.output
+    assert [event["data"].get("amount") for *_, event in told(brokers, "late", 2)] == [None, "5"]
+
+
+def test_a_relay_stops_soon_though_no_broker_answers(
+    posting_engine: Engine, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each call of the library is short: it lets no signal through."""
+    client.create_account(Account(new_id(), 1))
+    waited, whole = list[float](), Producer
+
+    class Away:
+        def __init__(self, settings: dict[str, Any], **options: Any) -> None:
+            self._producer = whole(settings, **options)
+
+        def __len__(self) -> int:
+            return len(self._producer)
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self._producer, name)
+
+        def list_topics(self, topic: str, timeout: float) -> Any:
+            waited.append(timeout)
+            return SimpleNamespace(topics={topic: SimpleNamespace(error=None)})
+
+        def flush(self, timeout_s: float) -> int:
+            waited.append(timeout_s)
+            return int(self._producer.flush(timeout_s))
+
+    monkeypatch.setattr(kafka, "Producer", Away)
+    monkeypatch.setattr(kafka, "SILENT_S_MAX", 1.0)
+    done = relay(posting_engine, free_address(), "away", "--deadline", "1")
+    assert "does not take all for topic away" in str(done.exception), done.output
+    assert len(waited) > 2
+    assert max(waited) == kafka.SLICE_S
+
+
+class Slow:
+    """Stands in for the library: brokers that acknowledge three events while one is waited for, up to so many.
+
+    They were away until the first event was due to be given up, if any is."""
+
+    def __init__(self, takes: int, settings: dict[str, Any]) -> None:
+        self._takes, self._gives_up = takes, settings["message.timeout.ms"] > 0
+        self._waiting, self.taken = list[tuple[bytes, Any]](), list[bytes]()
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def produce(self, topic: str, value: bytes, key: bytes, headers: object, on_delivery: Any) -> None:
+        self._waiting.append((value, on_delivery))
+
+    def list_topics(self, topic: str, timeout: float) -> Any:
+        return SimpleNamespace(topics={topic: SimpleNamespace(error=None)})
+
+    def poll(self, timeout_s: float) -> None:
+        pass
+
+    def flush(self, timeout_s: float) -> int:
+        if self._gives_up:
+            self._gives_up = False
+            self._waiting.pop(0)[1](KafkaError(KafkaError._MSG_TIMED_OUT), None)
+        for value, on_delivery in self._waiting[: min(3, self._takes - len(self.taken))]:
+            self.taken.append(value)
+            on_delivery(None, None)
+            del self._waiting[0]
+        return len(self)
+
+    def purge(self) -> None:
+        self._waiting.clear()
+
+
+def test_slow_brokers_take_all_in_order_and_those_that_fall_silent_get_it_again(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    payer, shop = new_id(), new_id()
+    client.create_accounts([Account(payer, 1), Account(shop, 1)])
+    for amount in range(1, 8):
+        client.post(payer, shop, amount, ledger=1)
+    made = list[Slow]()
+
+    def producer(settings: dict[str, Any], logger: object) -> Slow:
+        made.append(Slow(7 if made else 5, settings))
+        return made[-1]
+
+    monkeypatch.setattr(kafka, "Producer", producer)
+    monkeypatch.setattr(kafka, "SILENT_S_MAX", 0.0)
+    sink = kafka.KafkaSink("slow", "topic", None, by_reference=False)
+    with closing(client.event_batches(0, accounts=[payer], kinds=[EventKind.POST])) as batches:
+        batch = next(one for one in batches if len(one) == 7)
+    sink.open()
+    with pytest.raises(runner.SinkAway, match="2 events were not acknowledged"):
+        sink.write(batch)
+    sink.close()
+    sink.open()
+    sink.write(batch)
+    amounts = [[int(json.loads(one)["data"]["amount"]) for one in each.taken] for each in made]
+    assert amounts == [[1, 2, 3, 4, 5], [1, 2, 3, 4, 5, 6, 7]]
+
+
+def test_what_is_too_large_for_a_broker_is_said_and_comes_once_it_is_taken(
+    posting_engine: Engine, client: Client, brokers: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alice, shop = new_id(), new_id()
+    client.create_accounts([Account(alice, 1), Account(shop, 1)])
+    for amount in (5, 6):
+        client.post(alice, shop, amount, ledger=1)
+    properties, whole = tmp_path / "kafka.properties", broker.envelope
+    properties.write_text("message.max.bytes=1000")
+
+    def large(event: Event, cluster: str) -> bytes:
+        """The first one, too large at first."""
+        return whole(event, cluster) + b" " * (1000 if event.kind is EventKind.CREATE_ACCOUNT and not slept else 0)
+
+    slept = list[float]()
+    monkeypatch.setattr(broker, "envelope", large)
+    monkeypatch.setattr(runner, "sleep", slept.append)
+    done = relay(posting_engine, brokers, "large", "--account", str(alice), "--properties", str(properties))
+    assert done.exit_code == 0, done.output
+    assert "takes nothing: " in done.output and "Message size too large; waits" in done.output
+    found = [event["data"].get("amount") for *_, event in told(brokers, "large", 3)]
+    assert found == [None, "5", "6"]
+
+
+def test_a_topic_that_there_is_not_is_said(
+    posting_engine: Engine, client: Client, brokers: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    account, properties = new_id(), tmp_path / "kafka.properties"
+    client.create_account(Account(account, 1))
+    properties.write_text("allow.auto.create.topics=false")
+    monkeypatch.setattr(kafka, "REACHED_S_MAX", 1.0)
+    asked = ["--account", str(account), "--properties", str(properties), "--deadline", "3"]
+    done = relay(posting_engine, brokers, "nowhere", *asked)
+    assert "topic nowhere: Broker: Unknown topic or partition" in str(done.exception), done.output
+
+
+def test_settings_that_the_library_refuses_are_one_sentence(posting_engine: Engine, tmp_path: Path) -> None:
+    properties = tmp_path / "kafka.properties"
+    for written, said in (("no.such=1", 'No such configuration property: "no.such"'), ("word", "is not NAME=VALUE")):
+        properties.write_text(f"# of a test\n\n{written}\n")
+        done = relay(posting_engine, "127.0.0.1:1", "none", "--properties", str(properties))
+        assert isinstance(done.exception, EngineStopped)
+        assert said in str(done.exception)

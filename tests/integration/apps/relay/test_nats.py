@@ -1,0 +1,138 @@
+"""`posting-engine relay nats`, against a real server with JetStream."""
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from apps.relay import broker, runner
+from apps.relay.nats import NatsSink
+from cli.main import posting_engine as command
+from engine.exit_codes import EngineStopped, ExitCode
+from postingengine import Account, Client, Transfer, new_id
+from postingengine.subscriptions import Subscription
+from postingengine.testing import Engine
+from tests.support.nats_server import NatsServer
+
+WINDOW_S = 0.1
+FEW = 3
+"""Messages that the small stream holds."""
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[NatsServer]:
+    one = NatsServer(tmp_path)
+    one.start()
+    yield one
+    one.stop()
+
+
+@pytest.fixture
+def client(posting_engine: Engine) -> Iterator[Client]:
+    with posting_engine.client() as one:
+        yield one
+
+
+def relay(engine: Engine, server: NatsServer, name: str, account: object, subscription: str, *options: str) -> Result:
+    chosen = ["--account", str(account), "--from", "2020-01-01", "--subscription", subscription, "--once", *options]
+    asked = ["relay", "nats", server.url, "--subject", name, "--server", engine.address, *chosen]
+    done = CliRunner().invoke(command, asked, catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    return done
+
+
+def test_events_are_there_once_and_in_order_however_often_they_are_sent(
+    posting_engine: Engine, client: Client, server: NatsServer
+) -> None:
+    alice, shop = new_id(), new_id()
+    client.create_accounts([Account(alice, 1), Account(shop, 1)])
+    server.add("bank")
+    for amount in range(1, 4):
+        client.post(alice, shop, amount, ledger=1)
+        relay(posting_engine, server, "bank", alice, "nats")
+    relay(posting_engine, server, "bank", alice, "another, which begins anew")
+    told = server.told("bank")
+    assert [subject for subject, _ in told] == ["bank.1.create_account", *["bank.1.post"] * 3]
+    assert [event["data"].get("amount") for _, event in told] == [None, "1", "2", "3"]
+
+
+def test_what_a_killed_relay_had_sent_is_not_sent_again_behind_the_duplicate_window(
+    posting_engine: Engine, client: Client, server: NatsServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alice, shop = new_id(), new_id()
+    client.create_accounts([Account(alice, 1), Account(shop, 1)])
+    client.post_batch([Transfer(alice, shop, amount, 1) for amount in range(1, 6)])
+    server.add("late", duplicate_window=WINDOW_S)
+    monkeypatch.setattr(broker, "PAGE", 2)
+    with monkeypatch.context() as killed:  # before it kept its place
+        killed.setattr(Subscription, "worked_on", lambda *_: None)
+        relay(posting_engine, server, "late", alice, "late")
+    client.post(alice, shop, 6, ledger=1)
+    time.sleep(3 * WINDOW_S)
+    relay(posting_engine, server, "late", alice, "late")
+    assert [event["data"].get("amount") for _, event in server.told("late")] == [None, *"123456"]
+
+
+def test_a_stream_of_two_subjects_gets_each_event_under_both(
+    posting_engine: Engine, client: Client, server: NatsServer
+) -> None:
+    alice = new_id()
+    client.create_account(Account(alice, 1))
+    server.add("both", subjects=["fraud.>", "support.>"])
+    for subject in ("fraud", "support"):
+        relay(posting_engine, server, subject, alice, subject)
+    assert [subject for subject, _ in server.told("both")] == ["fraud.1.create_account", "support.1.create_account"]
+
+
+def test_a_server_that_is_away_or_full_or_takes_no_such_size_gets_all_later(
+    posting_engine: Engine, client: Client, server: NatsServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alice, shop = new_id(), new_id()
+    client.create_accounts([Account(alice, 1), Account(shop, 1)])
+    for amount in range(1, 6):
+        client.post(alice, shop, amount, ledger=1)
+    server.stop()
+    mends = iter(
+        (
+            server.start,
+            lambda: server.add("few", max_msg_size=10),
+            lambda: server.add("few", max_msgs=FEW, discard="new"),
+            lambda: server.add("few"),
+        )
+    )
+    monkeypatch.setattr(runner, "sleep", lambda pause_s: next(mends)())
+    said = relay(posting_engine, server, "few", alice, "few").output.splitlines()
+    for line, words in zip(
+        said,
+        (
+            "Connect call failed",
+            "events wait for it",
+            "no stream",
+            "message size exceeds",
+            "maximum messages exceeded",
+            "goes on",
+        ),
+        strict=True,
+    ):
+        assert words in line
+    assert [event["data"].get("amount") for _, event in server.told("few")] == [None, "1", "2", "3", "4", "5"]
+
+
+@pytest.mark.parametrize("subject", ["bank.>", "*", "bank.*.post", "a b", "bank ", "bank\n", "bank..all", ".bank", ""])
+def test_a_subject_under_which_nobody_would_find_events_is_refused(subject: str) -> None:
+    with pytest.raises(EngineStopped, match="give names with dots between them") as stopped:
+        NatsSink("nats://127.0.0.1:1", subject, None)
+    assert stopped.value.code is ExitCode.USAGE
+
+
+def test_that_no_stream_takes_events_is_said_before_the_first(
+    posting_engine: Engine, client: Client, server: NatsServer
+) -> None:
+    alice = new_id()
+    client.create_account(Account(alice, 1))
+    server.add("other")
+    for name, is_said in (("bank", True), ("other", False)):
+        said = relay(posting_engine, server, name, alice, name, "--kind", "post").output
+        assert (f"no stream of NATS takes subject {name}.>: add one" in said) is is_said

@@ -1,0 +1,418 @@
+"""`posting-engine relay webhook`: every event arrives, signed and in order, or is on the list of what was refused."""
+
+import json
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from datetime import UTC, datetime
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any, cast
+from urllib.parse import urlunsplit
+
+import pytest
+from click.testing import CliRunner, Result
+
+from apps.common.connection import Server
+from apps.relay import runner, webhook
+from apps.relay.runner import SinkRefuses
+from apps.relay.state import State, dead_letters, given_up, letters_in
+from apps.relay.webhook import WebhookSink
+from cli import relay as relay_command
+from cli.ledger.event_options import Chosen
+from cli.main import posting_engine as command
+from engine.exit_codes import EngineStopped, ExitCode
+from postingengine import Account, Client, EventBatch, EventKind, new_id
+from postingengine.testing import Engine, executable
+from postingengine.transfers import EVENT_RECORD
+from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
+from tests.support.webhook_receiver import Receiver, receiving
+
+WAIT_S_MAX = 60.0
+
+
+@pytest.fixture
+def receiver(tmp_path: Path) -> Iterator[Receiver]:
+    with receiving(tmp_path / "webhook.secret") as one:
+        yield one
+
+
+@pytest.fixture
+def client(posting_engine: Engine) -> Iterator[Client]:
+    with posting_engine.client() as one:
+        yield one
+
+
+class Hook:
+    """A webhook that tells of one new account, and what was paid from it."""
+
+    def __init__(self, engine: Engine, client: Client, receiver: Receiver, folder: Path) -> None:
+        self.client, self.account, self.shop = client, new_id(), new_id()
+        client.create_accounts([Account(self.account, 1), Account(self.shop, 1)])
+        self.paid = list[object]()
+        """The ids of payments."""
+        self.files = ["--state", str(folder / "state"), "--secret", str(receiver.secret)]
+        chosen = ["--account", str(self.account), "--from", "2020-01-01", "--attempts", "2"]
+        self.command = ["relay", "webhook", receiver.url, "--server", engine.address, *self.files, *chosen]
+
+    def pay(self, *amounts: int) -> None:
+        for amount in amounts:
+            paid = self.client.post(self.account, self.shop, amount, ledger=1)
+            assert paid.posted
+            self.paid.append(paid.id)
+
+    def once(self, *options: str) -> str:
+        return run(*self.command, "--once", *options).output
+
+
+def run(*arguments: str) -> Result:
+    done = CliRunner().invoke(command, arguments, catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    return done
+
+
+def amounts(told: list[dict[str, Any]]) -> list[int]:
+    return [int(one["data"]["amount"]) for one in told if one["type"] == "postingengine.v1.post"]
+
+
+@pytest.fixture
+def hook(posting_engine: Engine, client: Client, receiver: Receiver, tmp_path: Path) -> Hook:
+    return Hook(posting_engine, client, receiver, tmp_path)
+
+
+def test_events_arrive_once_in_order_with_all_that_the_api_says(hook: Hook, receiver: Receiver) -> None:
+    hook.pay(1, 2, (1 << 70) + 1)
+    assert "made a secret" in hook.once()
+    assert receiver.secret.stat().st_mode & 0o077 == 0, "nobody else reads the secret"
+    hook.pay(4)
+    hook.once()
+    created, first, *_ = receiver.taken
+    assert (created["type"], created["subject"]) == ("postingengine.v1.create_account", str(hook.account))
+    assert (first["specversion"], first["subject"]) == ("1.0", first["data"]["id"])
+    assert first["data"]["credit_account"] == str(hook.shop)
+    assert amounts(receiver.taken) == [1, 2, (1 << 70) + 1, 4]
+    assert len({one["id"] for one in receiver.taken}) == len(receiver.taken)
+    cluster = run("describe", *hook.command[3:5], "--json").output
+    source, of_cluster = first["source"].rpartition("/")[2], first["id"].partition("-")[0]
+    assert source in cluster and source.startswith(of_cluster), "a restored cluster has other events at its positions"
+    assert of_cluster
+
+
+def test_a_relay_whose_state_is_lost_says_that_it_begins_now(hook: Hook, receiver: Receiver, tmp_path: Path) -> None:
+    asked = [*hook.command[:5], "--secret", str(receiver.secret), "--state", str(tmp_path / "new"), "--once"]
+    said = ["no place is kept yet: begins with what happens from now on" in run(*asked).output for _ in range(2)]
+    assert (said, receiver.taken) == ([True, False], [])
+
+
+def test_what_is_refused_is_put_aside_and_sent_again_when_asked(hook: Hook, receiver: Receiver) -> None:
+    asked = list[int]()
+
+    def refuse_two(event: dict[str, Any]) -> int:
+        asked.append(int(event["data"].get("amount", 0)))
+        return 302 if asked[-1] == 2 else 204
+
+    receiver.answer = refuse_two
+    hook.pay(1, 2, 3)
+    assert "answered 302" in hook.once()
+    assert asked == [0, 1, 2, 2, 3], "two attempts, then it goes on"
+    assert set(receiver.paths) == {"/events"}, "no redirect is followed"
+    (letter,) = json.loads(run("relay", "dead", *hook.files[:2], "--json").output)
+    assert letter["why"].endswith("answered 302")
+    assert (letter["kind"], letter["subject"]) == ("post", str(hook.paid[1]))
+
+    again = CliRunner().invoke(command, ["relay", "retry", receiver.url, *hook.files])
+    assert isinstance(again.exception, EngineStopped)
+    assert again.exception.code == ExitCode.REFUSED
+    receiver.answer = lambda event: 204
+    run("relay", "retry", receiver.url, *hook.files)
+    assert amounts(receiver.taken) == [1, 3, 2]
+    assert "Nothing was refused" in run("relay", "dead", *hook.files[:2]).output
+
+
+def test_what_is_refused_of_two_groups_in_turns_is_put_aside(tmp_path: Path) -> None:
+    class Refuses:
+        def send(self, id: str, body: bytes) -> None:
+            raise SinkRefuses("no")
+
+        def close(self) -> None:
+            pass
+
+    def told(group: int) -> EventBatch:
+        packed = EVENT_RECORD.pack(
+            *(bytes(16),) * 3, 1, 0, bytes(16), bytes(16), 0, 1, 1, 0, 0, EventKind.POST, 0, 1, 0
+        )
+        place = GroupPosition(group=group, position=1, time=1)
+        return EventBatch(SubscribeResponse(group=group, positions=bytes(8), next=[place]), packed, {})
+
+    sink = WebhookSink(cast(Any, Refuses()), tmp_path / "state", 3, begins_elsewhere=False)
+    sink.open()
+    for _ in range(2):
+        for group in (0, 1):
+            with pytest.raises(SinkRefuses):
+                sink.write(told(group))
+    for group in (0, 1):
+        sink.write(told(group))
+    sink.close()
+    with dead_letters(tmp_path / "state") as database:
+        assert [one.id.split("-")[1] for one in letters_in(database)] == ["0", "1"]
+
+
+def test_what_is_put_aside_is_on_disk_before_the_place_behind_it_is_kept_elsewhere(tmp_path: Path) -> None:
+    state, done = State(tmp_path / "state"), list[str]()
+    state.open()
+    assert state._database is not None
+    state._database.set_trace_callback(done.append)
+    state.keep("0:1:1")
+    assert not any("PRAGMA" in one for one in done), "places alone may come again"
+    state.keep("0:2:2", given_up("id", b"body", "refused"))
+    state.close()
+    aside = next(at for at, one in enumerate(done) if one.startswith("INSERT INTO dead"))
+    synced = [at for at, one in enumerate(done) if "synchronous" in one]
+    assert synced[0] < aside < done.index("COMMIT", aside) < synced[1]
+    assert done[synced[0]].endswith("FULL")
+
+
+def test_a_receiver_that_is_away_or_busy_misses_nothing(
+    hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses = list[float]()
+
+    def pass_time(pause_s: float) -> None:
+        pauses.append(pause_s)
+        if len(pauses) == 6:
+            receiver.start()
+
+    monkeypatch.setattr(runner, "sleep", pass_time)
+    receiver.answer = lambda event: 503 if len(pauses) < 9 else 204
+    receiver.stop()
+    hook.pay(1, 2)
+    said = hook.once("--deadline", "600")
+    assert said.count("does not answer") == said.count("answered 503") == 1, "each reason is told once"
+    assert amounts(receiver.taken) == [1, 2]
+    assert pauses == sorted(pauses)
+    assert pauses[0] < pauses[-1] <= runner.PAUSE_S_MAX
+
+
+def test_a_receiver_that_is_busy_now_and_then_is_soon_asked_again(
+    hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses, asked = list[float](), list[str]()
+    monkeypatch.setattr(runner, "sleep", pauses.append)
+
+    def answer(event: dict[str, Any]) -> int:
+        asked.append(event["id"])
+        return 503 if asked.count(event["id"]) == 1 else 204
+
+    receiver.answer = answer
+    hook.pay(*range(1, 9))
+    hook.once("--deadline", "600")
+    assert amounts(receiver.taken) == list(range(1, 9))
+    assert len(pauses) == 9 and max(pauses[1:]) == runner.PAUSE_S_MIN
+
+
+def test_an_answer_that_is_cut_short_behind_its_status_counts() -> None:
+    """Else the event came again for ever."""
+
+    class Cut(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["content-length"]))
+            self.send_response(200)
+            self.send_header("content-length", "10")
+            self.end_headers()
+            self.wfile.write(b"ok")
+
+        def log_message(self, format: str, *args: object) -> None:
+            pass
+
+    with HTTPServer(("127.0.0.1", 0), Cut) as server:
+        thread = threading.Thread(target=server.handle_request)
+        thread.start()
+        url = urlunsplit(("http", f"127.0.0.1:{server.server_port}", "/", "", ""))
+        webhook.Receiver(url, "whsec_c2VjcmV0").send("one", b"{}")
+        thread.join()
+
+
+def test_an_answer_without_end_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As of a receiver that streams: each event would take as long."""
+    monkeypatch.setattr(webhook, "REST_S_MAX", 0.1)
+    written = list[int]()
+
+    class Streaming(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["content-length"]))
+            self.send_response(200)
+            self.end_headers()
+            with suppress(OSError):
+                while len(written) < 2 * webhook.ANSWER_BYTES_MAX:
+                    written.append(self.wfile.write(b"."))
+                    time.sleep(0.002)
+
+        def log_message(self, format: str, *args: object) -> None:
+            pass
+
+    with HTTPServer(("127.0.0.1", 0), Streaming) as server:
+        thread = threading.Thread(target=server.handle_request)
+        thread.start()
+        url = urlunsplit(("http", f"127.0.0.1:{server.server_port}", "/", "", ""))
+        webhook.Receiver(url, "whsec_c2VjcmV0").send("one", b"{}")
+        thread.join()
+    assert len(written) < webhook.ANSWER_BYTES_MAX
+
+
+def test_carrying_once_ends_where_the_receiver_stays_away(
+    hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses = list[float]()
+
+    def pass_time(pause_s: float) -> None:
+        pauses.append(pause_s)
+        time.sleep(pause_s)
+
+    monkeypatch.setattr(runner, "sleep", pass_time)
+    receiver.stop()
+    hook.pay(1)
+    with pytest.raises(EngineStopped, match="not all was carried") as ended:
+        hook.once("--deadline", "0.5")
+    assert ended.value.code == ExitCode.UNREACHABLE
+    assert sum(pauses) <= 0.5, "no pause goes past the deadline"
+    receiver.start()
+    hook.once()
+    assert amounts(receiver.taken) == [1]
+
+
+def test_all_that_is_left_is_asked_for_without_a_number(hook: Hook, receiver: Receiver) -> None:
+    hook.pay(7)
+    hook.client.reverse(hook.paid[0])
+    hook.once()
+    assert [one["data"].get("requested") for one in receiver.taken[-2:]] == ["7", None]
+
+
+def test_a_relay_on_another_machine_goes_on_where_one_ended(hook: Hook, receiver: Receiver, tmp_path: Path) -> None:
+    name, said = f"hook of {hook.account}", list[bool]()
+    for amount in range(1, 4):
+        hook.pay(amount)
+        own_file = ["--state", str(tmp_path / f"state-{amount}")]
+        done = run(*hook.command, "--once", "--subscription", name, *own_file)
+        said.append(f"goes on where the subscription {name} was left" in done.output)
+    assert said == [False, True, True]
+    assert amounts(receiver.taken) == [1, 2, 3]
+
+
+def test_a_relay_that_is_given_a_subscription_later_misses_nothing(hook: Hook, receiver: Receiver) -> None:
+    asked = [one for one in hook.command if one not in ("--from", "2020-01-01")]
+    name = f"later {hook.account}"
+    assert "begins with what happens from now on" in run(*asked, "--once").output
+    for amount, options in enumerate(([], ["--subscription", name], ["--subscription", name]), 1):
+        hook.pay(amount)
+        assert "from now on" not in run(*asked, "--once", *options).output
+    assert amounts(receiver.taken) == [1, 2, 3]
+    assert (
+        "begins with what happens from now on"
+        in run(*asked, "--once", "--subscription", f"{name}, too", "--state", f"{hook.files[1]}-2").output
+    )
+
+
+def test_a_relay_of_one_ledger_waits_for_the_engine(
+    hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """As one of all ledgers does, where a machine starts everything at once."""
+    away, whole = [EngineStopped(ExitCode.UNREACHABLE, "nobody answers")] * 2, relay_command.wanted_of
+
+    def asked(*given: Any) -> Any:
+        if away:
+            raise away.pop()
+        return whole(*given)
+
+    monkeypatch.setattr(relay_command, "wanted_of", asked)
+    hook.pay(7)
+    ended = CliRunner().invoke(command, [*hook.command, "--ledger", "EUR", "--once"])
+    assert str(ended.exception) == "nobody answers"
+    away *= 2
+    chosen = Chosen(begin=None, accounts=(), ledgers=("EUR",), kinds=(), refusals=False, balances=False)
+    with Server(hook.command[4], WAIT_S_MAX) as server:
+        assert relay_command._wanted(server, chosen, None, once=False)["ledgers"] == [1]
+    assert capsys.readouterr().err == "posting-engine relay: nobody answers; waits\n"
+
+
+def test_carrying_once_ends_where_another_relay_has_the_subscription(
+    hook: Hook, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runner, "FREE_S", 0.0)
+    name = f"hook of {hook.account}"
+    with closing(client.event_batches(subscription=name)) as batches:
+        next(batches)
+        with pytest.raises(EngineStopped, match=f"not all was carried.*: another instance has the subscription {name}"):
+            run(*hook.command, "--once", "--subscription", name, "--deadline", "2")
+
+
+@pytest.mark.long
+def test_a_relay_that_is_killed_goes_on_where_it_was(hook: Hook, receiver: Receiver) -> None:
+    hook.pay(*range(1, 40))
+    for enough in (10, 20, 40):
+        with subprocess.Popen([executable(), *hook.command]) as process:
+            deadline_s = time.monotonic() + WAIT_S_MAX
+            while len({one["id"] for one in receiver.taken}) < enough:
+                assert time.monotonic() < deadline_s
+            process.kill()
+    told = [int(one["data"].get("amount", 0)) for one in receiver.taken]
+    assert sorted(set(told)) == list(range(40))
+    assert told == sorted(told), "in order; what was under way may come twice"
+    assert len(told) <= 40 + 2
+
+
+def test_relays_that_are_started_at_once_sign_by_one_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path, other = tmp_path / "secret", "whsec_b3RoZXI="
+
+    def random(size: int) -> bytes:
+        path.touch()  # another relay makes the file, and is about to write
+        threading.Timer(0.05, path.write_text, [f"{other}\n"]).start()
+        return bytes(size)
+
+    monkeypatch.setattr(webhook.os, "urandom", random)
+    assert webhook.secret_in(path) == (other, False)
+    assert path.read_text() == f"{other}\n"
+
+
+@pytest.mark.parametrize("url", ["ftp://127.0.0.1/x", "127.0.0.1:80/x", "HTTPS:" + "//me:word@127.0.0.1/x"])
+def test_what_is_no_address_is_refused_at_once(url: str, hook: Hook) -> None:
+    asked = [url if one.startswith("http:") else one for one in hook.command]
+    done = CliRunner().invoke(command, asked)
+    assert isinstance(done.exception, EngineStopped)
+    assert "begins with https: and names a host" in str(done.exception)
+
+
+@pytest.mark.parametrize("status", [429, 500])
+def test_a_receiver_is_left_alone_for_as_long_as_it_asks_and_for_good_once_it_is_gone(
+    hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch, status: int
+) -> None:
+    pauses = list[float]()
+    monkeypatch.setattr(runner, "sleep", pauses.append)
+    hook.pay(1)
+    receiver.retry_after, receiver.answer = "7", lambda event: 204 if pauses else status
+    hook.once()
+    assert pauses == [7]
+    hook.pay(2)
+    receiver.answer = lambda event: 410
+    with pytest.raises(EngineStopped, match="wants no more events: it answered 410"):
+        hook.once()
+    receiver.answer = lambda event: 204
+    hook.once()
+    assert amounts(receiver.taken) == [1, 2]
+
+
+def test_how_long_to_leave_it_alone_may_be_a_date() -> None:
+    now = datetime(2026, 12, 22, 16, tzinfo=UTC)
+    said = {"120": 120, "Tue, 22 Dec 2026 16:00:30 GMT": 30, "Tue, 22 Dec 2020 16:00:30 GMT": 0, "soon": 0, "": 0}
+    assert {one: webhook.seconds_in(one, now) for one in said} == said
+    assert webhook.seconds_in("9" * 30, now) == webhook.RETRY_S_MAX
+
+
+def test_a_receiver_that_takes_no_event_of_a_size_is_said_to_need_a_higher_limit(
+    receiver: Receiver, tmp_path: Path
+) -> None:
+    receiver.answer = lambda event: 413
+    sender = webhook.Receiver(receiver.url, webhook.secret_in(receiver.secret)[0])
+    with closing(sender), pytest.raises(SinkRefuses, match=r"413 \(raise its limit, or its proxy's, above 12 bytes"):
+        sender.send("id", b'{"id": "id"}')

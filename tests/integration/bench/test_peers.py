@@ -1,0 +1,210 @@
+"""The benchmark beside other systems: what callers send and when, how it judges, and what TigerBeetle is told."""
+
+import asyncio
+import ctypes
+import json
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+import numpy as np
+import pytest
+import tigerbeetle as tb
+from tigerbeetle import bindings
+
+from bench.batches import account_ids
+from bench.peers.figures import figures_of
+from bench.peers.measuring import Run, Rung
+from bench.peers.mixes import HOT, MIXES, Mix
+from bench.peers.pace import Pace, Sent, histogram
+from bench.peers.page import page
+from bench.peers.peer import NotPosted, Poster
+from bench.peers.sending import send
+from bench.peers.tigerbeetle import RESULT, TigerBeetlePeer, records_of, require_created, whole
+from engine.core.records import Kind, Words, as_records
+from engine.core.validation import faults_of
+from postingengine.testing import Engine
+from tests.support.bench_run import RunBenchmark
+from tests.support.ports import free_address
+
+ACCOUNTS = account_ids(50, 3)
+STALL_S = 0.1
+
+
+def transfers(mix: Mix, steps: int = 4) -> Words:
+    return mix.transfers(ACCOUNTS, steps, 1, np.random.default_rng(7))
+
+
+@pytest.mark.parametrize("name", MIXES)
+def test_a_mix_is_valid_and_has_no_id_twice(name: str) -> None:
+    mix = MIXES[name]._replace(rows=20)
+    sent = np.concatenate([batch for step in mix.steps(transfers(mix)) for batch in step])
+    assert not faults_of(sent).any()
+    assert len(np.unique(sent[:, 0:2], axis=0)) == len(sent) == 4 * mix.rows_a_step
+
+
+def test_everybody_pays_the_hot_account_and_it_pays_nobody() -> None:
+    words = transfers(MIXES["hot"])
+    assert (words[:, 4:6] == ACCOUNTS[HOT]).all()
+    assert not (words[:, 2:4] == ACCOUNTS[HOT]).all(axis=1).any()
+
+
+def test_a_step_of_holds_reserves_in_one_call_and_commits_the_same_in_the_next() -> None:
+    mix = MIXES["holds"]._replace(rows=20)
+    for reserves, commits in mix.steps(transfers(mix)):
+        assert (as_records(reserves)["kind"] == Kind.RESERVE).all()
+        assert (as_records(commits)["kind"] == Kind.COMMIT).all()
+        assert (commits[:, 8:10] == reserves[:, 0:2]).all()
+
+
+class StallingPeer:
+    """Answers at once, but for the first call."""
+
+    def __init__(self) -> None:
+        self.calls = 0
+
+    def prepared(self, words: Words) -> Any:
+        return len(words)
+
+    @asynccontextmanager
+    async def callers(self, count: int) -> AsyncIterator[Sequence[Poster]]:
+        async def post(_: Any) -> None:
+            self.calls += 1
+            if self.calls == 1:
+                await asyncio.sleep(STALL_S)
+
+        yield [post] * count
+
+
+async def sent_at(pace: Pace) -> Sent:
+    mix = Mix("one caller", 1, 1, 0)
+    return await send(StallingPeer(), mix, transfers(mix, 300), pace)  # type: ignore[arg-type]
+
+
+async def test_calls_that_were_due_while_the_server_stalled_count_from_then() -> None:
+    late = (await sent_at(Pace(60, steps_per_s=1000))).latencies
+    assert late.get_value_at_percentile(100 * (1 - 40 / 300)) >= STALL_S / 2 * 1e6  # 50 were due in its first half
+
+
+async def test_callers_that_go_as_fast_as_they_are_answered_see_a_stall_once() -> None:
+    sent = await sent_at(Pace(60))
+    assert sent.steps == (300,)
+    assert sent.latencies.get_max_value() >= STALL_S * 1e6 * 0.99
+    assert sum(one.count_at_value_iterated_to for one in sent.latencies.get_recorded_iterator()) == 300
+
+
+def test_nothing_is_sent_whose_moment_comes_behind_the_end() -> None:
+    # Two callers of five steps a second each: the second one sends every other of ten.
+    began_s = 1e9
+    timely = list(Pace(1.0, steps_per_s=10).timely(began_s, range(100), first=1, every=2))
+    assert [one.work for one in timely] == [0, 1, 2, 3, 4]
+    assert [round(one.begins_s - began_s, 3) for one in timely] == [0.1, 0.3, 0.5, 0.7, 0.9]
+
+
+def run(per_s: float, kept: Sequence[bool] = (), differences: int = 0) -> Run:
+    ramp = tuple(
+        Rung(number * 100.0, number * (100.0 if is_kept else 80.0), histogram([0.001 * number]))
+        for number, is_kept in enumerate(kept, 1)
+    )
+    return Run(
+        per_s, histogram([0.002]), {"callers": 5.0}, {"primary": 9.0}, {"primary": 300.0}, 400.0, ramp, differences
+    )
+
+
+def test_figures_are_medians_with_ratios_and_the_last_rate_that_was_kept() -> None:
+    runs = {
+        "alone": {
+            "posting-engine": [run(10), run(30), run(20, [True, True, False])],
+            "postgresql": [run(10), run(11), run(2, differences=4)],
+        }
+    }
+    figures: Any = figures_of(runs)
+    ours = figures["mixes"]["alone"]["posting-engine"]
+    assert ours["transfers_per_s"] == 20
+    assert ours["kept_transfers_per_s"] == 200
+    assert [rung["per_s"] for rung in ours["ramp"]] == [100, 200, 240]
+    assert figures["mixes"]["alone"]["ratios"] == {"postgresql": 2.0}
+    assert figures["differences"] == 4
+    shown = page(runs, {"load": 1}, {"seed": 1}, 4)
+    assert "the figures are void" in shown
+    (drawn,) = (line for line in shown.splitlines() if line.startswith("<svg"))
+    assert {"posting-engine p50", "posting-engine p99"} <= {
+        text.text for text in ElementTree.fromstring(drawn).iter("text")
+    }
+
+
+@pytest.mark.long
+def test_the_same_mixes_go_to_a_cluster_that_runs_already_again_and_again(
+    posting_engine: Engine, tmp_path: Path, bench_run: RunBenchmark
+) -> None:
+    ramp = ["--rung-s", "0.1", "--rates", "50,40"]
+    short = ["--mixes", "holds,alone", "--rounds", "2", "--seconds", "0.1", "--accounts", "30", *ramp]
+    done = bench_run("bench.peers", "--server", posting_engine.address, *short, "--report", str(tmp_path))
+    assert done.returncode == 0, done.stderr
+    figures: Any = json.loads(done.stdout)
+    assert figures["differences"] == 0
+    assert {mix: sorted(found) for mix, found in figures["mixes"].items()} == {
+        "holds": ["posting-engine", "ratios"],
+        "alone": ["posting-engine", "ratios", "standard-grpc"],
+    }
+    ramps = [
+        of_one["ramp"] for found in figures["mixes"].values() for name, of_one in found.items() if name != "ratios"
+    ]
+    assert all(ramp[0]["due_per_s"] == 40 for ramp in ramps)
+    assert "memory_mb" not in figures["mixes"]["alone"]["posting-engine"]  # of servers that ran before
+    assert "<td class='number'>?</td>" in (tmp_path / "peers.html").read_text()
+
+
+def test_options_that_leave_nothing_to_measure_are_told(bench_run: RunBenchmark) -> None:
+    done = bench_run("bench.peers", "--systems", "standard-grpc", "--mixes", "bulk")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "nothing was measured" in done.stderr
+
+
+# -- TigerBeetle: what its client offers without a server
+
+
+@pytest.mark.parametrize("kind", ["plain", "reserve", "commit"])
+def test_packed_transfers_are_what_tigerbeetles_client_would_make_of_objects(kind: str) -> None:
+    mix = MIXES["holds" if kind != "plain" else "bulk"]._replace(rows=3)
+    step = next(mix.steps(transfers(mix)))
+    words = step[-1] if kind == "commit" else step[0]
+    flags = {"plain": tb.TransferFlags.NONE, "reserve": tb.TransferFlags.PENDING}
+    asked = [
+        tb.Transfer(
+            id=int.from_bytes(row["id"].tobytes(), "little"),
+            debit_account_id=int.from_bytes(row["debit"].tobytes(), "little"),
+            credit_account_id=int.from_bytes(row["credit"].tobytes(), "little"),
+            amount=int(row["amount_low"]),
+            pending_id=int.from_bytes(row["followed"].tobytes(), "little"),
+            timeout=int(row["timeout_s"]),
+            ledger=1,
+            code=1,
+            flags=flags.get(kind, tb.TransferFlags.POST_PENDING_TRANSFER),
+        )
+        for row in as_records(words)
+    ]
+    assert records_of(words).tobytes() == b"".join(bytes(bindings.CTransfer.from_param(one)) for one in asked)
+
+
+def test_a_batch_of_results_is_read_as_it_lies_and_every_refusal_is_seen() -> None:
+    results = np.zeros(3, RESULT)
+    results["status"] = tb.CreateTransferStatus.CREATED
+    made = whole(results.nbytes).from_buffer_copy(results.tobytes())
+    assert ctypes.sizeof(made) == 3 * ctypes.sizeof(bindings.CCreateTransferResult)
+    require_created(made.to_python())
+    results["status"][1] = tb.CreateTransferStatus.EXISTS
+    with pytest.raises(NotPosted, match="statuses"):
+        require_created(results.tobytes())
+
+
+async def test_a_packed_batch_passes_tigerbeetles_client_to_where_a_server_is_missing() -> None:
+    peer, mix = TigerBeetlePeer(free_address()), MIXES["small"]
+    call = peer.prepared(transfers(mix, 1))
+    async with peer.callers(1) as posters:
+        asked = asyncio.ensure_future(posters[0](call))
+        await asyncio.sleep(0)
+    with pytest.raises(tb.ClientClosedError):
+        await asked

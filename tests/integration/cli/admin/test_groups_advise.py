@@ -1,0 +1,45 @@
+"""What makes transfers cross groups, as `posting-engine groups advise` counts it."""
+
+import json
+from pathlib import Path
+
+from cli.admin.groups import PARTNERS_MAX, Crossing, count
+from tests.support.running_cluster import running, two_groups
+
+SHOP, FEES, OTHER = b"shop", b"fees", b"other"
+
+
+def test_each_transfer_counts_for_the_account_that_has_most_of_them() -> None:
+    pairs = [(SHOP, FEES)] * 3 + [(SHOP, OTHER)] * 2 + [(OTHER, FEES)]
+    counted = count(pairs, {SHOP: 0, FEES: 1, OTHER: 1}.__getitem__, 10)
+    assert (counted.transfers, counted.crossing) == (6, 5)
+    assert counted.accounts == [Crossing(SHOP, 5, 5, 2)]
+
+
+def test_an_account_that_pays_many_is_better_split() -> None:
+    pairs = [(FEES, bytes([number])) for number in range(PARTNERS_MAX + 1)]
+    (found,) = count(pairs, lambda account: int(account == FEES), 1).accounts
+    assert found.is_split_better
+    assert not count(pairs[1:], lambda account: int(account == FEES), 1).accounts[0].is_split_better
+
+
+async def test_a_cluster_is_advised_of_accounts_that_are_not_split(tmp_path: Path) -> None:
+    async with running(two_groups(tmp_path)) as cluster:
+        (shop, fees), (customer, buyer) = cluster.accounts(0, 2), cluster.accounts(1, 2)
+        await cluster.node.make_accounts(shop, fees, customer, buyer)
+        paid = [cluster.pay(customer, shop) for _ in range(3)] + [cluster.pay(buyer, fees) for _ in range(4)]
+        await cluster.post(*paid, cluster.pay(shop, fees))
+        told = json.loads(await cluster.command("groups", "advise", "--json"))
+        assert (told["transfers"], told["crossing"]) == (8, 7)
+        assert [(one["crossing"], one["partners"], one["advice"]) for one in told["accounts"]] == [
+            (4, 1, "near"),
+            (3, 1, "near"),
+        ]
+        await cluster.split(fees)
+        told = json.loads(await cluster.command("groups", "advise", "--json"))
+        assert [one["crossing"] for one in told["accounts"]] == [3]
+        assert ", 3 were between accounts" in await cluster.command("groups", "advise")
+        assert [line.split() for line in (await cluster.command("groups", "list")).splitlines()[1:]] == [
+            ["0", "4", "2048"],
+            ["1", "5", "2048"],
+        ]

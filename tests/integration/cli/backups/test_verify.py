@@ -1,0 +1,73 @@
+"""`verify` on a copy that cannot be written."""
+
+import json
+import os
+import shutil
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+from click.testing import CliRunner
+
+from cli.backups.verify import lockable
+from cli.cluster import kernels
+from cli.main import posting_engine
+from engine.exit_codes import EngineStopped, ExitCode
+from tests.support.running_node import cluster, identity, running_node, transfer
+
+NOBODY = 65_534
+
+
+@contextmanager
+def no_rights() -> Iterator[None]:
+    """Root may write everywhere, whatever a file's mode says."""
+    if os.geteuid() != 0:
+        yield
+        return
+    os.seteuid(NOBODY)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+
+
+@pytest.fixture
+async def copy(tmp_path: Path) -> AsyncIterator[Path]:
+    """A replica's data folder, with one transfer, that nobody can write."""
+    config = cluster(tmp_path)
+    async with running_node(config) as node:
+        await node.make_accounts(identity(1), identity(2))
+        await node.post(transfer(3, identity(1), identity(2)))
+    with TemporaryDirectory() as place:  # pytest's own folder is closed to others
+        folder = Path(place) / "copy"
+        shutil.copytree(config.groups[0].replicas[0].folder, folder)
+        Path(place).chmod(0o755)
+        for one in (folder, *folder.rglob("*")):
+            one.chmod(0o555 if one.is_dir() else 0o444)
+        yield folder
+        for one in (folder, *folder.rglob("*")):
+            one.chmod(0o755)
+
+
+def test_a_read_only_copy_is_verified_and_stays_as_it_is(copy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = {one: one.stat().st_mtime_ns for one in copy.rglob("*")}
+    CliRunner().invoke(posting_engine, ["verify", str(copy.parent / "none")])  # loads what only root may read here
+    monkeypatch.setattr(kernels, "is_complete", lambda: True)  # the machine code, too, may be in root's own folder
+    with no_rights():
+        done = CliRunner().invoke(posting_engine, ["verify", str(copy), "--json"])
+    assert done.exception is None, done.output
+    assert json.loads(done.stdout)["accounts"] == 2
+    assert {one: one.stat().st_mtime_ns for one in copy.rglob("*")} == before
+
+
+def test_what_is_wrong_with_a_copy_is_told_by_its_own_name(copy: Path) -> None:
+    with no_rights(), pytest.raises(EngineStopped, match=f"^{copy}/store is damaged$"), lockable(copy) as links:
+        raise EngineStopped(ExitCode.DATA_DAMAGED, f"{links}/store is damaged")
+
+
+def test_a_folder_that_somebody_has_open_is_left_alone(copy: Path) -> None:
+    with no_rights(), lockable(copy), pytest.raises(EngineStopped) as refused, lockable(copy):
+        pass
+    assert refused.value.code == ExitCode.FOLDER_IN_USE

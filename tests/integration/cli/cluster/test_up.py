@@ -1,0 +1,754 @@
+"""`up` beside a cluster that runs, and where it cannot write."""
+
+import asyncio
+import errno
+import json
+import os
+import signal
+import socket
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from cli.cluster import preflight
+from cli.cluster import supervisor as mending
+from cli.cluster import supervisor as supervising
+from cli.cluster import up as up_module
+from cli.cluster import up_state as sole
+from cli.cluster.children import Child
+from cli.cluster.supervisor import Supervisor
+from cli.cluster.up import PROCESSES_FILE, _require_named
+from cli.cluster.up_state import (
+    Reloaded,
+    note_reloaded,
+    only_supervisor,
+    supervisor_of,
+    tells_of_reloads,
+    until_reloaded,
+)
+from cli.main import posting_engine
+from cli.security.certs import secure_cluster
+from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, RouterConfig, load_config, split_address
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.replication.raft.boot import Placement, prepare_replacement
+from engine.replication.raft.identity import IDENTITY_FILE, encode_identity, make_identity
+from engine.rpc.server import LEADS
+from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
+from tests.support.ports import free_address
+from tests.support.running_cluster import running, two_groups, until
+from tests.support.running_node import cluster, write_cluster
+from tests.support.scripted_admin import serving
+
+
+def test_a_second_up_says_that_the_cluster_runs_before_it_starts_anything(tmp_path: Path) -> None:
+    write_cluster(cluster(tmp_path), tmp_path)
+    with only_supervisor(tmp_path / "logs", "127.0.0.1:7000"):
+        done = CliRunner().invoke(posting_engine, ["up", "--folder", str(tmp_path)], standalone_mode=False)
+    assert isinstance(done.exception, EngineStopped)
+    assert done.exception.code == ExitCode.FOLDER_IN_USE
+    assert "is running already at 127.0.0.1:7000, by process" in str(done.exception)
+    assert [one.name for one in (tmp_path / "logs").iterdir()] == ["up.lock"]
+
+
+def test_an_address_at_which_something_else_serves_is_refused_before_anything_starts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sole, "FREE_S_MAX", 0.0)
+    config = cluster(tmp_path)
+    write_cluster(config, tmp_path)
+    address = config.groups[0].replicas[0].grpc
+    ready_file = tmp_path / "ready.json"
+    ready_file.write_text("of an earlier run")
+    asked = ["up", "--folder", str(tmp_path), "--ready-file", str(ready_file)]
+    with socket.create_server(split_address(address)):
+        done = CliRunner().invoke(posting_engine, asked, standalone_mode=False)
+    assert not ready_file.exists()
+    assert isinstance(done.exception, EngineStopped)
+    assert done.exception.code == ExitCode.ADDRESS_IN_USE
+    assert f"{address} is in use" in str(done.exception)
+    assert [one.name for one in (tmp_path / "logs").iterdir()] == ["up.lock"]
+
+
+def test_a_reload_that_comes_while_up_compiles_is_done_once_it_serves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    done = list[str]()
+
+    async def run(supervisor: Supervisor, _: object, greet: Callable[[], None]) -> bool:
+        monkeypatch.setattr(supervisor, "reload_soon", lambda: done.append("reloaded"))
+        greet()
+        return True
+
+    monkeypatch.setattr(up_module, "compile_once", lambda _: os.kill(os.getpid(), supervising.RELOAD))
+    monkeypatch.setattr(up_module, "run", run)
+    write_cluster(cluster(tmp_path), tmp_path)
+    before = signal.getsignal(supervising.RELOAD)
+    said = CliRunner().invoke(posting_engine, ["up", "--folder", str(tmp_path)], standalone_mode=False)
+    signal.signal(supervising.RELOAD, before)
+    assert (done, "Stopped clean." in said.output) == (["reloaded"], True)
+
+
+def test_a_folder_whose_supervisor_has_ended_is_free(tmp_path: Path) -> None:
+    for _ in range(2):
+        with only_supervisor(tmp_path / "logs", "127.0.0.1:7000"):
+            pass
+
+
+def test_who_runs_the_cluster_of_a_folder_is_known(tmp_path: Path) -> None:
+    assert supervisor_of(tmp_path / "logs") is None
+    with only_supervisor(tmp_path / "logs", "127.0.0.1:7000"):
+        assert supervisor_of(tmp_path / "logs") == os.getpid()
+    assert supervisor_of(tmp_path / "logs") is None
+
+
+async def test_a_ready_file_that_cannot_be_written_ends_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(supervising, "TELL_AGAIN_S", 0.01)
+    said: list[str] = []
+    told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+    failures = [OSError(errno.ENOSPC, "No space left on device")] * 3
+
+    def tell(text: str) -> None:
+        if failures:
+            raise failures.pop()
+        told.set_result(text)
+
+    one = Supervisor(cluster(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", said.append)
+    one.keep_told(tell)
+    assert "cluster_id" in await asyncio.wait_for(told, 20)
+    assert said == [
+        "the ready file cannot be written (No space left on device): the cluster runs on, and this is tried again"
+    ]
+
+
+def two_groups_of_three(folder: Path) -> ClusterConfig:
+    one = cluster(folder)
+    groups = tuple(
+        GroupConfig(
+            group=number,
+            replicas=tuple(
+                ReplicaConfig(id=name, peer=free_address(), grpc=free_address(), folder=str(folder / f"{number}{name}"))
+                for name in "abc"
+            ),
+        )
+        for number in range(2)
+    )
+    return msgspec.structs.replace(one, groups=groups, routers=(RouterConfig(grpc=free_address()),))
+
+
+@pytest.mark.parametrize(
+    ("silent", "is_ready"),
+    [
+        ({"node-0-a", "node-1-c"}, True),
+        ({"node-0-a", "node-0-b"}, False),
+        ({"router-0"}, False),
+    ],
+)
+async def test_a_cluster_that_takes_long_to_start_goes_on_with_its_majorities(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, silent: set[str], is_ready: bool
+) -> None:
+    async def settled(child: Child, _: object) -> bool:
+        await asyncio.sleep(60 if child.name in silent else 0)
+        return True
+
+    monkeypatch.setattr(supervising, "READY_S_MAX", 0.2)
+    monkeypatch.setattr(supervising, "until_settled", settled)
+    one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)
+    if is_ready:
+        assert await one.until_ready()
+        assert {child.name for child in one.silent} == silent
+        return
+    with pytest.raises(EngineStopped) as stopped:
+        await one.until_ready()
+    assert stopped.value.code is ExitCode.UNREACHABLE
+
+
+async def test_a_large_store_may_take_longer_to_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    said, has_loaded = list[str](), asyncio.Event()
+
+    async def settled(*_: object) -> bool:
+        await has_loaded.wait()
+        return True
+
+    def announce(sentence: str) -> None:
+        said.append(sentence)
+        if len(said) == 3:
+            has_loaded.set()
+
+    monkeypatch.setattr(supervising, "READY_S_MAX", 0.01)
+    monkeypatch.setattr(supervising, "until_settled", settled)
+    monkeypatch.setattr(Child, "pid", 7)
+    one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", announce)
+    assert await one.until_ready()
+    assert not one.silent
+    assert "a large store takes minutes: node-0-a, node-0-b" in said[0]
+    one._serving.clear()
+    has_loaded.clear()
+    asyncio.get_running_loop().call_later(0.05, has_loaded.set)
+    await one._settle(one.nodes[0])
+    assert one.nodes[0] in one._serving, "as after a reload"
+
+
+async def test_a_node_that_listens_and_does_not_serve_loads_no_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(supervising, "READY_S_MAX", 0.01)
+    monkeypatch.setattr(Child, "pid", 7)
+    config = cluster(tmp_path)
+    one = Supervisor(config, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)
+    with (
+        socket.create_server(split_address(config.groups[0].replicas[0].grpc)),
+        pytest.raises(EngineStopped) as stopped,
+    ):
+        await one.until_ready()
+    assert stopped.value.code is ExitCode.UNREACHABLE
+
+
+async def test_a_router_or_a_new_group_that_stays_down_ends_no_cluster_that_serves(tmp_path: Path) -> None:
+    said: list[str] = []
+    one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", said.append)
+    (router,) = one.routers
+    router.gave_up = ExitCode.CONFIG_INVALID
+    one.keep_told(lambda _: None)
+    one._fell(router, ExitCode.CONFIG_INVALID)
+    assert not one._over.is_set()
+    assert "router-0 ended with 64 (CONFIG_INVALID)" in said[0]
+    one._serving.update(one.nodes[:3])
+    for node in one.nodes[3:]:
+        node.gave_up = ExitCode.CONFIG_INVALID
+        one._fell(node, ExitCode.CONFIG_INVALID)
+        assert not one._over.is_set()
+    for node in one.nodes[:3]:
+        node.gave_up = ExitCode.DATA_DAMAGED
+        one._fell(node, ExitCode.DATA_DAMAGED)
+        assert one._over.is_set() == (node is one.nodes[2])
+
+
+async def test_a_disk_that_is_full_for_all_replicas_of_a_group_ends_no_cluster(tmp_path: Path) -> None:
+    """They are started again once there is room."""
+    one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)
+    for has_served in (True, False):
+        if has_served:
+            one.keep_told(lambda _: None)
+            one._serving.update(one.nodes)
+        else:
+            one._tell = None
+        for node in one.nodes[:3]:
+            node.gave_up = ExitCode.DISK_FULL
+            one._fell(node, ExitCode.DISK_FULL)
+        assert one._over.is_set() is not has_served
+
+
+async def test_what_was_mended_is_seen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mending, "MENDED_LOOK_S", 0.01)
+    config = two_groups_of_three(tmp_path)
+    place = mending.Place(write_cluster(config, tmp_path), 0, "b")
+    folder = tmp_path / "0b" / "log"
+    folder.mkdir(parents=True)
+    waiting = asyncio.create_task(mending.until_mended(place, ExitCode.DATA_MISSING))
+    await asyncio.sleep(0.1)
+    own = make_identity(config.cluster_id, 0, "b", now_ns=1)  # what a start in an emptied folder leaves
+    (folder / IDENTITY_FILE).write_bytes(encode_identity(own))
+    await asyncio.sleep(0.1)
+    assert not waiting.done()
+    (folder / IDENTITY_FILE).unlink()
+    prepare_replacement(Placement(config.cluster_id, 0, "b", ("a", "b", "c")), folder)
+    assert await asyncio.wait_for(waiting, 20) == "its folder was replaced"
+    assert await mending.until_mended(place, ExitCode.APPLY_FAILED) is None
+
+
+async def test_a_disk_that_was_full_for_a_moment_only_keeps_no_replica_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mending, "MENDED_LOOK_S", 0.01)
+    monkeypatch.setattr(mending, "disk_bytes_free", lambda _: 1 << 40)
+    place = mending.Place(write_cluster(two_groups_of_three(tmp_path), tmp_path), 0, "b")
+    mended = mending.until_mended(place, ExitCode.DISK_FULL)
+    assert await asyncio.wait_for(mended, 20) == "there is room again"
+
+
+async def test_a_reload_asked_for_during_another_is_done_after_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, logs = write_cluster(two_groups_of_three(tmp_path), tmp_path), tmp_path / "logs"
+    one = Supervisor(load_config(path), path, logs, lambda _: None)
+    one.note_reloads()
+    assert tells_of_reloads(logs, os.getpid())
+    seen: list[int] = []
+    goes_on = asyncio.Event()
+
+    async def go_by(config: ClusterConfig) -> None:
+        seen.append(len(config.groups))
+        await goes_on.wait()
+        one._serving.update(one.children)
+
+    monkeypatch.setattr(one, "_go_by", go_by)
+    one.reload_soon()
+    await asyncio.sleep(0)
+    write_cluster(msgspec.structs.replace(one.config, groups=one.config.groups[:1]), tmp_path)
+    asked_ns = time.monotonic_ns()
+    one.reload_soon()
+    goes_on.set()
+    with only_supervisor(logs, "127.0.0.1:7000"):
+        await asyncio.to_thread(until_reloaded, logs, os.getpid(), asked_ns, 20)
+    assert seen == [2, 1]
+
+
+async def test_a_reload_asks_processes_as_the_file_has_it_by_now(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else one that takes plain text no longer would seem not to serve."""
+    path = write_cluster(two_groups(tmp_path), tmp_path)
+    one = Supervisor(load_config(path), path, tmp_path / "logs", lambda _: None)
+    asked = list[bool]()
+
+    async def go_by(_: ClusterConfig) -> None:
+        asked.append(one.credentials is not None)
+
+    monkeypatch.setattr(one, "_go_by", go_by)
+    for change in (lambda _: None, secure_cluster):
+        change(path)
+        one.reload_soon()
+        assert one._reloading is not None
+        await one._reloading
+    assert asked == [False, True]
+
+
+async def test_a_reload_starts_new_nodes_once_the_router_serves_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, did = two_groups_of_three(tmp_path), list[str]()
+    before = msgspec.structs.replace(config, groups=config.groups[:1])
+
+    async def stop(child: Child, _: float) -> None:
+        did.append(f"stop {child.name}")
+
+    async def settled(child: Child, _: object) -> bool:
+        did.append(f"{child.name} serves")
+        return False
+
+    monkeypatch.setattr(Child, "start", lambda child, *_: did.append(child.name))
+    monkeypatch.setattr(Child, "stop", stop)
+    monkeypatch.setattr(supervising, "until_settled", settled)
+    one = Supervisor(before, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)
+    await one._go_by(config)
+    assert did[:3] == ["stop router-0", "router-0", "router-0 serves"]
+    assert did[3:7] == ["node-1-a", "node-1-a serves", "node-1-b", "node-1-b serves"], "one after another"
+    assert [child.name for child in one.nodes] == [f"node-{group}-{name}" for group in range(2) for name in "abc"]
+
+
+async def test_a_router_that_runs_is_ended_by_its_successor_and_a_node_before_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, did = two_groups_of_three(tmp_path), list[str]()
+
+    async def stop(child: Child, _: float) -> None:
+        did.append(f"stop {child.name}")
+
+    async def followed(child: Child, successor: Child, _: float) -> bool:
+        assert successor is not child
+        did.append(f"{child.name} is followed")
+        return True
+
+    async def settled(*_: object) -> bool:
+        return True
+
+    def start(child: Child, *_: object, after: int | None = None) -> None:
+        did.append(f"{child.name} after {after}")
+
+    monkeypatch.setattr(Child, "pid", 7)
+    monkeypatch.setattr(Child, "start", start)
+    monkeypatch.setattr(Child, "stop", stop)
+    monkeypatch.setattr(Child, "until_followed", followed)
+    for name in ("until_settled", "until_serving"):
+        monkeypatch.setattr(supervising, name, settled)
+    await Supervisor(config, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)._go_by(config)
+    assert did[:3] == ["router-0 after 7", "router-0 is followed", "stop router-0"]
+    assert did[3:5] == ["stop node-0-a", "node-0-a after None"]
+
+
+async def test_a_router_whose_successor_falls_serves_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config = msgspec.structs.replace(cluster(tmp_path), routers=(RouterConfig(grpc=free_address()),))
+
+    class Runs:
+        pid, returncode = 7, None
+
+        def __init__(self) -> None:
+            self.ended = asyncio.Event()
+
+        async def wait(self) -> int:
+            await self.ended.wait()
+            return 0
+
+        def send_signal(self, _: int) -> None:
+            self.ended.set()
+
+    async def launch(command: list[str], _: Path) -> Runs:
+        if "--after" in command:
+            raise OSError("its port is in use")
+        return Runs()
+
+    one = Supervisor(config, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)
+    (before,) = one.routers
+    monkeypatch.setattr(supervising.ForkServers, "launch", lambda *_: launch)
+    before._launch = launch  # type: ignore[assignment]
+    before.start(one._fell)
+    while before.pid is None:
+        await asyncio.sleep(0.01)
+    failed = await one._go_by(config)
+    assert failed is not None
+    assert (failed is not before, failed.name) == (True, "router-0")
+    assert one.routers == [before]
+    assert isinstance(before._process, Runs)
+    assert (before._stopping.is_set(), before._process.ended.is_set()) == (False, False)
+    assert await before.stop(20)
+
+
+async def test_a_reload_restarts_who_is_behind_first_and_who_leads_a_group_last(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, did = two_groups_of_three(tmp_path), list[str]()
+    leading = {config.groups[0].replicas[0].grpc, config.groups[1].replicas[1].grpc}
+
+    async def holds(address: str, _: object, what: str) -> bool:
+        return address in leading if what == LEADS else not (what and address == config.groups[0].replicas[2].grpc)
+
+    async def nothing(*_: object) -> bool:
+        return True
+
+    def start(child: Child, *_: object, after: int | None = None) -> None:
+        did.append(child.name)
+
+    monkeypatch.setattr(Child, "pid", 7)
+    monkeypatch.setattr(Child, "start", start)
+    for name in ("stop", "until_followed"):
+        monkeypatch.setattr(Child, name, nothing)
+    for name in ("until_settled", "until_serving"):
+        monkeypatch.setattr(supervising, name, nothing)
+    monkeypatch.setattr(supervising, "holds", holds)
+    await Supervisor(config, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)._go_by(config)
+    assert did[1:] == ["node-0-c", "node-0-b", "node-1-a", "node-1-c", "node-0-a", "node-1-b"]
+
+
+async def test_a_file_by_which_a_node_does_not_start_takes_no_majority_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, did = two_groups_of_three(tmp_path), list[str]()
+
+    async def nothing(*_: object) -> bool:
+        return True
+
+    async def settled(child: Child, _: object) -> bool:
+        return child.name != "node-0-b"
+
+    monkeypatch.setattr(Child, "pid", 7)
+    monkeypatch.setattr(Child, "start", lambda child, *_, after=None: did.append(child.name))
+    for name in ("stop", "until_followed"):
+        monkeypatch.setattr(Child, name, nothing)
+    for name, instead in (("until_settled", settled), ("until_serving", nothing), ("holds", nothing)):
+        monkeypatch.setattr(supervising, name, instead)
+    path, said = write_cluster(config, tmp_path), list[str]()
+    one = Supervisor(config, path, tmp_path / "logs", said.append)
+    one._serving.update(one.children)
+    one.reload_soon()
+    while not said:
+        await asyncio.sleep(0.01)
+    assert did == ["router-0", "node-0-a", "node-0-b"]
+    assert "node-0-b does not serve by" in said[0]
+    assert "all not restarted yet run on as they were" in said[0]
+    assert len(one.nodes) == 6
+
+
+async def reloaded(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, *, frozen: str = "", lost: str = "", moved: str = ""
+) -> tuple[list[str], str]:
+    """Reload a cluster with faults in group 0, by its replicas' names; return who was started, and what was said."""
+    config, did, said = two_groups_of_three(folder), list[str](), list[str]()
+    silent = {one.grpc for one in config.groups[0].replicas if one.id in frozen + lost}
+
+    async def nothing(*_: object) -> bool:
+        return True
+
+    async def holds(address: str, _: object, what: str = "") -> bool:
+        return address not in silent and not what
+
+    async def until_serving(address: str, *_: object) -> None:
+        await asyncio.sleep(60 if address in silent else 0)
+
+    def start(child: Child, *_: object, after: int | None = None) -> None:
+        did.append(child.name)
+        if child.name == f"node-0-{frozen}":
+            silent.clear()
+
+    monkeypatch.setattr(Child, "pid", property(lambda child: None if child.name == f"node-0-{lost}" else 7))
+    monkeypatch.setattr(Child, "start", start)
+    for name in ("stop", "until_followed"):
+        monkeypatch.setattr(Child, name, nothing)
+    monkeypatch.setattr(supervising, "until_settled", lambda child, _: holds(child.address, None))
+    monkeypatch.setattr(supervising, "until_serving", until_serving)
+    monkeypatch.setattr(supervising, "holds", holds)
+    path = write_cluster(config, folder)
+    one = Supervisor(config, path, folder / "logs", said.append)
+    one._serving.update(one.children)
+    for replica in config.groups[0].replicas:
+        if replica.id in moved:
+            path.write_text(path.read_text().replace(replica.peer, free_address()))
+    one.reload_soon()
+    assert one._reloading is not None
+    await one._reloading
+    return did, said[0]
+
+
+async def test_a_reload_restarts_a_frozen_replica_before_those_that_its_group_needs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    did, said = await reloaded(tmp_path, monkeypatch, frozen="c")
+    assert (did[:4], len(did)) == (["router-0", "node-0-c", "node-0-a", "node-0-b"], 7)
+    assert said.startswith("all processes go by")
+
+
+async def test_a_reload_restarts_nobody_whom_a_leader_needs_though_all_answer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def holds(_: str, __: object, what: str) -> bool:
+        return what == "needs/b"
+
+    monkeypatch.setattr(preflight, "holds", holds)
+    monkeypatch.setattr(supervising, "SPARED_S_MAX", 0.0)
+    did, said = await reloaded(tmp_path, monkeypatch)
+    assert (did, said.split(",")[0]) == (["router-0", "node-0-a"], "group 0 would stop without replica b")
+
+
+async def test_a_reload_that_is_interrupted_restarts_no_further_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def caught_up(_: Supervisor, child: Child) -> None:
+        if child.name == "node-0-a":
+            (tmp_path / "logs" / sole.HALT_FILE).touch()
+
+    monkeypatch.setattr(Supervisor, "_catch_up", caught_up)
+    did, said = await reloaded(tmp_path, monkeypatch)
+    assert (did, said.split(":")[0]) == (["router-0", "node-0-a"], "interrupted before node-0-b")
+    assert not (tmp_path / "logs" / sole.HALT_FILE).exists()
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_ctrl_c_halts_a_reload_and_waits_for_how_that_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    def wait(logs: Path, *_: object) -> None:
+        if (logs / sole.HALT_FILE).exists():
+            raise EngineStopped(ExitCode.INCOMPLETE, "halted")
+        if number == signal.SIGINT or signal.getsignal(number) is signal.default_int_handler:
+            raise KeyboardInterrupt
+
+    write_cluster(cluster(tmp_path), tmp_path)
+    monkeypatch.setattr(os, "kill", lambda *_: None)
+    monkeypatch.setattr(up_module, "until_reloaded", wait)
+    with only_supervisor(tmp_path / "logs", "127.0.0.1:7000"):
+        note_reloaded(tmp_path / "logs", Reloaded(os.getpid(), begun_ns=0))
+        done = CliRunner().invoke(posting_engine, ["up", "--reload", "--folder", str(tmp_path)])
+    assert str(done.exception) == "halted"
+
+
+async def test_a_reload_takes_no_majority_from_a_group_whose_replica_stays_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    did, said = await reloaded(tmp_path, monkeypatch, lost="c")
+    assert did == ["router-0", "node-0-c"]
+    assert said.startswith("node-0-c does not serve by")
+
+
+@pytest.mark.parametrize(("folder", "started"), [("1b", 0), ("elsewhere", 7)])
+async def test_a_reload_restarts_nothing_while_a_disk_is_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str, started: int
+) -> None:
+    (tmp_path / folder).mkdir()
+    monkeypatch.setattr(preflight, "disk_bytes_free", lambda path: 3 << 20 if path.name == folder else 1 << 40)
+    did, said = await reloaded(tmp_path, monkeypatch)
+    assert len(did) == started
+    assert ("runs on as it was: replica b of group 1 has 3 MiB left" in said) == (not started)
+
+
+async def test_a_frozen_process_is_neither_asked_nor_waited_for(tmp_path: Path) -> None:
+    one = Supervisor(cluster(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", print)
+    child = Child("frozen", ["sleep", "600"], group=0, address=free_address(), log=tmp_path / "log")
+    child.start(print)
+    await until(lambda: child.pid, "it runs")
+    assert not child.is_frozen
+    child._signal(signal.SIGSTOP)
+    await until(lambda: child.is_frozen, "it is frozen")
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("holds", "until_serving"):
+            patch.setattr(supervising, name, None)
+        assert not await one._holds(child)
+        assert not await one._holds_soon(child)
+    assert await child.stop(30), "it was killed at the deadline"
+
+
+@pytest.mark.parametrize(("moved", "started"), [("b", 7), ("ab", 0), ("abc", 0)])
+async def test_a_reload_moves_no_replicas_that_would_not_find_each_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moved: str, started: int
+) -> None:
+    did, said = await reloaded(tmp_path, monkeypatch, moved=moved)
+    assert len(did) == started
+    assert ("change one replica's with each reload" in said) == (not started)
+    if not started:
+        with pytest.raises(EngineStopped) as refused:
+            until_reloaded(tmp_path / "logs", os.getpid(), 0, 20)
+        assert refused.value.code is ExitCode.REFUSED
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "lost", "why"),
+    [
+        ("", "{plain: preferred}", "", ""),
+        ("{plain: accepted}", "{}", "", ""),
+        ("{}", "{plain: accepted}", "", ""),
+        ("", "{plain: preferred}", "node-1-b.pem", "node-1-b.pem cannot be read"),
+        ("", "{}", "", "first reload with `security: {plain: preferred}`"),
+        ("{plain: preferred}", "{}", "", "first reload with `security: {plain: accepted}`"),
+        ("{}", "", "", "first reload with `security: {plain: accepted}`"),
+    ],
+)
+async def test_a_reload_goes_to_tls_step_by_step_and_with_all_certificates(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, before: str, after: str, lost: str, why: str
+) -> None:
+    path, said, gone_by = write_cluster(two_groups_of_three(tmp_path), tmp_path), list[str](), list[ClusterConfig]()
+    plain = path.read_text()
+    secure_cluster(path)
+
+    async def go_by(config: ClusterConfig) -> None:
+        gone_by.append(config)
+
+    path.write_text(plain + f"\nsecurity: {before}\n" * bool(before))
+    one = Supervisor(load_config(path), path, tmp_path / "logs", said.append)
+    one._serving.update(one.children)
+    monkeypatch.setattr(Child, "pid", 7)
+    monkeypatch.setattr(one, "_go_by", go_by)
+    path.write_text(plain + f"\nsecurity: {after}\n" * bool(after))
+    if lost:
+        (tmp_path / "certificates" / lost).unlink()
+    one.reload_soon()
+    assert one._reloading is not None
+    await one._reloading
+    assert (bool(gone_by), why in said[0]) == (not why, True)
+
+
+async def test_a_reload_stops_nobody_for_an_empty_folder_or_an_address_that_is_taken(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = two_groups_of_three(tmp_path)
+    path, folder, address = write_cluster(config, tmp_path), config.groups[0].replicas[1].folder, free_address()
+    one, text = Supervisor(config, path, tmp_path / "logs", print), path.read_text()
+    monkeypatch.setattr(Child, "pid", 7)
+    monkeypatch.setattr(preflight, "has_data", lambda asked: asked == Path(folder))
+    with socket.create_server(split_address(address)), socket.create_server(split_address(config.routers[0].grpc)):
+        await one._require_fit(config)
+        one.note_reloads()
+        for old, new, why in (
+            (folder, f"{folder}x", "correct its folder"),
+            (config.routers[0].grpc, address, "listen"),
+        ):
+            path.write_text(text.replace(old, new))
+            with pytest.raises(EngineStopped, match=why):
+                await one._require_fit(load_config(path))
+            with (
+                serving({"DescribeCluster": DescribeClusterResponse()}) as asked,
+                only_supervisor(tmp_path / "logs", ""),
+            ):
+                words = ["upgrade", "--check", "--server", asked, "--folder", str(tmp_path)]
+                assert why in str(CliRunner().invoke(posting_engine, words).exception)
+
+
+@pytest.mark.parametrize("why", ["stays down", "is frozen", "is halted"])
+async def test_a_reload_does_not_wait_in_vain_for_a_replica_to_catch_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
+) -> None:
+    async def leads(*_: object) -> bool:
+        return True
+
+    one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", print)
+    monkeypatch.setattr(one, "_holds", leads)
+    one._serving.update(one.children)
+    one.nodes[1].gave_up = ExitCode.DATA_MISSING if why == "stays down" else None
+    monkeypatch.setattr(Child, "is_frozen", why == "is frozen")
+    monkeypatch.setattr(supervising, "LEADERLESS_S_MAX", 0.01 if why == "is frozen" else 60)
+    if why == "is halted":
+        (tmp_path / "logs" / sole.HALT_FILE).touch()
+    await asyncio.wait_for(one._catch_up(one.nodes[1]), 20)
+
+
+def test_a_reload_does_not_make_a_plain_cluster_secure_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = write_cluster(cluster(tmp_path), tmp_path)
+    plain = path.read_text()
+    monkeypatch.setattr(os, "kill", None)
+    with only_supervisor(tmp_path / "logs", "127.0.0.1:7000"), pytest.raises(EngineStopped, match="three steps"):
+        up_module.reload_cluster(tmp_path, secure=True)
+    assert path.read_text() == plain
+
+
+def test_a_replica_without_its_certificate_is_started_once_that_is_there(tmp_path: Path) -> None:
+    path = write_cluster(two_groups(tmp_path), tmp_path)
+    config = secure_cluster(path)
+    (tmp_path / "certificates" / "node-0-a.pem").unlink()
+    before = mending._seen(mending.WAYS[ExitCode.CONFIG_INVALID].look, mending.Place(path, 0, "a"))
+    assert secure_cluster(path) == config
+    assert mending._seen(mending.WAYS[ExitCode.CONFIG_INVALID].look, mending.Place(path, 0, "a")) not in (None, before)
+
+
+def test_an_up_that_starts_processes_with_its_own_code_is_known(tmp_path: Path) -> None:
+    assert not sole.loads_anew(tmp_path, os.getpid())
+    (tmp_path / sole.RELOADED_FILE).write_text(json.dumps({"process": os.getpid(), "begun_ns": 0, "fault": ""}))
+    assert not sole.loads_anew(tmp_path, os.getpid())
+    Supervisor(cluster(tmp_path), tmp_path / "cluster.yml", tmp_path, lambda _: None).note_reloads()
+    assert sole.loads_anew(tmp_path, os.getpid())
+
+
+async def test_a_file_without_a_group_that_has_accounts_is_not_gone_by(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    lacking = msgspec.structs.replace(config, groups=config.groups[:1])
+    (tmp_path / PROCESSES_FILE).write_text(json.dumps({"router": config.routers[0].grpc}))
+    async with running(config) as started:
+        await started.log_records()
+        await asyncio.to_thread(_require_named, config, tmp_path)
+        with pytest.raises(EngineStopped, match="lacks group 1, which has accounts: put its section back") as refused:
+            await asyncio.to_thread(_require_named, lacking, tmp_path)
+    assert refused.value.code is ExitCode.REFUSED
+
+
+@pytest.mark.parametrize(("voters", "is_led"), [("abc", True), ("abc", False), ("ab", True)])
+async def test_a_bare_signal_drops_no_voter_though_no_router_is_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, voters: str, is_led: bool
+) -> None:
+    config, told, said = two_groups_of_three(tmp_path), DescribeClusterResponse(), list[str]()
+
+    async def go_by(_: ClusterConfig) -> None:
+        said.append("gone by")
+
+    with serving({"DescribeCluster": told}) as address:
+        a, b, c = config.groups[0].replicas
+        replicas = (msgspec.structs.replace(a, grpc=address, link=None), b, c)
+        config = msgspec.structs.replace(config, groups=(GroupConfig(group=0, replicas=replicas),))
+        told.cluster_id, role = config.cluster_id, "REPLICA_ROLE_LEADER" if is_led else "REPLICA_ROLE_FOLLOWER"
+        group = told.groups.add(leader="a" * is_led)
+        group.replicas.add(replica="a", address=address, voters=voters, last_log_index=9, role=role, version="1")
+        shorter = msgspec.structs.replace(config, groups=(GroupConfig(group=0, replicas=replicas[:2]),))
+        one = Supervisor(config, write_cluster(shorter, tmp_path), tmp_path / "logs", said.append)
+        monkeypatch.setattr(Child, "pid", 7)
+        monkeypatch.setattr(one, "_go_by", go_by)
+        one._reload_again = True
+        await one._reload()
+    assert ("lacks c of group 0, who can still vote" if "c" in voters else "gone by") in said[0]
+
+
+def test_who_waits_for_a_reload_learns_that_the_cluster_has_stopped(tmp_path: Path) -> None:
+    note_reloaded(tmp_path, Reloaded(os.getpid(), begun_ns=0))
+    with pytest.raises(EngineStopped) as stopped:
+        until_reloaded(tmp_path, os.getpid(), 1, 20)
+    assert stopped.value.code is ExitCode.UNREACHABLE

@@ -1,0 +1,320 @@
+"""Customers' statements of a month: exact, the same bytes each time, and read back by our own reader."""
+
+import csv
+import io
+import json
+import re
+import time
+import zlib
+from collections.abc import AsyncIterator
+from datetime import date, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from apps.common.values import id_text, parse_time, time_text
+from apps.matching.lines import Wanted
+from apps.matching.reader import Told, read_file
+from apps.statements import pdf
+from apps.statements.monthly_statement import Period, Statement, ValueDates, closed_month, with_texts_of_holds
+from apps.statements.pdf_workers import write_unseen
+from cli.jobs.statements import _writer
+from engine.exit_codes import EngineStopped
+from postingengine import Account, AccountFlag, AsyncClient, Balance, Entry, Kind, Ledger, ReadPoint, Side, Transfer
+from postingengine.accounts import AccountState
+from postingengine.ids import IdBytes
+from postingengine.texts import reference_told
+from postingengine.v1.admin_service_pb2 import BusinessCalendar, BusinessDay, BusinessDays
+from postingengine.v1.transfer_pb2 import TransferFlag
+from tests.support.business_days import close_now
+from tests.support.running_cluster import Running, running, two_groups
+from tests.support.statement_files import CAMT
+
+MONTH, LAST = "2026-01", date(2026, 1, 31)
+IBAN = "DE89370400440532013000"
+LONG = "a reference that is longer than thirty-five"
+EUR = Wanted("EUR", 2)
+FORMS = ("camt.053", "csv", "pdf")
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Running]:
+    async with running(two_groups(tmp_path)) as cluster:
+        yield cluster
+
+
+async def statements(cluster: Running, folder: Path, form: str, *more: str) -> dict[str, bytes]:
+    """By account: the files."""
+    told = ("job", "run", "statements", "--month", MONTH, "--to", str(folder), "--format", form, "--json", *more)
+    said = json.loads(await cluster.command(*told))
+    found = {path.name: path.read_bytes() for path in folder.iterdir()}
+    assert (said["written"], said["failed"]) == (len(found), {})
+    return {name.removeprefix(f"{MONTH}_").partition(".")[0]: data for name, data in found.items()}
+
+
+async def test_statements_add_up_and_are_the_same_bytes_whatever_happens_later(
+    cluster: Running, tmp_path: Path
+) -> None:
+    alice, bob, idle, carol = (*cluster.accounts(0, 3), *cluster.accounts(1, 1))
+    async with AsyncClient(cluster.node.address) as client:
+        made = [Account(alice, 1, reference=IBAN, description="Alice & Søn <مرحبا>"), Account(bob, 1), Account(idle, 1)]
+        (await client.create_accounts([*made, Account(carol, 1)])).results()
+        await client.post_transfer(Transfer(carol, alice, 100_000, 1))
+        await close_now(cluster, time.time_ns(), date(2025, 12, 31))
+        salary = Transfer(carol, alice, 250_050, 1, reference="R-1", description="Salary \uffff 中文 " + "long " * 40)
+        dinner = Transfer(alice, bob, 1_999, 1, reference=LONG, description="=1+1")
+        back = Transfer(bob, alice, 5, 1)
+        for one in (salary, dinner, back):
+            assert (await client.post_transfer(one)).posted
+        await close_now(cluster, time.time_ns(), LAST)
+        first = {form: await statements(cluster, tmp_path / form, form) for form in FORMS}
+        for number in range(5):
+            late = Transfer(alice, carol, 7 + number, 1, effective_at=5, flags=TransferFlag.TRANSFER_FLAG_LATE)
+            assert (await client.post_transfer(late)).posted
+    await cluster.command("ledgers", "rename", "EUR", "EUX")
+    for form in FORMS:
+        assert set(first[form]) == {id_text(one) for one in (alice, bob, carol)}
+        assert await statements(cluster, tmp_path / form, form) == first[form]
+    (read,) = read_file(tmp_path / "camt.053" / f"{MONTH}_{id_text(alice)}.xml", EUR, Told())
+    assert (read.number, read.opening, read.closing) == (IBAN, 100_000, 348_056)
+    assert [line.amount for line in read.lines] == [250_050, -1_999, 5]
+    assert [line.references[0] for line in read.lines] == ["R-1", bytes(dinner.id).hex(), bytes(back.id).hex()]
+    assert read.lines[0].text.startswith("Salary \N{REPLACEMENT CHARACTER} 中文 long")
+    assert read.lines[1].text == f"{LONG} =1+1"
+    assert {line.day for line in read.lines} == {LAST}
+    rows = list(csv.DictReader(io.StringIO(first["csv"][id_text(alice)].decode("utf-8-sig"))))
+    assert [row["balance"] for row in rows] == ["1000.00", "3500.50", "3480.51", "3480.56", "3480.56"]
+    assert rows[2]["description"] == "'=1+1"
+    assert {row["value date"] for row in rows[1:-1]} == {str(LAST)}, "from when on it earns interest"
+
+
+async def test_statements_have_the_names_of_today_unless_they_are_left_out(cluster: Running, tmp_path: Path) -> None:
+    (alice,), (shop,) = cluster.accounts(0, 1), cluster.accounts(1, 1)
+    async with AsyncClient(cluster.node.address) as client:
+        (await client.create_accounts([Account(alice, 1, name="Alice"), Account(shop, 1, name="shop")])).results()
+    await cluster.post(cluster.pay(alice, shop, 5))
+    await close_now(cluster, time.time_ns(), LAST)
+    bare = await statements(cluster, tmp_path / "bare", "csv", "--no-names")
+    await cluster.command("accounts", "update", id_text(shop), "--name", "=Bakery")
+    assert await statements(cluster, tmp_path / "bare", "csv", "--no-names") == bare
+    sheet, camt = [(await statements(cluster, tmp_path / form, form))[id_text(alice)] for form in ("csv", "camt.053")]
+    assert [row["name"] for row in csv.DictReader(io.StringIO(sheet.decode()))] == ["Alice", "'=Bakery", "Alice"]
+    assert re.findall(rb"<Nm>(.*)</Nm>", camt) == [b"Alice", b"=Bakery"]
+
+
+async def test_chosen_accounts_have_a_statement_although_nothing_was_moved(cluster: Running, tmp_path: Path) -> None:
+    idle, other = cluster.accounts(0, 2)
+    await cluster.node.make_accounts(idle, other, code=7)
+    await close_now(cluster, time.time_ns(), LAST)
+    assert await statements(cluster, tmp_path / "all", "csv", "--code", "7") == {}
+    assert set(await statements(cluster, tmp_path / "one", "csv", "--account", id_text(idle))) == {id_text(idle)}
+    (read,) = read_file(await _camt(cluster, tmp_path / "camt", idle), EUR, Told())
+    assert (read.opening, read.lines, read.closing) == (0, [], 0)
+
+
+@pytest.mark.parametrize("form", ["camt.053", "csv"])
+async def test_what_match_keeps_has_statements_only_where_its_ledger_is_named(
+    cluster: Running, tmp_path: Path, form: str
+) -> None:
+    nostro, payer = cluster.accounts(0, 2)
+    await cluster.node.make_accounts(nostro, payer)
+    await cluster.post(cluster.pay(nostro, payer, 1250))
+    bank = tmp_path / "bank.xml"
+    bank.write_text(CAMT)
+    await cluster.command("match", str(bank), "--account", id_text(nostro))
+    await close_now(cluster, time.time_ns(), LAST)
+    assert set(await statements(cluster, tmp_path / "all", form)) == {id_text(nostro), id_text(payer)}
+    kept = await statements(cluster, tmp_path / "kept", "csv", "--ledger", "EUR-STATEMENTS")
+    assert kept
+    assert not {id_text(nostro), id_text(payer)} & set(kept)
+
+
+async def _camt(cluster: Running, folder: Path, account: bytes) -> Path:
+    await statements(cluster, folder, "camt.053", "--account", id_text(account))
+    (path,) = folder.iterdir()
+    return path
+
+
+def filled(text: str, amount: int, lines: int, reference: str = "") -> Statement:
+    """A statement all of whose lines are the same."""
+    none, named = IdBytes(bytes(16)), reference_told(b"r" * 16 if reference else bytes(16), reference)
+    balance = Balance(0, 0, 0, 0, 0, 0, 2, ReadPoint(0, 0, 0))
+    account = AccountState(none, 1, 0, AccountFlag.NONE, 0, named, 1, 1, balance)
+    account.description = text
+    entry = Entry(none, Kind.POST, Side.CREDIT, amount, amount, none, 1, 0, named, none, 1, 1, 0, 0, 2)
+    entry.description = text
+    period = Period(date(2026, 1, 1), LAST, 0, [LAST], [10**18])
+    return Statement(account, Ledger(1, "EUR", 2), period, 0, [entry] * lines, lines * amount)
+
+
+async def test_what_commits_a_reservation_shows_the_texts_of_that() -> None:
+    (entry,) = filled("", 1, 1).entries
+    shop = Transfer(1, 2, 1, 1, id=b"1" * 16, reference=reference_told(b"s" * 16, "CARD-1"), description="Shop")
+    holds = {b"1" * 16: shop}
+
+    async def transfers(ids: list[bytes]) -> list[SimpleNamespace | None]:
+        return [SimpleNamespace(transfer=holds[one]) if one in holds else None for one in ids]
+
+    def capture(hold: bytes, text: str) -> Entry:
+        found = entry._replace(kind=Kind.COMMIT, followed=IdBytes(hold * 16))
+        found.description = text
+        return found
+
+    client = cast(AsyncClient, SimpleNamespace(transfers=transfers))
+    found = await with_texts_of_holds(client, [capture(b"1", ""), capture(b"1", "own"), capture(b"3", ""), entry])
+    assert [(one.description, one.reference.text) for one in found] == [
+        ("Shop", "CARD-1"),
+        ("own", "CARD-1"),
+        ("", ""),
+        ("", ""),
+    ]
+
+
+def test_a_file_that_is_there_is_known_by_what_it_is_made_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pdf, "_folder", lambda: None)
+    statement, fonts, path = filled("rent", 1, 3), pdf.font_files(), tmp_path / "a.pdf"
+    drawn = pdf.pdf_of(statement)
+    for content, is_there in ((drawn, True), (drawn[:-10], False)):
+        write_unseen(path, content)
+        assert [one.name for one in tmp_path.iterdir()] == ["a.pdf"]
+        assert pdf.is_drawn(path, pdf.identity_of(statement, fonts)) == is_there
+        assert not pdf.is_drawn(path, pdf.identity_of(filled("rent", 2, 3), fonts))
+
+
+def test_letters_that_no_font_has_are_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(pdf, "_folder", lambda: None)
+    monkeypatch.setattr(pdf, "is_drawn", lambda *_: True)
+    with _writer("pdf") as write:
+        write(tmp_path / "a.pdf", filled("Café", 1, 1))
+        write(tmp_path / "b.pdf", filled("rent 中", 1, 1))
+    assert re.match(r"1 statements, such as .*b\.pdf, show a mark .* \(中\): install", capsys.readouterr().err)
+
+
+@pytest.mark.long
+def test_fonts_with_fewer_letters_draw_the_same() -> None:
+    for text in ("rent – Żółć Привет", "مرحبا 中文", "\U0010fffd"):
+        small = pdf.Fonts()
+        small.shrink()
+        assert pdf.pdf_of(filled(text, 1, 3), small) == pdf.pdf_of(filled(text, 1, 3))
+
+
+@pytest.mark.parametrize("has_fonts", [True, False])
+def test_a_page_takes_any_text_and_any_amount(monkeypatch: pytest.MonkeyPatch, has_fonts: bool) -> None:
+    if not has_fonts:
+        monkeypatch.setattr(pdf, "_folder", lambda: None)
+    text = "שלום мир 中文 😀 \ufffe" + "x" * 200
+    found = filled(text, 10**38, 15, text)
+    first = pdf.pdf_of(found)
+    assert first == pdf.pdf_of(found)
+    assert first.count(b"/Type /Page\n") > 1
+
+
+def pages_of(statement: Statement) -> list[bytes]:
+    """What is drawn on each."""
+    return [*map(zlib.decompress, re.findall(rb"stream\n(.*?)\nendstream", pdf.pdf_of(statement), re.DOTALL))]
+
+
+def test_a_page_has_the_names_of_both_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pdf, "_folder", lambda: None)
+    bare = filled("", 1, 2)
+    named = bare._replace(names={bytes(16): "Alice"})
+    assert b"".join(pages_of(named)).count(b"Alice") == 3
+    assert pdf.identity_of(named, []) != pdf.identity_of(bare, [])
+
+
+def test_a_text_that_looks_like_the_number_of_pages_stays_a_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pdf, "_folder", lambda: None)
+    drawn = b"".join(pages_of(filled("pay {nb} of", 1, 60)))
+    assert drawn.count(b"pay {nb} of") == drawn.count(b"{nb}") == 61
+
+
+def test_pages_are_filled_whatever_the_height_of_their_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pdf, "_folder", lambda: None)
+    (low,), (high,) = (filled(text, 1, 1).entries for text in ("rent", "rent " * 20))
+    for count in range(1, 25):
+        statement = filled("", 1, 0)._replace(entries=[high] * count + [low] * 60)
+        rules = [drawn.count(b" l S") for drawn in pages_of(statement)]
+        assert min(rules[:-1]) > 20, rules
+
+
+def test_letters_are_joined_also_where_a_page_begins(monkeypatch: pytest.MonkeyPatch) -> None:
+    if pdf._folder() is None:
+        pytest.skip("DejaVu is not installed")
+    joined, write = set[bool](), pdf._Page.cell
+
+    def cell(self: Any, width: float, height: float, text: str = "", **more: Any) -> Any:
+        if "مرحبا" in text:
+            joined.add(self.text_shaping is not None)
+        return write(self, width, height, text, **more)
+
+    monkeypatch.setattr(pdf._Page, "cell", cell)
+    pdf.pdf_of(filled("مرحبا", 1, 60))
+    assert joined == {True}
+
+
+@pytest.mark.parametrize(
+    ("booked", "given", "value"),
+    [
+        ("2026-01-30T16:59:59", "", "2026-01-30"),
+        ("2026-01-30T17:00:01", "", "2026-02-02"),
+        ("2026-01-31T12:00:00", "", "2026-02-02"),
+        ("2026-01-30T12:00:00", "2026-01-29T20:00:00", "2026-01-30"),
+        ("2026-01-30T12:00:00", "2026-01-31", "2026-02-02"),
+        ("2026-01-30T12:00:00", "2026-02-02", "2026-02-02"),
+        ("2026-01-30T12:00:00", "2026-02-06T17:30:00", "2026-02-09"),
+        ("2026-01-30T12:00:00", "2026-02-07", "2026-02-09"),
+        ("2026-01-30T12:00:00", "2026-01-05", "2026-01-05"),
+    ],
+)
+def test_the_value_date_is_the_business_day_from_which_on_it_earns(booked: str, given: str, value: str) -> None:
+    berlin = BusinessCalendar(time_zone="Europe/Berlin", ends=1080, weekend=[6, 7])
+    ends = {day: parse_time(f"{day}T17:00:00") - 1 for day in ("2026-01-28", "2026-01-29", "2026-01-30", "2026-02-02")}
+    *closed, upcoming = (BusinessDay(date=day, cut=cut_ns) for day, cut_ns in ends.items())
+    values = ValueDates(BusinessDays(calendar=berlin, closed=closed, next=upcoming))
+    none, at_ns = IdBytes(bytes(16)), parse_time(booked)
+    effective_ns = parse_time(given) if given else at_ns
+    entry = Entry(none, Kind.POST, Side.CREDIT, 1, 1, none, 1, 0, none, none, at_ns, effective_ns, 0, 0, 2)
+    entry.description = "kept"
+    dated = values.dated(entry, None)
+    assert (time_text(dated.effective_at)[:10], dated.description) == (value, "kept")
+    if len(given) == len("2026-01-31"):
+        assert values.dated(entry, none) == entry, "interest keeps its date"
+        entry.description = f"interest until {date.fromisoformat(given) - timedelta(days=1)}"
+        assert values.dated(entry, None) == entry, "also where it is paid from"
+
+
+def days(closed: list[str], upcoming: str) -> BusinessDays:
+    found = [BusinessDay(date=day, cut=100 * number) for number, day in enumerate(closed, 1)]
+    return BusinessDays(closed=found, next=BusinessDay(date=upcoming))
+
+
+def test_a_month_has_the_business_days_that_were_closed_in_it() -> None:
+    found = closed_month(date(2026, 1, 1), days(["2025-12-31", "2026-01-02", "2026-01-30"], "2026-02-02"))
+    assert (found.after_ns, found.until_ns, found.last) == (100, 300, LAST)
+    assert [found.day_of(one).day for one in (101, 200, 201, 300)] == [2, 2, 30, 30]
+    assert closed_month(date(2026, 1, 1), days(["2026-01-30"], "2026-02-02")).after_ns == 0
+
+
+@pytest.mark.parametrize(
+    ("closed", "upcoming", "why"),
+    [
+        (["2026-01-29"], "2026-01-30", "its business day 2026-01-30 is open"),
+        (["2026-02-02"], "2026-02-03", "no closed business day"),
+    ],
+)
+def test_a_month_that_is_not_closed_has_no_statements(closed: list[str], upcoming: str, why: str) -> None:
+    with pytest.raises(EngineStopped, match=why):
+        closed_month(date(2026, 1, 1), days(closed, upcoming))
+
+
+@pytest.mark.long
+def test_letters_that_no_font_has_need_no_larger_one() -> None:
+    fonts = pdf.Fonts()
+    fonts.shrink()
+    small = [font.ttfont for font in fonts._own()]
+    fonts.fit("\U0010fffd")
+    assert all(font.ttfont is one for font, one in zip(fonts._own(), small, strict=True))

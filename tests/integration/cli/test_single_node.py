@@ -1,0 +1,123 @@
+"""A node asked in place of a router: its group's part is never shown as if it were all, and a follower names who leads.
+
+Nodes know their own group alone.
+"""
+
+import asyncio
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import grpc
+import pytest
+from click.testing import CliRunner
+
+from apps.common.connection import Server
+from apps.common.values import id_text
+from cli.main import posting_engine
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.faults import DETAILS_KEY, Reason, status_of, unavailable
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
+from tests.support.ports import free_address
+from tests.support.running_cluster import running, two_groups
+from tests.support.scripted_admin import SERVICE, described, leader, serving
+
+FEES = "--month 2026-01 --ledger EUR --code 7 --amount 1 --to 1"
+ASKS_A_ROUTER = "knows nothing of group 1"
+
+
+async def asked(address: str, *command: str) -> tuple[str, str, ExitCode]:
+    """Run a command at one server: what it prints, why it ends, and its exit code."""
+    arguments = [*command, "--server", address]
+    done = await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments, standalone_mode=False)
+    if done.exception is None:
+        return done.output, "", ExitCode.OK
+    assert isinstance(done.exception, EngineStopped), done.exception
+    return done.output, str(done.exception), done.exception.code
+
+
+async def test_a_node_never_gives_its_part_for_the_whole(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    node, router = config.groups[0].replicas[0].grpc, config.routers[0].grpc
+    async with running(config) as cluster:
+        (split, here), (there,) = cluster.accounts(0, 2), cluster.accounts(1)
+        await cluster.node.make_accounts(split, here, there)
+        await cluster.split(split)
+        within, beyond = cluster.pay(here, split, 5), cluster.pay(there, split, 7)
+        assert await cluster.post(within, beyond) == [1, 1]
+        of_all = ("accounts list", "audit", "open", "hot", "reconcile", "groups list", "subscriptions list", "events")
+        of_split = (
+            "balance",
+            "balance --at 2030-01-01",
+            "statement",
+            "statement --json",
+            "holds",
+            "transfers --account",
+        )
+        for command in of_all:
+            printed, why, code = await asked(node, *command.split())
+            assert code == ExitCode.INCOMPLETE, command
+            assert ASKS_A_ROUTER in printed + why or "group 1 is missing" in why, command
+            assert (await asked(router, *command.split()))[2] == ExitCode.OK, command
+        for command in of_split:
+            _, why, code = await asked(node, *command.split(), id_text(split))
+            assert (code, "is split, and this is one group's part" in why) == (ExitCode.INCOMPLETE, True), command
+            assert (await asked(node, *command.split(), id_text(here)))[2] == ExitCode.OK, "it lives there as a whole"
+            assert (await asked(router, *command.split(), id_text(split)))[2] == ExitCode.OK, command
+        _, why, code = await asked(node, "transfer", id_text(b"\x09" * 16))
+        assert (code, "proves nothing" in why) == (ExitCode.INCOMPLETE, True)
+        match = f"match --account {id_text(here)}"
+        for command in ("day report 2026-01-31", f"job run fees {FEES}", match):
+            _, why, code = await asked(node, *command.split())
+            assert (code, f"{ASKS_A_ROUTER}: name a router" in why) == (ExitCode.REFUSED, True), command
+
+
+@contextmanager
+def following(leads: str) -> Iterator[str]:
+    """Yield the address of a replica that says who leads, whatever it is asked."""
+
+    def refuse(_: bytes, context: grpc.ServicerContext) -> bytes:
+        status = status_of(unavailable(Reason.NOT_LEADER, "this replica does not lead its group", leader=leads))
+        context.set_trailing_metadata(((DETAILS_KEY, status.SerializeToString()),))
+        context.abort(grpc.StatusCode.UNAVAILABLE, status.message)
+        raise AssertionError
+
+    server, address = grpc.server(ThreadPoolExecutor(2)), free_address()
+    handlers = {"DescribeCluster": grpc.unary_unary_rpc_method_handler(refuse)}
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))
+    server.add_insecure_port(address)
+    server.start()
+    try:
+        yield address
+    finally:
+        server.stop(0).wait()
+
+
+def test_the_leader_that_a_follower_names_is_asked() -> None:
+    with (
+        serving({"DescribeCluster": described(leader(0))}) as leads,
+        following(leads) as address,
+        Server(address, 60.0) as server,
+    ):
+        for _ in range(2):
+            assert server.ask(server.admin.DescribeCluster, DescribeClusterRequest()).cluster_id == "c"
+
+
+def test_who_still_asks_the_leader_before_is_not_cut_off() -> None:
+    with (
+        serving({"DescribeCluster": described(leader(0))}) as leads,
+        following(leads) as address,
+        Server(address, 60.0) as server,
+    ):
+        server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
+        asked_before = server._at_leader(server.admin.DescribeCluster)
+        assert server._follow(free_address())
+        assert asked_before(DescribeClusterRequest(), timeout=60.0).cluster_id == "c"
+
+
+def test_a_leader_that_is_gone_keeps_nobody_from_asking_the_follower_again() -> None:
+    with following(free_address()) as address, Server(address, 0.5) as server:
+        with pytest.raises(EngineStopped, match="does not lead its group") as stopped:
+            server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
+        assert stopped.value.code == ExitCode.UNREACHABLE

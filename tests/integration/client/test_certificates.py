@@ -1,0 +1,305 @@
+"""Both Python clients take certificates as paths or as bytes, and say at once what no server would accept."""
+
+import asyncio
+import os
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import grpc
+import pytest
+from click.testing import CliRunner
+
+from apps.common.connection import Server
+from apps.common.direct_nodes import Nodes
+from apps.common.event_stream import client_of
+from apps.common.target import Target
+from cli.main import posting_engine
+from cli.security.certificates import AUTHORITY_KEY, Wanted, callers, make
+from engine.config import ClusterConfig
+from engine.exit_codes import EngineStopped
+from engine.rpc.security.certificates import AUTHORITY_FILE, client_name, files_of, router_name
+from postingengine import AsyncClient, Client, Fault
+from postingengine.certificates import chosen, read_key
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
+from tests.support.running_cluster import running, two_groups
+from tests.support.secure_cluster import Shown, secured, shop, strangers
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> ClusterConfig:
+    return secured(two_groups(tmp_path), tmp_path)
+
+
+@pytest.mark.parametrize("given", ["paths", "bytes"])
+async def test_a_client_shows_its_certificate(config: ClusterConfig, given: str) -> None:
+    known = dict(zip(("ca", "cert", "key"), shop(config), strict=True))
+    shown = {name: path.read_bytes() if given == "bytes" else path for name, path in known.items() if path is not None}
+    async with running(config, shop(config).credentials), AsyncClient(config.routers[0].grpc, **shown) as client:
+        assert set(await client.ledgers()) == {1, 2}
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+def test_half_of_what_is_needed_is_refused(config: ClusterConfig, kind: type[Client]) -> None:
+    known = shop(config)
+    with pytest.raises(ValueError, match="a certificate and its key belong together"):
+        kind("127.0.0.1:1", ca=known.ca, cert=known.cert)
+    with pytest.raises(ValueError, match="exclude each other"):
+        kind("127.0.0.1:1", ca=known.ca, credentials=known.credentials)
+
+
+@pytest.mark.parametrize(
+    ("server", "sentence"),
+    [
+        ("another authority's", "its certificate is not of the authority that is trusted here"),
+        ("another host's", "its certificate names other hosts"),
+        ("expired", "its certificate has expired"),
+        ("plain", "it speaks no TLS"),
+    ],
+)
+async def test_a_caller_is_told_why_it_cannot_trust_a_server(
+    config: ClusterConfig, tmp_path: Path, server: str, sentence: str
+) -> None:
+    known = shop(config)
+    async with serving(config, tmp_path, server) as address:
+        options = [f"--{name}={path}" for name, path in zip(("ca", "cert", "key"), known, strict=True)]
+        asked = ["ledgers", "--server", address, "--deadline", "1", *options]
+        done = await asyncio.to_thread(CliRunner().invoke, posting_engine, asked)
+        assert sentence in str(done.exception)
+        async with AsyncClient(address, ca=known.ca, cert=known.cert, key=known.key, timeout_s=1) as client:
+            with pytest.raises(Fault, match=sentence):
+                await client.ledgers()
+
+
+@pytest.mark.parametrize("who", ["no certificate", "another authority's", "expired"])
+async def test_a_caller_whom_the_server_does_not_accept_is_told_what_it_wants(
+    config: ClusterConfig, tmp_path: Path, who: str
+) -> None:
+    shown = strangers(config, tmp_path)[who].credentials
+    async with (
+        running(config, shop(config).credentials),
+        AsyncClient(config.routers[0].grpc, credentials=shown, timeout_s=1) as client,
+    ):
+        with pytest.raises(Fault, match="the server hung up before it answered: it wants a certificate"):
+            await client.ledgers()
+
+
+async def test_a_caller_whose_certificate_expired_meanwhile_is_told_so(config: ClusterConfig, tmp_path: Path) -> None:
+    """The server knows its authority not at all, and hangs up without a word."""
+    other, ca = tmp_path / "other", tmp_path / "both.pem"
+    make(other, config.cluster_id, callers(["shop"]), 1)
+    ca.write_bytes(shop(config).ca.read_bytes() + (other / AUTHORITY_FILE).read_bytes())
+    cert, key = files_of(other, client_name("shop"))
+    async with (
+        running(config, shop(config).credentials),
+        AsyncClient(config.routers[0].grpc, ca=ca, cert=cert, key=key, timeout_s=1) as client,
+    ):
+        with pytest.raises(Fault, match="it wants a certificate that it knows"):
+            await client.ledgers()
+        make(other, config.cluster_id, callers(["shop"]), 0, renew=True)
+        with pytest.raises(Fault, match=f"hung up before it answered: the certificate {cert} has expired: have a new"):
+            await client.ledgers()
+
+
+@asynccontextmanager
+async def serving(config: ClusterConfig, folder: Path, kind: str) -> AsyncIterator[str]:
+    """A server that no caller of the cluster may trust."""
+    server = grpc.aio.server()
+    if kind == "plain":
+        port = server.add_insecure_port("127.0.0.1:0")
+    else:
+        name, own = router_name(0), folder / kind
+        own.mkdir()
+        if kind != "another authority's":
+            for file in (AUTHORITY_FILE, AUTHORITY_KEY):
+                (own / file).write_bytes((shop(config).ca.parent / file).read_bytes())
+        hosts = ("192.0.2.1",) if kind == "another host's" else ("127.0.0.1",)
+        make(own, config.cluster_id, [Wanted(name, hosts)], 0 if kind == "expired" else 1)
+        cert, key = (path.read_bytes() for path in files_of(own, name))
+        port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(key, cert)]))
+    await server.start()
+    try:
+        yield f"127.0.0.1:{port}"
+    finally:
+        await server.stop(0)
+
+
+async def test_a_lone_post_goes_by_its_own_threads_connection_by_tls_too(
+    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postingengine.sending.direct.HEADERS_WAIT_S_MAX", 30.0)
+    known = shop(config)
+    async with running(config, known.credentials) as cluster:
+        (here,), (there,) = cluster.accounts(0), cluster.accounts(1)
+        await cluster.node.make_accounts(here, there)
+        with Client(config.routers[0].grpc, ca=known.ca, cert=known.cert, key=known.key) as client:
+            for number in range(1, 4):
+                assert (await asyncio.to_thread(client.post, here, there, number, ledger=1)).posted
+                await asyncio.sleep(0.05)  # longer than after which it looks whether the server lives
+            assert client._running_loop is None, "gRPC did it"
+        assert await cluster.balance(there) == 6
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+async def test_a_client_takes_over_files_that_change(
+    config: ClusterConfig, tmp_path: Path, kind: type[Client] | type[AsyncClient]
+) -> None:
+    """First it shows what only another authority signed."""
+    known, other, own = shop(config), tmp_path / "other", tmp_path / "own"
+    make(other, config.cluster_id, callers(["shop"]), 1)
+    own.mkdir()
+    shown = {name: own / name for name in ("ca", "cert", "key")}
+    shown["ca"].write_bytes(known.ca.read_bytes() + (other / AUTHORITY_FILE).read_bytes())
+    for name, path in zip(("cert", "key"), files_of(other, client_name("shop")), strict=True):
+        shutil.copy(path, shown[name])
+    async with running(config, known.credentials) as cluster:
+        (here,), (there,) = cluster.accounts(0), cluster.accounts(1)
+        await cluster.node.make_accounts(here, there)
+        client = kind(config.routers[0].grpc, **shown)
+
+        async def post(timeout_s: float) -> bool:
+            if isinstance(client, Client):
+                done = await asyncio.to_thread(client.post, here, there, 1, ledger=1, timeout_s=timeout_s)
+            else:
+                done = await client.post(here, there, 1, ledger=1, timeout_s=timeout_s)
+            return done.posted
+
+        with pytest.raises(Fault):
+            await post(0.5)
+        for name, path in (("cert", known.cert), ("key", known.key)):
+            assert path is not None
+            shutil.copy(path, shown[name])
+        assert await post(20)
+        await (asyncio.to_thread(client.close) if isinstance(client, Client) else client.close())
+
+
+def test_a_key_of_roots_may_be_read_by_the_group_that_it_was_given_to(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As Kubernetes mounts secrets, whose mode no process can change."""
+    key, own = tmp_path / "tls.key", os.getuid()
+    key.write_bytes(b"secret")
+    key.chmod(0o440)
+    with pytest.raises(ValueError, match="others than its owner"):
+        read_key(key)
+    monkeypatch.setattr("postingengine.certificates.ROOT", own)
+    monkeypatch.setattr(os, "geteuid", lambda: own + 1)
+    assert read_key(key) == b"secret"
+    for mode in (0o444, 0o460):
+        key.chmod(mode)
+        with pytest.raises(ValueError, match="others than its owner"):
+            read_key(key)
+
+
+def test_a_key_from_a_secret_of_kubernetes_may_have_its_default_mode(tmp_path: Path) -> None:
+    (tmp_path / "..2026_12_22").mkdir()
+    (tmp_path / "..2026_12_22" / "tls.key").write_bytes(b"secret")
+    (tmp_path / "..2026_12_22" / "tls.key").chmod(0o644)
+    (tmp_path / "..data").symlink_to("..2026_12_22")
+    (tmp_path / "tls.key").symlink_to("..data/tls.key")
+    assert read_key(tmp_path / "tls.key") == b"secret"
+
+
+def test_files_that_change_count_also_where_the_system_says_whom_to_trust(config: ClusterConfig) -> None:
+    _, cert, key = shop(config)
+    shown = chosen(None, None, cert, key)
+    assert shown is not None
+    shown.look()
+    assert shown.version == 0
+    make(shop(config).ca.parent, config.cluster_id, callers(["shop"]), 1, renew=True)
+    shown.look()
+    assert shown.version == 1
+
+
+class Files:
+    """What a command is told to show: first what is of another authority."""
+
+    def __init__(self, config: ClusterConfig, folder: Path) -> None:
+        self.shown = Shown(folder / "ca.pem", folder / "own.pem", folder / "own.key")
+        self._ca = shop(config).ca.read_bytes()
+        self.put(strangers(config, folder)["another authority's"])
+        self._ca += (folder / "other" / AUTHORITY_FILE).read_bytes()
+        self.shown.ca.write_bytes(self._ca)
+
+    def put(self, shown: Shown) -> None:
+        for path, to in zip(shown, self.shown, strict=True):
+            assert path is not None and to is not None
+            shutil.copy(path, to)
+        self.shown.ca.write_bytes(self._ca)
+
+
+async def test_a_command_that_follows_takes_over_files_that_change(config: ClusterConfig, tmp_path: Path) -> None:
+    files = Files(config, tmp_path)
+    async with running(config, shop(config).credentials):
+        target = Target(config.routers[0].grpc, tmp_path, 20.0, *files.shown, token=None)
+        with target.connect() as server, client_of(server) as client:
+            with pytest.raises(Fault, match="hung up"):
+                await asyncio.to_thread(client.ledgers, timeout_s=0.5)
+            files.put(shop(config))
+            assert await asyncio.to_thread(client.ledgers)
+
+
+async def test_so_does_who_looks_at_a_cluster_again_and_again(config: ClusterConfig, tmp_path: Path) -> None:
+    files, request = Files(config, tmp_path), DescribeClusterRequest()
+    shown = Target(None, tmp_path, 1.0, *files.shown, token=None).shown()
+
+    def look_twice() -> None:
+        with Server(config.routers[0].grpc, 1.0, shown) as server, Nodes(config, 1.0, shown) as nodes:
+            with pytest.raises(EngineStopped):
+                server.ask(server.admin.DescribeCluster, request)
+            with pytest.raises(EngineStopped):
+                nodes.ask("DescribeCluster", request)
+            files.put(shop(config))
+            with pytest.raises(EngineStopped):  # by the connection that there was
+                server.ask(server.admin.DescribeCluster, request)
+            server.deadline_s = nodes._deadline_s = 20.0
+            assert len(server.ask(server.admin.DescribeCluster, request).groups) == 2
+            assert len(nodes.ask("DescribeCluster", request).groups) == 2
+
+    async with running(config, shop(config).credentials):
+        await asyncio.to_thread(look_twice)
+
+
+@pytest.mark.parametrize(("shows", "said"), [(False, "speaks TLS, to callers with a certificate"), (True, "hung up")])
+async def test_who_asks_the_nodes_is_told_what_is_wrong_with_tls(
+    config: ClusterConfig, tmp_path: Path, shows: bool, said: str
+) -> None:
+    shown = Target(None, tmp_path, 1.0, *Files(config, tmp_path).shown, token=None).shown() if shows else None
+
+    def look() -> None:
+        with Nodes(config, 0.05, shown) as nodes, pytest.raises(EngineStopped, match=said):
+            nodes.ask("DescribeCluster", DescribeClusterRequest(return_partial_success=True))
+
+    async with running(config, shop(config).credentials):
+        await asyncio.to_thread(look)
+
+
+async def test_events_come_by_tls(config: ClusterConfig) -> None:
+    known = shop(config)
+    async with running(config, known.credentials) as cluster:
+        (here,) = cluster.accounts(0)
+        await cluster.node.make_accounts(here)
+        options = [f"--{name}={path}" for name, path in zip(("ca", "cert", "key"), known, strict=True)]
+        asked = ["events", "--server", config.routers[0].grpc, *options]
+        done = await asyncio.to_thread(CliRunner().invoke, posting_engine, asked)
+        assert "CREATE_ACCOUNT" in done.output, done.exception
+
+
+async def test_a_connection_that_nobody_uses_does_not_go_on_with_old_certificates(
+    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postingengine.sending.endpoints.LOOK_S", 0.01)
+    ca, cert, key = shop(config)
+    async with (
+        running(config, shop(config).credentials),
+        AsyncClient(config.routers[0].grpc, ca=ca, cert=cert, key=key) as client,
+    ):
+        assert await client.ledgers()
+        server = client._run().endpoints.current
+        before = server._channel
+        make(ca.parent, config.cluster_id, callers(["shop"]), 1, renew=True)
+        async with asyncio.timeout(20):
+            while server._channel is before:
+                await asyncio.sleep(0.01)
+        assert await client.ledgers()

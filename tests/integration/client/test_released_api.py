@@ -1,0 +1,170 @@
+"""Programs and scripts that were written for the first release go on: what they saw of the client and the command
+line is there, and what they did with its values works."""
+
+import base64
+import copy
+import dataclasses
+import json
+import pickle
+import time
+from typing import Any
+
+import grpc
+import numpy as np
+import pytest
+
+import postingengine
+from cli.main import posting_engine as command
+from postingengine import (
+    Account,
+    AccountUpdate,
+    ChainState,
+    Kind,
+    Outcome,
+    PostedBalance,
+    ReadPoint,
+    ReservationState,
+    StoredTransfer,
+    Transfer,
+    Unavailable,
+    testing,
+)
+from postingengine.events import EventKind
+from postingengine.faults import Told
+from postingengine.texts import Record, TextReference
+from postingengine.transfers import pack_transfer, time_ns
+from tests.support.paths import TESTS
+from tests.support.released_api import seen_of_client, seen_of_commands
+
+GOLDEN = TESTS / "golden"
+RELEASES = {name: json.loads((GOLDEN / f"{name}_release.json").read_text()) for name in ("first", "second", "third")}
+"""What programs and scripts saw of commits ce02de2, 6013257c and 351d2de2."""
+KEPT = frozenset({"--money-in"})
+"""Options whose default is what was said before, and at first what it was."""
+each_release = pytest.mark.parametrize("seen_then", RELEASES.values(), ids=RELEASES)
+HOLD = Transfer(b"\1" * 16, b"\2" * 16, 1250, 1, Kind.RESERVE, b"\3" * 16)
+OF_OLD = (HOLD, 1250, Outcome.POSTED, 17, 1, 4, 0, ChainState.NONE, ReservationState.OPEN, 0)
+PICKLED = (
+    "fCQCb0RR9100018lqifBaBp*TX>Mm_Zf9w3WiE7bVQzC~WpZ<rj0jY6VQzC~Wpb30lqrFfU6d$85CH)J0RaI40RaI40RaI40hB`!0s;a80s;a8"
+    "0s;a80s;a8luhCUO96}sVs&Y3bZKsLl#B;wWprV5baIrFlxP8r1WRddWR#PXj08|mQ&g0Olv0#K5Ca1P0|NsC0|NsC0|NsC1C(eAXaS4_Mr>hc"
+    "l#`T<1Wr#*MU;k=Qj|jw00000000000000000000lxP-92TK4;0A*r~7I1HKbZKs9Wo~C_Ze=cEV`Fc1Zgg{$j0ZtuV{dhCbd-~nDS?z-lqhHh"
+    "O94v-XbNZ-j0-_yV{dhCbVh7pXOxqaXcLB%Qj|*oXclE+XcvqPL1SZYb#8Q3aAaY0Wt5YYDS?z-lqhHhO94v*O8|+9Ll6W61Ox;G1Ox;G1Ox;G"
+    "1O$|57E1tSVr4D"
+)
+"""A Transfer, an Account and an AccountUpdate, as a queue of the first release has them."""
+
+
+@each_release
+def test_programs_find_each_name_of_the_client_and_call_it_as_before(seen_then: Any) -> None:
+    today = seen_of_client(postingengine, testing)
+    assert [name for name, seen in seen_then["client"].items() if not serves(seen, today.get(name), name)] == []
+
+
+def serves(seen: Any, today: Any, name: str) -> bool:
+    """Whether something still does for whoever knows what was seen of it."""
+    if isinstance(seen, dict):
+        return isinstance(today, dict) and seen.items() <= today.items()
+    if isinstance(seen, str) or name.endswith(" as a tuple"):
+        return bool(seen == today)
+    if name.endswith(" is a"):
+        return set(seen) <= set(today)
+    return takes(seen, today)
+
+
+def takes(seen: list[str], today: list[str]) -> bool:
+    """Whether a function takes what it took: by place and by name, with the same defaults, and needs no more."""
+    by_place = [one for one in seen if not one.startswith("*")]
+    now = {name_of(one): one.lstrip("*") for one in today}
+    is_in_place = [name_of(one) for one in today[: len(by_place)]] == [name_of(one) for one in by_place]
+    kept = all(now.get(name_of(one)) == one.lstrip("*") for one in seen if "=" in one)
+    return is_in_place and kept and {name_of(one) for one in today if "=" not in one} <= set(map(name_of, seen))
+
+
+def name_of(parameter: str) -> str:
+    return parameter.lstrip("*").partition("=")[0]
+
+
+@each_release
+def test_scripts_find_each_command_and_option_with_its_default(seen_then: Any) -> None:
+    today = seen_of_commands(command)
+    for name, seen in seen_then["commands"].items():
+        for written, (default, *choices) in seen.items():
+            now_default, *now_choices = today[name][written]
+            assert written in KEPT or (name, written, default) == (name, written, now_default)
+            assert set(choices) <= set(now_choices)
+        assert [one for one, now in today[name].items() if now[0] == "required"] == [
+            one for one, was in seen.items() if was[0] == "required"
+        ]
+
+
+def test_a_stored_transfer_is_the_tuple_that_it_was() -> None:
+    stored = StoredTransfer(*OF_OLD, remaining=1000, committed=250, coordinator=2, given_back=3)
+    transfer, moved, *_, state, reversed_ = stored
+    assert (transfer, moved, state, reversed_) == (HOLD, 1250, ReservationState.OPEN, 0)
+    assert stored == OF_OLD == StoredTransfer(*OF_OLD)
+    assert len(stored) == len(stored._asdict()) == 10
+    match stored:
+        case StoredTransfer(_, _, outcome, _, _, _, _, _, _, _):
+            assert outcome is Outcome.POSTED
+
+
+def test_what_a_stored_transfer_has_beside_the_tuple_survives_copies() -> None:
+    other = StoredTransfer(*OF_OLD)
+    stored = StoredTransfer(*OF_OLD, 1000, 250, 2, (other,), 3)
+    for one in (copy.copy(stored), copy.deepcopy(stored), pickle.loads(pickle.dumps(stored)), stored._replace(leg=1)):
+        assert (one.remaining, one.committed, one.coordinator, one.duplicates, one.given_back) == (
+            *(1000, 250, 2),
+            (other,),
+            3,
+        )
+    assert stored._replace(leg=1, remaining=5).remaining == 5
+    assert "remaining=1000" in repr(stored)
+    assert StoredTransfer._make(OF_OLD).remaining == 0
+    with pytest.raises(ValueError, match="strange"):
+        stored._replace(strange=1)
+    balance = PostedBalance(1, 2, 1, ReadPoint(0, 1, 2), scale=2)
+    assert str(balance._replace(posted=5).whole(5)) == "0.05"
+
+
+def test_what_a_queue_of_the_first_release_holds_can_still_be_posted() -> None:
+    transfer, account, update = pickle.loads(base64.b85decode(PICKLED))
+    assert transfer == Transfer(b"\1" * 16, b"\2" * 16, 1250, 1, id=b"\3" * 16, code=7)
+    assert pack_transfer(transfer, 1250) == pack_transfer(dataclasses.replace(transfer), 1250)
+    assert account == Account(b"\1" * 16, 1, code=5)
+    assert update == AccountUpdate(b"\1" * 16, 1, 3, id=b"\4" * 16)
+
+
+def test_a_payment_with_a_date_in_seconds_can_be_asked_for_again() -> None:
+    now = int(time.time())
+    with pytest.warns(RuntimeWarning, match="effective_at looks like seconds, and is read as nanoseconds"):
+        packed = pack_transfer(dataclasses.replace(HOLD, effective_at=now), 5)
+    assert now.to_bytes(8, "little") in packed
+
+
+def test_a_time_may_be_a_whole_number_of_numpy() -> None:
+    now = 1_700_000_000_000_000_000
+    assert time_ns(np.int64(now), "from_time") == now  # type: ignore[arg-type]
+
+
+def test_a_fault_comes_back_from_a_process_of_a_pool() -> None:
+    told = Told(grpc.StatusCode.UNAVAILABLE, "the connection was lost")
+    fault = pickle.loads(pickle.dumps(Unavailable(told, outcome_unknown=True, attempts=3, ids=[b"\3" * 16])))
+    assert isinstance(fault, Unavailable)
+    assert (fault.told, fault.outcome_unknown, fault.attempts, fault.ids) == (told, True, 3, (b"\3" * 16,))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        TextReference(b"\5" * 16, "invoice 17"),
+        dataclasses.replace(HOLD, reference=TextReference(b"\5" * 16, "invoice 17")),
+        Record(bytes(128), b"texts"),
+        Outcome(9999),
+        EventKind(99),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_what_newer_programs_and_engines_send_can_be_copied_and_pickled(value: Any) -> None:
+    for one in (copy.deepcopy(value), pickle.loads(pickle.dumps(value))):
+        assert one == value
+        assert getattr(one, "__dict__", None) == getattr(value, "__dict__", None)

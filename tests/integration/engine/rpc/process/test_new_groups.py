@@ -1,0 +1,77 @@
+"""Processes that run learn of a group that was added to cluster.yml, and go on as before by any other change."""
+
+import asyncio
+import logging
+import os
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from engine.config import ClusterConfig, LimitsConfig
+from engine.rpc.process.new_groups import READ_AGAIN, knows, only_adds_groups
+from engine.rpc.process.process import Lifetime
+from engine.service.node import serve_node
+from engine.service.replica_identity import Place
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
+from tests.support.joining_group import has_joined, joining
+from tests.support.running_cluster import routing, two_groups
+from tests.support.running_node import WAIT_S_MAX, identity, transfer, write_cluster
+
+replace = msgspec.structs.replace
+DESCRIBE = DescribeClusterRequest()
+
+
+def with_one_more(tmp_path: Path) -> tuple[ClusterConfig, ClusterConfig]:
+    """A cluster of one group, and the same with another that is to split it."""
+    config = two_groups(tmp_path)
+    first, second = config.groups
+    return replace(config, groups=(first,)), replace(config, groups=(first, replace(second, splits=0)))
+
+
+def test_only_a_group_more_is_taken_over_by_who_runs(tmp_path: Path) -> None:
+    one, two = with_one_more(tmp_path)
+    assert only_adds_groups(one, two)
+    assert only_adds_groups(one, replace(two, begun=True))
+    own, other = two.groups
+    elsewhere = replace(own, replicas=(replace(own.replicas[0], grpc="127.0.0.1:1"),))
+    for before, after in (
+        (one, one),
+        (two, one),
+        (one, replace(two, groups=(own, replace(other, splits=None)))),
+        (one, replace(two, groups=(elsewhere, other))),
+        (one, replace(two, limits=LimitsConfig(calls_max=17))),
+    ):
+        assert not only_adds_groups(before, after)
+    assert len({knows(one), knows(two), knows(replace(two, groups=(elsewhere, other)))}) == 3
+
+
+async def test_who_runs_gives_accounts_to_a_group_that_was_added_since(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    before, after = with_one_more(tmp_path)
+    path, lifetime = write_cluster(before, tmp_path), Lifetime()
+    place = Place(before, 0, before.groups[0].replicas[0], file=path)
+    serving = asyncio.create_task(serve_node(place, lifetime))
+    try:
+        async with routing(before) as cluster:
+            accounts = [identity(number) for number in range(1, 17)]
+            await cluster.node.make_accounts(*accounts)
+            path.write_bytes(b"groups: [")
+            os.kill(os.getpid(), READ_AGAIN)
+            while "goes on by what" not in caplog.text:
+                await asyncio.sleep(0.01)
+            write_cluster(after, tmp_path)
+            os.kill(os.getpid(), READ_AGAIN)
+            await cluster.router._new_groups.read(path)
+            async with joining(after), asyncio.timeout(WAIT_S_MAX):
+                while not await has_joined(cluster):
+                    await asyncio.sleep(0.01)
+                paid = [transfer(100 + at, accounts[at], accounts[at - 1]) for at in range(len(accounts))]
+                assert {result.outcome for result in await cluster.node.post(*paid)} == {1}
+                held = [one.accounts for one in (await cluster.node.admin.DescribeCluster(DESCRIBE)).groups]
+                assert len(held) == 2 and all(held)
+    finally:
+        lifetime.end()
+        await serving

@@ -1,0 +1,303 @@
+"""Each call needs its role, at the router and at the nodes, and in the ledger that it is about."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import grpc
+import pytest
+import pytest_asyncio
+from click.testing import CliRunner
+
+from apps.common.connection import status_of
+from cli.main import posting_engine
+from cli.security.certificates import callers, make
+from engine.config import ClusterConfig, SecurityConfig
+from engine.core.roles import PER_LEDGER, Role
+from engine.exit_codes import ExitCode
+from engine.peer.v1 import peer_service_pb2
+from engine.rpc.faults import Reason, fault_of
+from engine.rpc.security.access import NEEDS
+from engine.rpc.security.callers import CALLER_KEY
+from engine.rpc.security.certificates import client_name, router_name, uri_of
+from postingengine.v1 import admin_service_pb2 as admin
+from postingengine.v1 import day_report_pb2, entry_sums_pb2, event_pb2, finding_pb2, history_pb2
+from postingengine.v1 import posting_service_pb2 as posting
+from postingengine.v1.account_pb2 import Account, AccountUpdate
+from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
+from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
+from postingengine.v1.transfer_pb2 import TransferFlag, TransferKind
+from postingengine.v1.types_pb2 import Consistency
+from tests.support.roles import FOR_TOOLS, NODES_ONLY, served_at
+from tests.support.running_cluster import Running, running, two_groups
+from tests.support.running_node import CLUSTER_ID, channel_to, identity, transfer
+from tests.support.secure_cluster import DAYS, secured, shown_by
+
+WAIT_S = 20.0
+HERE, ELSEWHERE = 1, 2
+"""Ledgers: all that the tests ask is about the first one."""
+ALICE, BOB, NEW = identity(1), identity(3), identity(2)
+HOT, DOLLARS = identity(4), identity(5)
+"""An account to be split, and one of the other ledger."""
+NOBODY = "nobody"
+AS_A_ROUTER = ((CALLER_KEY, uri_of(CLUSTER_ID, router_name(0))),)
+"""What routers say of whom they ask for: every call of these tests claims to be one's."""
+
+PAYMENT = posting.PostTransfersRequest(transfers=[transfer(100, ALICE, BOB)])
+FORCED = posting.PostTransfersRequest(transfers=[transfer(101, ALICE, BOB, flags=[TransferFlag.TRANSFER_FLAG_FORCE])])
+CALLS: dict[str, tuple[Any, set[Role]]] = {
+    "PostingService/CreateAccounts": (
+        posting.CreateAccountsRequest(accounts=[Account(id=NEW, ledger=HERE)]),
+        {Role.ACCOUNTS},
+    ),
+    "PostingService/UpdateAccounts": (
+        posting.UpdateAccountsRequest(updates=[AccountUpdate(id=identity(9), account=ALICE, ledger=HERE)]),
+        {Role.ACCOUNTS},
+    ),
+    "PostingService/PostTransfers": (PAYMENT, {Role.POST}),
+    "PostingService/StreamTransfers": (posting.StreamTransfersRequest(batch_number=1, batch=PAYMENT), {Role.POST}),
+    "PostingService/GetAccounts": (posting.GetAccountsRequest(ids=[ALICE]), {Role.READ}),
+    "PostingService/GetTransfers": (posting.GetTransfersRequest(ids=[identity(99)]), {Role.READ}),
+    "PostingService/GetTransferHistory": (history_pb2.GetTransferHistoryRequest(id=identity(99)), {Role.READ}),
+    "PostingService/ListEntries": (posting.ListEntriesRequest(account=ALICE, basis=1), {Role.READ}),
+    "PostingService/GetBalanceAt": (posting.GetBalanceAtRequest(account=ALICE, basis=1, time=1), {Role.READ}),
+    "PostingService/ListTransfers": (finding_pb2.ListTransfersRequest(account=ALICE), {Role.READ}),
+    "PostingService/ListAccounts": (finding_pb2.ListAccountsRequest(ledger=HERE), {Role.READ}),
+    "PostingService/ListLedgers": (posting.ListLedgersRequest(), set(Role)),
+    "PostingService/MakeIds": (posting.MakeIdsRequest(near=ALICE, count=1), set(Role)),
+    "PostingService/Subscribe": (event_pb2.SubscribeRequest(ledgers=[HERE]), {Role.READ}),
+    "PostingService/KeepPlace": (
+        event_pb2.KeepPlaceRequest(subscription="books", instance=identity(5), action=1, ledgers=[HERE]),  # type: ignore[arg-type]
+        {Role.READ},
+    ),
+    "AdminService/DescribeCluster": (admin.DescribeClusterRequest(), set(Role)),
+    "AdminService/ListOpen": (admin.ListOpenRequest(), {Role.AUDIT, Role.OPERATE}),
+    "AdminService/Audit": (admin.AuditRequest(), {Role.AUDIT}),
+    "AdminService/ReportHeat": (admin.ReportHeatRequest(), {Role.AUDIT, Role.OPERATE}),
+    "AdminService/SplitAccount": (admin.SplitAccountRequest(account=HOT, buckets=2), {Role.OPERATE}),
+    "AdminService/MergeAccount": (admin.MergeAccountRequest(account=HOT), {Role.OPERATE}),
+    "AdminService/TransferLeadership": (admin.TransferLeadershipRequest(), {Role.OPERATE}),
+    "AdminService/ChangeReplicas": (admin.ChangeReplicasRequest(replicas=["a"]), {Role.OPERATE}),
+    "AdminService/AddLedger": (admin.AddLedgerRequest(code="EUR", scale=2), {Role.OPERATE}),
+    "AdminService/RenameLedger": (admin.RenameLedgerRequest(ledger=1, code="EUR"), {Role.OPERATE}),
+    "AdminService/ReadDays": (admin.ReadDaysRequest(), set(Role)),
+    "AdminService/CloseDay": (admin.CloseDayRequest(date="2026-12-17"), {Role.OPERATE}),
+    "AdminService/ReportDay": (day_report_pb2.ReportDayRequest(date="2026-12-17"), {Role.AUDIT}),
+    "AdminService/SumEntries": (entry_sums_pb2.SumEntriesRequest(date="2026-12-17", ledger=HERE), {Role.AUDIT}),
+    "AdminService/ChangeCalendar": (admin.ChangeCalendarRequest(), {Role.OPERATE}),
+    "AdminService/ReadSettings": (admin.ReadSettingsRequest(), {Role.AUDIT, Role.OPERATE, Role.ADMIN}),
+    "AdminService/MarkTime": (admin.MarkTimeRequest(), {Role.AUDIT}),
+    "AdminService/ReadJournal": (admin.ReadJournalRequest(), {Role.AUDIT}),
+    "AdminService/NoteBackup": (admin.NoteBackupRequest(), {Role.AUDIT}),
+    "AdminService/ChangeRoles": (admin.ChangeRolesRequest(), {Role.ADMIN}),
+}
+"""Each call of the public contract, and who may make it."""
+
+
+ROUTERS_ONLY = {"AdminService/SplitAccount", "AdminService/MergeAccount"}
+FOR_ANYBODY = {
+    *("PostingService/ListLedgers", "PostingService/MakeIds"),
+    *("AdminService/DescribeCluster", "AdminService/ReadDays"),
+}
+"""With any role in any ledger."""
+IN_PARTS = {"AdminService/ListOpen", "AdminService/Audit"}
+"""Whoever has the role in a ledger is told of that one."""
+OF_THE_CLUSTER = {
+    f"AdminService/{name}"
+    for name in (
+        *("TransferLeadership", "ChangeReplicas", "AddLedger", "ReportHeat", "ReadSettings", "ChangeRoles"),
+        *("CloseDay", "ReportDay", "ChangeCalendar"),
+    )
+} | NODES_ONLY
+"""One ledger is not enough."""
+
+
+def here(role: Role) -> str:
+    return f"{role}-here"
+
+
+def elsewhere(role: Role) -> str:
+    return f"{role}-elsewhere"
+
+
+def rpcs() -> set[str]:
+    return {
+        f"{service.name}/{method.name}"
+        for file in (posting, admin)
+        for service in file.DESCRIPTOR.services_by_name.values()
+        for method in service.methods
+    }
+
+
+def test_every_call_of_the_contract_has_a_role_and_those_between_nodes_have_none() -> None:
+    assert rpcs() == set(CALLS)
+    assert {f"/postingengine.v1.{name}" for name in rpcs()} == set(NEEDS)
+    peers = peer_service_pb2.DESCRIPTOR.services_by_name["PeerService"]
+    assert not any(f"/{peers.full_name}/{method.name}" in NEEDS for method in peers.methods)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Running]:
+    """A cluster that enforces roles: one caller for each, some that have theirs in another ledger, and one without."""
+    folder: Path = tmp_path_factory.mktemp("cluster")
+    config = secured(two_groups(folder), folder)
+    assert isinstance(config.security, SecurityConfig)
+    names = [*Role, *map(here, PER_LEDGER), *map(elsewhere, PER_LEDGER), NOBODY]
+    make(Path(config.security.folder), config.cluster_id, callers(map(str, names)), DAYS)
+    held = [(str(role), role, 0) for role in Role] + [(here(role), role, HERE) for role in PER_LEDGER]
+    held += [(elsewhere(role), role, ELSEWHERE) for role in PER_LEDGER]
+    held += [(str(Role.FORCE), Role.POST, 0), (here(Role.FORCE), Role.POST, HERE)]
+    grants = [
+        RoleGrant(name=uri_of(config.cluster_id, client_name(name)), role=role, ledger=ledger)
+        for name, role, ledger in held
+    ]
+    async with running(config, shown_by(config, client_name("admin")).credentials) as served:
+        assert served.accounts(0, 2) == [ALICE, BOB], "between groups, steps are logged behind the answer"
+        await served.node.make_accounts(ALICE, BOB, HOT)
+        await served.node.make_accounts(DOLLARS, ledger=ELSEWHERE)
+        await served.node.post(transfer(99, ALICE, BOB))
+        await served.node.admin.ChangeRoles(ChangeRolesRequest(grant=grants, policy="enforced"), timeout=WAIT_S)
+        yield served
+
+
+async def reason(config: ClusterConfig, address: str, who: str, call: str, request: Any) -> str:
+    """Why a call fails at a server; empty if it does not."""
+    path, data = call if call.startswith("/") else f"/postingengine.v1.{call}", request.SerializeToString()
+    async with channel_to(address, shown_by(config, client_name(who)).credentials) as channel:
+        try:
+            if call.endswith("StreamTransfers"):
+                stream = channel.stream_stream(path)(timeout=WAIT_S)
+                await stream.initial_metadata()  # a denied one has ended by now: gRPC itself fails what it is sent
+                if not stream.done():
+                    await stream.write(data)
+                fault = fault_of(posting.StreamTransfersResponse.FromString(await stream.read()).fault)
+                return "" if fault is None else fault.reason
+            if call.endswith("Subscribe"):
+                following = channel.unary_stream(path)(data, timeout=WAIT_S)
+                await following.read()
+                following.cancel()
+                return ""
+            await channel.unary_unary(path)(data, timeout=WAIT_S, metadata=AS_A_ROUTER)
+        except grpc.aio.AioRpcError as error:
+            fault = fault_of(status_of(error))
+            return error.code().name if fault is None else fault.reason
+    return ""
+
+
+@pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize(
+    ("at", "call"),
+    [("router", call) for call in sorted(set(CALLS) - NODES_ONLY)]
+    + [("node", call) for call in sorted(set(CALLS) - ROUTERS_ONLY)],
+)
+async def test_a_call_is_served_to_those_who_have_its_role_in_its_ledger_and_to_nobody_else(
+    cluster: Running, at: str, call: str
+) -> None:
+    config = cluster.config
+    address = config.routers[0].grpc if at == "router" else config.groups[0].replicas[0].grpc
+    request, allowed = CALLS[call]
+    allowed = allowed | {Role.FORCE} if Role.POST in allowed else allowed  # who forces must post, too
+    served = {str(role) for role in allowed}
+    if call not in OF_THE_CLUSTER:
+        served |= {here(role) for role in allowed}
+    if call in FOR_ANYBODY | IN_PARTS:
+        served |= {elsewhere(role) for role in allowed}
+    everybody = {NOBODY, *map(str, Role), *map(here, PER_LEDGER), *map(elsewhere, PER_LEDGER)}
+    before = await cluster.journal_rows()
+    for who in everybody - served:
+        assert await reason(config, address, who, call, request) == Reason.ROLE_MISSING, who
+    assert await cluster.journal_rows() == before, "what is denied is not logged"
+    for who in everybody & served:
+        assert await reason(config, address, who, call, request) != Reason.ROLE_MISSING, who
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_who_reads_one_ledger_ends_nobodys_subscription(cluster: Running) -> None:
+    address, forget = cluster.config.routers[0].grpc, event_pb2.SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
+    request = event_pb2.KeepPlaceRequest(subscription="relay", instance=NEW, action=forget, ledgers=[HERE])
+    told = [
+        await reason(cluster.config, address, who, "PostingService/KeepPlace", request)
+        for who in (here(Role.READ), str(Role.READ))
+    ]
+    assert told == [Reason.ROLE_MISSING, ""]
+
+
+@pytest.mark.parametrize("kind", [posting.ListEntriesRequest, posting.GetBalanceAtRequest])
+def test_a_stale_read_waits_for_no_majority_that_tells_the_ledger(kind: Any) -> None:
+    stale = Consistency(stale=Consistency.Stale())
+    need = NEEDS[f"/postingengine.v1.PostingService/{kind.__name__.removesuffix('Request')}"]
+    assert need.account_of is not None
+    asked = need.account_of(kind(account=ALICE, consistency=stale).SerializeToString())
+    assert posting.GetAccountsRequest.FromString(asked) == posting.GetAccountsRequest(ids=[ALICE], consistency=stale)
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_what_has_no_role_is_for_nodes_and_routers_alone(cluster: Running) -> None:
+    """Whatever roles a caller has, and also where it says that it is a router."""
+    before, refused = await cluster.journal_rows(), set()
+    for address in (cluster.config.routers[0].grpc, cluster.config.groups[0].replicas[0].grpc):
+        admin_of_all = shown_by(cluster.config, client_name(str(Role.ADMIN))).credentials
+        for path in await asyncio.to_thread(served_at, address, admin_of_all):
+            if path in NEEDS or path.startswith(FOR_TOOLS):
+                continue
+            refused.add(path)
+            for who in (NOBODY, *Role):
+                assert await reason(cluster.config, address, who, path, PAYMENT) == Reason.NOT_A_MEMBER, path
+    peers = peer_service_pb2.DESCRIPTOR.services_by_name["PeerService"]
+    assert refused == {f"/{peers.full_name}/{method.name}" for method in peers.methods}
+    assert await cluster.journal_rows() == before
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_an_auditor_of_one_ledger_is_told_of_no_other(cluster: Running) -> None:
+    hold = transfer(98, ALICE, BOB, kind=TransferKind.TRANSFER_KIND_RESERVE, timeout_s=3600)
+    grants = [RoleGrant(role="post"), RoleGrant(role="accounts")]
+    await cluster.node.admin.ChangeRoles(ChangeRolesRequest(grant=grants), timeout=WAIT_S)
+    await cluster.node.post(hold)
+    for who, ledgers, holds in (
+        (str(Role.AUDIT), {1, 2}, 1),
+        (here(Role.AUDIT), {1}, 1),
+        (elsewhere(Role.AUDIT), {2}, 0),
+    ):
+        credentials = shown_by(cluster.config, client_name(who)).credentials
+        async with channel_to(cluster.config.routers[0].grpc, credentials) as channel:
+            stub = AdminServiceStub(channel)
+            audited = await stub.Audit(admin.AuditRequest(), timeout=WAIT_S)
+            assert {one.ledger for group in audited.groups for one in group.trial_balances} == ledgers
+            assert len((await stub.ListOpen(admin.ListOpenRequest(groups=[0]), timeout=WAIT_S)).reservations) == holds
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_only_who_may_force_skips_limits(cluster: Running) -> None:
+    for address in (cluster.config.routers[0].grpc, cluster.config.groups[0].replicas[0].grpc):
+        told = [
+            await reason(cluster.config, address, who, "PostingService/PostTransfers", FORCED)
+            for who in (Role.POST, Role.FORCE)
+        ]
+        assert told == [Reason.ROLE_MISSING, ""]
+
+
+async def asked(config: ClusterConfig, who: str, *words: str) -> Any:
+    """Run a command as a caller."""
+    shown = zip(("--ca", "--cert", "--key"), shown_by(config, client_name(who)), strict=True)
+    options = [str(word) for pair in shown for word in pair]
+    given = [*words, "--server", config.routers[0].grpc, "--deadline", str(WAIT_S), *options]
+    return await asyncio.to_thread(CliRunner().invoke, posting_engine, given)
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_commands_need_no_more_than_what_they_do_and_name_the_narrowest_grant(cluster: Running) -> None:
+    config, reads, posts = cluster.config, here(Role.READ), here(Role.POST)
+    names = [str(UUID(bytes=one)) for one in (ALICE, BOB)]
+    told = await asked(config, reads, "events", "--ledger", "EUR", "--json")
+    assert (told.exit_code, '"kind": "POST"' in told.output) == (0, True), told.output + str(told.exception)
+    denied = await asked(config, reads, "events")
+    assert denied.exception.code is ExitCode.REFUSED
+    posted = await asked(config, posts, "post", *names, "0.01", "--ledger", "EUR")
+    assert "POSTED" in posted.output, str(posted.exception)
+    denied = await asked(config, posts, "post", *names, "0.01")
+    assert "says in which ledger, such as --ledger EUR" in str(denied.exception)
+    denied = await asked(config, posts, "accounts", "show", names[0])
+    assert f"`posting-engine roles grant client/{posts} read --ledger LEDGER`" in str(denied.exception)

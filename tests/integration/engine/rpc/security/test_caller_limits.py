@@ -1,0 +1,105 @@
+"""One caller's storm leaves room for the others, and costs no more memory however many callers there are."""
+
+import asyncio
+from functools import partial
+from pathlib import Path
+
+import grpc
+import msgspec
+import pytest
+
+from cli.security.certificates import callers, make
+from engine.config import LimitsConfig, SecurityConfig
+from engine.rpc.faults import CallFailed, Fault
+from engine.rpc.security import caller_limits
+from engine.rpc.security.caller_limits import CallerLimits
+from engine.rpc.security.certificates import client_name
+from postingengine.v1.posting_service_pb2 import GetAccountsRequest
+from tests.support.running_cluster import running, two_groups
+from tests.support.running_node import channel_to, identity
+from tests.support.secure_cluster import DAYS, secured, shown_by
+
+WAIT_S = 60.0
+
+
+class Clock:
+    now_s = 100.0
+
+    def __call__(self) -> float:
+        return self.now_s
+
+
+def refusal(limits: CallerLimits, name: str, size: int = 100) -> Fault:
+    with pytest.raises(CallFailed) as failed:
+        limits.enter(name, size)
+    return failed.value.fault
+
+
+def test_a_caller_takes_its_share_of_calls_and_of_the_queue_and_no_more() -> None:
+    limits = CallerLimits(LimitsConfig(caller_calls_max=4, caller_queue_bytes_max=5000))
+    limits.enter("storm", 4000)
+    assert "its share: ask again in 100 ms" in refusal(limits, "storm", 2000).message
+    for _ in range(3):
+        limits.enter("storm", 100)
+    assert refusal(limits, "storm").retry_after_ms == 200, "not all at once"
+    limits.enter("other", 9000)  # alone, a request of any size is let in
+    limits.leave("storm", 100)
+    limits.enter("storm", 100)
+    assert limits.refused == 2
+
+
+def test_a_caller_posts_as_fast_as_it_may_and_is_told_when_to_come_again() -> None:
+    clock = Clock()
+    limits = CallerLimits(LimitsConfig(caller_transfers_per_s_max=1000), clock)
+    for _ in range(2):
+        limits.enter("storm", 1000 * 128)
+        fault = refusal(limits, "storm")
+        assert (fault.retry_after_ms, fault.code) == (1, grpc.StatusCode.RESOURCE_EXHAUSTED.value[0])
+        clock.now_s += 60  # a caller that was away does not save up more than a second's worth
+    limits.enter("storm", 8000 * 128)
+    assert refusal(limits, "storm").retry_after_ms == 7001
+    limits.enter("other", 100)
+
+
+def test_callers_are_not_remembered_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(caller_limits, "CALLERS_MAX", 10)
+    limits = CallerLimits(LimitsConfig())
+    limits.enter("stays", 100)
+    for number in range(100):
+        limits.enter(f"{number}", 100)
+        limits.leave(f"{number}", 100)
+    assert len(limits._uses) <= 11
+    limits.leave("stays", 100)
+
+
+async def test_a_cluster_refuses_the_caller_who_takes_more_and_serves_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The router's clock stands still, so the caller earns no new allowance however long its calls take.
+    monkeypatch.setattr("router.server.CallerLimits", partial(CallerLimits, now_s=Clock()))
+    config = secured(two_groups(tmp_path, caller_transfers_per_s_max=1), tmp_path)
+    assert isinstance(config.security, SecurityConfig)
+    make(Path(config.security.folder), config.cluster_id, callers(["storm", "other"]), DAYS)
+    config = msgspec.structs.replace(config)
+    request = GetAccountsRequest(ids=[identity(1)]).SerializeToString()
+
+    async def asked(who: str, times: int) -> list[str]:
+        async with channel_to(config.routers[0].grpc, shown_by(config, client_name(who)).credentials) as channel:
+            read = channel.unary_unary("/postingengine.v1.PostingService/GetAccounts")
+
+            async def one() -> str:
+                try:
+                    await read(request, timeout=WAIT_S)
+                except grpc.aio.AioRpcError as error:
+                    return f"{error.code().name} {error.details()}"
+                return ""
+
+            return await asyncio.gather(*(one() for _ in range(times)))
+
+    async with running(config, shown_by(config, "router/0").credentials):
+        refused = [one for one in await asked("storm", 10) if one]
+        assert len(refused) == 9
+        assert all(
+            "RESOURCE_EXHAUSTED" in one and "client/storm sends more than the 1 transfers" in one for one in refused
+        )
+        assert await asked("other", 1) == [""]

@@ -1,0 +1,261 @@
+"""A secure cluster serves who has a certificate of its authority, and nobody else, on any port."""
+
+import asyncio
+import os
+import re
+import socket
+import ssl
+from pathlib import Path
+
+import grpc
+import msgspec
+import pytest
+
+from cli.security.certificates import Wanted
+from engine.config import ClusterConfig, RouterConfig, metrics_address, split_address
+from engine.peer.v1.peer_service_pb2 import FindIdsRequest
+from engine.replication.transport.frames import encode_frame
+from engine.replication.transport.transport import AsyncioTransport
+from engine.rpc import sockets
+from engine.rpc.process import process as open_files
+from engine.rpc.process.logs import Refused
+from engine.rpc.security.callers import name_in
+from engine.rpc.security.certificates import node_name, security_of, unprotected
+from engine.rpc.tcp_transport.client import Links
+from engine.rpc.tcp_transport.frames import STEP, greeting
+from engine.service.group_log import peer_security
+from engine.service.replica_identity import Place
+from postingengine.certificates import credentials_of
+from postingengine.v1.admin_service_pb2 import AddLedgerRequest, ReadSettingsRequest
+from postingengine.v1.outcome_pb2 import Outcome
+from tests.support.peer_connections import Side, free_peer
+from tests.support.ports import free_address
+from tests.support.raft_harness import hello
+from tests.support.running_cluster import running, two_groups, until
+from tests.support.running_node import channel_to
+from tests.support.secure_calls import FIND_IDS, SCRAPE, WAIT_S, heard, ports_of
+from tests.support.secure_cluster import DAYS, Shown, of_another_cluster, secured, shop, shown_by, strangers
+
+FORGED = ("postingengine-caller", "somebody else")
+TLS_ALERT = 0x15
+HALF_A_HELLO = b"\x16\x03\x01\x02\x00\x01"
+STORM = 1000
+STORM_BYTES_MAX = 60 << 20
+"""Each would take a third of a MiB if it got all that a handshake needs."""
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> ClusterConfig:
+    return secured(two_groups(tmp_path), tmp_path)
+
+
+async def test_no_port_speaks_to_strangers_and_each_does_to_its_callers(config: ClusterConfig, tmp_path: Path) -> None:
+    async with running(config, shop(config).credentials) as cluster:
+        before = await cluster.journal_rows()
+        for name, (address, says, caller) in ports_of(config).items():
+            assert await asyncio.to_thread(heard, address, says, shown_by(config, caller).context), name
+            for who, stranger in strangers(config, tmp_path).items():
+                assert await asyncio.to_thread(heard, address, says, stranger.context) == b"", (name, who)
+            plain = await asyncio.to_thread(heard, address, says, None)
+            assert plain == b"" or plain[0] == TLS_ALERT, name
+        assert await cluster.journal_rows() == before
+
+
+async def test_every_port_speaks_both_versions_of_tls(config: ClusterConfig) -> None:
+    async with running(config, shop(config).credentials):
+        for name, (address, says, caller) in ports_of(config).items():
+            for version in (ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3):
+                tls = shown_by(config, caller).context
+                tls.minimum_version = tls.maximum_version = version
+                assert await asyncio.to_thread(heard, address, says, tls), (name, version)
+
+
+def scraped(address: str, tls: ssl.SSLContext) -> bytes:
+    host, port = split_address(address)
+    with (
+        socket.create_connection((host, port), WAIT_S) as raw,
+        tls.wrap_socket(raw, server_hostname=host) as connection,
+        connection.makefile("rwb") as stream,
+    ):
+        stream.write(SCRAPE)
+        stream.flush()
+        return stream.read()
+
+
+async def test_metrics_say_when_the_certificate_expires(config: ClusterConfig) -> None:
+    async with running(config, shop(config).credentials):
+        for one in (config.groups[0].replicas[0], config.routers[0]):
+            answer = await asyncio.to_thread(scraped, str(metrics_address(one)), shop(config).context)
+            told = re.search(rb"^posting_engine_certificate_expires_seconds ([0-9.e+]+)$", answer, re.M)
+            assert told is not None
+            assert 0.9 * DAYS < float(told[1]) / 86_400 < DAYS
+
+
+async def test_the_peer_port_speaks_to_the_very_replica_that_its_certificate_names(
+    config: ClusterConfig, tmp_path: Path
+) -> None:
+    place = Place(config, 0, config.groups[0].replicas[0], security_of(config, node_name(0, "a")))
+    one, here = Side("a"), free_peer()
+    end = AsyncioTransport("a", {"a": here, "b": free_peer()}, security=peer_security(place))
+    await end.start(one, one)
+    try:
+        for shown, answer in (
+            (shown_by(config, "node/0/b"), b"a" * 16),
+            (shop(config), b"does not stand for"),
+            (of_another_cluster(config, tmp_path, Wanted(node_name(0, "b"), ())), b"does not stand for"),
+        ):
+            said = await asyncio.to_thread(heard, f"{here.host}:{here.port}", encode_frame(hello("b")), shown.context)
+            assert answer in said
+        for who, stranger in strangers(config, tmp_path).items():
+            tls = stranger.context
+            assert not await asyncio.to_thread(heard, f"{here.host}:{here.port}", encode_frame(hello("b")), tls), who
+    finally:
+        await end.stop()
+
+
+async def test_what_a_caller_says_of_itself_counts_for_nothing(config: ClusterConfig) -> None:
+    async with running(config, shop(config).credentials) as cluster:
+        node = config.groups[0].replicas[0].grpc
+        for number, address in enumerate((node, config.routers[0].grpc), 10):
+            async with channel_to(address, shop(config).credentials) as channel:
+                add = channel.unary_unary("/postingengine.v1.AdminService/AddLedger")
+                asked = AddLedgerRequest(ledger=number, code=f"X{number}", scale=2)
+                await add(asked.SerializeToString(), metadata=(FORGED,), timeout=WAIT_S)
+        changes = (await cluster.node.admin.ReadSettings(ReadSettingsRequest(), timeout=WAIT_S)).history
+        assert {one.changed_by for one in changes if one.changed_by} == {f"spiffe://{config.cluster_id}/client/shop"}
+
+
+async def test_only_members_may_ask_what_is_for_members(config: ClusterConfig) -> None:
+    asked = FindIdsRequest(cluster_id=config.cluster_id, group=0, ids=bytes(16)).SerializeToString()
+    async with running(config, shop(config).credentials):
+        address = config.groups[0].replicas[0].grpc
+        async with channel_to(address, shown_by(config, "router/0").credentials) as channel:
+            await channel.unary_unary(FIND_IDS)(asked, timeout=WAIT_S)
+        async with channel_to(address, shop(config).credentials) as channel:
+            with pytest.raises(grpc.aio.AioRpcError, match="only nodes and routers") as denied:
+                await channel.unary_unary(FIND_IDS)(asked, timeout=WAIT_S, metadata=(FORGED,))
+            assert denied.value.code() is grpc.StatusCode.PERMISSION_DENIED
+
+
+async def test_two_groups_post_across_each_other_by_links(config: ClusterConfig) -> None:
+    async with running(config, shop(config).credentials) as cluster:
+        (here,), (there,) = cluster.accounts(0), cluster.accounts(1)
+        await cluster.node.make_accounts(here, there)
+        assert await cluster.post(cluster.pay(here, there, 7)) == [Outcome.OUTCOME_POSTED]
+        assert await cluster.balance(there) == 7
+        assert all(client._links._links for client in cluster.router._directory.clients.values())
+
+
+@pytest.mark.parametrize(
+    ("who", "sentence"),
+    [
+        ("another authority's", "is not of the authority that is trusted here"),
+        ("self-signed", "is self-signed: have it signed"),
+        ("expired", "has expired: have a new one made"),
+    ],
+)
+def test_a_client_is_told_before_it_connects(config: ClusterConfig, tmp_path: Path, who: str, sentence: str) -> None:
+    stranger: Shown = strangers(config, tmp_path)[who]
+    with pytest.raises(ValueError, match=sentence):
+        credentials_of(*stranger)
+
+
+def test_a_key_that_others_may_read_is_refused(config: ClusterConfig) -> None:
+    known = shop(config)
+    assert known.key is not None
+    assert known.key.stat().st_mode & 0o777 == 0o600
+    known.key.chmod(0o640)
+    with pytest.raises(ValueError, match="others than its owner may read: `chmod 600"):
+        credentials_of(*known)
+
+
+def test_a_plain_cluster_says_so_where_other_machines_reach_it(tmp_path: Path, config: ClusterConfig) -> None:
+    plain = two_groups(tmp_path)
+    assert unprotected(plain) == []
+    reached = msgspec.structs.replace(plain, routers=(RouterConfig(grpc="192.0.2.1:7000"),))
+    (said,) = unprotected(reached)
+    assert said.startswith("whoever reaches 192.0.2.1:7000 may post, as no port speaks TLS")
+    assert unprotected(msgspec.structs.replace(reached, security=config.security)) == []
+    by_link = (RouterConfig(grpc=plain.routers[0].grpc, link="192.0.2.1:7001"),)
+    (said,) = unprotected(msgspec.structs.replace(plain, routers=by_link))
+    assert said.startswith("whoever reaches 192.0.2.1:7001 may post")
+
+
+async def test_a_plain_cluster_says_so_at_its_start_and_in_describe(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    plain = two_groups(tmp_path)
+    reached = msgspec.structs.replace(plain, routers=(*plain.routers, RouterConfig(grpc="192.0.2.1:7000")))
+    async with running(reached) as cluster:
+        assert "whoever reaches 192.0.2.1:7000 may post" in caplog.text
+        assert "whoever reaches 192.0.2.1:7000 may post" in await cluster.command("describe")
+
+
+async def test_both_sides_say_why_there_is_no_link(
+    config: ClusterConfig, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("engine.rpc.security.certificates.REFUSED", Refused())
+    here = security_of(config, node_name(0, "a"))
+    elsewhere = security_of(secured(two_groups(tmp_path / "elsewhere"), tmp_path / "elsewhere"), node_name(0, "a"))
+    assert here is not None and elsewhere is not None
+    host, port = split_address(address := free_address())
+    server = await sockets.listen(asyncio.Protocol, host, port, elsewhere.listening)
+    links = Links(greeting(config.cluster_id, 0), {"api": address}, here.dialling)
+    try:
+        assert links.ready("api", STEP) is None
+        await until(lambda: "there is no link to the replica at api: its certificate is not" in caplog.text, "a reason")
+        stranger = strangers(config, tmp_path)["expired"]
+        async with running(config, shop(config).credentials):
+            await asyncio.to_thread(heard, str(config.groups[0].replicas[0].link), b"", stranger.context)
+            await until(lambda: "a connection was refused: its certificate has expired" in caplog.text, "a reason")
+    finally:
+        await links.close()
+        server.close()
+        await server.wait_closed()
+
+
+async def test_who_never_agrees_on_tls_is_left(config: ClusterConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("engine.rpc.sockets", "engine.rpc.server"):
+        monkeypatch.setattr(f"{module}.HANDSHAKE_S_MAX", 1.0)  # long enough for those that do
+    async with running(config, shop(config).credentials):
+        for name, (address, _, _) in ports_of(config).items():
+            with socket.create_connection(split_address(address), WAIT_S) as silent:
+                assert await asyncio.to_thread(silent.recv, 1) == b"", name
+
+
+def resident_bytes() -> int:
+    return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
+@pytest.mark.long
+async def test_a_thousand_who_never_agree_on_tls_cost_little_and_callers_are_served(config: ClusterConfig) -> None:
+    open_files.raise_limit()
+    async with running(config, shop(config).credentials) as cluster:
+        for name, (address, says, caller) in ports_of(config).items():
+            before = resident_bytes()
+            storm = [
+                await asyncio.to_thread(socket.create_connection, split_address(address), WAIT_S) for _ in range(STORM)
+            ]
+            for one in storm[10:]:
+                one.sendall(HALF_A_HELLO)
+            assert await asyncio.to_thread(heard, address, says, shown_by(config, caller).context), name
+            assert resident_bytes() - before < STORM_BYTES_MAX, name
+            for one in storm:
+                one.close()
+        await cluster.node.answer()
+
+
+@pytest.mark.parametrize(
+    ("shown", "name"),
+    [
+        ({"peer_uri": [b"spiffe://bank/pay"], "peer_dns": [b"pay.example"]}, "spiffe://bank/pay"),
+        ({"peer_dns": [b"pay.example"], "x509_common_name": [b"pay"]}, "pay.example"),
+        ({"x509_common_name": [b"spiffe://bank/boss"]}, "spiffe:%2F%2Fbank%2Fboss"),
+        ({"x509_common_name": ["Müller\n".encode()]}, "M%C3%BCller%0A"),
+        ({"x509_common_name": [b"M%C3%BCller%0A"]}, "M%25C3%25BCller%250A"),
+        ({"x509_common_name": [b"system:serviceaccount:pay:till"]}, "system:serviceaccount:pay:till"),
+        ({}, "a certificate without a name"),
+    ],
+)
+def test_a_name_is_the_certificates_and_looks_like_no_other(shown: dict[str, list[bytes]], name: str) -> None:
+    assert name_in(shown) == name

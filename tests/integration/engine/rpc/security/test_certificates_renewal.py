@@ -1,0 +1,123 @@
+"""Certificates and their authority are exchanged while a cluster serves."""
+
+import asyncio
+import shutil
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from cli.security.certificates import AUTHORITY_KEY, callers, make, processes_of
+from engine.config import ClusterConfig
+from engine.rpc.security.certificates import AUTHORITY_FILE, Security, node_name, security_of
+from postingengine import AsyncClient
+from postingengine.v1.outcome_pb2 import Outcome
+from tests.support.running_cluster import running, two_groups
+from tests.support.running_node import channel_to
+from tests.support.secure_calls import heard, ports_of
+from tests.support.secure_cluster import DAYS, Shown, secured, shop
+
+WAIT_S = 20.0
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> ClusterConfig:
+    return secured(two_groups(tmp_path), tmp_path)
+
+
+class Load:
+    """Posts one unit after the other by a client that was told where its files are; whatever fails ends the test."""
+
+    def __init__(self, config: ClusterConfig, debit: bytes, credit: bytes) -> None:
+        ca, cert, key = shop(config)
+        self._client = AsyncClient(config.routers[0].grpc, ca=ca, cert=cert, key=key)
+        self._accounts, self._ends, self.posted = (debit, credit), False, 0
+        self._posting = asyncio.create_task(self._post())
+
+    async def _post(self) -> None:
+        while not self._ends:
+            result = await self._client.post(*self._accounts, 1, ledger=1)
+            assert result.posted
+            self.posted += 1
+
+    async def go_on(self) -> None:
+        """Return after some more posts."""
+        wanted = self.posted + 20
+        async with asyncio.timeout(WAIT_S):
+            while self.posted < wanted and not self._posting.done():
+                await asyncio.sleep(0.01)
+
+    async def end(self) -> None:
+        self._ends = True
+        await self._posting
+        await self._client.close()
+
+
+async def test_an_authority_is_exchanged_under_a_running_cluster(
+    config: ClusterConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("engine.rpc.security.certificates.LOOK_S", 0.05)
+    reads: list[str] = []
+    read = Security._read
+    monkeypatch.setattr(Security, "_read", lambda one: (reads.append(one.name), read(one))[1])
+    folder = shop(config).ca.parent
+    before = Path(shutil.copytree(folder, tmp_path / "before"))
+    old = Shown(*(before / path.name for path in shop(config) if path is not None))
+    wanted = [*processes_of(config), *callers(["shop"])]
+    async with running(config, old.credentials) as cluster:
+        (here,), (there,) = cluster.accounts(0), cluster.accounts(1)
+        await cluster.node.make_accounts(here, there)
+        load = Load(config, here, there)
+        # Trust both authorities, then show what the new one signed, then forget the old one.
+        new = tmp_path / "new"
+        make(new, config.cluster_id, wanted, DAYS)
+        both = (before / AUTHORITY_FILE).read_bytes() + (new / AUTHORITY_FILE).read_bytes()
+        for step in ("both", "exchanged", "new"):
+            reads.clear()
+            if step == "exchanged":
+                for path in new.iterdir():
+                    if path.name not in (AUTHORITY_FILE, AUTHORITY_KEY):
+                        path.replace(folder / path.name)
+            else:
+                (folder / AUTHORITY_FILE).write_bytes(both if step == "both" else (new / AUTHORITY_FILE).read_bytes())
+            async with asyncio.timeout(WAIT_S):
+                while len(set(reads)) < 3:  # two nodes and a router
+                    await asyncio.sleep(0.02)
+            async with channel_to(config.routers[0].grpc, shop(config).credentials) as channel:
+                await channel.unary_unary("/postingengine.v1.PostingService/ListLedgers")(b"", timeout=WAIT_S)
+            assert await cluster.post(cluster.pay(here, there)) == [Outcome.OUTCOME_POSTED], step
+            await load.go_on()
+        await load.end()
+        for name, (address, says, _) in ports_of(config).items():
+            assert await asyncio.to_thread(heard, address, says, old.context) == b"", name
+
+
+def test_a_changed_certificate_that_would_not_do_is_not_used(
+    config: ClusterConfig, caplog: pytest.LogCaptureFixture
+) -> None:
+    security = security_of(config, node_name(0, "a"))
+    assert security is not None
+    expires_s = security.expires_s
+    cert = shop(config).ca.parent / "node-0-a.pem"
+    cert.write_text("half a fil")
+    security.look()
+    assert "the changed certificate is not used" in caplog.text
+    assert security.expires_s == expires_s
+    make(cert.parent, config.cluster_id, processes_of(config), DAYS + 5, renew=True)
+    security.look()
+    assert security.expires_s > expires_s
+
+
+def test_grpc_is_given_a_certificate_once(config: ClusterConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Given the same again at each handshake, it frees what others still use, and many at a time end the process."""
+    asked: list[Any] = []
+    monkeypatch.setattr(grpc, "dynamic_ssl_server_credentials", lambda _, newest, __: asked.append(newest))
+    security = security_of(config, node_name(0, "a"))
+    assert security is not None
+    security.token_credentials()
+    assert [newest() for newest in asked] == [None, None]
+    make(shop(config).ca.parent, config.cluster_id, processes_of(config), DAYS + 5, renew=True)
+    security.look()
+    assert all(newest() is not None for newest in asked)
+    assert [newest() for newest in asked] == [None, None]

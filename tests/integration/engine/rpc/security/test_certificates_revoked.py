@@ -1,0 +1,226 @@
+"""A certificate that was revoked opens nothing any more, nor keeps open what it had opened."""
+
+import asyncio
+import os
+import shutil
+import time
+from contextlib import aclosing
+from datetime import timedelta
+from pathlib import Path
+
+import grpc
+import pytest
+
+from apps.common.connection import status_of
+from cli.security.certificates import AUTHORITY_KEY, callers, make, processes_of, revoke
+from engine.config import ClusterConfig, SecurityConfig
+from engine.exit_codes import EngineStopped
+from engine.rpc.faults import Reason, fault_of
+from engine.rpc.security.certificates import (
+    AUTHORITY_FILE,
+    REVOKED_FILE,
+    OlderList,
+    Security,
+    client_name,
+    node_name,
+    security_of,
+)
+from postingengine import AsyncClient, EventKind, NotAllowed
+from postingengine.v1.event_pb2 import SubscribeRequest
+from tests.support.expiry_clock import ExpiryClock
+from tests.support.running_cluster import running, two_groups
+from tests.support.running_node import channel_to
+from tests.support.secure_calls import heard, ports_of
+from tests.support.secure_cluster import DAYS, Shown, secured, shop, shown_by
+
+WAIT_S = 60.0
+BRIEF_DAYS = 1
+"""Shorter than the certificates of the cluster's own processes."""
+
+
+@pytest.fixture
+def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterConfig:
+    monkeypatch.setattr("engine.rpc.security.certificates.LOOK_S", 0.05)
+    monkeypatch.setattr("engine.rpc.security.callers.LOOK_AGAIN_S", 0.05)
+    found = secured(two_groups(tmp_path), tmp_path)
+    make(folder_of(found), found.cluster_id, callers(["other"]), DAYS)
+    return found
+
+
+def folder_of(config: ClusterConfig) -> Path:
+    assert isinstance(config.security, SecurityConfig)
+    return Path(config.security.folder)
+
+
+def copied(shown: Shown) -> Shown:
+    """What a thief has: revoking sets the original aside."""
+    cert = shown.ca.with_name("stolen.pem")
+    assert shown.cert is not None
+    cert.write_bytes(shown.cert.read_bytes())
+    return shown._replace(cert=cert)
+
+
+async def failure(channel: grpc.aio.Channel) -> str:
+    """Why a caller is not served; empty if it is."""
+    try:
+        await channel.unary_unary("/postingengine.v1.PostingService/ListLedgers")(b"", timeout=WAIT_S)
+    except grpc.aio.AioRpcError as error:
+        fault = fault_of(status_of(error))
+        return error.code().name if fault is None else fault.reason
+    return ""
+
+
+async def test_a_revoked_caller_is_turned_away_at_every_port_and_from_what_it_had_open(config: ClusterConfig) -> None:
+    stolen, other = copied(shop(config)), shown_by(config, client_name("other"))
+    async with running(config, other.credentials) as cluster:
+        async with channel_to(cluster.node.address, stolen.credentials) as channel:
+            assert await failure(channel) == ""
+            follow = channel.unary_stream("/postingengine.v1.PostingService/Subscribe")
+            following = follow(SubscribeRequest().SerializeToString())
+            await following.read()
+            revoke(folder_of(config), config.cluster_id, [client_name("shop")])
+            with pytest.raises(grpc.aio.AioRpcError, match="your certificate was revoked") as ended:
+                async with asyncio.timeout(WAIT_S):
+                    while True:
+                        await following.read()
+            assert ended.value.code() is grpc.StatusCode.UNAUTHENTICATED
+            assert await failure(channel) == Reason.CERTIFICATE_REVOKED
+            assert await failure(cluster.node.channel) == ""
+        for name, (address, says, caller) in ports_of(config).items():
+            if caller == client_name("shop") and "metrics" in name:
+                async with asyncio.timeout(WAIT_S):  # Each process reloads the revocation list on its own timer.
+                    while await asyncio.to_thread(heard, address, says, stolen.context):
+                        await asyncio.sleep(0.02)
+                assert await asyncio.to_thread(heard, address, says, other.context), name
+
+
+async def test_a_running_client_goes_on_once_a_revoked_certificate_was_made_anew(config: ClusterConfig) -> None:
+    ca, cert, key = shop(config)
+    async with (
+        running(config, shown_by(config, client_name("other")).credentials),
+        AsyncClient(config.routers[0].grpc, ca=ca, cert=cert, key=key) as client,
+    ):
+        assert await client.ledgers()
+        revoke(folder_of(config), config.cluster_id, [client_name("shop")])
+        async with asyncio.timeout(WAIT_S):
+            with pytest.raises(NotAllowed, match="your certificate was revoked"):
+                while True:
+                    await client.ledgers()
+            make(folder_of(config), config.cluster_id, callers(["shop"]), DAYS)
+            assert all(await asyncio.gather(*(client.ledgers() for _ in range(5))))
+
+
+async def test_who_has_a_new_certificate_hears_nothing_of_the_end_of_the_old_one(config: ClusterConfig) -> None:
+    ca, cert, key = shop(config)
+    assert cert is not None
+    async with (
+        running(config, shown_by(config, client_name("other")).credentials) as cluster,
+        AsyncClient(config.routers[0].grpc, ca=ca, cert=cert, key=key) as client,
+        aclosing(client.events(0, kinds=[EventKind.CREATE_ACCOUNT])) as events,
+    ):
+        first, second = cluster.accounts(0, 2)
+        await cluster.node.make_accounts(first)
+        assert (await anext(events)).id == first
+        shutil.copy(cert, cert.with_name("client-before.pem"))
+        make(folder_of(config), config.cluster_id, callers(["shop"]), DAYS, renew=True)
+        revoke(folder_of(config), config.cluster_id, [client_name("before")])
+        coming, asked = asyncio.create_task(anext(events)), client._run().endpoints.current
+        async with asyncio.timeout(WAIT_S):
+            while not (asked.version or coming.done()):  # it shows the new one
+                await asyncio.sleep(0.01)
+        await cluster.node.make_accounts(second)
+        assert (await coming).id == second
+
+
+async def test_a_certificate_that_expires_ends_what_it_had_open(
+    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = ExpiryClock(monkeypatch)
+    make(folder_of(config), config.cluster_id, callers(["brief"]), BRIEF_DAYS)
+    brief = shown_by(config, client_name("brief"))
+    async with (
+        running(config, shown_by(config, client_name("other")).credentials) as cluster,
+        channel_to(cluster.node.address, brief.credentials) as channel,
+    ):
+        assert await failure(channel) == ""
+        follow = channel.unary_stream("/postingengine.v1.PostingService/Subscribe")
+        following = follow(SubscribeRequest().SerializeToString())
+        await following.read()
+        clock.advance(timedelta(days=BRIEF_DAYS, hours=1).total_seconds())
+        with pytest.raises(grpc.aio.AioRpcError, match="your certificate has expired"):
+            async with asyncio.timeout(WAIT_S):
+                while True:
+                    await following.read()
+        assert await failure(channel) == Reason.CERTIFICATE_EXPIRED
+
+
+async def test_a_revoked_router_loses_its_links(config: ClusterConfig, caplog: pytest.LogCaptureFixture) -> None:
+    async with running(config, shown_by(config, client_name("other")).credentials) as cluster:
+        here, there = cluster.accounts(0, 2)
+        await cluster.node.make_accounts(here, there)
+
+        async def posts(within_s: float) -> bool:
+            try:
+                await cluster.node.post(cluster.pay(here, there), timeout=within_s)
+            except grpc.aio.AioRpcError:
+                return False
+            return True
+
+        assert await posts(WAIT_S)
+        assert cluster.router._directory.client(0)._links._links, "posts go by links"
+        revoke(folder_of(config), config.cluster_id, ["router/0"])
+        async with asyncio.timeout(WAIT_S):
+            # Wait for the log line first, because a post that is merely slow also misses a short deadline.
+            while "the certificate that it showed was revoked since" not in caplog.text:
+                await posts(1.0)
+                await asyncio.sleep(0.02)
+            while await posts(1.0):
+                await asyncio.sleep(0.02)
+
+
+def test_a_list_of_the_authority_before_names_nobody_who_could_get_in(
+    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """So no process stays down after an exchange of authorities."""
+    revoke(folder_of(config), config.cluster_id, [client_name("shop")])
+    for name in (AUTHORITY_FILE, AUTHORITY_KEY):
+        (folder_of(config) / name).unlink()
+    monkeypatch.setattr("cli.security.certificates.CLOCKS_APART", -timedelta(seconds=1))
+    make(folder_of(config), config.cluster_id, processes_of(config), DAYS, renew=True)
+    time.sleep(1.1)  # until it is valid
+    security = security_of(config, node_name(0, "a"))
+    assert security is not None
+    assert not security.revoked
+    assert "remove it" in caplog.text
+
+
+def test_a_list_of_another_authority_is_refused(config: ClusterConfig, tmp_path: Path) -> None:
+    other = secured(two_groups(tmp_path / "other"), tmp_path / "other")
+    listed = revoke(folder_of(other), other.cluster_id, [client_name("shop")])
+    (folder_of(config) / REVOKED_FILE).write_bytes(listed.read_bytes())
+    with pytest.raises(EngineStopped, match="is not signed by the authority that is trusted here"):
+        security_of(config, node_name(0, "a"))
+    (folder_of(config) / REVOKED_FILE).write_text("half a li")
+    with pytest.raises(EngineStopped, match="is no list of revoked certificates"):
+        security_of(config, node_name(0, "a"))
+    with pytest.raises(EngineStopped, match="cannot be read"):
+        Security(config.cluster_id, folder_of(config), node_name(0, "a"), tmp_path / "nowhere.pem")
+
+
+def test_what_was_revoked_does_not_count_again_when_its_authority_is_taken_out(
+    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    revoke(folder_of(config), config.cluster_id, [client_name("shop")])
+    security = security_of(config, node_name(0, "a"))
+    assert security is not None
+    named = security.revoked
+
+    def by_nobody_known(*_: object) -> frozenset[int]:
+        raise OlderList("the list is signed by nobody who is trusted")
+
+    monkeypatch.setattr("engine.rpc.security.certificates.read_revoked", by_nobody_known)
+    os.utime(folder_of(config) / AUTHORITY_FILE)
+    security.look()
+    assert "trusted by nobody now" in caplog.text
+    assert "count again" not in caplog.text
+    assert security.revoked == named

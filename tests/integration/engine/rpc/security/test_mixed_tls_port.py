@@ -1,0 +1,48 @@
+"""While a cluster is switched over, each port serves callers with and without a certificate, and says so."""
+
+from pathlib import Path
+
+import grpc
+import msgspec
+import pytest
+
+from engine.config import PlainText, RouterConfig, SecurityConfig
+from engine.rpc.security.certificates import unprotected
+from postingengine.v1.admin_service_pb2 import AddLedgerRequest, ChangeRolesRequest, ReadSettingsRequest, RoleGrant
+from postingengine.v1.outcome_pb2 import Outcome
+from postingengine.v1.posting_service_pb2 import ListLedgersRequest
+from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
+from tests.support.running_cluster import running, two_groups
+from tests.support.running_node import channel_to
+from tests.support.secure_cluster import secured, shop
+
+WAIT_S = 20.0
+
+
+@pytest.mark.parametrize("plain", [PlainText.PREFERRED, PlainText.ACCEPTED])
+async def test_both_kinds_of_callers_are_served_at_every_port(tmp_path: Path, plain: PlainText) -> None:
+    config = secured(two_groups(tmp_path), tmp_path)
+    assert isinstance(config.security, SecurityConfig)
+    config = msgspec.structs.replace(config, security=msgspec.structs.replace(config.security, plain=plain))
+    async with running(config) as cluster:
+        (here,), (there,) = cluster.accounts(0), cluster.accounts(1)
+        await cluster.node.make_accounts(here, there)
+        assert await cluster.post(cluster.pay(here, there, 7)) == [Outcome.OUTCOME_POSTED]
+        for address in (config.routers[0].grpc, config.groups[0].replicas[0].grpc):
+            for credentials in (None, shop(config).credentials):
+                async with channel_to(address, credentials) as channel:
+                    stub = PostingServiceStub(channel)
+                    assert (await stub.ListLedgers(ListLedgersRequest(), timeout=WAIT_S)).ledgers
+        await cluster.node.admin.AddLedger(AddLedgerRequest(code="GBP", scale=2), timeout=WAIT_S)
+        history = (await cluster.node.admin.ReadSettings(ReadSettingsRequest(), timeout=WAIT_S)).history
+        assert "ipv4:127.0.0.1:" in history[-1].changed_by, "the log keeps where callers in plain text are"
+        with pytest.raises(grpc.aio.AioRpcError, match="whoever calls this port proves none"):
+            change = ChangeRolesRequest(grant=[RoleGrant(role="admin")])
+            await cluster.node.admin.ChangeRoles(change, timeout=WAIT_S)
+
+
+def test_it_is_said_that_plain_text_is_still_taken(tmp_path: Path) -> None:
+    reached = msgspec.structs.replace(two_groups(tmp_path), routers=(RouterConfig(grpc="192.0.2.1:7000"),))
+    for plain, said in ((PlainText.ACCEPTED, ["take `plain` out of `security`"]), (PlainText.REFUSED, [])):
+        config = msgspec.structs.replace(reached, security=SecurityConfig(plain=plain))
+        assert [one in told for one, told in zip(said, unprotected(config), strict=True)] == [True] * len(said)

@@ -1,0 +1,222 @@
+"""A router's links to callers: bounded in all that one of them can do, and under the same rules as gRPC."""
+
+import asyncio
+import struct
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import grpc
+import msgspec
+import pytest
+
+from engine.config import PlainText, SecurityConfig, split_address
+from engine.rpc.server import Calls, Context, streaming
+from engine.rpc.streams import NumberedBatch, Streams
+from engine.rpc.tcp_transport import caller_connections as client_links
+from engine.rpc.tcp_transport.caller_connections import (
+    MESSAGE_BYTES_MAX,
+    RECEIVE_BYTES,
+    ROUTER,
+    UNREAD_MAX,
+    ClientLinks,
+)
+from engine.rpc.tcp_transport.frames import greeting
+from postingengine import Client, NotAllowed
+from postingengine.sending.link import LinkCall
+from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
+from postingengine.v1.posting_service_pb2 import StreamTransfersRequest
+from tests.support.ports import free_address
+from tests.support.running_cluster import running, two_groups
+from tests.support.secure_cluster import secured, shop
+
+CLUSTER = "0a" * 16
+IN_FLIGHT_MAX = 4
+ANSWER = bytes(10_000)
+WAIT_S_MAX = 20.0
+
+
+class Served:
+    """Links to a stream that answers at length."""
+
+    def __init__(self) -> None:
+        self.address = free_address()
+        self.posted = 0
+        self.streams = Streams(Calls(100), IN_FLIGHT_MAX)
+        handler = grpc.stream_stream_rpc_method_handler(streaming(self.serve))
+        self.links = ClientLinks(self.address, CLUSTER, handler, None)
+
+    async def serve(self, context: Context) -> None:
+        await self.streams.serve(context, self.post)
+
+    async def post(self, _: NumberedBatch) -> bytes:
+        self.posted += 1
+        return ANSWER
+
+
+class Caller:
+    """One connection, frame by frame."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader, self.writer = reader, writer
+
+    def send(self, *messages: bytes) -> None:
+        for message in messages:
+            self.writer.write(struct.pack("<I", len(message)) + message)
+
+    async def receive(self) -> bytes:
+        (size,) = struct.unpack("<I", await self.reader.readexactly(4))
+        return await self.reader.readexactly(size)
+
+    async def ended(self) -> bool:
+        """Whether the server ended the connection, whatever it sent before."""
+        try:
+            async with asyncio.timeout(WAIT_S_MAX):
+                while await self.reader.read(1 << 16):
+                    pass
+        except ConnectionError:
+            pass
+        return True
+
+
+@pytest.fixture
+async def served() -> AsyncIterator[Served]:
+    made = Served()
+    await made.links.start()
+    async with asyncio.timeout(2 * WAIT_S_MAX):
+        yield made
+    made.streams.end()
+    await made.links.stop(0)
+
+
+@asynccontextmanager
+async def calling(served: Served, says: bytes | None = None) -> AsyncIterator[Caller]:
+    reader, writer = await asyncio.open_connection(*split_address(served.address), limit=1 << 12)
+    greets = greeting(CLUSTER, ROUTER)
+    try:
+        assert await reader.readexactly(len(greets)) == greets
+        writer.write(greets if says is None else says)
+        yield Caller(reader, writer)
+    finally:
+        writer.transport.abort()
+
+
+def batch(number: int, size: int = 0) -> bytes:
+    return StreamTransfersRequest(batch_number=number, batch={"packed": bytes(size)}).SerializeToString()
+
+
+async def test_a_caller_that_reads_nothing_has_no_more_batches_served_than_its_share(served: Served) -> None:
+    count = 2000
+    async with calling(served) as caller:
+        caller.send(*(batch(number, 8 << 10) for number in range(1, count + 1)))
+        seen = -1
+        while served.posted != seen:  # until it stands still
+            seen = served.posted
+            await asyncio.sleep(0.2)
+        assert 0 < seen < count
+        (link,) = served.links.links
+        assert len(link._call._messages) <= UNREAD_MAX + 1  # the rest waits at the caller's
+        async with calling(served) as other:
+            other.send(batch(1))
+            assert ANSWER in await other.receive()
+        for _ in range(count):
+            assert ANSWER in await caller.receive()
+        assert served.posted == count + 1
+
+
+@pytest.mark.parametrize(
+    "says",
+    [
+        greeting(CLUSTER, 0),  # a router's to a node
+        greeting(CLUSTER, ROUTER) + struct.pack("<I", MESSAGE_BYTES_MAX) + bytes(MESSAGE_BYTES_MAX),
+        greeting(CLUSTER, ROUTER) + struct.pack("<I", 1) + b"\xff",  # no message of the stream
+    ],
+)
+async def test_who_breaks_the_rules_is_left_and_disturbs_nobody(served: Served, says: bytes) -> None:
+    async with calling(served) as good, calling(served, says) as bad:
+        assert await bad.ended()
+        good.send(batch(1))
+        assert ANSWER in await good.receive()
+        assert len(served.links.links) == 1
+
+
+@pytest.mark.parametrize("size", [0, RECEIVE_BYTES // 2, RECEIVE_BYTES, 2 * RECEIVE_BYTES, MESSAGE_BYTES_MAX - 100])
+async def test_a_message_of_any_size_that_a_stream_takes_arrives_whole(served: Served, size: int) -> None:
+    async with calling(served) as caller:
+        for number in (1, 2):
+            caller.send(batch(number, size))
+            assert ANSWER in await caller.receive()
+
+
+async def test_who_does_not_greet_is_left(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_links, "GREETING_S_MAX", 0.05)
+    async with calling(served, b"") as silent:
+        assert await silent.ended()
+
+
+async def test_there_are_no_more_links_than_allowed(served: Served) -> None:
+    served.links.links_max = 1
+    async with calling(served) as first:
+        first.send(batch(1))
+        await first.receive()
+        reader, writer = await asyncio.open_connection(*split_address(served.address))
+        writer.write(greeting(CLUSTER, ROUTER))
+        assert await Caller(reader, writer).ended()
+        writer.close()
+        first.send(batch(2))
+        assert ANSWER in await first.receive()
+
+
+async def test_a_router_that_stops_answers_by_link_what_it_has(served: Served) -> None:
+    going_on, gate = asyncio.Event(), asyncio.Event()
+
+    async def post(_: NumberedBatch) -> bytes:
+        going_on.set()
+        await gate.wait()
+        return ANSWER
+
+    served.post = post  # type: ignore[method-assign]
+    async with calling(served) as idle, calling(served) as busy:
+        busy.send(batch(7))
+        await going_on.wait()
+        served.streams.end()
+        stopping = asyncio.create_task(served.links.stop(WAIT_S_MAX))
+        assert await idle.ended()
+        gate.set()
+        assert ANSWER in await busy.receive()
+        assert await busy.ended()
+        await stopping
+
+
+async def post_until_by_link(client: Client, debit: bytes, credit: bytes) -> None:
+    async with asyncio.timeout(WAIT_S_MAX):
+        while not isinstance(client._direct._call, LinkCall):
+            await asyncio.to_thread(client.post, debit, credit, 1, ledger=1)
+
+
+async def test_while_a_cluster_is_switched_over_to_tls_links_take_both_kinds_of_callers(tmp_path: Path) -> None:
+    config = secured(two_groups(tmp_path), tmp_path)
+    assert isinstance(config.security, SecurityConfig)
+    both = msgspec.structs.replace(config.security, plain=PlainText.ACCEPTED)
+    known = shop(config)
+    async with running(msgspec.structs.replace(config, security=both), known.credentials) as cluster:
+        here, there = cluster.accounts(0, 2)
+        await cluster.node.make_accounts(here, there)
+        for shown in ({}, {"ca": known.ca, "cert": known.cert, "key": known.key}):
+            with Client(config.routers[0].grpc, **shown) as client:
+                await post_until_by_link(client, here, there)
+
+
+async def test_a_caller_needs_its_role_by_link_too(tmp_path: Path) -> None:
+    config = secured(two_groups(tmp_path), tmp_path)
+    known, name = shop(config), f"spiffe://{config.cluster_id}/client/shop"
+    async with running(config, known.credentials) as cluster:
+        here, there = cluster.accounts(0, 2)
+        await cluster.node.make_accounts(here, there)
+        with Client(config.routers[0].grpc, ca=known.ca, cert=known.cert, key=known.key) as client:
+            await post_until_by_link(client, here, there)
+            own = RoleGrant(name=name, role="admin")
+            await cluster.node.admin.ChangeRoles(ChangeRolesRequest(grant=[own], policy="enforced"), timeout=WAIT_S_MAX)
+            with pytest.raises(NotAllowed, match="client/shop lacks the role post"):
+                await asyncio.to_thread(client.post, here, there, 1, ledger=1)
+            assert isinstance(client._direct._call, LinkCall)

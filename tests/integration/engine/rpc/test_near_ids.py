@@ -1,0 +1,52 @@
+"""Accounts that pay each other all day can live together: their ids are made so."""
+
+import uuid
+from pathlib import Path
+
+import pytest
+
+from engine.config import initial_settings
+from engine.core.placement import slot_of
+from engine.core.settings import FIRST_HASH, NEWEST_HASH, Ledger, Settings
+from engine.rpc.faults import CallFailed, Reason
+from engine.rpc.near_ids import make_ids
+from postingengine import AsyncClient
+from postingengine.v1.posting_service_pb2 import MakeIdsRequest
+from tests.support.running_cluster import running, two_groups
+
+MARKET = uuid.UUID(int=0x7A2B4C6D8E0F4A1B8C3D5E7F90A1B2C3, version=4).bytes
+
+
+@pytest.mark.parametrize("placed_by", [FIRST_HASH, NEWEST_HASH])
+def test_ids_share_the_slot_of_the_one_that_is_named_and_differ(placed_by: int) -> None:
+    settings = Settings("", 77, (Ledger(1, "EUR", 2),), (), placement_hash=placed_by)
+    made = make_ids(settings, MakeIdsRequest(near=MARKET, count=20)).ids
+    assert {slot_of(one, 77, placed_by) for one in made} == {slot_of(MARKET, 77, placed_by)}
+    assert len(set(made)) == 20
+    assert {uuid.UUID(bytes=one).version for one in made} == {7}
+
+
+@pytest.mark.parametrize(
+    ("near", "count", "reason"),
+    [
+        (b"short", 1, Reason.ID_LENGTH_INVALID),
+        (MARKET, 0, Reason.VALUE_OUT_OF_RANGE),
+        (MARKET, 1001, Reason.VALUE_OUT_OF_RANGE),
+    ],
+)
+def test_what_cannot_be_made_is_refused(near: bytes, count: int, reason: Reason) -> None:
+    with pytest.raises(CallFailed) as refused:
+        make_ids(Settings("", 77, (), ()), MakeIdsRequest(near=near, count=count))
+    assert refused.value.fault.reason == reason
+
+
+async def test_clients_ask_a_router_and_a_node_alike(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    settings = initial_settings(config)
+    async with running(config):
+        for address in (config.routers[0].grpc, config.groups[1].replicas[0].grpc):
+            async with AsyncClient(address) as client:
+                (one,) = await client.ids_near(MARKET)
+                assert slot_of(one, settings.hash_seed, settings.placement_hash) == slot_of(
+                    MARKET, settings.hash_seed, settings.placement_hash
+                )

@@ -1,0 +1,129 @@
+"""Callers at a leader's own port: served as by a router, but only where the leader has all accounts of the cluster."""
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import grpc
+import msgspec
+import pytest
+from prometheus_client.metrics_core import Metric
+
+from engine.config import ClusterConfig, RouterConfig, split_address
+from engine.replication.interface import Role
+from engine.rpc.server import streaming
+from engine.rpc.tcp_transport.caller_connections import ROUTER
+from engine.rpc.tcp_transport.frames import greeting
+from engine.service.api import callers as api_callers
+from engine.service.node import CallersOfLeader
+from engine.service.replica import Replica
+from postingengine import Client
+from postingengine.sending import direct
+from postingengine.sending.link import LinkCall
+from router.direct_post_metrics import LeadersFigures
+from tests.support.ports import free_address
+from tests.support.running_cluster import routing, running, two_groups
+from tests.support.running_node import cluster, identity, running_node
+from tests.support.secure_cluster import secured, shop
+
+WAIT_S_MAX = 30.0
+ALICE, BOB = identity(1), identity(2)
+
+
+def with_port(config: ClusterConfig) -> ClusterConfig:
+    """Give the first replica a port for callers."""
+    first, *others = config.groups
+    replica = msgspec.structs.replace(first.replicas[0], callers=free_address())
+    return msgspec.structs.replace(config, groups=(msgspec.structs.replace(first, replicas=(replica,)), *others))
+
+
+def figure(metrics: dict[str, Metric], name: str, **labels: str) -> float:
+    samples = metrics[f"posting_engine_{name}"].samples
+    return sum(one.value for one in samples if one.name.endswith("_total") and one.labels == labels)
+
+
+def is_at_leader(client: Client) -> bool:
+    call = client._direct._call
+    return isinstance(call, LinkCall) and call.is_leaders
+
+
+@pytest.mark.parametrize("is_secure", [False, True])
+async def test_lone_posts_reach_a_leader_that_has_all_accounts_and_count_as_a_routers(
+    tmp_path: Path, is_secure: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    router = RouterConfig(grpc=free_address(), link=free_address())
+    config = msgspec.structs.replace(with_port(cluster(tmp_path)), routers=(router,))
+    shown, credentials = {}, None
+    if is_secure:
+        config = secured(config, tmp_path)
+        known = shop(config)
+        shown, credentials = {"ca": known.ca, "cert": known.cert, "key": known.key}, known.credentials
+    figures, posted = LeadersFigures(), 0
+    client = Client(router.grpc, **shown)  # type: ignore[arg-type]
+    monkeypatch.setattr(direct, "LEADER_SILENT_S_MAX", WAIT_S_MAX)  # a busy machine is no silent leader
+    async with running_node(config, credentials=credentials, caller_figures=figures) as node:
+        await node.make_accounts(ALICE, BOB)
+        async with routing(config, credentials), asyncio.timeout(WAIT_S_MAX):
+            while not is_at_leader(client):
+                posted += (await asyncio.to_thread(client.post, ALICE, BOB, 1, ledger=1)).posted
+            for _ in range(10):
+                posted += (await asyncio.to_thread(client.post, ALICE, BOB, 1, ledger=1)).posted
+            assert (await asyncio.to_thread(client.balance, BOB)).posted == posted
+            assert is_at_leader(client)
+            told = {one.name: one for one in figures.metrics()}
+            assert figure(told, "router_transfers", outcome="posted") == 10
+            assert figure(told, "router_requests", method="StreamTransfers", outcome="answered") == 10
+            monkeypatch.setattr(api_callers, "owns_all", lambda *_: False)  # as if a new group had taken some over
+            assert (await asyncio.to_thread(client.post, ALICE, BOB, 1, ledger=1)).posted
+            assert not is_at_leader(client)
+    await asyncio.to_thread(client.close)  # the node has stopped clean before, with the caller still there
+
+
+async def test_a_leader_of_some_accounts_serves_no_callers_itself(tmp_path: Path) -> None:
+    config = with_port(two_groups(tmp_path))
+    async with running(config), asyncio.timeout(WAIT_S_MAX):
+        reader, writer = await asyncio.open_connection(*split_address(str(config.groups[0].replicas[0].callers)))
+        writer.write(greeting(config.cluster_id, ROUTER))
+        assert await reader.read() == b""
+        writer.close()
+
+
+class ScriptedReplica:
+    """One that leads, or not, as the test says."""
+
+    def __init__(self, config: ClusterConfig) -> None:
+        self.place = SimpleNamespace(config=config, group=0, replica=config.groups[0].replicas[0], security=None)
+        slots = [SimpleNamespace(group=0)]
+        self.machine = SimpleNamespace(book=SimpleNamespace(settings=SimpleNamespace(slots=slots)))
+        self.log, self.is_leader = self, True
+
+    def on_role_change(self, changed: Any) -> None:
+        self.changed = changed
+
+
+async def test_who_leads_no_longer_ends_its_links_and_takes_none(tmp_path: Path) -> None:
+    config = with_port(cluster(tmp_path))
+    replica, greets = ScriptedReplica(config), greeting(config.cluster_id, ROUTER)
+
+    async def read_to_the_end(context: Any) -> None:
+        assert await context.read() is grpc.aio.EOF
+
+    handler: Any = grpc.stream_stream_rpc_method_handler(streaming(read_to_the_end))
+    callers = CallersOfLeader(cast(Replica, replica), handler)
+    await callers.start()
+    async with asyncio.timeout(WAIT_S_MAX):
+        address = split_address(str(config.groups[0].replicas[0].callers))
+        reader, writer = await asyncio.open_connection(*address)
+        writer.write(greets)
+        assert await reader.readexactly(len(greets)) == greets
+        while not any(one.serving for one in callers._links.links):
+            await asyncio.sleep(0)
+        replica.is_leader = False
+        replica.changed(Role.FOLLOWER, 2)
+        assert await reader.read() == b""
+        late, other = await asyncio.open_connection(*address)
+        assert await late.read() == b""
+        for one in (writer, other):
+            one.close()
+        await callers.stop(0)

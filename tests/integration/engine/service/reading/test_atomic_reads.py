@@ -1,0 +1,237 @@
+"""Two groups of one replica each: reads see a transfer between them whole on both sides, or not yet, at one time."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.step_record import steps_of
+from engine.core.records import Kind
+from engine.rpc.faults import fault_of_error
+from engine.service.recovery.worker import RecoveryWorker
+from postingengine.v1.history_pb2 import GetTransferHistoryRequest, TransferEvent
+from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetBalanceAtRequest, ListEntriesRequest
+from postingengine.v1.transfer_pb2 import TransferKind
+from postingengine.v1.types_pb2 import Basis, Consistency
+from tests.support.atomic_reads import decide, told
+from tests.support.peer_groups import NEVER_MS, Groups, accounts_of, running, signed, two_groups
+from tests.support.running_node import identity, running_node, transfer
+
+STALE = Consistency(stale=Consistency.Stale())
+S = 1_000_000_000
+CALL_S = 30
+
+
+async def lines(groups: Groups, group: int, account: bytes, **fields: Any) -> list[tuple[int, int]]:
+    """Time and running balance of each line of a statement."""
+    request = ListEntriesRequest(account=account, **fields)
+    page = await groups.nodes[group].posting.ListEntries(request, timeout=CALL_S)
+    return [(line.timestamp, signed(line.running_balance)) for line in page.entries]
+
+
+async def balance_at(groups: Groups, group: int, account: bytes, moment: int, **fields: Any) -> int:
+    request = GetBalanceAtRequest(account=account, time=moment, **fields)
+    answer = await groups.nodes[group].posting.GetBalanceAt(request, timeout=CALL_S)
+    return signed(answer.balance.balance)
+
+
+@pytest.mark.parametrize("basis", [Basis.BASIS_BOOKED, Basis.BASIS_VALUE])
+async def test_what_was_answered_is_read_on_both_sides_though_nobody_has_told_the_payer(
+    tmp_path: Path, basis: int
+) -> None:
+    async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
+        for number in range(3):
+            chain = groups.chain(number)
+            await groups.reserve(chain)
+            decided = await decide(groups, chain)
+            if number == 0:
+                assert await groups.balance(0, groups.debit) == (-5, 0)
+            if number == 1:
+                assert (await lines(groups, 0, groups.debit, basis=basis))[-1] == (decided, -10)
+            both = [await balance_at(groups, 0, groups.debit, decided, basis=basis)]
+            both += [await balance_at(groups, 1, groups.credit, decided, basis=basis)]
+            assert both == [-5 * number - 5, 5 * number + 5]
+            assert await groups.are(chain, State.COMMITTED, State.POSTED)
+        assert await lines(groups, 0, groups.debit) == [
+            (at, -balance) for at, balance in await lines(groups, 1, groups.credit)
+        ]
+
+
+@pytest.fixture
+def nobody_drives(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What is waited for is left to whoever began it."""
+    monkeypatch.setattr(RecoveryWorker, "drive_now", lambda *_: None)
+
+
+@pytest.mark.usefixtures("nobody_drives")
+async def test_what_is_under_way_is_waited_for_and_what_begins_later_is_neither_waited_for_nor_seen(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
+        first, second = groups.chain(1), groups.chain(2)
+        await groups.reserve(first)
+        reads = [
+            asyncio.create_task(groups.balance(0, groups.debit)),
+            asyncio.create_task(balance_at(groups, 0, groups.debit, time.time_ns() + 3600 * S)),
+        ]
+        await asyncio.sleep(0.3)
+        assert not any(read.done() for read in reads)
+        assert await stale_balance(groups) == (0, 0)
+        await groups.reserve(second)
+        decided = await decide(groups, first)
+        await groups.send(0, Order(Step.COMMIT, 0, first, (5,)), record=told(first, decided))
+        assert await reads[0] == (-5, 0)
+        assert not reads[1].done() or reads[1].result() == -5
+        await groups.send(0, Order(Step.RELEASE, 0, second))
+        assert await reads[1] == -5
+
+
+async def life(groups: Groups, number: int) -> TransferEvent:
+    """What group 0 alone did for a transfer."""
+    request = GetTransferHistoryRequest(id=identity(number))
+    (event,) = (await groups.nodes[0].posting.GetTransferHistory(request, timeout=CALL_S)).events
+    return event
+
+
+async def test_a_transfers_life_tells_balances_with_what_was_decided_before_it(tmp_path: Path) -> None:
+    async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
+        neighbour = accounts_of(groups.config, 0, 2)[1]
+        await groups.nodes[0].make_accounts(neighbour)
+        chain = groups.chain(1)
+        await groups.reserve(chain)
+        await decide(groups, chain)  # and nobody has told group 0
+        await groups.nodes[0].post(transfer(9, groups.debit, neighbour, 7))
+        told = await life(groups, 9)
+        assert (signed(told.debit_balance), signed(told.credit_balance)) == (-12, 7)
+
+
+@pytest.mark.usefixtures("nobody_drives")
+async def test_a_transfers_life_leaves_out_balances_that_may_change(tmp_path: Path) -> None:
+    async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
+        neighbour = accounts_of(groups.config, 0, 2)[1]
+        await groups.nodes[0].make_accounts(neighbour)
+        await groups.nodes[0].post(transfer(8, groups.debit, neighbour, 1))
+        chain = groups.chain(1)
+        await groups.reserve(chain)
+        await groups.nodes[0].post(transfer(9, groups.debit, neighbour, 7))
+        assert signed((await life(groups, 8)).debit_balance) == -1
+        assert not (await life(groups, 9)).HasField("debit_balance")
+        decided = await decide(groups, chain)
+        await groups.send(0, Order(Step.COMMIT, 0, chain, (5,)), record=told(chain, decided))
+        assert (await life(groups, 9)).HasField("debit_balance")
+
+
+async def test_a_hold_is_shown_as_reserved_and_a_payment_that_is_under_way_beside_it_is_not(tmp_path: Path) -> None:
+    held = (1 << 64) - 3
+    async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
+        neighbour = accounts_of(groups.config, 0, 2)[1]
+        await groups.nodes[0].make_accounts(neighbour)
+        reserve = transfer(9, groups.debit, neighbour, held, kind=TransferKind.TRANSFER_KIND_RESERVE)
+        await groups.nodes[0].post(reserve)
+        await groups.reserve(groups.chain(1))
+        assert await stale_balance(groups) == (0, held)
+
+
+async def test_a_stale_read_tells_what_is_under_way_apart_and_counts_it_as_not_available(tmp_path: Path) -> None:
+    async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
+        neighbour = accounts_of(groups.config, 0, 2)[1]
+        await groups.nodes[0].make_accounts(neighbour)
+        reserve = transfer(9, groups.debit, neighbour, 2, kind=TransferKind.TRANSFER_KIND_RESERVE)
+        await groups.nodes[0].post(reserve)
+        await groups.reserve(groups.chain(1))
+        request = GetAccountsRequest(ids=[groups.debit, neighbour], consistency=STALE)
+        payer, other = (await groups.nodes[0].posting.GetAccounts(request, timeout=CALL_S)).accounts
+        balances = payer.state.balances
+        assert (balances.debits_reserved.low, balances.debits_under_way.low, signed(balances.available)) == (2, 5, -7)
+        assert other.state.balances.HasField("debits_under_way")
+        assert not other.state.balances.debits_under_way.low
+        request = GetAccountsRequest(ids=[neighbour])
+        (fresh,) = (await groups.nodes[0].posting.GetAccounts(request, timeout=CALL_S)).accounts
+        assert not fresh.state.balances.HasField("debits_under_way")
+
+
+async def stale_balance(groups: Groups) -> tuple[int, int]:
+    request = GetAccountsRequest(ids=[groups.debit], consistency=STALE)
+    answer = await groups.nodes[0].posting.GetAccounts(request, timeout=CALL_S)
+    balances = answer.accounts[0].state.balances
+    return signed(balances.balance), signed(balances.debits_reserved)
+
+
+@pytest.mark.usefixtures("nobody_drives")
+async def test_past_the_deadline_a_read_names_the_group_that_is_away_and_a_stale_one_answers(tmp_path: Path) -> None:
+    async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
+        await groups.nodes[0].post(transfer(9, groups.debit, accounts_of(groups.config, 0, 2)[1], 0))
+        before = time.time_ns()
+        await groups.reserve(groups.chain(1))
+        posting = groups.nodes[0].posting
+        for call in (
+            lambda: posting.GetAccounts(GetAccountsRequest(ids=[groups.debit]), timeout=1),
+            lambda: posting.ListEntries(ListEntriesRequest(account=groups.debit), timeout=1),
+            lambda: posting.GetBalanceAt(GetBalanceAtRequest(account=groups.debit, time=time.time_ns()), timeout=1),
+        ):
+            assert "group 1 has not said how it ended" in await failure(call)
+        assert await balance_at(groups, 0, groups.debit, before - S) == 0, "that moment is final"
+        assert await balance_at(groups, 0, groups.debit, time.time_ns(), consistency=STALE) == 0
+        assert await lines(groups, 0, groups.debit, consistency=STALE) == []
+
+
+async def failure(call: Callable[[], Any]) -> str:
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
+        await call()
+    fault = fault_of_error(raised.value)
+    assert fault is not None
+    return fault.message
+
+
+async def test_a_group_that_is_asked_about_a_time_of_another_one_books_nothing_before_it(tmp_path: Path) -> None:
+    async with AsyncExitStack() as stack:
+        config = two_groups(tmp_path, courier_grace_ms=NEVER_MS)
+        ahead = running_node(config, group=1, clock_ns=lambda: time.time_ns() + 3 * S)
+        nodes = [await stack.enter_async_context(one) for one in (running_node(config), ahead)]
+        groups = Groups(config, nodes)
+        await groups.open_accounts()
+        chain = groups.chain(1)
+        await groups.reserve(chain)
+        decided = await decide(groups, chain)
+        mine, others = accounts_of(groups.config, 0, 3)[1:]
+        await groups.nodes[0].make_accounts(mine, others)
+        assert decided > time.time_ns()
+        assert await balance_at(groups, 0, mine, decided) == 0
+        (result,) = await groups.nodes[0].post(transfer(5, mine, others, 7))
+        assert result.timestamp > decided
+        assert await balance_at(groups, 0, mine, decided) == 0
+        for client in groups.clients:
+            await client.close()
+
+
+async def test_a_read_of_a_moment_to_come_neither_ends_a_hold_nor_dates_a_payment_ahead(tmp_path: Path) -> None:
+    async with running(tmp_path) as groups:
+        mine, others = accounts_of(groups.config, 0, 3)[1:]
+        await groups.nodes[0].make_accounts(mine, others)
+        hold = transfer(8, mine, others, 7, kind=TransferKind.TRANSFER_KIND_RESERVE, timeout_s=CALL_S)
+        await groups.nodes[0].post(hold)
+        reading = asyncio.create_task(balance_at(groups, 0, mine, time.time_ns() + 2 * S))
+        await asyncio.sleep(0.2)
+        assert not reading.done(), "it waits for that moment"
+        (result,) = await groups.nodes[0].post(transfer(9, mine, others, 5))
+        assert result.timestamp < time.time_ns()
+        assert await reading == -5, "and has all that came until then"
+
+
+async def test_right_after_its_deadline_nobody_sees_a_hold(tmp_path: Path) -> None:
+    async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
+        hold = groups.chain(1, Kind.RESERVE, timeout_s=1)
+        await groups.reserve(hold)
+        (logged,) = await groups.send(1, Order(Step.DECIDE, 1, hold, (5,)))
+        assert logged is not None
+        record = steps_of([Order(Step.HOLD, 0, hold, (5,))], [logged.timestamp_ns])
+        await groups.send(0, Order(Step.HOLD, 0, hold, (5,)), record=record)
+        assert await groups.balance(0, groups.debit) == (0, 5)
+        await asyncio.sleep((logged.timestamp_ns + S - time.time_ns()) / S)
+        assert [await groups.balance(0, groups.debit), await groups.balance(1, groups.credit)] == [(0, 0), (0, 0)]

@@ -1,0 +1,106 @@
+"""A long statement comes as the journal's rows, and tells the same as one message for each entry."""
+
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import grpc
+import pytest
+
+from apps.matching.entries import Columns, columns_of, pages_of
+from engine.rpc.faults import fault_of_error
+from postingengine.messages import entry_of
+from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
+from postingengine.v1.transfer_pb2 import TransferKind
+from tests.support.running_cluster import running, two_groups
+from tests.support.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
+
+ALICE, BOB = identity(0xA11CE), identity(0xB0B)
+DAY_NS = 86_400_000_000_000
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[Node]:
+    async with running_node(cluster(tmp_path)) as running:
+        await running.make_accounts(ALICE, BOB)
+        yield running
+
+
+async def read_all(node: Node, *, packed: bool, size: int) -> list[ListEntriesResponse]:
+    request, found = ListEntriesRequest(account=ALICE, packed=packed, page_size=size), []
+    while not found or request.page_token:
+        found.append(await node.posting.ListEntries(request, timeout=10))
+        request.page_token = found[-1].next_page_token
+    return found
+
+
+def answering(pages: list[ListEntriesResponse]) -> Callable[[ListEntriesRequest], ListEntriesResponse]:
+    answers = iter(pages)
+    return lambda _: next(answers)
+
+
+async def test_rows_tell_what_entries_tell(node: Node) -> None:
+    await node.post(
+        transfer(1, ALICE, BOB, (1 << 100) + 5, reference=b"invoice-00000042"),
+        transfer(2, BOB, ALICE, 7, reference_text="invoice 43", effective_at=10 * DAY_NS),
+        transfer(3, BOB, ALICE, 9, reference=identity(5), description="rent for January", code=12),
+        transfer(4, ALICE, BOB, 8, kind=TransferKind.TRANSFER_KIND_RESERVE, timeout_s=60),
+        transfer(5, ALICE, BOB, 6, kind=TransferKind.TRANSFER_KIND_COMMIT, followed=identity(4)),
+        transfer(6, BOB, ALICE, 3, kind=TransferKind.TRANSFER_KIND_REVERSE, followed=identity(3)),
+        transfer(7, BOB, ALICE, 1, reference_text="invoice 43", description="again"),
+    )
+    listed = [entry_of(one, 2) for page in await read_all(node, packed=False, size=100) for one in page.entries]
+    packed = await read_all(node, packed=True, size=4)
+    assert [page.HasField("packed") for page in packed] == [True, True]
+    assert not any(page.entries for page in packed)
+    first, second = pages_of(answering(packed), ALICE)
+    whole = columns_of(listed)
+    assert first == columns_of(listed[:4])
+    assert second == columns_of(listed[4:])
+    assert whole.amounts == [-((1 << 100) + 5), 7, 9, -6, -3, 1]
+    assert whole.keys == [b"invoice-00000042", "invoice 43", identity(5), b"", b"", "invoice 43"]
+
+
+async def test_pages_that_an_older_router_lost_are_asked_for_again(node: Node) -> None:
+    await node.post(transfer(1, ALICE, BOB, 5))
+    (plain,) = await read_all(node, packed=False, size=100)
+    asked = list[bool]()
+
+    def read(request: ListEntriesRequest) -> ListEntriesResponse:
+        asked.append(request.packed)
+        return ListEntriesResponse() if request.packed else plain
+
+    assert [page.amounts for page in pages_of(read, ALICE)] == [[-5]]
+    assert asked == [True, False]
+
+
+async def test_the_rows_of_nobody_are_refused(node: Node) -> None:
+    for account, reason in ((b"x", "ID_LENGTH_INVALID"), (b"", "ID_LENGTH_INVALID"), (BOB[::-1], "ACCOUNT_NOT_FOUND")):
+        with pytest.raises(grpc.aio.AioRpcError) as error:
+            await node.posting.ListEntries(ListEntriesRequest(account=account, packed=True), timeout=WAIT_S_MAX)
+        fault = fault_of_error(error.value)
+        assert fault is not None
+        assert fault.reason == reason
+
+
+def test_entries_that_came_twice_are_kept_once() -> None:
+    twice = Columns([b"a", b"b", b"a"], [1, 2, 1], [0, 0, 0], [0, 0, 0], ["x", "y", "x"], {1: "told"}, {1: b"z"}, 5)
+    assert twice.without({b"a"}) == Columns([b"b"], [2], [0], [0], ["y"], {0: "told"}, {0: b"z"}, 5)
+    assert twice.without(()).ids == [b"a", b"b"]
+
+
+async def test_split_accounts_tell_their_entries_one_by_one(tmp_path: Path) -> None:
+    async with running(two_groups(tmp_path)) as cluster:
+        (split, here), (there,) = cluster.accounts(0, 2), cluster.accounts(1)
+        await cluster.node.make_accounts(split, here, there)
+        await cluster.split(split)
+        assert await cluster.post(cluster.pay(here, split, 5), cluster.pay(there, split, 7)) == [1, 1]
+        answers = {
+            account: await cluster.node.posting.ListEntries(
+                ListEntriesRequest(account=account, packed=True), timeout=10
+            )
+            for account in (split, here)
+        }
+        amounts = {one: [page.amounts for page in pages_of(answering([answers[one]]), one)] for one in answers}
+        assert [sorted(page) for page in amounts[split]] == [[5, 7]]
+        assert amounts[here] == [[-5]]
+        assert [answers[one].HasField("packed") for one in (split, here)] == [False, True]

@@ -1,0 +1,158 @@
+"""What a group refuses to reserve is told by its coordinator, though no router carried it there."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, MagicMock
+
+import numpy as np
+import pytest
+
+from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.states import ChainState, Order, State, Step
+from engine.core.outcomes import Outcome
+from engine.core.records import LAST, TIMESTAMP, Kind, Words
+from engine.service.recovery import refusals
+from engine.service.reused_ids.worker import ReachedGroups
+from engine.storage.cross_group import unreported_refusals
+from postingengine.v1.account_pb2 import AccountFlag
+from postingengine.v1.posting_service_pb2 import GetTransfersRequest
+from tests.simulation.virtual_loop import virtually
+from tests.support.peer_groups import Groups, accounts_of, running, two_groups
+from tests.support.protocol_rows import linked
+from tests.support.running_node import WAIT_S_MAX, running_node, transfer
+
+
+@pytest.fixture(autouse=True)
+def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(refusals, "EVERY_S", 0.02)
+
+
+@pytest.fixture
+def asked(monkeypatch: pytest.MonkeyPatch) -> Counter[bytes]:
+    """How often a coordinator was asked for each id."""
+    found, find_ids = Counter[bytes](), ReachedGroups.find_ids
+
+    async def watched(self: ReachedGroups, other: int, ids: Words) -> Sequence[int]:
+        found.update(one.tobytes() for one in ids)
+        return await find_ids(self, other, ids)
+
+    monkeypatch.setattr(ReachedGroups, "find_ids", watched)
+    return found
+
+
+async def be_poor(groups: Groups) -> None:
+    """Let the account that pays have nothing to pay with."""
+    groups.debit = accounts_of(groups.config, 0, 2)[1]
+    await groups.nodes[0].make_accounts(groups.debit, flags=[AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS])
+
+
+async def refuse(groups: Groups, *chains: Chain) -> list[ChainState]:
+    """Have group 0 refuse chains, as routers do that die then."""
+    states = [logged for logged in await groups.send(0, *(Order(Step.RESERVE, 0, one) for one in chains)) if logged]
+    assert [logged.state for logged in states] == [State.REFUSED] * len(chains)
+    return states
+
+
+async def test_a_refusal_that_no_router_carried_gets_its_outcome(tmp_path: Path) -> None:
+    async with running(tmp_path, courier_grace_ms=1) as groups:
+        await be_poor(groups)
+        alone, legs = groups.chain(1), linked(*(groups.chain(number).rows for number in (2, 3)))
+        several = chain_of(legs, Plan((Side(0, 1),) * 2, 1))
+        await refuse(groups, alone, several)
+        await groups.until(lambda: groups.are(alone, State.REFUSED, State.TOMBSTONE), "both know the transfer")
+        await groups.until(lambda: groups.are(several, State.REFUSED, State.TOMBSTONE), "both know the chain")
+        found = await groups.nodes[1].posting.GetTransfers(
+            GetTransfersRequest(ids=[alone.chain_id]), timeout=WAIT_S_MAX
+        )
+        assert found.transfers[0].stored.outcome == Outcome.INSUFFICIENT_FUNDS
+
+
+async def test_a_coordinator_that_was_away_hears_of_it_though_all_replicas_began_anew(
+    tmp_path: Path, asked: Counter[bytes]
+) -> None:
+    config = two_groups(tmp_path, courier_grace_ms=1)
+    async with AsyncExitStack() as stack:
+        async with running_node(config) as node:
+            async with running_node(config, group=1) as other:
+                groups = Groups(config, [node, other])
+                await groups.open_accounts()
+            await be_poor(groups)
+            chain = groups.chain(1)
+            await refuse(groups, chain)
+        asked.clear()
+        await stack.enter_async_context(running_node(config))
+        await groups.until(lambda: _is(bool(asked)), "the coordinator was asked in vain")
+        await stack.enter_async_context(running_node(config, group=1))
+        await groups.until(lambda: groups.are(chain, State.REFUSED, State.TOMBSTONE), "both know it")
+        for client in groups.clients:
+            await client.close()
+
+
+async def test_what_coordinators_know_is_asked_once_and_sent_to_nobody(tmp_path: Path, asked: Counter[bytes]) -> None:
+    async with running(tmp_path, courier_grace_ms=1) as groups:
+        await be_poor(groups)
+        known, unknown = [groups.chain(number) for number in range(100)], groups.chain(100)
+        reason = int(Outcome.INSUFFICIENT_FUNDS)
+        await groups.send(1, *(Order(Step.ABORT, 1, one, reason=reason) for one in known))
+        await refuse(groups, *known)
+        await groups.until(lambda: _is(len(asked) == len(known)), "all were asked for")
+        await refuse(groups, unknown)
+        await groups.until(lambda: groups.are(unknown, State.REFUSED, State.TOMBSTONE), "both know it")
+        assert {asked[one.chain_id] for one in known} == {1}
+
+
+async def test_what_follows_a_transfer_that_its_coordinator_alone_has_is_left_to_its_caller(tmp_path: Path) -> None:
+    async with running(tmp_path, courier_grace_ms=1) as groups:
+        await be_poor(groups)
+        payer, payee = accounts_of(groups.config, 1, 2)
+        await groups.nodes[1].make_accounts(payer, payee)
+        original = transfer(1, payer, payee)
+        await groups.nodes[1].post(original)
+        follower = groups.chain(2, Kind.REVERSE, followed=original.id)
+        missing = groups.chain(3, Kind.REVERSE, followed=b"nobody's".ljust(16))
+        states = await refuse(groups, follower, missing)
+        assert [logged.reason for logged in states] == [Outcome.FOLLOWED_MISSING] * 2
+        await groups.until(lambda: groups.are(missing, State.REFUSED, State.TOMBSTONE), "both know it")
+        assert await groups.are(follower, State.REFUSED, State.NONE)
+
+
+def test_of_too_many_refusals_the_newest_are_kept_and_one_that_took_a_place_is_not_forgotten_for_it() -> None:
+    kept, rows = unreported_refusals.RefusedSteps(), np.zeros((unreported_refusals.KEPT_MAX, 16), np.uint64)
+    rows[:, TIMESTAMP], rows[:, LAST] = 1, Step.RESERVE << 61 | Outcome.INSUFFICIENT_FUNDS << 32
+    kept.note(rows, 0)
+    places, entries = kept.since(0, 1)
+    kept.note(rows[:5], unreported_refusals.KEPT_MAX)
+    kept.forget(places[:6], entries[:6])
+    assert sorted(kept.since(0, 1)[1][:, unreported_refusals.POSITION]) == list(
+        range(6, unreported_refusals.KEPT_MAX + 5)
+    )
+
+
+def test_a_coordinator_that_is_silent_keeps_no_other_one_from_being_asked_again() -> None:
+    async def story() -> None:
+        replica, groups, asked = MagicMock(), MagicMock(), list[int]()
+        replica.machine.head.next_position = 0
+        due = np.arange(2), np.zeros((2, unreported_refusals.WORDS), np.uint64), np.array([1, 2])
+        replica.applier.run = AsyncMock(return_value=due)
+
+        async def find_ids(other: int, _: Any) -> list[int]:
+            asked.append(other)
+            await asyncio.sleep(60 if other == 1 else 0)
+            return [0]
+
+        groups.find_ids = find_ids
+        one = refusals.Refusals(replica, groups, lambda _: None)
+        one.start()
+        await asyncio.sleep(5)
+        await one.stop()
+        assert asked.count(1) == 1 < asked.count(2)
+
+    virtually(story())
+
+
+async def _is(said: bool) -> bool:
+    return said

@@ -1,0 +1,178 @@
+"""A new group's copy of another one's journal goes on by another replica where one has it damaged, or is behind."""
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+
+from engine.config import ClusterConfig
+from engine.rpc.faults import CallFailed, overloaded
+from engine.service.resharding import journal_copy
+from engine.service.resharding.cutover_driver import BEHIND_RECORDS_MAX, Taking
+from engine.service.resharding.journal_copy import Copied, Copying
+from engine.service.resharding.peer_clients import _reader
+from engine.storage.journal.block import GENESIS_HASH, HEADER, HEADER_BYTES, MAGIC
+from engine.storage.journal.pages import Place
+from postingengine.v1.admin_service_pb2 import ReadJournalResponse
+from tests.support.running_cluster import two_groups
+
+ENDLESS = HEADER.pack(MAGIC, 1, 0, 64, 6, 1, 1, 50, 1 << 31, 0, 0, 0, GENESIS_HASH, GENESIS_HASH)
+"""The beginning of a block whose number of rows was damaged."""
+
+
+def splitting(tmp_path: Path) -> ClusterConfig:
+    """Group 1 is to split group 0, which has two replicas."""
+    config = two_groups(tmp_path)
+    old, new = config.groups
+    (one,) = old.replicas
+    others = tuple(msgspec.structs.replace(one, id=name, grpc=name) for name in "ab")
+    groups = msgspec.structs.replace(old, replicas=others), msgspec.structs.replace(new, splits=0)
+    return msgspec.structs.replace(config, groups=groups)
+
+
+async def test_who_asks_for_the_same_again_gets_it_from_another_replica(tmp_path: Path) -> None:
+    asked = list[str]()
+
+    async def call_replica(address: str, *_: object) -> bytes:
+        asked.append(address)
+        return ReadJournalResponse(blocks=b"damaged", saved_log_index=9).SerializeToString()
+
+    replica: Any = SimpleNamespace(place=SimpleNamespace(config=splitting(tmp_path), group=1))
+    neighbours: Any = SimpleNamespace(client=lambda _: SimpleNamespace(call_replica=call_replica))
+    read = _reader(replica, neighbours, 0)
+    for place in (Place(3, 30), Place(4, 40), Place(4, 40), Place(5, 50), Place(5, 50, 7), Place(5, 50)):
+        await read(place)
+    assert "".join(asked) == "bbaaab"
+
+
+async def test_who_has_nothing_new_is_not_asked_for_ever(tmp_path: Path) -> None:
+    asked = list[str]()
+
+    async def call_replica(address: str, *_: object) -> bytes:
+        asked.append(address)
+        return ReadJournalResponse(blocks=b"" if address == "b" else b"new", saved_log_index=9).SerializeToString()
+
+    replica: Any = SimpleNamespace(place=SimpleNamespace(config=splitting(tmp_path), group=1))
+    neighbours: Any = SimpleNamespace(client=lambda _: SimpleNamespace(call_replica=call_replica))
+    read = _reader(replica, neighbours, 0)
+    for place in (Place(3, 30), Place(3, 30), Place(4, 40)):
+        await read(place)
+    assert "".join(asked) == "baa"
+
+
+async def test_accounts_stay_while_the_replica_that_is_copied_is_far_behind_its_leader() -> None:
+    async def newest() -> int:
+        if isinstance(answer := next(answers), CallFailed):
+            raise answer
+        return answer
+
+    answers: Iterator[int | CallFailed] = iter(
+        (5, 5 + BEHIND_RECORDS_MAX, 6 + BEHIND_RECORDS_MAX, CallFailed(overloaded("busy")))
+    )
+    replica: Any = SimpleNamespace(machine=SimpleNamespace(applied_index=5))
+    tell: Any = None
+    taking = Taking(replica, 0, None, tell, newest)
+    assert [await taking._has_nearly_all(0.001) for _ in range(4)] == [True, True, False, False]
+    answers = iter((1000,))
+    waiting = asyncio.create_task(taking._has_nearly_all(60))
+    await asyncio.sleep(0)
+    replica.machine.applied_index = 1000  # however far the leader is by then
+    assert await waiting
+
+
+async def test_a_copy_survives_what_is_no_block_and_is_not_near_while_nobody_answers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journal_copy, "PAUSE_S", 0)
+    book, failed, seen = SimpleNamespace(is_copied=True), list[Exception](), list[tuple[bool, int]]()
+    answers = iter((Copied(b"", 5), None, Copied(b"x" * HEADER_BYTES, 5), Copied(ENDLESS, 5), Copied(b"", 5)))
+
+    async def read(place: Place) -> Copied | None:
+        seen.append((copy.is_near, place.skip_bytes))
+        book.is_copied = len(seen) < 5
+        return next(answers)
+
+    replica: Any = SimpleNamespace(
+        place=SimpleNamespace(config=splitting(tmp_path), group=1),
+        machine=SimpleNamespace(book=book, head=SimpleNamespace(log_index=5, next_position=50)),
+        applier=SimpleNamespace(jumped_to=lambda _: None),
+        begin_own=lambda: None,
+        fail=failed.append,
+    )
+    log: Any = SimpleNamespace(release=lambda: None)
+    copy = Copying(replica, log, read)
+    await copy._run()
+    assert (failed, seen) == ([], [(False, 0), (True, 0), (False, 0), (False, 0), (False, 0)])
+
+
+async def test_the_estimate_leaves_out_how_long_nobody_answered(tmp_path: Path) -> None:
+    async def read(_: Place) -> Copied:
+        return Copied(b"", 1005)
+
+    head = SimpleNamespace(log_index=5, next_position=50)
+    machine = SimpleNamespace(book=SimpleNamespace(is_copied=True), head=head)
+    replica: Any = SimpleNamespace(place=SimpleNamespace(config=splitting(tmp_path), group=1), machine=machine)
+    log: Any = SimpleNamespace()
+    copy = Copying(replica, log, read)
+    copy._begun_s -= 3600
+    await copy._step()
+    head.log_index = 505
+    copy._note(5, 1005)
+    assert int(log.copying.split()[-2]) < 3600
+
+
+def test_what_is_sound_before_a_damaged_block_is_taken() -> None:
+    replica: Any = None
+    copy = Copying(replica, replica, replica)
+    sound = HEADER.pack(MAGIC, 1, 0, 0, 5, 1, 1, 50, 0, 0, 0, 0, GENESIS_HASH, GENESIS_HASH)
+    assert copy._cut_off(sound + sound[:9]) == [sound]
+    assert copy._cut_off(sound[9:] + ENDLESS) == [sound]
+    assert copy._cut_off(sound) == [sound]
+
+
+@pytest.mark.parametrize(("arriving", "share"), [(0, 0.1), (40, 0.1), (120, 0.4), (800, 1.0)])
+def test_a_copy_takes_as_much_of_the_time_as_it_needs_to_arrive(arriving: int, share: float) -> None:
+    """It copies 1,000 records a second, and so many come."""
+    replica: Any = None
+    copy, copied, saved, taken = Copying(replica, replica, replica), 0, 20_000, 0.0
+    for _ in range(300):
+        if (part := min(500, saved - copied)) > journal_copy.PART_BLOCKS:
+            taken = copy._share_at(copied, saved, is_far=True)
+            copied, saved = copied + part, saved + int(arriving * part / 1000 / taken)
+    assert (saved - copied <= journal_copy.PART_BLOCKS, taken) == (True, share)
+
+
+@pytest.mark.parametrize(("rows", "share"), [(1, 0.1), (8000, 1.0)])
+async def test_single_posts_hurry_no_copy_of_bulk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, share: float
+) -> None:
+    """While three records of 8,000 rows are copied, twenty of so many come."""
+    monkeypatch.setattr(journal_copy, "NEAR_S", 0)
+    head = SimpleNamespace(log_index=5, next_position=50)
+
+    async def call_replica(*_: object) -> bytes:
+        head.log_index, head.next_position = head.log_index + 3, head.next_position + 3 * 8000
+        come = head.log_index // 3 * 20
+        told = ReadJournalResponse(saved_log_index=900 + come, saved_position=900 * 8000 + come * rows)
+        return told.SerializeToString()
+
+    monkeypatch.setattr(journal_copy, "NEAR_BYTES", -1)
+    machine = SimpleNamespace(book=SimpleNamespace(is_copied=True), head=head)
+    replica: Any = SimpleNamespace(place=SimpleNamespace(config=splitting(tmp_path), group=1), machine=machine)
+    others: Any = SimpleNamespace(client=lambda _: SimpleNamespace(call_replica=call_replica))
+    copy = Copying(replica, others, _reader(replica, others, 0))
+    for _ in range(6):
+        await copy._step()
+    assert copy._share == share
+
+
+def test_a_copy_that_rests_saves_little_at_a_time() -> None:
+    small, large = [b"s"] * 150, [b"l" * (100 << 10)] * 5
+    assert [len(part) for part in Copying._parts(small, rests=True)] == [64, 64, 22]
+    assert [len(part) for part in Copying._parts(large, rests=True)] == [2, 2, 1]
+    assert Copying._parts(small, rests=False) == [small]
+    assert Copying._parts([], rests=True) == Copying._parts([], rests=False) == []

@@ -1,0 +1,307 @@
+"""What a replica of a group that is to split another one does before it has accounts."""
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, TypeVar, cast
+from unittest.mock import AsyncMock
+
+import msgspec
+import numpy as np
+import pytest
+
+from engine.config import ClusterConfig, initial_settings
+from engine.core.settings import Cut, Settings
+from engine.core.settings_change import (
+    AwaitCut,
+    Awaited,
+    BecomeCluster,
+    Change,
+    CutSlots,
+    awaited_behind,
+    decode_change,
+    encode_change,
+)
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
+from engine.rpc.faults import UNAVAILABLE, CallFailed, Fault, Reason, unavailable
+from engine.rpc.process.process import Lifetime
+from engine.service.api.ledgers import change_ledgers
+from engine.service.node import serve_node
+from engine.service.replica_identity import Place
+from engine.service.resharding.cutover_participant import Asking, give_up
+from engine.service.writing.cross_group_pause import PAUSE_S_MAX, ChainPause
+from engine.storage.folder import Identity, open_folder
+from engine.storage.recovery import open_state_machine
+from postingengine.v1.admin_service_pb2 import AddLedgerRequest, DescribeClusterRequest, ReadDaysRequest
+from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
+from router.subscriptions import Following
+from tests.support.fake_time import let_pass
+from tests.support.running_cluster import routing, two_groups
+from tests.support.running_node import Node, channel_to, identity, running_node
+from tests.support.storage_histories import GENESIS_NS, apply_all, change_record, opened, settings_record
+
+T = TypeVar("T")
+
+
+def splitting(tmp_path: Path, splits: int | None) -> ClusterConfig:
+    """Two groups, of which the second is to split the first; or does not say so."""
+    config = two_groups(tmp_path)
+    new = msgspec.structs.replace(config.groups[1], splits=splits)
+    return msgspec.structs.replace(config, groups=(config.groups[0], new))
+
+
+@pytest.mark.parametrize("began_as_copy", [True, False])
+async def test_a_file_that_says_otherwise_how_the_data_began_is_refused(tmp_path: Path, began_as_copy: bool) -> None:
+    config = splitting(tmp_path, None if began_as_copy else 0)
+    place = Place(config, 1, config.groups[1].replicas[0])
+    with open_folder(Path(place.replica.folder), Identity(config.cluster_id, 1, "a")) as folder:
+        machine, _ = open_state_machine(folder, 1, source=0 if began_as_copy else None)
+        machine.apply(1, 1, settings_record(initial_settings(config)))
+        machine.close()
+    with pytest.raises(EngineStopped, match=r"splits.* write it as it was") as refused:
+        await serve_node(place, Lifetime())
+    assert refused.value.code == ExitCode.CONFIG_INVALID
+
+
+async def test_settings_wait_until_everybody_knows_of_a_new_group(tmp_path: Path) -> None:
+    with opened(tmp_path / "data") as machine:
+        made_ns = GENESIS_NS + 60 * 10**9
+        apply_all(machine, [settings_record(), change_record(CutSlots(Cut(0, 1, ((2048, 4095),))), made_ns)])
+        applier = cast(Any, Idle())
+        made, elected = (ChainPause(machine, applier, two_groups(tmp_path)) for _ in range(2))
+        made.end(1, is_cut=True)
+        for pause, now_ns in ((made, made_ns + 11 * 10**9), (elected, made_ns + 9 * 10**9)):
+            with pytest.raises(CallFailed, match="ask again in 10 s"):
+                await pause.require_settled(now_ns)
+        await elected.require_settled(made_ns + 11 * 10**9)
+
+
+class Idle:
+    """An apply thread, a book in which nothing is open, and a log that takes every change at once."""
+
+    open_chain_count = group = 0
+    settings: Settings | None = None
+    awaited: Awaited | None = None
+    placement_epoch, logged = 2, 0
+
+    def has_slots_of(self, _: int) -> bool:
+        return False
+
+    async def change(self, extra: bytes, _: str, *, frees: bool = False) -> None:
+        change = decode_change(extra)
+        assert isinstance(change, AwaitCut) and frees is change.is_over, "others wait for that"
+        self.logged += 1
+        self.awaited = awaited_behind(self.awaited, change, self.logged)
+
+    @property
+    def book(self) -> "Idle":
+        return self
+
+    async def run(self, job: Callable[[], T]) -> T:
+        return job()
+
+
+async def test_what_begins_while_accounts_move_waits_for_that(tmp_path: Path) -> None:
+    idle = cast(Any, Idle())
+    pause = ChainPause(idle, idle, two_groups(tmp_path))
+    loop = asyncio.get_running_loop()
+
+    def submission(**kind: bool) -> Any:
+        return SimpleNamespace(caller=SimpleNamespace(epoch=1), deadline_s=loop.time() + 60, **kind)
+
+    await pause.begin(1)
+    await pause.over(submission(begins=False, only_begins=False))  # another group has it on record
+    with pytest.raises(CallFailed, match="about to move"):  # another group may have to wait for it
+        await pause.over(submission(begins=True, only_begins=False))
+    begun = asyncio.create_task(pause.over(submission(begins=True, only_begins=True)))
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    assert pause.is_on and not begun.done()
+    pause.end(1)
+    await begun
+    assert not pause.is_on
+
+
+def test_whoever_leads_next_finds_that_accounts_are_about_to_move(tmp_path: Path) -> None:
+    folder, moment_ns = tmp_path / "data", GENESIS_NS + 60 * 10**9
+    cut = CutSlots(Cut(0, 1, ((2048, 4095),)))
+    with opened(folder) as machine:
+        apply_all(machine, [settings_record(), change_record(AwaitCut(1, source=0), moment_ns)])
+        awaited = machine.book.awaited
+        assert awaited == Awaited(1, 0, moment_ns)
+        machine.close()
+    for change, left in (
+        (AwaitCut(2, is_over=True), awaited),
+        (AwaitCut(1, is_over=True), None),
+        (AwaitCut(1, source=0), Awaited(1, 0, moment_ns + 3)),
+        (BecomeCluster("1" * 32), None),
+        (AwaitCut(1, source=0), Awaited(1, 0, moment_ns + 5)),
+        (cut, None),
+        (AwaitCut(1, source=0), None),
+    ):
+        moment_ns += 1
+        with opened(folder) as machine:
+            apply_all(machine, [change_record(change, moment_ns)])
+            assert machine.book.awaited == left
+            machine.close()
+        with opened(folder) as machine:
+            assert machine.book.awaited == left
+
+
+def splitting_both(tmp_path: Path) -> ClusterConfig:
+    """Two groups, and two more that are to split them."""
+    config = two_groups(tmp_path)
+    new = (msgspec.structs.replace(one, group=one.group + 2, splits=one.group) for one in config.groups)
+    return msgspec.structs.replace(config, groups=(*config.groups, *new))
+
+
+async def test_what_goes_to_a_group_that_may_have_given_accounts_away_waits_until_it_says_that_it_did_not(
+    tmp_path: Path,
+) -> None:
+    idle: Any = Idle()
+    idle.settings = msgspec.structs.replace(initial_settings(two_groups(tmp_path)), placement_epoch=2)
+    idle.group = 1
+    pause = ChainPause(idle, idle, splitting_both(tmp_path))
+
+    def begins(other: int, epoch: int) -> Any:
+        record = SimpleNamespace(sides=np.array([[1, other]], np.uint16))
+        caller = SimpleNamespace(epoch=epoch)
+        return pause.over(cast(Any, SimpleNamespace(caller=caller, begins=True, only_begins=False, record=record)))
+
+    await begins(0, 2)
+    idle.awaited = Awaited(2, 0, 5)  # as its log says
+    with pytest.raises(CallFailed, match="about to move"):
+        await begins(0, 2)
+    await begins(3, 2)
+    await begins(0, 3)  # by a router that knows more
+    asked, unasked = list[tuple[int, Change]](), unavailable(Reason.GROUP_UNKNOWN, "the own cluster.yml lacks it")
+    says = [unavailable(Reason.NOT_READY, "accounts are just moving"), unasked, None]
+
+    async def ask(group: int, change: Change) -> Fault | None:
+        asked.append((group, change))
+        return says.pop(0)
+
+    replica: Any = SimpleNamespace(chain_pause=pause, place=SimpleNamespace(group=1), machine=idle, batcher=idle)
+    for is_over in (False, False, True):
+        await Asking(replica, ask).settle(Awaited(2, 0, 5))
+        assert (idle.awaited is None) is is_over
+    assert asked == [(0, AwaitCut(2, is_over=True, source=0))] * 3
+    await begins(0, 2)
+    idle.awaited = Awaited(2, 0, 6)  # announced anew since it was asked
+    await give_up(replica, Awaited(2, 0, 5), "")
+    assert idle.awaited == Awaited(2, 0, 6)
+    pause.await_anew(60.0)
+    pause.await_anew()  # it leads again, and the patience of an earlier attempt counts no more
+    assert pause.due() is None
+    let_pass(PAUSE_S_MAX)
+    assert pause.due() == Awaited(2, 0, 6)
+
+
+async def test_new_groups_get_their_accounts_one_after_another(tmp_path: Path) -> None:
+    idle: Any = Idle()
+    config = splitting_both(tmp_path)
+    pause, place = ChainPause(idle, idle, config), SimpleNamespace(config=config, group=0)
+    leader: Any = SimpleNamespace(
+        is_leader=True, chain_pause=pause, place=place, barrier=AsyncMock(), applier=idle, placement_epoch=2
+    )
+    leader.machine = leader.batcher = idle
+
+    async def told(change: AwaitCut, epoch: int | None) -> int:
+        request = ChangeLedgersRequest(change=encode_change(change))
+        return (await change_ledgers(leader, request, "", 0.0, epoch)).as_of
+
+    with pytest.raises(CallFailed, match="not all groups know yet"):
+        await told(AwaitCut(2), 1)
+    assert await told(AwaitCut(2), 2) == 1, "the name of the attempt"
+    with pytest.raises(CallFailed, match="just moving to group 2"):
+        await told(AwaitCut(3), 2)
+    await told(AwaitCut(3, is_over=True), None)
+    assert idle.awaited == Awaited(2, 0, 1)
+    await told(AwaitCut(2, is_over=True), 2)
+    assert await told(AwaitCut(3), 2) == 3
+
+
+async def test_events_of_a_group_that_a_router_does_not_know_yet_are_asked_for_again(tmp_path: Path) -> None:
+    config = splitting(tmp_path, 0)
+    directory = cast(Any, SimpleNamespace(groups=[0], added={1}, up_to_now=AsyncMock()))
+    context = cast(Any, SimpleNamespace(time_remaining=lambda: None))
+    with pytest.raises(CallFailed) as refused:
+        await Following(directory, config.limits).tell(SubscribeRequest(groups=[1]), context)
+    assert refused.value.fault.code == UNAVAILABLE
+    assert refused.value.fault.retry_after_ms is not None
+
+
+async def test_settings_do_not_wait_for_a_group_that_is_to_come(tmp_path: Path) -> None:
+    config = splitting(tmp_path, 0)
+    async with running_node(msgspec.structs.replace(config, groups=config.groups[:1])), routing(config) as cluster:
+        added = await cluster.node.admin.AddLedger(AddLedgerRequest(code="GBP", scale=2), timeout=60)
+        assert (added.in_use, list(added.unreachable)) == (True, [])
+        assert not (await cluster.node.admin.ReadDays(ReadDaysRequest(), timeout=60)).days.unreachable
+
+
+class Told:
+    """A group's client, and the stream of its only replica: one answer, then silence."""
+
+    addresses = ("it",)
+    leader = "it"
+
+    def __init__(self, group: int, answered: Callable[[], None]) -> None:
+        self.group, self._answered, self._is_told = group, answered, False
+
+    def behind(self, address: str) -> str:
+        return address
+
+    def patience_s(self, _: str, least_s: float) -> float:
+        return least_s
+
+    async def describe(self, *_: object) -> None:
+        """It is of this cluster."""
+
+    def stream(self, *_: object) -> "Told":
+        return self
+
+    def cancel(self) -> None:
+        """Nobody reads on."""
+
+    async def read(self) -> bytes:
+        if self._is_told:
+            await asyncio.Event().wait()
+        self._is_told = True
+        self._answered()
+        return SubscribeResponse(group=self.group, next=[GroupPosition(group=self.group)]).SerializeToString()
+
+
+async def test_who_begins_to_follow_while_a_group_gets_its_accounts_hears_of_it_too(tmp_path: Path) -> None:
+    directory = cast(Any, SimpleNamespace(groups=[0], added={1}, up_to_now=AsyncMock()))
+    told = asyncio.Event()
+    clients = [Told(0, lambda: directory.groups.append(1)), Told(1, told.set)]
+    directory.client = clients.__getitem__
+    context = cast(Any, SimpleNamespace(write=AsyncMock(), time_remaining=lambda: None, invocation_metadata=tuple))
+    context.peer = str
+    telling = asyncio.create_task(Following(directory, splitting(tmp_path, 0).limits).tell(SubscribeRequest(), context))
+    async with asyncio.timeout(20):
+        await told.wait()
+    telling.cancel()
+    await asyncio.wait((telling,))
+
+
+async def test_it_copies_and_says_so_until_the_other_groups_know_of_it(tmp_path: Path) -> None:
+    config = splitting(tmp_path, 0)
+    new, lifetime = config.groups[1].replicas[0], Lifetime()
+    async with running_node(msgspec.structs.replace(config, groups=config.groups[:1])) as old:
+        await old.make_accounts(identity(1), identity(2))
+        serving = asyncio.create_task(serve_node(Place(config, 1, new), lifetime))
+        async with channel_to(new.grpc) as channel, asyncio.timeout(60):
+            told = None
+            while told is None or "journal: 0 log records are left" not in told.replicas[0].copying:
+                described = await Node(new.grpc, channel).admin.DescribeCluster(
+                    DescribeClusterRequest(), wait_for_ready=True
+                )
+                told = next(one for one in described.groups if one.group == 1)
+                await asyncio.sleep(0.01)
+        assert (told.accounts, list(told.slots)) == (0, [])
+        assert told.replicas[0].copying.startswith("copies group 0's journal")
+        lifetime.end()
+        await serving

@@ -1,0 +1,113 @@
+"""Time zones of limits at the command line and in the Python client, and hosts that lack a zone."""
+
+import json
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from datetime import datetime, time
+from pathlib import Path
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+import pytest
+
+from apps.common.values import id_text, time_text
+from engine.settings import days
+from postingengine import Account, AsyncClient, InvalidRequest, Limits, Transfer
+from postingengine.messages import ignored_limits
+from postingengine.v1 import account_pb2
+from tests.support.paths import ROOT
+from tests.support.running_cluster import Running, running, two_groups
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Running]:
+    async with running(two_groups(tmp_path)) as started:
+        yield started
+
+
+async def test_an_account_counts_days_in_its_zone_and_creating_it_again_needs_the_same_zone(cluster: Running) -> None:
+    async with AsyncClient(cluster.node.address) as client:
+        card = Account(1, 1, debit_limits=Limits(day_max=5), limits_time_zone="Asia/Kolkata")
+        assert [(await client.create_account(card)).replayed for _ in range(2)] == [False, True]
+        elsewhere = Account(1, 1, debit_limits=Limits(day_max=5), limits_time_zone="Asia/Tokyo")
+        assert (await client.create_account(elsewhere)).conflict
+        state = await client.account(1)
+        allowance = state.balance.debit_allowance
+        next_day, next_month = (
+            datetime.fromtimestamp(time_ns // 10**9, ZoneInfo("Asia/Kolkata"))
+            for time_ns in (allowance.next_day_at, allowance.next_month_at)
+        )
+        assert state.limits_time_zone == "Asia/Kolkata"
+        assert (next_day.time(), next_month.time(), next_month.day) == (time.min, time.min, 1)
+
+
+async def test_the_default_zone_is_the_calendars_and_applies_only_to_first_limits(cluster: Running) -> None:
+    async with AsyncClient(cluster.node.address) as client:
+        existing, new, business = cluster.accounts(0, 3)
+        limits = Limits(day_max=5)
+        assert (await client.create_account(Account(existing, 1, debit_limits=limits))).posted
+        await cluster.command("day", "calendar", "--zone", "Etc/UTC")
+        accounts = [Account(new, 1, debit_limits=limits), Account(existing, 1, debit_limits=limits)]
+        accounts.append(Account(business, 1, debit_limits=limits, limits_time_zone="business"))
+        assert all(result.posted for result in (await client.create_accounts(accounts)).results())
+        await cluster.command("accounts", "update", id_text(existing), "--day-max", "7")
+        states = await client.accounts([existing, new, business])
+        assert [state.limits_time_zone for state in states] == ["business", "Etc/UTC", "business"]
+
+
+async def test_a_new_limit_says_from_when_it_counts(cluster: Running) -> None:
+    async with AsyncClient(cluster.node.address) as client:
+        card, shop = cluster.accounts(0, 2)
+        (await client.create_accounts([Account(card, 1), Account(shop, 1)])).results()
+        payment = await client.post_transfer(Transfer(card, shop, 5, 1))
+        options = ("--month-max", "1", "--limits-time-zone", "Europe/Berlin")
+        output = await cluster.command("accounts", "update", id_text(card), *options)
+        allowance = (await client.balance(card)).debit_allowance
+        assert (allowance.spent_this_month, allowance.counts_from > payment.timestamp) == (0, True)
+        since = time_text(allowance.counts_from)
+        assert f"from {since} on, by calendar days in Europe/Berlin" in " ".join(output.split())
+        (shown,) = json.loads(await cluster.command("accounts", "show", id_text(card), "--json"))
+        assert (shown["limits_time_zone"], shown["debit_limits"]["counts_from"]) == ("Europe/Berlin", since)
+
+
+@pytest.mark.parametrize(
+    ("limits", "zone", "problem"),
+    [(Limits(5), "Mars/Olympus", "is unknown"), (Limits(5), "../UTC", "is unknown"), (None, "UTC", "no limit")],
+)
+async def test_an_unusable_zone_is_refused(cluster: Running, limits: Limits | None, zone: str, problem: str) -> None:
+    async with AsyncClient(cluster.node.address) as client:
+        with pytest.raises(InvalidRequest, match=problem):
+            await client.create_account(Account(1, 1, debit_limits=limits, limits_time_zone=zone))
+
+
+def test_the_client_notices_an_engine_that_ignored_the_zone() -> None:
+    result = account_pb2.AccountResult(outcome="OUTCOME_ACCOUNT_UPDATED", knows_limits=True)
+    assert ignored_limits(account_pb2.AccountUpdate(limits_time_zone="UTC"), result)
+    assert not ignored_limits(account_pb2.AccountUpdate(name="card"), result)
+
+
+async def test_a_zone_that_the_host_has_lost_refuses_no_unrelated_change(
+    cluster: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster.command("day", "calendar", "--zone", "US/Eastern")
+    for group in (0, 1):
+        (card,) = map(id_text, cluster.accounts(group))
+        await cluster.command("accounts", "create", card, "--ledger", "EUR", "--day-max", "5")
+
+    def without_eastern(name: str) -> ZoneInfo:
+        if name == "US/Eastern":
+            raise ZoneInfoNotFoundError(name)
+        return ZoneInfo(name)
+
+    monkeypatch.setattr(days, "ZoneInfo", without_eastern)
+    days.day_ends.cache_clear()
+    assert "GBP" in await cluster.command("ledgers", "add", "GBP:2")
+    assert "ACCOUNT_UPDATED" in await cluster.command("accounts", "update", card, "--day-max", "1")
+    assert "America/New_York" in await cluster.command("day", "calendar", "--zone", "America/New_York")
+
+
+def test_zones_are_known_on_a_host_without_a_time_zone_database() -> None:
+    runtime_requirements = ROOT / "requirements" / "runtime.txt"
+    assert "\ntzdata==" in runtime_requirements.read_text()
+    program = "import zoneinfo; zoneinfo.reset_tzpath([]); zoneinfo.ZoneInfo('US/Eastern')"
+    assert subprocess.run([sys.executable, "-c", program], check=False, timeout=60).returncode == 0

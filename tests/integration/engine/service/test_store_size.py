@@ -1,0 +1,71 @@
+"""A store that approaches its size limit says so in time, and the documented remedy works."""
+
+import asyncio
+import itertools
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+
+import grpc
+import pytest
+from click.testing import CliRunner
+
+from cli.main import posting_engine
+from engine.service.store_size import WARNING_SHARE, StoreSizeWatch
+from tests.support.metrics_scrape import figures, with_metrics
+from tests.support.ports import free_address
+from tests.support.runbook import advised
+from tests.support.running_node import Node, cluster, identity, running_node, transfer
+
+ALICE, BOB = identity(1), identity(2)
+ROOMY_LIMIT_BYTES = 1 << 30
+BATCHES = 50
+BATCH_ROWS = 1000
+
+
+@pytest.mark.parametrize("environment", ["store", "views"])
+async def test_a_warning_is_logged_once_when_a_file_passes_80_percent(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, environment: str
+) -> None:
+    (tmp_path / environment).mkdir()
+    watch = StoreSizeWatch(tmp_path, limit_bytes=1000)
+    for size_bytes, warnings in ((800, 0), (810, 1), (900, 1)):
+        (tmp_path / environment / "data.mdb").write_bytes(bytes(size_bytes))
+        await watch.poll()
+        assert len(caplog.messages) == warnings
+    assert "81% of its limit" in caplog.text
+    assert "raise `store_map_bytes_max`" in caplog.text
+
+
+@pytest.mark.long
+async def test_metrics_announce_a_full_store_and_a_higher_limit_repairs_it(tmp_path: Path) -> None:
+    address, ids = free_address(), itertools.count(100)
+
+    async def metric(name: str) -> float:
+        return (await figures(address))[(f"posting_engine_{name}",)]
+
+    def node_with_limit(limit_bytes: int) -> AbstractAsyncContextManager[Node]:
+        return running_node(with_metrics(cluster(tmp_path, store_map_bytes_max=limit_bytes), address))
+
+    async with node_with_limit(ROOMY_LIMIT_BYTES) as node:
+        await node.make_accounts(ALICE, BOB)
+        for _ in range(BATCHES):
+            await node.post(*(transfer(next(ids), ALICE, BOB) for _ in range(BATCH_ROWS)))
+    # Restarting with a lower limit puts the store at a known share of it, however fast the machine is.
+    store_bytes = (tmp_path / "data" / "store" / "data.mdb").stat().st_size
+
+    async with node_with_limit(store_bytes * 100 // 85):
+        assert await metric("store_used_bytes") / await metric("store_limit_bytes") > WARNING_SHARE
+        assert await metric("store_nearly_full") == 0
+
+    async with node_with_limit(store_bytes * 100 // 95) as node:
+        async with asyncio.timeout(60):
+            while not await metric("store_nearly_full"):
+                await asyncio.sleep(0.05)
+        with pytest.raises(grpc.aio.AioRpcError, match="store_map_bytes_max"):
+            await node.post(transfer(next(ids), ALICE, BOB))
+        command = [*advised("StoreFull", "StoreFilling"), "--server", node.address]
+        assert "store_map_bytes_max" in (await asyncio.to_thread(CliRunner().invoke, posting_engine, command)).output
+
+    async with node_with_limit(ROOMY_LIMIT_BYTES) as node:
+        await node.post(transfer(next(ids), ALICE, BOB))
+        assert await metric("store_nearly_full") == 0

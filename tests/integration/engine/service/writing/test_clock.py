@@ -1,0 +1,181 @@
+"""A group's time by its replicas' clocks: what is followed, what is not, and who is told."""
+
+import asyncio
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+from click.testing import CliRunner
+
+from cli.main import posting_engine
+from engine.replication.interface import ClockReading, ReplicaStatus, ReplicatedLog, Role
+from engine.service.health_monitors import ClockWatch
+from engine.service.writing.clock import BROUGHT_AHEAD_NS_MAX, GroupClock, since_boot_ns
+from tests.support.metrics_scrape import figures, with_metrics
+from tests.support.ports import free_address
+from tests.support.runbook import advised
+from tests.support.running_node import cluster, identity, running_node, transfer
+
+S = 10**9
+DAY = 86_400 * S
+NOW = 1_800_000_000 * S
+
+
+class Clocks:
+    """A machine's two clocks, and its peers' answers."""
+
+    def __init__(self, *, replicas: int = 3, wall: int = NOW) -> None:
+        self.wall, self.steady = wall, 5 * S
+        self.clock = GroupClock(lambda: self.wall, steady_ns=lambda: self.steady, replicas=replicas)
+
+    def pass_(self, ns: int) -> None:
+        self.wall, self.steady = self.wall + ns, self.steady + ns
+
+    def hear(self, peer: str, wall: int, group: int = 0, *, leads: bool = False, took: int = 0) -> None:
+        """A peer answers; its clocks are given as they are when the answer arrives."""
+        asked = self.steady - took
+        self.clock.heard(peer, ClockReading(wall - took // 2, group and group - took // 2), asked, leads=leads)
+
+
+def test_a_time_that_steps_bring_is_followed_up_to_its_bound() -> None:
+    clock = Clocks(replicas=1).clock
+    assert clock.stamp_ns() == clock.stamp_ns(NOW - 1) == NOW
+    assert clock.stamp_ns(NOW + BROUGHT_AHEAD_NS_MAX) == NOW + BROUGHT_AHEAD_NS_MAX
+    assert clock.stamp_ns(NOW + BROUGHT_AHEAD_NS_MAX + 1) == NOW
+
+
+def test_a_jump_between_two_comparisons_reaches_no_record() -> None:
+    clocks = Clocks(replicas=1)
+    clocks.clock.lead(NOW)
+    clocks.wall += DAY
+    clocks.pass_(S)
+    assert clocks.clock.stamp_ns() == NOW + S
+
+
+def test_without_a_steady_clock_beside_it_a_clock_is_followed() -> None:
+    wall = [NOW]
+    clock = GroupClock(lambda: wall[0])
+    clock.lead(NOW)
+    wall[0] += DAY
+    clock.keep(NOW, leads=True)
+    assert clock.stamp_ns() == NOW + DAY
+
+
+def test_a_new_leader_that_was_started_anew_goes_on_from_what_its_peers_know() -> None:
+    clocks = Clocks(wall=NOW + DAY)
+    clocks.hear("b", NOW + DAY, NOW)  # all clocks jumped, and time went on
+    clocks.clock.lead(NOW - S)
+    assert clocks.clock.stamp_ns() == NOW
+    assert clocks.clock.reading() == (NOW + DAY, NOW)
+
+
+@pytest.mark.parametrize(("other", "last_record"), [(NOW + DAY, NOW - S), (NOW - DAY, NOW - S), (0, NOW - 30 * DAY)])
+def test_of_two_clocks_the_earliest_that_is_not_behind_the_log_is_believed(other: int, last_record: int) -> None:
+    clocks = Clocks()
+    clocks.hear("b", other)
+    clocks.clock.lead(last_record)
+    assert clocks.clock.stamp_ns() == NOW
+    assert clocks.clock.reading().group_ns == 0  # but nobody else is told so
+    clocks.hear("c", NOW + S)
+    clocks.clock.keep(last_record, leads=True)
+    assert clocks.clock.reading().group_ns == NOW
+
+
+def test_an_answer_that_took_long_or_is_old_says_nothing() -> None:
+    clocks = Clocks()
+    clocks.hear("b", NOW + DAY, took=2 * S)
+    assert not clocks.clock.right_peers()
+    clocks.hear("b", NOW + 4 * S, took=S)
+    clocks.hear("c", NOW + DAY)
+    clocks.clock.keep(0, leads=False)
+    assert clocks.clock.right_peers() == {"b"}
+    clocks.pass_(11 * S)
+    assert not clocks.clock.right_peers()
+
+
+def test_a_follower_takes_the_time_of_its_leader_and_keeps_it_when_it_leads() -> None:
+    clocks = Clocks()
+    clocks.hear("b", NOW, NOW + 60 * S, leads=True)
+    clocks.hear("c", NOW, NOW + 59 * S)
+    clocks.pass_(30 * S)  # nobody leads for so long that answers no longer count
+    clocks.clock.lead(0)
+    assert clocks.clock.stamp_ns() == NOW + 90 * S
+
+
+def test_where_no_peer_can_be_compared_time_goes_on() -> None:
+    clocks = Clocks()
+    clocks.clock.lead(NOW)
+    clocks.wall += DAY
+    for _ in range(100):
+        clocks.pass_(S)
+        clocks.clock.keep(clocks.clock.stamp_ns(), leads=True)
+    assert clocks.clock.stamp_ns() == pytest.approx(NOW + 110 * S, abs=S)
+
+
+class LogWithPeers:
+    """Knows how far each follower is, and whom it was to hand over to."""
+
+    def __init__(self) -> None:
+        self.asked: list[tuple[str, ...]] = []
+
+    def status(self) -> Any:
+        held = {"a": (9, 0.0), "b": (7, 0.1), "c": (8, 2.0), "d": (9, 0.1), "e": (5, 0.1)}
+        return SimpleNamespace(peers=[ReplicaStatus(name, Role.FOLLOWER, *one) for name, one in held.items()])
+
+    def transfer_leadership(self, *among: str) -> str:
+        self.asked.append(among)
+        return ""
+
+
+def test_a_leader_whose_clock_stays_wrong_asks_the_best_follower_with_a_right_one_ever_more_seldom() -> None:
+    clocks, log = Clocks(replicas=5, wall=NOW + DAY), LogWithPeers()
+    watch = ClockWatch(
+        clocks.clock,
+        cast(ReplicatedLog, log),
+        replica="a",
+        group=0,
+        last_record_ns=lambda: NOW,
+        now=lambda: clocks.steady / S,
+    )
+    asked_s = []
+    for tenth in range(800):
+        for peer in "bce":
+            clocks.hear(peer, clocks.wall - DAY)
+        clocks.hear("d", clocks.wall)
+        if not tenth:
+            watch.lead()
+        before = len(log.asked)
+        watch.step(leads=True)
+        asked_s += [tenth / 10] * (len(log.asked) - before)
+        clocks.pass_(S // 10)
+    assert set(log.asked) == {("b", "e")}  # c is silent, the clock of d is wrong too
+    assert asked_s == pytest.approx([3.0, 13.0, 33.0, 73.0], abs=0.3)
+    assert watch.warning.startswith("the clock of replica a is 1 day, 0:00:00 ahead of the others of group 0: ")
+
+
+def test_this_machines_steady_clock_is_steady() -> None:
+    before = since_boot_ns()
+    assert 0 <= before <= since_boot_ns()
+
+
+async def test_a_log_that_is_ahead_of_its_clock_is_told_by_describe_and_metrics(tmp_path: Path) -> None:
+    address = free_address()
+    config = with_metrics(cluster(tmp_path), address)
+    one, other = identity(1), identity(2)
+    async with running_node(config, clock_ns=lambda: time.time_ns() + DAY) as node:
+        await node.make_accounts(one, other)
+        await node.post(transfer(1, one, other))
+    async with running_node(config, clock_ns=time.time_ns) as node:
+        async with asyncio.timeout(60):
+            while (await figures(address))["posting_engine_clock_wrong",] != 1:
+                await asyncio.sleep(0.1)
+        told = await figures(address)
+        asked = [*advised("ClockWrong"), "--server", node.address]
+        shown = await asyncio.to_thread(CliRunner().invoke, posting_engine, asked)
+        await node.post(transfer(2, one, other))
+    assert told["posting_engine_time_ahead_seconds",] == pytest.approx(86_400, abs=60)
+    assert told["posting_engine_clock_ahead_seconds",] == pytest.approx(0, abs=1)
+    assert "note: the time of group 0's records is " in shown.output
+    assert " ahead of its clocks: " in shown.output

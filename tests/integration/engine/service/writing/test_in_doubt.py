@@ -1,0 +1,96 @@
+"""What a node answers while it cannot know yet whether the money is there: another group has to decide first."""
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from engine.core.cross_group.states import Order, Step
+from engine.core.outcomes import Outcome
+from engine.core.records import Kind
+from engine.rpc.faults import CallFailed, Logged, Reason, fault_of, overloaded
+from engine.service.recovery.worker import RecoveryWorker
+from engine.service.writing.batcher import Batcher
+from engine.service.writing.in_doubt import InDoubt
+from engine.service.writing.submission import Submission
+from postingengine.v1.account_pb2 import AccountFlag
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest
+from tests.support.core_in_doubt import Doubts
+from tests.support.core_steps import OURS
+from tests.support.peer_groups import NEVER_MS, accounts_of, running
+from tests.support.running_node import transfer
+
+LONG_S = 3600
+SOON_S = 60
+
+
+async def test_in_a_shared_batch_a_payer_in_doubt_keeps_nobody_waiting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RecoveryWorker, "drive_now", lambda *_: None)
+    async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
+        bank, node = groups.debit, groups.nodes[0]
+        _, payer, shop = accounts_of(groups.config, 0, 3)
+        await node.make_accounts(payer, flags=[AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS])
+        await node.make_accounts(shop)
+        await node.post(transfer(1, bank, payer, 10))
+        groups.debit = payer
+        await groups.reserve(groups.chain(1))
+        transfers = [transfer(2, payer, shop, 8), transfer(3, bank, shop, 1)]
+        for rows, outcomes in ((transfers, [0, Outcome.POSTED]), (transfers[:1], [0])):
+            request = PostTransfersRequest(transfers=rows, shared=True)
+            async with asyncio.timeout(SOON_S):
+                answer = await node.posting.PostTransfers(request, timeout=LONG_S)
+            assert [one.outcome for one in answer.results] == outcomes
+            fault = fault_of(answer.results[0].fault)
+            assert fault is not None and (fault.reason, fault.logged) == (Reason.GROUP_UNREACHABLE, Logged.NO)
+            assert "group 1 has not decided yet" in fault.message
+
+
+async def test_what_was_posted_stays_so_where_who_is_in_doubt_cannot_be_asked_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RecoveryWorker, "drive_now", lambda *_: None)
+    async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
+        bank, node = groups.debit, groups.nodes[0]
+        _, payer, shop = accounts_of(groups.config, 0, 3)
+        await node.make_accounts(payer, flags=[AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS])
+        await node.make_accounts(shop)
+        await node.post(transfer(1, bank, payer, 10))
+        groups.debit = payer
+        await groups.reserve(groups.chain(1))
+        post, calls = Batcher.post, 0
+
+        async def post_once(*arguments: Any) -> Submission:
+            nonlocal calls
+            calls += 1
+            if calls == 2:
+                raise CallFailed(overloaded("too much waits"))
+            return await post(*arguments)
+
+        async def at_once(*_: Any) -> bool:
+            return True
+
+        monkeypatch.setattr(Batcher, "post", post_once)
+        monkeypatch.setattr(InDoubt, "_changed", at_once)
+        request = PostTransfersRequest(transfers=[transfer(2, payer, shop, 8), transfer(3, bank, shop, 1)])
+        answer = await node.posting.PostTransfers(request, timeout=SOON_S)
+        assert [one.outcome for one in answer.results] == [0, Outcome.POSTED]
+        fault = fault_of(answer.results[0].fault)
+        assert fault is not None and (fault.reason, fault.logged) == (Reason.OVERLOADED, Logged.NO)
+
+
+@pytest.mark.parametrize("reason", ["none", "steps", "term", "chain", "hold"])
+def test_calls_are_kept_in_order_only_while_something_may_be_in_doubt(reason: str) -> None:
+    story = Doubts()
+    if reason in ("chain", "hold"):
+        story.reserve(hold := story.out(1, Kind.RESERVE, timeout_or_version=1))
+    if reason == "hold":
+        story.run(Order(Step.HOLD, OURS, hold, (1,)), time_ns=story.now)
+        story.wait(0.5)
+    machine: Any = SimpleNamespace(book=story.twins.book, head=SimpleNamespace(term=1))
+    status: Any = SimpleNamespace(term=1 + (reason == "term"), peers=())
+    in_doubt = InDoubt(machine, machine, machine, machine, lambda: story.now)
+    assert in_doubt.keeps_order(lambda: status, reason == "steps") == (reason != "none")

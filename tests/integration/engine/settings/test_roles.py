@@ -1,0 +1,178 @@
+"""Roles are granted by administrators, by the log, and never so that nobody could grant one any more."""
+
+import asyncio
+import json
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from click.testing import CliRunner, Result
+
+from apps.common.connection import status_of
+from cli.main import posting_engine
+from cli.security.certificates import callers, make
+from engine.config import ClusterConfig, SecurityConfig
+from engine.core.roles import Grant, Policy, Role, Roles, decode_roles
+from engine.core.settings_change import SetRoles, encode_change
+from engine.exit_codes import ExitCode
+from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
+from engine.rpc.faults import fault_of
+from engine.rpc.security.certificates import client_name, uri_of
+from engine.settings.ledgers import CHANGE_LEDGERS
+from postingengine.v1.admin_service_pb2 import (
+    ChangeRolesRequest,
+    DescribeClusterRequest,
+    DescribeClusterResponse,
+    RoleGrant,
+)
+from tests.support.running_cluster import running, two_groups
+from tests.support.running_node import channel_to, running_node, write_cluster
+from tests.support.secure_cluster import DAYS, secured, shown_by
+
+WAIT_S = 20.0
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> ClusterConfig:
+    found = secured(two_groups(tmp_path), tmp_path)
+    assert isinstance(found.security, SecurityConfig)
+    make(Path(found.security.folder), found.cluster_id, callers(["alice", "bob", "operator"]), DAYS)
+    return found
+
+
+async def ask(config: ClusterConfig, who: str, **change: Any) -> str:
+    """Why a caller may not change roles so; empty if it did."""
+    credentials = shown_by(config, who if "/" in who else client_name(who)).credentials
+    async with channel_to(config.routers[0].grpc, credentials) as channel:
+        call = channel.unary_unary("/postingengine.v1.AdminService/ChangeRoles")
+        try:
+            await call(ChangeRolesRequest(**change).SerializeToString(), timeout=WAIT_S)
+        except grpc.aio.AioRpcError as error:
+            fault = fault_of(status_of(error))
+            assert fault is not None
+            return fault.message
+    return ""
+
+
+def role(config: ClusterConfig, name: str, what: str) -> RoleGrant:
+    return RoleGrant(name=name and uri_of(config.cluster_id, client_name(name)), role=what)
+
+
+async def test_administrators_are_real_and_the_last_one_stays(config: ClusterConfig) -> None:
+    me, alice, bob = (role(config, name, "admin") for name in ("", "alice", "bob"))
+    async with running(config, shown_by(config, client_name("alice")).credentials):
+        assert "first make yourself the administrator" in await ask(config, "alice", policy="enforced")
+        assert "first make yourself the administrator" in await ask(config, "alice", grant=[bob])
+        assert await ask(config, "alice", grant=[me]) == ""
+        assert "bob is no administrator" in await ask(config, "bob", grant=[me])
+        assert "nobody takes the role admin from themselves" in await ask(config, "alice", revoke=[alice])
+        assert await ask(config, "alice", grant=[bob], policy="enforced") == ""
+        assert await ask(config, "bob", revoke=[alice]) == ""
+        assert "lacks the role admin" in await ask(config, "alice", policy="off")
+        assert await ask(config, "router/0", grant=[alice]) == "", "who has the machines can help"
+
+
+@pytest.mark.parametrize(
+    ("change", "sentence"),
+    [
+        ({"policy": "strict"}, "there is no policy 'strict', only off, trial, enforced"),
+        ({"grant": [RoleGrant(role="boss")]}, "there is no role 'boss', only read, post"),
+        ({"grant": [RoleGrant(role="admin", ledger=1)]}, "the role admin is for the whole cluster"),
+        ({"grant": [RoleGrant(role="read", name="a" * 256)]}, "a caller's name has at most 255 bytes"),
+    ],
+)
+async def test_what_is_no_role_is_refused(config: ClusterConfig, change: dict[str, Any], sentence: str) -> None:
+    async with running(config, shown_by(config, client_name("alice")).credentials):
+        assert sentence in await ask(config, "alice", **change)
+
+
+async def test_a_change_reaches_every_group_and_its_history_says_who(config: ClusterConfig) -> None:
+    folder = write_cluster(config, Path(config.groups[0].replicas[0].folder).parent).parent
+
+    async def command(*words: str) -> str:
+        done = await asyncio.to_thread(CliRunner().invoke, posting_engine, ["roles", *words, "--folder", str(folder)])
+        assert done.exit_code == ExitCode.OK, done.output
+        return done.output
+
+    async with running(config, shown_by(config, client_name("operator")).credentials):
+        await command("grant", "me", "admin", "audit")
+        await command("grant", "client/shop", "read", "post", "--ledger", "USD")
+        await command("policy", "trial")
+        await command("revoke", "client/shop", "read", "post", "--ledger", "2")
+        told = json.loads(await command("list", "--json"))
+        assert (told["policy"], told["roles"]) == ("trial", {"client/operator": "admin, audit"})
+        assert [(one["of"], one["from"], one["to"]) for one in told["history"]] == [
+            ("policy", None, "off"),
+            ("client/operator", None, "admin, audit"),
+            ("client/shop", None, "post in ledger 2, read in ledger 2"),
+            ("policy", "off", "trial"),
+            ("client/shop", "post in ledger 2, read in ledger 2", None),
+        ]
+        assert {one["by"] for one in told["history"]} == {"client/operator"}
+        first, second = [await roles_at(config, one.replicas[0].grpc) for one in config.groups]
+        assert (first, first.version) == (second, 4)
+
+
+async def test_what_is_asked_for_of_roles_is_what_happens_or_an_error(config: ClusterConfig) -> None:
+    folder = write_cluster(config, Path(config.groups[0].replicas[0].folder).parent).parent
+
+    async def command(*words: str) -> Result:
+        return await asyncio.to_thread(CliRunner().invoke, posting_engine, ["roles", *words, "--folder", str(folder)])
+
+    async with running(config, shown_by(config, client_name("operator")).credentials):
+        await command("grant", "me", "admin", "audit")
+        await command("grant", "client/shop", "post", "--ledger", "EUR", "--ledger", "USD")
+        told = json.loads((await command("list", "--json")).output)
+        assert told["roles"]["client/shop"] == "post in ledger 1, post in ledger 2"
+        assert "nothing was taken" in (await command("revoke", "shop", "post")).output
+        left = await command("revoke", "client/shop", "post")
+        assert "still has the role post, granted in ledger 1" in str(left.exception)
+        done = await command("revoke", "client/shop", "post", "--ledger", "EUR", "--ledger", "USD")
+        assert "nothing was taken" not in done.output
+        assert done.exit_code == ExitCode.OK
+        assert "name a caller" in str((await command("grant", "", "post")).exception)
+
+
+async def test_roles_and_ledgers_are_changed_where_no_router_serves(config: ClusterConfig) -> None:
+    """The commands ask a node then: only nodes and routers change another group's log."""
+    folder = write_cluster(config, Path(config.groups[0].replicas[0].folder).parent).parent
+    credentials = shown_by(config, client_name("operator")).credentials
+    async with AsyncExitStack() as nodes:
+        for group in range(2):
+            await nodes.enter_async_context(running_node(config, group=group, credentials=credentials))
+        for words in (["roles", "grant", "me", "admin"], ["ledgers", "add", "GBP:2"]):
+            done = await asyncio.to_thread(CliRunner().invoke, posting_engine, [*words, "--folder", str(folder)])
+            assert done.exit_code == ExitCode.OK, (done.output, done.exception)
+            assert "in every group" in done.output
+        first, second = [await roles_at(config, one.replicas[0].grpc) for one in config.groups]
+        assert first == second != Roles()
+
+
+async def test_a_group_that_a_change_did_not_reach_is_named_until_it_has_it(config: ClusterConfig) -> None:
+    name = uri_of(config.cluster_id, client_name("alice"))
+    roles = Roles(1, Policy.OFF, (Grant(name, Role.ADMIN),))
+    request = ChangeLedgersRequest(cluster_id=config.cluster_id, group=0, change=encode_change(SetRoles(roles)))
+    async with running(config, shown_by(config, client_name("alice")).credentials) as cluster:
+        asked = DescribeClusterRequest()
+        assert not (await cluster.node.admin.DescribeCluster(asked, timeout=WAIT_S)).differences
+        until_s = asyncio.get_running_loop().time() + WAIT_S
+        await cluster.router._directory.client(0).call(CHANGE_LEDGERS, request.SerializeToString(), until_s)
+        (told,) = (await cluster.node.admin.DescribeCluster(asked, timeout=WAIT_S)).differences
+        assert told == "group 1 goes by older roles than others: repeat `posting-engine roles policy off`"
+        assert await ask(config, "alice", policy="off") == ""
+        assert not (await cluster.node.admin.DescribeCluster(asked, timeout=WAIT_S)).differences
+
+
+async def roles_at(config: ClusterConfig, address: str) -> Roles:
+    """What a node tells a router of its roles."""
+    async with channel_to(address, shown_by(config, "router/0").credentials) as channel:
+        describe = channel.unary_unary("/postingengine.v1.AdminService/DescribeCluster")
+        return decode_roles(DescribeClusterResponse.FromString(await describe(b"", timeout=WAIT_S)).roles)
+
+
+async def test_a_plain_cluster_has_no_roles(tmp_path: Path) -> None:
+    async with running(two_groups(tmp_path)) as cluster:
+        with pytest.raises(grpc.aio.AioRpcError, match="whoever calls this port proves none: first secure"):
+            await cluster.node.admin.ChangeRoles(ChangeRolesRequest(policy="enforced"), timeout=WAIT_S)

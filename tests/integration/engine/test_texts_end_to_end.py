@@ -1,0 +1,258 @@
+"""What callers write beside transfers and accounts comes back wherever these are told of, within a group and between
+two, and is part of what a retry must repeat."""
+
+import asyncio
+import random
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import grpc
+import numpy as np
+import pytest
+
+from engine.core.batch_io import RESULT
+from engine.core.outcomes import Outcome, is_conflict
+from engine.core.records import RECORD, Kind
+from engine.rpc.faults import CallFailed, Reason, fault_of, unavailable
+from postingengine.texts import reference_of
+from postingengine.v1.account_pb2 import Account
+from postingengine.v1.admin_service_pb2 import ListOpenRequest
+from postingengine.v1.event_pb2 import SubscribeRequest
+from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
+from postingengine.v1.history_pb2 import GetTransferHistoryRequest
+from postingengine.v1.posting_service_pb2 import (
+    CreateAccountsRequest,
+    GetAccountsRequest,
+    GetTransfersRequest,
+    ListEntriesRequest,
+    PostTransfersRequest,
+)
+from postingengine.v1.transfer_pb2 import PackedText, Transfer, TransferKind
+from tests.support.running_cluster import CALL_S, Running, running, two_groups
+from tests.support.running_node import Node, channel_to, identity
+
+SEED: Final = 7
+TRANSFERS: Final = 40
+KEY: Final = identity(0xC0FFEE)
+REFERENCES: Final = ["", "", "invoice 17", "Rechnung Nº 4 – Zoë", "x" * 64]
+DESCRIPTIONS: Final = ["", "", "rent for March", "ünï¢ode 💶 ", "y" * 256]
+
+
+class Said(NamedTuple):
+    """What is told of a transfer or account beside its numbers."""
+
+    reference: bytes
+    reference_text: str
+    description: str
+
+
+def said(message: Any) -> Said:
+    return Said(message.reference, message.reference_text, message.description)
+
+
+def expected(message: Any) -> Said:
+    """What answers say of what was sent so: a text has 16 bytes that stand for it, too."""
+    reference = reference_of(message.reference_text) if message.reference_text else message.reference
+    return Said(reference, message.reference_text, message.description)
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Running]:
+    async with running(two_groups(tmp_path)) as one:
+        yield one
+
+
+async def opened(cluster: Running) -> list[bytes]:
+    """Two accounts in each group."""
+    accounts = cluster.accounts(0, 2) + cluster.accounts(1, 2)
+    await cluster.node.make_accounts(*accounts)
+    return accounts
+
+
+async def events_of(node: Node, count: int) -> dict[bytes, Said]:
+    """The texts of the first `count` transfers told, by their ids."""
+    call, found = node.posting.Subscribe(SubscribeRequest(from_time=0), timeout=CALL_S), dict[bytes, Said]()
+    while len(found) < count:
+        answer = await call.read()
+        texts = {one.event: one for one in answer.texts}
+        for at, row in enumerate(np.frombuffer(answer.packed, RECORD)):
+            if row["kind"] < Kind.CREATE_ACCOUNT:
+                one = texts.get(at)
+                reference = row["reference"].tobytes() if any(row["reference"].tobytes()) else b""
+                words = (one.reference_text, one.description) if one else ("", "")
+                found[row["id"].tobytes()] = Said(reference, *words)
+    call.cancel()
+    return found
+
+
+async def open_in(node: Node) -> dict[bytes, Said]:
+    """The texts of all that is open, page by page."""
+    request, found = ListOpenRequest(), dict[bytes, Said]()
+    while True:
+        page = await node.admin.ListOpen(request, timeout=CALL_S)
+        legs = [leg for chain in page.chains for leg in chain.legs]
+        found |= {one.id: said(one) for one in (*page.reservations, *legs)}
+        request.page_token = page.next_page_token
+        if not request.page_token:
+            return found
+
+
+async def test_what_was_sent_comes_back_everywhere_and_another_text_is_a_conflict(cluster: Running) -> None:
+    accounts, draw = await opened(cluster), random.Random(SEED)
+    sent = list[Transfer]()
+    for _ in range(TRANSFERS):
+        debit, credit = draw.sample(accounts, 2)
+        text = draw.choice(REFERENCES)
+        sent.append(
+            cluster.pay(
+                debit,
+                credit,
+                kind=draw.choice([TransferKind.TRANSFER_KIND_POST, TransferKind.TRANSFER_KIND_RESERVE]),
+                reference=b"" if text or draw.random() < 0.5 else KEY,
+                reference_text=text,
+                description=draw.choice(DESCRIPTIONS),
+            )
+        )
+    assert set(await cluster.post(*sent[: TRANSFERS // 2])) == {Outcome.POSTED}
+    for one in sent[TRANSFERS // 2 :]:
+        assert await cluster.post(one) == [Outcome.POSTED]
+    by_id, posting = {one.id: expected(one) for one in sent}, cluster.node.posting
+
+    stored = await posting.GetTransfers(GetTransfersRequest(ids=list(by_id)), timeout=CALL_S)
+    assert {one.stored.transfer.id: said(one.stored.transfer) for one in stored.transfers} == by_id
+    assert await events_of(cluster.node, TRANSFERS) == by_id
+    for account in accounts:
+        page = await posting.ListEntries(ListEntriesRequest(account=account), timeout=CALL_S)
+        moved = [one for one in sent if account in (one.debit_account, one.credit_account) and one.kind == 1]
+        assert {one.transfer_id: said(one) for one in page.entries} == {one.id: by_id[one.id] for one in moved}
+    for name, text in ((KEY, ""), *((b"", text) for text in REFERENCES if text)):
+        search = ListTransfersRequest(reference=name, reference_text=text)
+        found = await posting.ListTransfers(search, timeout=CALL_S)
+        alike = {one.id for one in sent if (one.reference, one.reference_text) == (name, text)}
+        assert {one.transfer.id for one in found.transfers} == alike
+        by_name = await posting.ListTransfers(ListTransfersRequest(reference=name or reference_of(text)))
+        assert by_name.transfers == found.transfers, "whoever knows nothing of texts finds them too"
+    assert await open_in(cluster.node) == {
+        one.id: by_id[one.id] for one in sent if one.kind == TransferKind.TRANSFER_KIND_RESERVE
+    }
+    life = await posting.GetTransferHistory(GetTransferHistoryRequest(id=sent[0].id), timeout=CALL_S)
+    assert said(life.transfer.transfer) == by_id[sent[0].id]
+    assert {one.description for one in life.events} == {sent[0].description}
+
+    again = await cluster.node.post(*sent, *(one.stored.transfer for one in stored.transfers))
+    assert all(one.replayed for one in again), "as it was sent, and as it was told"
+    for one in sent:
+        other = Transfer()
+        other.CopyFrom(one)
+        field = draw.choice(["reference_text", "description"])
+        setattr(other, field, draw.choice([text for text in ("", "another") if text != getattr(one, field)]))
+        if other.reference_text and other.reference:
+            other.reference = b""
+        assert all(map(is_conflict, await cluster.post(other))), (said(one), said(other))
+
+
+async def test_accounts_have_texts_and_are_found_by_them(cluster: Running) -> None:
+    here, there = cluster.accounts(0)[0], cluster.accounts(1)[0]
+    made = [
+        Account(id=here, ledger=1, reference_text="customer 4711", description="Zoë's savings"),
+        Account(id=there, ledger=1, reference_text="customer 4711"),
+    ]
+    posting = cluster.node.posting
+    for replayed in (False, True):
+        results = (await posting.CreateAccounts(CreateAccountsRequest(accounts=made), timeout=CALL_S)).results
+        assert [(one.outcome, one.replayed) for one in results] == [(Outcome.ACCOUNT_CREATED, replayed)] * 2
+    read = await posting.GetAccounts(GetAccountsRequest(ids=[here, there]), timeout=CALL_S)
+    assert [said(one.state.account) for one in read.accounts] == list(map(expected, made))
+    found = await posting.ListAccounts(ListAccountsRequest(reference_text="customer 4711"), timeout=CALL_S)
+    assert [one.state.account.id for one in found.accounts] == [here, there]
+    made[0].description = "Zoë's debts"
+    (other,) = (await posting.CreateAccounts(CreateAccountsRequest(accounts=made[:1]), timeout=CALL_S)).results
+    assert is_conflict(other.outcome)
+
+
+async def test_packed_batches_say_once_what_many_records_refer_to(cluster: Running) -> None:
+    here, also_here, there, _ = await opened(cluster)
+    rows = np.zeros(4, RECORD)
+    for number, row in enumerate(rows):
+        row["id"], row["debit"] = identity(900 + number), here
+        row["credit"] = there if number % 2 else also_here
+        row["amount_low"], row["ledger"], row["kind"] = 1, 1, Kind.POST
+        row["reference"] = identity(1) if number < 3 else identity(2)
+    texts = [PackedText(key=identity(1), reference_text="payroll", description="salary")]
+    request = PostTransfersRequest(packed=rows.tobytes(), texts=texts)
+    answer = await cluster.node.posting.PostTransfers(request, timeout=CALL_S)
+    assert set(np.frombuffer(answer.packed_results, RESULT)["outcome"]) == {Outcome.POSTED}
+    ids = [row["id"].tobytes() for row in rows]
+    stored = await cluster.node.posting.GetTransfers(GetTransfersRequest(ids=ids), timeout=CALL_S)
+    payroll = Said(reference_of("payroll"), "payroll", "salary")
+    assert [said(one.stored.transfer) for one in stored.transfers] == [payroll] * 3 + [Said(identity(2), "", "")]
+
+
+async def test_a_group_that_no_router_reached_has_the_texts_of_what_it_decides(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(two_groups(tmp_path, courier_grace_ms=100)) as cluster:
+        here, there = cluster.accounts(0)[0], cluster.accounts(1)[0]
+        await cluster.node.make_accounts(here, there)
+        paid = cluster.pay(here, there, reference_text="invoice 17", description="rent")
+        decider = 1  # of the credit account
+        away = CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "it is away for this router"))
+
+        async def fail(*_: object) -> None:
+            raise away
+
+        texts = cluster.router._posting._texts
+        keep = texts.keep
+        monkeypatch.setattr(
+            texts, "keep", lambda group, *rest, **how: fail() if group == decider else keep(group, *rest, **how)
+        )
+        monkeypatch.setattr(cluster.buckets.senders.sender(decider), "_send", fail)
+        with pytest.raises(grpc.aio.AioRpcError, match="on its way"):
+            await cluster.node.post(paid, timeout=1)
+        async with channel_to(cluster.config.groups[decider].replicas[0].grpc) as channel:
+            asked = GetTransfersRequest(ids=[paid.id])
+            for _ in range(200):
+                (found,) = (await Node("", channel).posting.GetTransfers(asked, timeout=CALL_S)).transfers
+                if found.stored.outcome == Outcome.POSTED:
+                    break
+                await asyncio.sleep(0.05)
+        assert said(found.stored.transfer) == expected(paid)
+
+
+async def test_what_is_no_utf8_is_refused_with_a_sentence_and_not_logged(cluster: Running) -> None:
+    here, also_here, _, _ = await opened(cluster)
+    before = await cluster.log_records()
+    request = PostTransfersRequest(transfers=[cluster.pay(here, also_here, description="rent for March")])
+    wrong = request.SerializeToString().replace(b"March", b"M\xe4rz ")  # as Latin-1 has it
+    async with channel_to(cluster.node.address) as channel:
+        post = channel.unary_unary("/postingengine.v1.PostingService/PostTransfers")
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await post(wrong)
+    assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert "UTF-8" in str(refused.value.details())
+    assert await cluster.log_records() == before
+
+
+REFUSED: Final = [
+    ({"description": "y" * 255 + "ü"}, "description", "257 bytes"),
+    ({"reference_text": "x" * 65}, "reference_text", "65 bytes"),
+    ({"description": "two\nlines"}, "description", "control character"),
+    ({"description": "\x1b[31mred"}, "description", "control character"),
+    ({"reference_text": "one\u2028two"}, "reference_text", "control character"),
+    ({"reference": KEY, "reference_text": "invoice 17"}, "reference", "give one of them"),
+]
+
+
+@pytest.mark.parametrize(("wrong", "field", "words"), REFUSED)
+async def test_what_is_no_text_of_one_line_is_refused_at_once(
+    cluster: Running, wrong: dict[str, Any], field: str, words: str
+) -> None:
+    here, also_here, _, _ = await opened(cluster)
+    before = await cluster.log_records()
+    (result,) = await cluster.node.post(cluster.pay(here, also_here, **wrong))
+    fault = fault_of(result.fault)
+    assert fault is not None
+    assert (fault.reason, fault.field, fault.logged) == ("TEXT_INVALID", field, "no")
+    assert words in fault.message
+    assert await cluster.log_records() == before

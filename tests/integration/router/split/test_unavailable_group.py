@@ -1,0 +1,46 @@
+"""A split account while one of its groups is away: what the others have of it can be spent."""
+
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import grpc
+import msgspec
+import pytest
+
+from engine.config import ClusterConfig, GroupConfig, ReplicaConfig
+from engine.core.outcomes import Outcome
+from postingengine.v1.account_pb2 import AccountFlag
+from postingengine.v1.admin_service_pb2 import SplitAccountRequest
+from tests.support.ports import free_address
+from tests.support.running_cluster import CALL_S, routing, two_groups
+from tests.support.running_node import running_node
+
+MONEY = 1_000
+POSTED = int(Outcome.POSTED)
+
+
+def three_groups(folder: Path) -> ClusterConfig:
+    config = two_groups(folder)
+    replica = ReplicaConfig(
+        id="a", peer=free_address(), grpc=free_address(), link=free_address(), folder=str(folder / "third")
+    )
+    return msgspec.structs.replace(config, groups=(*config.groups, GroupConfig(group=2, replicas=(replica,))))
+
+
+async def test_money_of_the_groups_that_answer_is_paid_out_while_another_one_is_away(tmp_path: Path) -> None:
+    config = three_groups(tmp_path)
+    async with AsyncExitStack() as stack:
+        for group in (0, 1):
+            await stack.enter_async_context(running_node(config, group=group))
+        async with running_node(config, group=2):
+            cluster = await stack.enter_async_context(routing(config))
+            (account, bank), (customer,) = cluster.accounts(0, 2), cluster.accounts(1)
+            await cluster.node.make_accounts(bank, customer)
+            await cluster.node.make_accounts(account, flags=[AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS])
+            assert await cluster.post(cluster.pay(bank, account, MONEY)) == [POSTED]
+            await cluster.node.admin.SplitAccount(SplitAccountRequest(account=account, buckets=3), timeout=CALL_S)
+        (paid,) = await cluster.node.post(cluster.pay(account, customer, 10), timeout=CALL_S)
+        assert paid.outcome == POSTED
+        with pytest.raises(grpc.aio.AioRpcError) as failed:  # nobody knows what the third group has
+            await cluster.node.post(cluster.pay(account, customer, MONEY), timeout=2)
+        assert "group 2 does not answer" in (failed.value.details() or "")

@@ -1,0 +1,122 @@
+"""A router lets its successor listen at its ports, and nobody before it is asked to."""
+
+import select
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from engine.config import RouterConfig, SecurityConfig, split_address
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.security.tls_listener import bound
+from router import hot_restart
+from router.hot_restart import Predecessor, let_in, listening
+from router.server import run_router
+from tests.support.ports import free_address
+from tests.support.running_cluster import two_groups
+
+END_S_MAX = 60
+SLEEPS = "import time; print(flush=True); time.sleep(600)"
+
+
+@contextmanager
+def sleeping(*words: str) -> "Iterator[subprocess.Popen[bytes]]":
+    with subprocess.Popen([sys.executable, "-c", SLEEPS, *words], stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout is not None
+            process.stdout.readline()
+            yield process
+        finally:
+            process.kill()
+
+
+async def test_a_port_is_shared_once_others_are_let_in() -> None:
+    address = split_address(free_address())
+    (own,) = await bound(*address)
+    with own:
+        with pytest.raises(OSError, match="in use"):
+            await bound(*address, joins=True)
+        assert own.fileno() in listening()
+        let_in([own.fileno()])
+        (other,) = await bound(*address, joins=True)
+        other.close()
+        with pytest.raises(OSError, match="in use"):
+            await bound(*address)
+
+
+def takers(address: tuple[str, int], *listeners: socket.socket) -> set[socket.socket]:
+    """Return the listeners to which connections come."""
+    found = set()
+    for _ in range(40):
+        with socket.create_connection(address):
+            (one,), _, _ = select.select(listeners, [], [], END_S_MAX)
+            one.accept()[0].close()
+            found.add(one)
+    return found
+
+
+async def test_no_connection_comes_to_a_socket_that_is_about_to_close(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would be reset."""
+    monkeypatch.setattr(hot_restart, "ACCEPTS_S", 0)
+    monkeypatch.setattr(Predecessor, "_send", lambda *_: None)
+    named = free_address()
+    address = split_address(named)
+    (before,) = await bound(*address)
+    for has_followed in (False, True, True):
+        let_in([before.fileno()])
+        with monkeypatch.context() as probing:
+            probing.setattr(socket.socket, "listen", lambda *_: pytest.fail("who looks whether it may, listens"))
+            assert await hot_restart._is_open(named)
+        (after,) = await bound(*address, joins=True)
+        assert not has_followed or takers(address, before, after) == {before}
+        with sleeping("router") as process:
+            await Predecessor(process.pid).end([after.fileno()])
+        assert takers(address, before, after) == {after}
+        before.close()
+        before = after
+        assert takers(address, after) == {after}
+    before.close()
+
+
+async def test_a_port_at_which_nobody_is_let_in_is_not_open() -> None:
+    address = free_address()
+    (own,) = await bound(*split_address(address))
+    with own:
+        assert not await hot_restart._is_open(address)
+
+
+async def test_a_router_that_knows_of_no_successors_is_ended_first() -> None:
+    with sleeping("router") as before:
+        assert not await Predecessor(before.pid).lets_in(RouterConfig(grpc=free_address()), END_S_MAX)
+        assert before.wait(END_S_MAX) == -signal.SIGTERM
+
+
+async def test_a_successor_without_its_certificate_ends_nobody(tmp_path: Path) -> None:
+    config = msgspec.structs.replace(two_groups(tmp_path), security=SecurityConfig(folder=str(tmp_path)))
+    with sleeping("router") as before:
+        with pytest.raises(EngineStopped, match="cannot be read"):
+            await run_router(config, config.routers[0], before.pid)
+        assert before.poll() is None
+
+
+async def test_one_that_has_ended_needs_nothing() -> None:
+    with sleeping("router") as before:
+        before.kill()
+        before.wait()
+        predecessor = Predecessor(before.pid)
+        assert not await predecessor.lets_in(RouterConfig(grpc=free_address()), END_S_MAX)
+        await predecessor.end([])
+
+
+def test_a_process_that_is_no_router_is_left_alone() -> None:
+    with sleeping() as other:
+        with pytest.raises(EngineStopped, match="is no router") as refused:
+            Predecessor(other.pid)
+        assert refused.value.code is ExitCode.USAGE
+        assert other.poll() is None

@@ -1,0 +1,174 @@
+"""What a router tells of its callers' requests: counts of what became of them, and a line for each that it failed."""
+
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+from engine.config import ClusterConfig, RouterConfig
+from engine.core.batch_io import RESULT
+from engine.core.outcomes import Outcome, ResultFlag
+from engine.rpc import group_client as silence
+from engine.rpc.faults import BUG, GIVEN_UP, Reason, at_item, invalid, unavailable
+from engine.rpc.group_client import Silence
+from engine.rpc.process.logs import Ration
+from postingengine import AsyncClient, Transfer
+from postingengine.v1.account_pb2 import AccountFlag
+from postingengine.v1.posting_service_pb2 import (
+    GetAccountsRequest,
+    GetBalanceAtRequest,
+    PostTransfersRequest,
+    StreamTransfersRequest,
+)
+from router.metrics import ASIDE_BATCHES_MAX, Posted
+from router.request_context import Failures, first_id
+from tests.support.metrics_scrape import Figures, figures
+from tests.support.ports import free_address
+from tests.support.running_cluster import routing, running, two_groups
+from tests.support.running_node import cluster, identity, running_node, transfer
+from tests.support.unresponsive_group import CALLER, without
+
+REQUESTS, TRANSFERS = "posting_engine_router_requests_total", "posting_engine_router_transfers_total"
+BANK, SHOP, POOR = identity(0xBA27), identity(0x5409), identity(0x9002)
+
+
+def one_group(folder: Path) -> ClusterConfig:
+    router = RouterConfig(grpc=free_address(), link=free_address(), metrics=free_address())
+    return msgspec.structs.replace(cluster(folder), routers=(router,))
+
+
+async def told(config: ClusterConfig) -> Figures:
+    (router,) = config.routers
+    assert isinstance(router.metrics, str)
+    return await figures(router.metrics)
+
+
+async def test_each_request_and_each_transfer_is_counted_once_by_what_became_of_it(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    async with running(config) as here:
+        (bank,), (shop,) = here.accounts(0), here.accounts(1)
+        await here.node.make_accounts(bank, shop)
+        await here.node.make_accounts(POOR, flags=[AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS])
+        await here.post(transfer(1, bank, shop), transfer(2, bank, shop), transfer(3, POOR, shop))
+        await here.post(transfer(1, bank, shop), transfer(4, bank, b"short"))
+        batches = [PostTransfersRequest(transfers=[transfer(number, bank, shop)] * 2) for number in (5, 6, 7)]
+        stream = here.node.posting.StreamTransfers(StreamTransfersRequest(batch=one) for one in batches)
+        assert len([answer async for answer in stream]) == 3
+        found = await told(config)
+    assert found[REQUESTS, "CreateAccounts", "answered"] == 2
+    assert found[REQUESTS, "PostTransfers", "answered"] == 2
+    assert found[REQUESTS, "StreamTransfers", "answered"] == 3
+    assert found["posting_engine_router_request_seconds_bucket", "+Inf", "PostTransfers"] == 2
+    assert found["posting_engine_router_request_seconds_sum", "PostTransfers"] > 0
+    assert {name[1]: count for name, count in found.items() if name[0] == TRANSFERS} == {
+        "posted": 5,
+        "insufficient_funds": 1,
+    }
+    assert found["posting_engine_router_duplicates_total",] == 4
+    assert found["posting_engine_router_transfers_unanswered_total", "id_length_invalid"] == 1
+
+
+async def test_a_cluster_of_one_group_whose_answers_pass_unread_counts_the_same(tmp_path: Path) -> None:
+    config = one_group(tmp_path)
+    async with running_node(config), routing(config) as here:
+        await here.node.make_accounts(BANK, SHOP)
+        await here.post(transfer(1, BANK, SHOP), transfer(2, BANK, identity(404)))
+        await here.post(transfer(1, BANK, SHOP), transfer(3, BANK, b"short"))
+        async with AsyncClient(config.routers[0].grpc) as client:
+            await client.post_batch([Transfer(BANK, SHOP, 1, 1) for _ in range(5)])
+        found = await told(config)
+    assert {name[1]: count for name, count in found.items() if name[0] == TRANSFERS} == {
+        "posted": 6,
+        "credit_account_unknown": 1,
+    }
+    assert found["posting_engine_router_duplicates_total",] == 1
+    assert found["posting_engine_router_transfers_unanswered_total", "id_length_invalid"] == 1
+
+
+async def test_what_a_silent_group_fails_is_counted_and_logged_with_the_callers_first_id(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    config = two_groups(tmp_path)
+    async with without(config, 1) as (here, near, there):
+        payment = transfer(0xABC, near, there)
+        request = PostTransfersRequest(transfers=[payment]).SerializeToString()
+        with pytest.raises(Exception, match="group 1"):
+            await here.node.raw("PostTransfers")(request, timeout=1.5)
+        found = await told(config)
+    assert found[REQUESTS, "PostTransfers", "fate_unknown"] == 1
+    assert found["posting_engine_router_transfers_unanswered_total", "fate_unknown"] == 1
+    lines = [vars(record) for record in caplog.records if record.name == "router.request_context"]
+    assert [(one["transfer_id"], one["silent_group"], one["reason"]) for one in lines] == [
+        (identity(0xABC).hex(), 1, "FATE_UNKNOWN")
+    ]
+    assert "127.0.0.1" in lines[0]["caller"]
+    silent = [record.getMessage() for record in caplog.records if record.name == "engine.rpc.group_client"]
+    assert silent.count("group 1 does not answer") == 1
+
+
+def test_thousands_of_batches_are_added_up_and_leave_nothing_aside() -> None:
+    posted, results = Posted(), np.zeros(3, RESULT)
+    results["outcome"] = [Outcome.POSTED, Outcome.POSTED, Outcome.DEBIT_ACCOUNT_FROZEN]
+    results["flags"] = [0, ResultFlag.REPLAYED, 0]
+    for _ in range(ASIDE_BATCHES_MAX):
+        posted.answered(results, [])
+    assert not posted._aside
+    samples = {(one.name, *one.labels.values()): one.value for each in posted.metrics() for one in each.samples}
+    assert samples[TRANSFERS, "posted"] == samples[TRANSFERS, "debit_account_frozen"] == ASIDE_BATCHES_MAX
+    assert samples["posting_engine_router_duplicates_total",] == ASIDE_BATCHES_MAX
+
+
+def test_lines_are_rationed_and_the_next_one_says_how_many_were_not_written(caplog: pytest.LogCaptureFixture) -> None:
+    ration = Ration(lines_max=2, window_s=10.0)
+    assert [ration.allows(now_s) for now_s in (0.0, 1.0, 2.0, 9.9, 10.0, 10.5, 11.0)] == [1, 1, 0, 0, 1, 0, 1]
+    assert (ration.take_withheld(), ration.take_withheld()) == (3, 0)
+    failures = Failures()
+    failures._ration = Ration(lines_max=1, window_s=0.0)
+    failures._ration.withheld = 7
+    failures.request("GetAccounts", BUG, b"", CALLER)
+    assert vars(caplog.records[-1])["withheld"] == 7
+
+
+def test_what_is_wrong_with_a_request_itself_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+    failures, words = Failures(), np.zeros((2, 16), np.uint64)
+    wrong = invalid(Reason.REQUEST_INVALID, "no")
+    failures.request("GetAccounts", wrong, b"", CALLER)
+    failures.transfers(words, [at_item(wrong, 0)], CALLER)
+    assert not caplog.records
+    words[1, 0] = 5
+    failures.transfers(words, [at_item(wrong, 0), at_item(unavailable(Reason.NOT_READY, "wait"), 1)], CALLER)
+    failures.request("GetAccounts", GIVEN_UP, b"", CALLER)
+    assert vars(caplog.records[0])["transfer_id"] == "05" + "00" * 15
+    assert "1 of 2 transfers" in caplog.records[0].getMessage() and len(caplog.records) == 2
+
+
+def test_the_first_id_of_any_request_is_found_and_a_broken_one_has_none() -> None:
+    packed = PostTransfersRequest(transfers=[transfer(9, BANK, SHOP)]).SerializeToString()
+    assert first_id("StreamTransfers", packed) == identity(9)
+    assert first_id("GetAccounts", GetAccountsRequest(ids=[SHOP, BANK]).SerializeToString()) == SHOP
+    assert first_id("GetBalanceAt", GetBalanceAtRequest(account=SHOP).SerializeToString()) == SHOP
+    assert first_id("GetAccounts", b"\xff") == first_id("ListLedgers", b"") == first_id("PostTransfers", b"") == b""
+
+
+def test_a_silent_group_is_told_once_when_it_begins_and_once_when_it_ends(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    now_s = 100.0
+    monkeypatch.setattr(silence.time, "monotonic", lambda: now_s)
+    group = Silence(3)
+    group.unanswered(99.9)  # a caller without patience
+    group.answered()
+    assert not caplog.records
+    group.unanswered(99.9)
+    now_s = 102.0
+    for _ in range(5):
+        group.unanswered(101.9)
+    group.answered(is_call=False)  # it says how it is, and still serves nobody
+    now_s = 130.0
+    group.answered()
+    group.answered()
+    assert [one.getMessage() for one in caplog.records] == [
+        "group 3 does not answer",
+        "group 3 answers again after 30.1 s",
+    ]

@@ -1,0 +1,233 @@
+"""Subscribe through a router, over two groups: each transfer once, wherever its accounts live."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing, closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from cli.main import posting_engine
+from engine.config import LimitsConfig
+from engine.core.record_objects import Event, unpack
+from engine.core.records import Kind
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.group_client import client_of
+from postingengine import AsyncClient, Unavailable, events
+from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, SubscriptionPlace
+from postingengine.v1.event_pb2 import EventKind, GroupPosition, SubscribeRequest, SubscribeResponse
+from router.subscriptions import AWAY_S_MAX, Following, _Source, _stands_for
+from tests.simulation.groups.virtual_time import virtual_time
+from tests.simulation.groups.wire import failed
+from tests.simulation.virtual_loop import VirtualLoop, virtually
+from tests.support.running_cluster import GROUPS, Running, routing, running, two_groups, until
+from tests.support.running_node import cluster as one_group
+from tests.support.running_node import running_node
+
+WAIT_S_MAX = 20.0
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Running]:
+    async with running(two_groups(tmp_path)) as made:
+        yield made
+
+
+class Follower:
+    """One subscription, and by group where it is."""
+
+    def __init__(self, cluster: Running, **asked: Any) -> None:
+        self.call = cluster.node.posting.Subscribe(SubscribeRequest(**asked))
+        self.events: list[tuple[int, Event]] = []
+        self.places: dict[int, int] = {}
+
+    async def until(self, count: int) -> list[tuple[int, Event]]:
+        async with asyncio.timeout(WAIT_S_MAX):
+            while len(self.events) < count:
+                await self.one()
+        return self.events
+
+    async def one(self) -> None:
+        answer = await self.call.read()
+        assert answer is not grpc.aio.EOF
+        self.events += ((answer.group, event) for event in unpack(answer.packed))
+        self.places |= {one.group: one.position for one in answer.next}
+
+
+async def test_each_transfer_is_told_once_by_the_group_that_decides_it(cluster: Running) -> None:
+    (here, other), (there, last) = cluster.accounts(0, 2), cluster.accounts(1, 2)
+    await cluster.node.make_accounts(here, other, there, last)
+    followed = Follower(cluster)
+    await followed.one()
+    assert followed.places.keys() == set(range(GROUPS)), "the first answer names all groups"
+    begin = [GroupPosition(group=group, position=position) for group, position in followed.places.items()]
+
+    sent = [cluster.pay(*pair) for pair in ((here, other), (there, last), (here, there), (there, here))]
+    for one in sent:
+        await cluster.post(one)
+    told = await followed.until(4)
+    assert {(group, event.id) for group, event in told} == {
+        (group, one.id) for group, one in zip((0, 1, 1, 0), sent, strict=True)
+    }
+    again = Follower(cluster, begin=begin)
+    assert sorted(await again.until(4)) == sorted(told)
+    # What is not asked for leaves no gap, and nothing comes twice.
+    chosen = Follower(cluster, from_time=0, accounts=[here], kinds=[EventKind.EVENT_KIND_POST])
+    while any(chosen.places.get(group, 0) < position for group, position in followed.places.items()):
+        await asyncio.wait_for(chosen.one(), WAIT_S_MAX)
+    assert sorted(event.id for _, event in chosen.events) == sorted(sent[at].id for at in (0, 2, 3))
+
+
+async def test_a_cursor_of_one_group_goes_on_in_all_others_from_their_beginning(cluster: Running) -> None:
+    async with AsyncClient(cluster.node.address) as client, asyncio.timeout(WAIT_S_MAX):
+        async with aclosing(client.events(0, groups=[0])) as told:
+            cursor = (await anext(told)).cursor
+        async with aclosing(client.events(cursor)) as told:
+            event = await anext(told)
+    assert (event.group, event.kind) == (1, events.EventKind.SETTINGS)
+
+
+async def test_one_group_alone_can_be_followed(cluster: Running) -> None:
+    told = await Follower(cluster, groups=[1], from_time=0).until(1)
+    assert [(group, event.kind) for group, event in told] == [(1, Kind.SETTINGS)]
+
+
+@pytest.mark.parametrize(
+    ("asked", "said"),
+    [
+        ({"groups": [5]}, "this cluster has no group 5, only 0, 1"),
+        ({"groups": [0], "begin": [GroupPosition(group=1)]}, "begin names a group twice, or one that is not followed"),
+        ({"begin": [GroupPosition(group=1, position=900)]}, "position 900 is past the end of group 1, which is at 1"),
+    ],
+)
+async def test_what_cannot_be_followed_is_refused_with_a_sentence(cluster: Running, asked: Any, said: str) -> None:
+    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        await Follower(cluster, **asked).until(1)
+    assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert said in str(refused.value.details())
+
+
+@pytest.mark.parametrize("late_s", [1.4, 5.5])
+def test_a_slow_group_is_followed_by_whoever_waits(late_s: float) -> None:
+    place = GroupPosition(position=7)
+
+    async def describe(_: str, timeout_s: float) -> None:
+        await asyncio.sleep(min(late_s, timeout_s))
+        if late_s > timeout_s:
+            raise failed(grpc.StatusCode.DEADLINE_EXCEEDED, "deadline")
+
+    async def read() -> bytes:
+        return await asyncio.sleep(late_s, SubscribeResponse(next=[place]).SerializeToString())
+
+    async def write(answer: bytes) -> None:
+        raise EOFError(*SubscribeResponse.FromString(answer).next)
+
+    call = SimpleNamespace(read=read, cancel=lambda: None)
+    client = SimpleNamespace(group=0, leader="a", addresses=("a",), behind=str, describe=describe)
+    client.stream, client.patience_s = lambda *_: call, lambda _, least_s: least_s
+    directory: Any = SimpleNamespace(groups=[0], added=set(), client=lambda _: client)
+    directory.up_to_now = lambda _: asyncio.sleep(0)
+    context: Any = SimpleNamespace(time_remaining=lambda: 30.0, invocation_metadata=tuple, peer=str, write=write)
+    with closing(VirtualLoop()) as loop, virtual_time(loop), pytest.raises(EOFError) as first:
+        loop.run_until_complete(Following(directory, LimitsConfig()).tell(SubscribeRequest(), context))
+    assert first.value.args == (place,)
+
+
+def test_events_that_take_long_come_though_a_replica_says_at_once_where_they_begin() -> None:
+    def stream(*_: object) -> SimpleNamespace:
+        told = (SubscribeResponse(next=[GroupPosition(position=7)], packed=b"e" * bool(at)) for at in range(99))
+
+        async def read() -> bytes:
+            answer = next(told)
+            return await asyncio.sleep(3.5 if answer.packed else 0.0, answer.SerializeToString())
+
+        return SimpleNamespace(read=read, cancel=lambda: None)
+
+    async def follow() -> list[bytes]:
+        client: Any = SimpleNamespace(group=0, leader="a", addresses=("a",), behind=str, stream=stream)
+        client.describe, client.patience_s = lambda *_: asyncio.sleep(0), lambda _, least_s: least_s
+        source = _Source(client, SubscribeRequest(), ())
+        return [SubscribeResponse.FromString(await source.next()).packed for _ in range(5)]
+
+    assert virtually(follow()) == [b"", b"", b"e", b"e", b"e"]
+
+
+def test_a_kept_place_is_looked_up_where_it_is_known_not_at_a_replica_that_catches_up() -> None:
+    kept, asked = SubscriptionPlace(subscription="books", position=7, time=9), list[GroupPosition]()
+
+    async def describe(address: str, _: float) -> DescribeClusterResponse:
+        return DescribeClusterResponse(groups=[GroupDescription(subscriptions=[kept] * (address == "leads"))])
+
+    async def read_fresh(address: str, *_: object) -> None:
+        if address != "leads":
+            raise failed(grpc.StatusCode.UNAVAILABLE, "this replica does not lead its group")
+
+    def stream(_: str, __: str, request: bytes, ___: object) -> SimpleNamespace:
+        asked.extend(SubscribeRequest.FromString(request).begin)
+        return SimpleNamespace(read=lambda: asyncio.sleep(0, b""))
+
+    client: Any = SimpleNamespace(group=0, leader="leads", addresses=("leads", "behind"), stream=stream)
+    client.patience_s = lambda _, least_s: least_s
+    client.behind, client.describe, client.call_replica = (
+        {"leads": "behind", "behind": "leads"}.get,
+        describe,
+        read_fresh,
+    )
+    virtually(_Source(client, SubscribeRequest(begin=[GroupPosition(time=_stands_for("books"))]), ()).next())
+    assert asked == [GroupPosition(position=7, time=9)]
+
+
+async def test_who_does_not_wait_for_ever_is_told_that_nobody_answers(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    async with AsyncClient(config.routers[0].grpc) as client:
+        batches = client.event_batches(wait_s=0.1)
+        async with running(config):
+            await anext(batches)
+        with pytest.raises(Unavailable):
+            async with asyncio.timeout(WAIT_S_MAX):
+                async for _ in batches:
+                    pass
+
+
+async def test_a_group_that_is_away_keeps_nobody_from_following_the_others(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    config = two_groups(tmp_path)
+    async with running_node(config):
+        async with running_node(config, group=1), routing(config) as cluster:
+            (here, other), (there, last) = cluster.accounts(0, 2), cluster.accounts(1, 2)
+            await cluster.node.make_accounts(here, other, there, last)
+        async with routing(config) as cluster, AsyncClient(cluster.node.address) as client:
+            told = client.events(kinds=[events.EventKind.POST])
+            first = asyncio.create_task(anext(told))
+            await until(
+                lambda: "group 1 does not answer: its events are missing until it does" in caplog.text, "a word"
+            )
+            local, later = cluster.pay(here, other), cluster.pay(there, last)
+            await cluster.post(local)
+            assert (await asyncio.wait_for(first, WAIT_S_MAX)).id == local.id
+            asked = ["events", "--server", cluster.node.address, "--kind", "post"]
+            shown = await asyncio.to_thread(CliRunner().invoke, posting_engine, asked)
+            assert local.id.hex() in shown.output.replace("-", "")
+            assert isinstance(shown.exception, EngineStopped)
+            assert (shown.exception.code, "group 1 is missing" in str(shown.exception)) == (ExitCode.INCOMPLETE, True)
+            async with running_node(config, group=1):
+                await cluster.post(later)
+                assert (await asyncio.wait_for(anext(told), WAIT_S_MAX)).id == later.id
+                await told.aclose()
+
+
+async def test_events_of_another_cluster_that_got_the_port_are_none_of_this_one(tmp_path: Path) -> None:
+    own = one_group(tmp_path)
+    async with running_node(msgspec.structs.replace(own, cluster_id="f" * 32)):
+        client = client_of(own, own.groups[0])
+        source = _Source(client, SubscribeRequest(), ())
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(source.begin(), AWAY_S_MAX)
+        source.close()
+        await client.close()

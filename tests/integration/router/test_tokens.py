@@ -1,0 +1,223 @@
+"""Callers who cannot hold a certificate show a token, and get no further than its name does."""
+
+import asyncio
+import json
+import time
+from pathlib import Path
+from typing import Any, cast
+
+import grpc
+import msgspec
+import pytest
+from click.testing import CliRunner
+from cryptography.hazmat.primitives.asymmetric import rsa
+
+from cli.main import posting_engine
+from engine.config import ClusterConfig, SecurityConfig, parse_config
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.faults import CallFailed
+from engine.rpc.security import callers as proven
+from engine.rpc.security.access import NEEDS
+from engine.rpc.security.callers import Askers
+from engine.rpc.security.certificates import security_of
+from postingengine import AsyncClient, NotAllowed, Unavailable, token_credentials
+from router.tokens import KEYS_FILE, Tokens
+from tests.support.expiry_clock import ExpiryClock
+from tests.support.ports import free_address
+from tests.support.roles import FOR_TOOLS, NODES_ONLY, served_at
+from tests.support.running_cluster import running, two_groups
+from tests.support.running_node import CLUSTER_ID, channel_to, write_cluster
+from tests.support.secure_cluster import secured, shop
+from tests.support.tokens import THEIRS, jwt, token, write_keys
+
+WAIT_S = 60.0
+
+
+@pytest.fixture
+def tokens(tmp_path: Path) -> Tokens:
+    write_keys(tmp_path)
+    return Tokens(CLUSTER_ID, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("shown", "why"),
+    [
+        (f"Bearer {token(exp=time.time() - 60)}", "has expired: get a new one"),
+        (f"Bearer {token(nbf=time.time() + 86_400)}", "is not valid yet"),
+        (f"Bearer {token(aud='another cluster')}", "is for somebody else: its `aud` must have this cluster's id"),
+        (f"Bearer {token(aud=None)}", "lacks one of `sub`, `aud` and `exp`"),
+        (f"Bearer {token(exp=None)}", "lacks one of `sub`, `aud` and `exp`"),
+        (f"Bearer {token(sub='')}", "names nobody"),
+        (f"Bearer {token(THEIRS)}", "was not signed by a key that this cluster knows"),
+        (f"Bearer {token(kid='two')}", "was not signed by a key that this cluster knows"),
+        (
+            f"Bearer {token('a secret of more than thirty-two bytes')}",
+            "was not signed by a key that this cluster knows",
+        ),
+        ("Bearer half a token", "cannot be read"),
+        ("", "this port wants a token"),
+        (f"Basic {token()}", "this port wants a token"),
+    ],
+    ids=lambda value: value if len(value) < 60 else "",
+)
+def test_a_token_that_proves_nothing_is_refused_in_one_sentence(tokens: Tokens, shown: str, why: str) -> None:
+    with pytest.raises(CallFailed) as refused:
+        tokens.proven(shown)
+    assert why in refused.value.fault.message
+    assert refused.value.fault.code == grpc.StatusCode.UNAUTHENTICATED.value[0]
+
+
+def test_a_valid_token_is_checked_once_and_again_once_it_has_expired(
+    tokens: Tokens, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("router.tokens.REMEMBERED_MAX", 3)
+    assert tokens.proven(f"Bearer {token()}").name == "pay.example"
+    assert tokens.proven(f"bearer {token(kid=None)}").name == "pay.example", "any key will do where none is named"
+    for number in range(10):
+        tokens.proven(f"Bearer {token(sub=f'{number}')}")
+    assert len(tokens._remembered) <= 3
+    checked: list[str] = []
+    check = Tokens._checked
+    monkeypatch.setattr(Tokens, "_checked", lambda one, shown: (checked.append(shown), check(one, shown))[1])
+    shown = token()
+    for _ in range(3):
+        tokens.proven(f"Bearer {shown}")
+    assert checked == [shown]
+    now_s = time.time()
+    monkeypatch.setattr(time, "time", lambda: now_s + 4000)
+    tokens.proven(f"Bearer {shown}")
+    assert checked == [shown, shown]
+
+
+class Shown:
+    """A call by somebody who shows no certificate."""
+
+    def __init__(self, authorization: str) -> None:
+        self._metadata = (("authorization", authorization),)
+
+    def auth_context(self) -> dict[str, Any]:
+        return {}
+
+    def invocation_metadata(self) -> Any:
+        return self._metadata
+
+
+def test_no_token_makes_a_router(config: ClusterConfig, tokens: Tokens) -> None:
+    router = f"spiffe://{CLUSTER_ID}/router/0"
+    security = security_of(config, "router/0")
+    assert security is not None and security.has_member([router])
+    asker = Askers(security, tokens).of(cast(Any, Shown(f"Bearer {token(sub=router)}")))
+    assert (asker.name, asker.is_member) == (router, False)
+    with pytest.raises(CallFailed, match="show a certificate"):
+        Askers(security).of(cast(Any, Shown(f"Bearer {token()}")))
+
+
+def test_keys_are_exchanged_and_those_that_are_none_refused(tokens: Tokens, tmp_path: Path) -> None:
+    theirs = json.loads(jwt.algorithms.ECAlgorithm.to_jwk(THEIRS.public_key())) | {"kid": "two"}
+    before = f"Bearer {token()}"
+    tokens.proven(before)
+    write_keys(tmp_path, theirs)
+    tokens.look()
+    assert tokens.proven(f"Bearer {token(THEIRS, 'two')}").name == "pay.example"
+    with pytest.raises(CallFailed, match="was not signed by a key"):
+        tokens.proven(before)
+    write_keys(tmp_path, {"kty": "oct", "k": "c2VjcmV0", "kid": "three"})
+    with pytest.raises(ValueError, match="has no public key"):
+        tokens.look()
+    assert tokens.proven(f"Bearer {token(THEIRS, 'two')}").name == "pay.example", "the old keys go on"
+    (tmp_path / KEYS_FILE).write_text("{")
+    with pytest.raises(EngineStopped, match="is no JWKS"):
+        Tokens(CLUSTER_ID, tmp_path)
+
+
+def test_tokens_want_a_secure_cluster(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    router = msgspec.structs.replace(config.routers[0], tokens=free_address())
+    path = write_cluster(msgspec.structs.replace(config, routers=(router,)), tmp_path)
+    with pytest.raises(EngineStopped, match="tokens is for a secure cluster"):
+        parse_config(path.read_bytes(), folder=tmp_path)
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> ClusterConfig:
+    plain = two_groups(tmp_path)
+    router = msgspec.structs.replace(plain.routers[0], tokens=free_address())
+    found = secured(msgspec.structs.replace(plain, routers=(router,)), tmp_path)
+    assert isinstance(found.security, SecurityConfig)
+    write_keys(Path(found.security.folder))
+    return found
+
+
+async def test_a_caller_with_a_token_is_served_at_its_own_port_and_nowhere_else(
+    config: ClusterConfig, tmp_path: Path
+) -> None:
+    shown, file = shop(config), tmp_path / "token"
+    file.write_text(token(sub=f"spiffe://{CLUSTER_ID}/router/0"))
+    port = str(config.routers[0].tokens)
+    async with running(config, shown.credentials) as cluster:
+        credentials = token_credentials(file, shown.ca)
+        async with AsyncClient(port, credentials=credentials, timeout_s=WAIT_S) as client:
+            assert {one.code for one in (await client.ledgers()).values()} == {"EUR", "USD"}
+            file.write_text(token(exp=time.time() - 60))
+            with pytest.raises(NotAllowed, match="the token has expired"):
+                await client.ledgers()
+            file.write_text(token())
+            await client.ledgers()
+        write_cluster(config, tmp_path)
+        elsewhere = ("--server", port, "--ca", str(shown.ca))
+        for how in (elsewhere, ("--server", port, "--folder", str(tmp_path)), ("--folder", str(tmp_path))):
+            asked = ["ledgers", *how, "--token", str(file), "--deadline", str(WAIT_S)]
+            told = await asyncio.to_thread(CliRunner().invoke, posting_engine, asked)
+            assert (told.exit_code, "EUR" in told.output) == (ExitCode.OK, True), told.output
+        mutual = token_credentials(token(), shown.ca)
+        async with AsyncClient(cluster.node.address, credentials=mutual, timeout_s=1) as client:
+            with pytest.raises(Unavailable):
+                await client.ledgers()
+
+
+async def test_no_call_is_served_for_a_token_of_another_cluster(config: ClusterConfig) -> None:
+    port = str(config.routers[0].tokens)
+    async with running(config, shop(config).credentials) as cluster:
+        before, refused = await cluster.journal_rows(), set[str]()
+        credentials = token_credentials(token(aud="another cluster"), shop(config).ca)
+        async with channel_to(port, credentials) as channel:
+            for path in await asyncio.to_thread(served_at, port, credentials):
+                if path.startswith(FOR_TOOLS) or path.removeprefix("/postingengine.v1.") in NODES_ONLY:
+                    continue
+                with pytest.raises(grpc.aio.AioRpcError, match="is for somebody else") as error:
+                    await channel.unary_unary(path)(b"", timeout=WAIT_S)
+                assert error.value.code() is grpc.StatusCode.UNAUTHENTICATED
+                refused.add(path)
+        assert NEEDS.keys() - refused == {f"/postingengine.v1.{one}" for one in NODES_ONLY}
+        assert await cluster.journal_rows() == before
+
+
+async def test_a_stream_ends_with_its_token_and_posts_go_on_by_the_next_one(
+    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = ExpiryClock(monkeypatch)
+    monkeypatch.setattr("engine.rpc.security.callers.LOOK_AGAIN_S", 0.05)
+    ended: list[str] = []
+    fail = proven.abort
+    monkeypatch.setattr(proven, "abort", lambda call, fault: (ended.append(fault.message), fail(call, fault))[1])
+    shown = token_credentials(lambda: token(exp=clock.time() + 3600), shop(config).ca)
+    async with running(config, shop(config).credentials) as cluster:
+        here, there = cluster.accounts(0, 2)
+        await cluster.node.make_accounts(here, there)
+        async with AsyncClient(str(config.routers[0].tokens), credentials=shown, timeout_s=WAIT_S) as client:
+            async with asyncio.timeout(WAIT_S):
+                while len(ended) < 2:
+                    assert (await client.post(here, there, 1, ledger=1)).posted
+                    clock.advance(7200)  # Every token that was issued so far has now expired.
+                    await asyncio.sleep(0.01)
+    assert set(ended) == {"the token has expired: call again with a new one"}
+
+
+def test_a_key_that_names_no_algorithm_is_for_all_of_its_kind(tmp_path: Path) -> None:
+    key = rsa.generate_private_key(65537, 2048)
+    write_keys(tmp_path, json.loads(jwt.algorithms.RSAAlgorithm.to_jwk(key.public_key())) | {"kid": "azure"})
+    known = Tokens(CLUSTER_ID, tmp_path)
+    claims = {"sub": "pay.example", "aud": CLUSTER_ID, "exp": time.time() + 3600}
+    for algorithm in ("RS256", "PS384"):
+        shown = jwt.encode(claims, key, algorithm, headers={"kid": "azure"})
+        assert known.proven(f"Bearer {shown}").name == "pay.example"

@@ -1,0 +1,116 @@
+"""A token is accepted only from the configured issuer, because providers sign for all tenants with one key set."""
+
+import asyncio
+import json
+import time
+from pathlib import Path
+
+import jwt
+import msgspec
+import pytest
+from click.testing import CliRunner
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from cli.main import posting_engine
+from engine.config import ClusterConfig, SecurityConfig, initial_settings, parse_config, settings_differences
+from engine.exit_codes import EngineStopped
+from engine.rpc.faults import CallFailed
+from postingengine import AsyncClient, NotAllowed, token_credentials
+from router.tokens import KEYS_FILE, Tokens
+from tests.support.ports import free_address
+from tests.support.running_cluster import running, two_groups
+from tests.support.running_node import CLUSTER_ID, write_cluster
+from tests.support.secure_cluster import secured, shop
+
+SIGNING_KEY = ec.generate_private_key(ec.SECP256R1())
+OUR_ISSUER = "https://idp.example/our-bank"
+OTHER_ISSUER = "https://idp.example/other-tenant"
+
+
+def signed_token(issuer: object) -> str:
+    claims = {"sub": "shop", "aud": CLUSTER_ID, "exp": time.time() + 3600} | ({} if issuer is None else {"iss": issuer})
+    return jwt.api_jws.encode(json.dumps(claims).encode(), SIGNING_KEY, "ES256")
+
+
+def write_key_set(folder: Path, **members: str) -> None:
+    key = json.loads(jwt.algorithms.ECAlgorithm.to_jwk(SIGNING_KEY.public_key())) | members
+    (folder / KEYS_FILE).write_text(json.dumps({"keys": [key]}))
+
+
+def token_cluster(folder: Path, issuer: str | None) -> ClusterConfig:
+    plain = two_groups(folder)
+    router = msgspec.structs.replace(plain.routers[0], tokens=free_address())
+    config = secured(msgspec.structs.replace(plain, routers=(router,)), folder)
+    assert isinstance(config.security, SecurityConfig)
+    write_key_set(Path(config.security.folder))
+    return msgspec.structs.replace(config, security=msgspec.structs.replace(config.security, token_issuer=issuer))
+
+
+@pytest.mark.parametrize(
+    "issuer", [OTHER_ISSUER, None, "", OUR_ISSUER[:-1], f"{OUR_ISSUER}/", OUR_ISSUER.upper(), [OUR_ISSUER], 7]
+)
+def test_only_the_exact_configured_issuer_is_accepted(tmp_path: Path, issuer: object) -> None:
+    write_key_set(tmp_path, issuer=OTHER_ISSUER)
+    tokens = Tokens(CLUSTER_ID, tmp_path, OUR_ISSUER)
+    assert tokens.proven(f"Bearer {signed_token(OUR_ISSUER)}").name == "shop"
+    with pytest.raises(CallFailed, match="`iss`"):
+        tokens.proven(f"Bearer {signed_token(issuer)}")
+
+
+def test_without_the_setting_the_issuer_named_by_the_signing_key_applies(tmp_path: Path) -> None:
+    write_key_set(tmp_path, issuer=OUR_ISSUER)
+    tokens = Tokens(CLUSTER_ID, tmp_path)
+    assert tokens.proven(f"Bearer {signed_token(OUR_ISSUER)}").name == "shop"
+    assert tokens.proven(f"Bearer {signed_token(None)}").name == "shop"
+    with pytest.raises(CallFailed, match="`iss`"):
+        tokens.proven(f"Bearer {signed_token(OTHER_ISSUER)}")
+
+
+@pytest.mark.parametrize("members", [{}, {"issuer": "https://idp.example/{tenantid}/v2.0"}])
+def test_a_configuration_without_an_issuer_keeps_working_and_logs_a_warning(
+    tmp_path: Path, members: dict[str, str], caplog: pytest.LogCaptureFixture
+) -> None:
+    write_key_set(tmp_path, **members)
+    Tokens(CLUSTER_ID, tmp_path, OUR_ISSUER)
+    assert not caplog.records
+    assert Tokens(CLUSTER_ID, tmp_path).proven(f"Bearer {signed_token(OTHER_ISSUER)}").name == "shop"
+    assert "security.token_issuer" in caplog.text
+
+
+def test_no_warning_is_reported_if_the_issuer_is_set_or_no_router_accepts_tokens(tmp_path: Path) -> None:
+    config = token_cluster(tmp_path, OUR_ISSUER)
+    assert settings_differences(config, initial_settings(config)) == []
+    without_tokens = msgspec.structs.replace(config, routers=(), security=SecurityConfig())
+    assert settings_differences(without_tokens, initial_settings(config)) == []
+
+
+def test_an_empty_issuer_is_refused(tmp_path: Path) -> None:
+    path = write_cluster(token_cluster(tmp_path, OUR_ISSUER), tmp_path)
+    with pytest.raises(EngineStopped, match="token_issuer must not be empty"):
+        parse_config(path.read_bytes().replace(OUR_ISSUER.encode(), b'""'), folder=tmp_path)
+
+
+async def test_a_router_enforces_the_issuer(tmp_path: Path) -> None:
+    config = token_cluster(tmp_path, OUR_ISSUER)
+    assert isinstance(config.security, SecurityConfig)
+    address, authority = str(config.routers[0].tokens), Path(config.security.folder) / "ca.pem"
+    async with running(config, shop(config).credentials):
+        async with AsyncClient(
+            address, credentials=token_credentials(signed_token(OUR_ISSUER), ca=authority)
+        ) as client:
+            assert await client.ledgers()
+        credentials = token_credentials(signed_token(OTHER_ISSUER), ca=authority)
+        async with AsyncClient(address, credentials=credentials) as client:
+            with pytest.raises(NotAllowed, match="`iss`"):
+                await client.ledgers()
+
+
+async def test_describe_warns_if_no_issuer_is_set(tmp_path: Path) -> None:
+    config = token_cluster(tmp_path, None)
+    write_cluster(config, tmp_path)
+    caller = shop(config)
+    certificate = ["--ca", str(caller.ca), "--cert", str(caller.cert), "--key", str(caller.key)]
+    async with running(config, caller.credentials):
+        command = ["describe", "--folder", str(tmp_path), *certificate]
+        result = await asyncio.to_thread(CliRunner().invoke, posting_engine, command)
+    assert "security.token_issuer" in result.output

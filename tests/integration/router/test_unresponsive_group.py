@@ -1,0 +1,278 @@
+"""A group that hangs: connections to it are open, and nothing comes. Callers hear which one it is, and get the rest."""
+
+import asyncio
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, cast
+
+import numpy as np
+import numpy.typing as npt
+import pytest
+from click.testing import CliRunner
+
+from apps.common.values import id_text
+from cli.main import posting_engine
+from engine.config import LimitsConfig
+from engine.core.outcomes import Outcome
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, deadline_passed, fault_of, stale_placement, status_of
+from engine.rpc.group_client import Answer
+from engine.rpc.server import deadline_s
+from postingengine import AsyncClient, Consistency, Kind, Unavailable
+from postingengine.v1 import posting_service_pb2 as messages
+from postingengine.v1.account_pb2 import Account, AccountResult
+from postingengine.v1.finding_pb2 import ListTransfersRequest
+from postingengine.v1.outcome_pb2 import OUTCOME_ACCOUNT_CREATED
+from postingengine.v1.transfer_pb2 import TransferKind
+from router.reads import Reading
+from router.request_context import deadline_of
+from tests.support.business_days import SOME_DAY, closed_at
+from tests.support.running_cluster import routing, running, two_groups
+from tests.support.running_node import Node, channel_to, identity, running_node, transfer
+from tests.support.unresponsive_group import CALLER, INVOICE, Waiting, silent, without
+
+RESERVE = TransferKind.TRANSFER_KIND_RESERVE
+PATIENT: Any = Waiting(3600.0)
+
+
+class OneGroup:
+    """What the router looks up, where every account lives in one group, whose client this is too."""
+
+    def __init__(self, answer: Answer) -> None:
+        self.answer, self.placement, self.epoch, self.groups = answer, self, 1, [0]
+        self.replicas = None
+
+    def groups_of_ids(self, ids: Sequence[bytes]) -> npt.NDArray[np.int64]:
+        return np.zeros(len(ids), np.int64)
+
+    def client(self, _: int) -> "OneGroup":
+        return self
+
+    async def ask(self, *_: object) -> Answer:
+        return self.answer
+
+
+@pytest.mark.parametrize(("follows_lost", "logged"), [(True, Logged.UNKNOWN), (False, Logged.NO)])
+async def test_an_account_is_not_denied_that_an_attempt_without_an_answer_may_have_made(
+    follows_lost: bool, logged: Logged
+) -> None:
+    late = AccountResult(fault=status_of(deadline_passed("nobody logged it")))
+    data = messages.CreateAccountsResponse(results=[late]).SerializeToString()
+    directory, no_buckets = cast(Any, OneGroup(Answer(data, follows_lost))), cast(Any, None)
+    request = messages.CreateAccountsRequest(accounts=[Account(id=bytes([1] * 16), ledger=1)])
+    reading = Reading(directory, LimitsConfig(), no_buckets)
+    answer = await reading.create_accounts(request.SerializeToString(), CALLER)
+    fault = fault_of(messages.CreateAccountsResponse.FromString(answer).results[0].fault)
+    assert fault is not None and (fault.reason, fault.logged) == (Reason.DEADLINE_PASSED, logged)
+
+
+class HalfMoved(OneGroup):
+    """The first account lives in a group that makes it, the other one has moved from a second group."""
+
+    def groups_of_ids(self, ids: Sequence[bytes]) -> npt.NDArray[np.int64]:
+        return np.arange(len(ids))
+
+    def client(self, group: int) -> "OneGroup":
+        return self if group == 0 else cast(OneGroup, Moved())
+
+
+class Moved:
+    """A group whose accounts have moved."""
+
+    async def ask(self, *_: object) -> Answer:
+        raise CallFailed(stale_placement("accounts have moved"))
+
+
+async def test_an_account_that_was_made_is_told_though_another_one_has_moved() -> None:
+    """Asked for again as a whole, the first group might be busy, and deny it."""
+    made = messages.CreateAccountsResponse(results=[AccountResult(outcome=OUTCOME_ACCOUNT_CREATED)])
+    directory = cast(Any, HalfMoved(Answer(made.SerializeToString(), follows_lost=False)))
+    request = messages.CreateAccountsRequest(accounts=[Account(id=bytes([one] * 16), ledger=1) for one in (1, 2)])
+    reading = Reading(directory, LimitsConfig(), cast(Any, None))
+    answer = await reading.create_accounts(request.SerializeToString(), CALLER)
+    first, other = messages.CreateAccountsResponse.FromString(answer).results
+    fault = fault_of(other.fault)
+    assert first.outcome == Outcome.ACCOUNT_CREATED
+    assert fault is not None and (fault.reason, fault.logged, fault.item) == (Reason.PLACEMENT_STALE, Logged.NO, 1)
+
+
+async def fault_in(answering: Any) -> Fault:
+    with pytest.raises(CallFailed) as failed:
+        await answering
+    return failed.value.fault
+
+
+@pytest.mark.parametrize("group", [0, 1])
+async def test_calls_name_the_group_that_is_silent_and_tell_what_the_other_one_knows(
+    tmp_path: Path, group: int
+) -> None:
+    async with without(two_groups(tmp_path), group) as (cluster, here, there):
+        near = cluster.accounts(1 - group, 2)[1]
+        await cluster.node.make_accounts(near)
+        ask = Reading(cluster.router._directory, cluster.config.limits, cluster.buckets).handlers()
+        both = messages.GetAccountsRequest(ids=[there, here]).SerializeToString()
+        answer = messages.GetAccountsResponse.FromString(await ask["GetAccounts"](both, CALLER))
+        missing, found = fault_of(answer.accounts[0].fault), answer.accounts[1].state
+        assert found.balances.debits_posted.low == 5
+        assert missing is not None
+        assert (missing.reason, missing.logged, missing.item) == (Reason.GROUP_UNREACHABLE, Logged.NO, 0)
+        assert f"group {group} " in missing.message
+
+        for rpc, request in {
+            "GetAccounts": messages.GetAccountsRequest(ids=[there]),
+            "ListEntries": messages.ListEntriesRequest(account=there),
+            "GetBalanceAt": messages.GetBalanceAtRequest(account=there, time=time.time_ns()),
+        }.items():
+            fault = await fault_in(ask[rpc](request.SerializeToString(), CALLER))
+            assert (fault.reason, f"group {group} " in fault.message) == (Reason.GROUP_UNREACHABLE, True), rpc
+
+        account = messages.CreateAccountsRequest(accounts=[Account(id=there, ledger=1)])
+        payment = messages.PostTransfersRequest(transfers=[cluster.pay(there, here)])
+        post = cluster.router._posting.post_transfers(payment.SerializeToString(), CALLER)
+        for changing in (ask["CreateAccounts"](account.SerializeToString(), CALLER), post):
+            fault = await fault_in(changing)
+            assert (fault.logged, f"group {group} " in fault.message) == (Logged.UNKNOWN, True)
+
+        mixed = messages.PostTransfersRequest(transfers=[cluster.pay(there, here), cluster.pay(here, near)])
+        posted = await cluster.router._posting.post_transfers(mixed.SerializeToString(), CALLER)
+        unknown, known = messages.PostTransfersResponse.FromString(posted).results
+        assert (known.outcome, f"group {group} " in unknown.fault.message) == (Outcome.POSTED, True)
+
+        ledgers = messages.ListLedgersResponse.FromString(await ask["ListLedgers"](b"", CALLER))
+        assert [one.code for one in ledgers.ledgers] == ["EUR", "USD"]
+
+
+async def test_a_transfer_of_the_living_group_is_told_though_the_other_one_is_silent(tmp_path: Path) -> None:
+    async with without(two_groups(tmp_path), 1) as (cluster, here, _):
+        shop = cluster.accounts(0, 2)[1]
+        await cluster.node.make_accounts(shop)
+        assert await cluster.post(transfer(7, here, shop, 5)) == [1]
+        ask = Reading(cluster.router._directory, cluster.config.limits, cluster.buckets).handlers()
+        request = messages.GetTransfersRequest(ids=[identity(7)]).SerializeToString()
+        async with asyncio.timeout(60):
+            answer = messages.GetTransfersResponse.FromString(await ask["GetTransfers"](request, PATIENT))
+        assert (answer.transfers[0].stored.outcome, answer.transfers[0].stored.group) == (1, 0)
+        unknown = messages.GetTransfersRequest(ids=[identity(7), identity(8)]).SerializeToString()
+        found = messages.GetTransfersResponse.FromString(await ask["GetTransfers"](unknown, CALLER)).transfers
+        missing = fault_of(found[1].fault)
+        assert found[0].stored.outcome == 1
+        assert missing is not None and missing.reason == Reason.GROUP_UNREACHABLE, "it may be there"
+
+
+async def test_what_a_silent_group_decided_is_found_by_its_reference_where_the_payer_lives(tmp_path: Path) -> None:
+    async with without(two_groups(tmp_path), 1) as (cluster, _, there):
+        request = ListTransfersRequest(reference=INVOICE, return_partial_success=True, page_size=1)
+        found = list[bytes]()
+        while True:
+            page = await cluster.node.posting.ListTransfers(request, timeout=60)
+            assert (list(page.missing), {one.outcome for one in page.transfers}) == ([1], {1})
+            found += [one.transfer.credit_account for one in page.transfers]
+            request.page_token = page.next_page_token
+            if not request.page_token:
+                break
+        assert found == [there]
+
+
+async def test_what_was_reversed_is_not_told_as_nothing_while_the_group_that_knows_is_away(tmp_path: Path) -> None:
+    async with running(two_groups(tmp_path)) as cluster:
+        (payer, shop), (payee,) = cluster.accounts(0, 2), cluster.accounts(1)
+        await cluster.node.make_accounts(payer, shop, payee)
+        paid, near = cluster.pay(payer, payee, 5, reference=INVOICE), cluster.pay(payer, shop, 5, reference=INVOICE)
+        assert await cluster.post(paid, near) == [1, 1]
+        for one in (paid, near):
+            accounts = (one.debit_account, one.credit_account)
+            back = cluster.pay(*accounts, 2, kind=TransferKind.TRANSFER_KIND_REVERSE, followed=one.id)
+            assert await cluster.post(back) == [1]
+    async with running_node(cluster.config), silent(cluster.config, 1), routing(cluster.config) as cluster:
+        async with AsyncClient(cluster.node.address, timeout_s=60) as client:
+            told = {one.transfer.id: one.reversed for one in await client.transfers([paid.id, near.id]) if one}
+            lived = await client.history(paid.id)
+            listed = [one async for one in client.find_transfers(account=payer, kinds=[Kind.POST])]
+        told_in_text = await asyncio.to_thread(
+            CliRunner().invoke, posting_engine, ["transfer", id_text(paid.id), "--server", cluster.node.address]
+        )
+    assert told == {paid.id: None, near.id: 2}
+    assert lived is not None and lived.transfer.reversed is None
+    assert {one.transfer.id: one.reversed for one in listed} == told
+    assert "not known: group 1, which decides that, does not answer" in told_in_text.output
+
+
+async def test_what_a_silent_group_may_have_told_otherwise_is_told_by_nobody_else_but_in_a_stale_read(
+    tmp_path: Path,
+) -> None:
+    """A hold has ended there first, and a refusal has a reason."""
+    async with running(two_groups(tmp_path)) as cluster:
+        (payer,), (payee, full) = cluster.accounts(0), cluster.accounts(1, 2)
+        await cluster.node.make_accounts(payer, payee)
+        await cluster.node.make_accounts(full, flags=["ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS"])
+        held, paid = cluster.pay(payer, payee, 5, kind=RESERVE), cluster.pay(payer, payee, 5)
+        refused = cluster.pay(payer, full, 5)
+        assert (await cluster.post(held, paid, refused))[:2] == [1, 1]
+    async with running_node(cluster.config), silent(cluster.config, 1), routing(cluster.config) as cluster:
+        async with AsyncClient(cluster.node.address, timeout_s=2) as client:
+            assert [one and one.outcome for one in await client.transfers([paid.id])] == [Outcome.POSTED]
+            for one in (held, refused):
+                with pytest.raises(Unavailable, match="group 1, which knows how it stands, does not answer"):
+                    await client.transfers([one.id])
+            for asked in ({"open_holds": True}, {"kinds": [Kind.RESERVE]}, {"refusals": True}):
+                with pytest.raises(Unavailable, match="group 1"):
+                    _ = [one async for one in client.find_transfers(account=payer, **asked)]
+            stale = await client.transfers([held.id, refused.id], consistency=Consistency.STALE)
+            assert [one and one.outcome for one in stale] == [Outcome.POSTED, Outcome.UNSPECIFIED]
+        told = await asyncio.to_thread(
+            CliRunner().invoke, posting_engine, ["transfer", id_text(refused.id), "--server", cluster.node.address]
+        )
+    assert "refused; the group that knows why does not answer" in told.output
+
+
+async def test_each_group_tells_the_same_time_of_a_transfer_between_them(tmp_path: Path) -> None:
+    async with running(two_groups(tmp_path)) as cluster:
+        (payer,), (payee,) = cluster.accounts(0), cluster.accounts(1)
+        await cluster.node.make_accounts(payer, payee)
+        chain = [cluster.pay(payer, payee, 5, flags=["TRANSFER_FLAG_LINKED"]), cluster.pay(payer, payee, 6)]
+        alone = cluster.pay(payer, payee, 4)
+        assert await cluster.post(alone, *chain) == [1, 1, 1]
+        request = messages.GetTransfersRequest(ids=[one.id for one in (alone, *chain)])
+        told = list[list[int]]()
+        for group in cluster.config.groups:
+            async with channel_to(group.replicas[0].grpc) as channel:
+                node = Node(group.replicas[0].grpc, channel)
+                async with asyncio.timeout(30):
+                    while not all(one.stored.outcome for one in (await node.posting.GetTransfers(request)).transfers):
+                        await asyncio.sleep(0.02)
+                found = await node.posting.GetTransfers(request)
+                told.append([one.stored.timestamp for one in found.transfers])
+        assert told[0] == told[1]
+
+
+async def test_a_days_report_names_the_silent_group(tmp_path: Path) -> None:
+    async with without(two_groups(tmp_path), 1) as (cluster, *_):
+        cut_ns = time.time_ns()
+        while await closed_at(cluster, 0, cut_ns) != cut_ns:
+            await asyncio.sleep(0.01)
+        arguments = ["day", "report", str(SOME_DAY), "--server", cluster.node.address, "--deadline", "3"]
+        reported = await asyncio.to_thread(CliRunner().invoke, posting_engine, arguments)
+    assert "group 1 does not answer" in str(reported.exception)
+
+
+@pytest.mark.usefixtures("patient_client")
+async def test_of_two_callers_of_one_client_only_the_one_who_needs_the_silent_group_waits(tmp_path: Path) -> None:
+    async with without(two_groups(tmp_path), 1) as (cluster, here, there):
+        shop = cluster.accounts(0, 2)[1]
+        await cluster.node.make_accounts(shop)
+        async with AsyncClient(cluster.node.address, timeout_s=300) as client:
+            pays_there, pays_here = (
+                asyncio.create_task(client.post(here, account, 1, ledger=1)) for account in (there, shop)
+            )
+            try:
+                async with asyncio.timeout(30):
+                    assert (await pays_here).posted
+                assert not pays_there.done()
+            finally:
+                pays_there.cancel()
+
+
+async def test_answers_are_due_before_the_caller_stops_waiting() -> None:
+    before, caller = time.monotonic(), cast(Any, Waiting(1.0))
+    for until_s in (deadline_of(caller, 60_000), deadline_s(caller, 60)):
+        assert before < until_s <= time.monotonic() + 0.9

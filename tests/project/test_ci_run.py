@@ -1,0 +1,95 @@
+"""`.ci/run` reports flaky tests by name, and fails for anything that fails twice. A fake `make` supplies the output."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.support.paths import ROOT
+
+SCRIPT = ROOT / ".ci" / "run"
+FAKE_MAKE = """#!/bin/sh
+cd "$(dirname "$0")"
+echo "$*" >>calls
+number=$(wc -l <calls)
+cat "output-$number"
+exit "$(cat "status-$number")"
+"""
+FIRST = "tests/test_a.py::test_first"
+SECOND = "tests/test_b.py::test_second[a - b]"
+TWO_FAILURES = f"FAILED {FIRST} - assert [1] == [2]\nERROR {SECOND} - OSError\n1 failed, 90 passed, 1 error in 3.21s"
+LONG_TESTS_PASS = ("10 passed, 1 skipped, 4 deselected in 65.00s (0:01:05)", 0)
+
+
+class Report(NamedTuple):
+    exit_code: int
+    summary: str
+    flaky: list[str]
+    make_calls: list[str]
+
+
+def run_ci(folder: Path, *responses: tuple[str, int]) -> Report:
+    """Run the script. `responses` holds the output and exit status of each call of make after `make debian`."""
+    (folder / "make").write_text(FAKE_MAKE)
+    (folder / "make").chmod(0o755)
+    for number, (output, status) in enumerate([("", 0), *responses], start=1):
+        (folder / f"output-{number}").write_text(output + "\n")
+        (folder / f"status-{number}").write_text(str(status))
+    environment = os.environ | {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
+    process = subprocess.run([SCRIPT], env=environment, capture_output=True, text=True, timeout=120, check=False)
+    *lines, last_line = process.stdout.splitlines()
+    summary = re.fullmatch(r"(.+) in \d+s", last_line)
+    assert summary is not None, last_line
+    flaky = [line.removeprefix("FLAKY ") for line in lines if line.startswith("FLAKY ")]
+    return Report(process.returncode, summary[1], flaky, (folder / "calls").read_text().splitlines()[1:])
+
+
+def test_a_clean_run_adds_up_both_targets_and_retries_nothing(tmp_path: Path) -> None:
+    report = run_ci(tmp_path, ("90 passed, 2 xfailed, 3 warnings in 3.21s", 0), LONG_TESTS_PASS)
+    assert report == (0, "100 passed, 1 skipped, 2 xfailed", [], ["test", "test-long"])
+
+
+def test_tests_that_pass_on_the_retry_are_named_as_flaky_and_not_counted_as_passed(tmp_path: Path) -> None:
+    report = run_ci(tmp_path, (TWO_FAILURES, 2), ("2 passed in 0.50s", 0), LONG_TESTS_PASS)
+    calls = ["test", "--keep-going check test-failed", "test-long"]
+    assert report == (0, "100 passed, 2 flaky, 1 skipped", [FIRST, SECOND], calls)
+
+
+def test_a_test_that_fails_twice_fails_the_run_and_is_not_flaky(tmp_path: Path) -> None:
+    retry = f"FAILED {SECOND} - another message\n1 failed, 1 passed in 0.50s"
+    report = run_ci(tmp_path, (TWO_FAILURES, 2), (retry, 2), LONG_TESTS_PASS)
+    assert report[:3] == (1, "1 failed, 100 passed, 1 flaky, 1 skipped", [FIRST])
+
+
+def test_a_later_successful_retry_does_not_clear_an_earlier_failure(tmp_path: Path) -> None:
+    quick = (f"FAILED {FIRST}\n1 failed, 90 passed in 3.21s", 2)
+    long = (f"FAILED {SECOND}\n1 failed, 10 passed in 3.21s", 2)
+    report = run_ci(tmp_path, quick, (f"FAILED {FIRST}\n1 failed in 0.50s", 2), long, ("2 passed in 0.50s", 0))
+    assert report[:3] == (1, "1 failed, 100 passed, 1 flaky", [SECOND])
+
+
+def test_a_check_that_fails_twice_fails_the_run(tmp_path: Path) -> None:
+    report = run_ci(tmp_path, ("Found 1 error.\n90 passed in 3.21s", 2), ("Found 1 error.", 2), LONG_TESTS_PASS)
+    assert report == (1, "100 passed, 1 skipped, 1 error", [], ["test", "--keep-going check", "test-long"])
+
+
+def test_failures_stay_failures_if_the_retry_does_not_finish(tmp_path: Path) -> None:
+    report = run_ci(tmp_path, (TWO_FAILURES, 2), (".", 124), LONG_TESTS_PASS)
+    assert report[:3] == (1, "1 failed, 100 passed, 1 skipped, 1 error", [])
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        ("pip cannot install a package", 2),
+        ("....", 124),
+        ("!!!!! Interrupted: 1 error during collection !!!!!\n1 error in 0.50s", 2),
+    ],
+    ids=["setup failed", "timed out", "interrupted"],
+)
+def test_a_session_that_did_not_run_all_tests_fails_without_a_retry(tmp_path: Path, response: tuple[str, int]) -> None:
+    report = run_ci(tmp_path, response, LONG_TESTS_PASS)
+    assert report == (1, "10 passed, 1 skipped, 1 error", [], ["test", "test-long"])

@@ -1,0 +1,177 @@
+"""The files under deploy/ are what the programs take that read them, and say what the manual and the code say."""
+
+import re
+import shlex
+import shutil
+import subprocess
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import click
+import kubernetes_validate
+import pytest
+import yaml
+
+from cli.cluster.children import STAYS_DOWN
+from cli.main import posting_engine
+from engine.config import ClusterConfig, parse_config, replica_config, split_address
+from engine.exit_codes import ExitCode
+from tests.support.paths import ROOT
+
+DEPLOY: Final = ROOT / "deploy"
+UNITS: Final = sorted((DEPLOY / "systemd").glob("*.service"))
+MANIFESTS: Final = sorted((DEPLOY / "kubernetes").rglob("*.yaml"))
+KUBERNETES: Final = "1.31"
+PROGRAM: Final = "/opt/posting-engine/bin/posting-engine"
+ARCHIVE_GOES_ON: Final = frozenset({ExitCode.DISK_FULL, ExitCode.FOLDER_IN_USE})
+"""After these the archive that follows is tried again: whoever makes room need not know of it."""
+
+
+def resources(kind: str | None = None) -> Iterator[dict[str, Any]]:
+    for path in MANIFESTS:
+        yield from (one for one in yaml.safe_load_all(path.read_text()) if kind in (None, one["kind"]))
+
+
+def cluster() -> ClusterConfig:
+    (shared,) = resources("ConfigMap")
+    return parse_config(shared["data"]["cluster.yml"].encode(), folder=Path("/etc/posting-engine"))
+
+
+@pytest.mark.parametrize("path", MANIFESTS, ids=lambda path: path.name)
+def test_kubernetes_takes_the_files(path: Path) -> None:
+    for one in yaml.safe_load_all(path.read_text()):
+        kubernetes_validate.validate(one, KUBERNETES, strict=True)
+
+
+def test_the_folder_is_applied_in_one_go() -> None:
+    """Files are taken in the order of their names, and nothing can be made in a namespace that is not there yet."""
+    files = sorted((DEPLOY / "kubernetes").glob("*.yaml"))
+    first, *others = (one for path in files for one in yaml.safe_load_all(path.read_text()))
+    assert first["kind"] == "Namespace"
+    assert {one["metadata"]["namespace"] for one in others} == {first["metadata"]["name"]}
+
+
+def test_each_replica_is_called_as_its_pod() -> None:
+    config, (service,) = cluster(), (one for one in resources("Service") if one["spec"].get("clusterIP") == "None")
+    sets = list(resources("StatefulSet"))
+    for one in sets:
+        name, number = one["metadata"]["name"], int(one["spec"]["template"]["metadata"]["labels"]["group"])
+        (group,) = (group for group in config.groups if group.group == number)
+        assert [replica.id for replica in group.replicas] == [f"{name}-{at}" for at in range(one["spec"]["replicas"])]
+        domain = f"{service['metadata']['name']}.{one['metadata']['namespace']}.svc.cluster.local"
+        (container,) = one["spec"]["template"]["spec"]["containers"]
+        ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+        for replica in group.replicas:
+            for port in ("peer", "grpc", "link", "metrics"):
+                assert split_address(getattr(replica, port)) == (f"{replica.id}.{domain}", ports[port])
+            assert replica.folder.startswith(f"{container['volumeMounts'][0]['mountPath']}/")
+    assert len(sets) == len(config.groups)
+
+
+def test_no_more_than_one_replica_of_a_group_goes_at_a_time_and_each_zone_has_one() -> None:
+    budgets = {one["metadata"]["name"]: one["spec"] for one in resources("PodDisruptionBudget")}
+    for one in resources("StatefulSet"):
+        budget, spec = budgets[one["metadata"]["name"]], one["spec"]["template"]["spec"]
+        assert budget["maxUnavailable"] == 1
+        assert budget["selector"] == one["spec"]["selector"]
+        (spread,) = spec["topologySpreadConstraints"]
+        assert (spread["topologyKey"], spread["maxSkew"]) == ("topology.kubernetes.io/zone", 1)
+        assert spread["labelSelector"] == one["spec"]["selector"]
+
+
+def test_only_evictions_restart_replicas() -> None:
+    """A rolling update of parallel pods deletes a healthy pod even while another one is down."""
+    for statefulset in resources("StatefulSet"):
+        assert statefulset["spec"]["updateStrategy"] == {"type": "OnDelete"}
+
+
+def test_replicas_of_a_group_never_share_a_machine() -> None:
+    for statefulset in resources("StatefulSet"):
+        anti_affinity = statefulset["spec"]["template"]["spec"]["affinity"]["podAntiAffinity"]
+        assert anti_affinity["requiredDuringSchedulingIgnoredDuringExecution"] == [
+            {"topologyKey": "kubernetes.io/hostname", "labelSelector": statefulset["spec"]["selector"]}
+        ]
+
+
+def secure_variant(name: str) -> dict[str, Any]:
+    """Return the first resource of a manifest after replacing each gRPC probe as its header instructs."""
+    text = re.sub(r"grpc: \{port.*\n *# secure: ", "", (DEPLOY / "kubernetes" / name).read_text())
+    workload: dict[str, Any] = next(yaml.safe_load_all(text))
+    return workload
+
+
+@pytest.mark.parametrize("name", ["group-0.yaml", "routers.yaml"])
+def test_the_secure_variant_has_no_probe_that_needs_plain_text(name: str) -> None:
+    workload = secure_variant(name)
+    kubernetes_validate.validate(workload, KUBERNETES, strict=True)
+    (container,) = workload["spec"]["template"]["spec"]["containers"]
+    probes = [value for key, value in container.items() if key.endswith("Probe")]
+    assert probes and not any("grpc" in probe for probe in probes)
+
+
+def test_the_secure_variant_still_waits_until_a_replica_has_caught_up() -> None:
+    (container,) = secure_variant("group-0.yaml")["spec"]["template"]["spec"]["containers"]
+    _, _, name, *arguments = shlex.split(container["readinessProbe"]["exec"]["command"][-1])
+    command = posting_engine.get_command(click.Context(posting_engine), name)
+    assert name == "probe" and command is not None
+    parameters = command.make_context(name, arguments).params
+    assert parameters == {"config_path": Path("/etc/posting-engine/cluster.yml"), "group": 0, "replica": "$POD"}
+
+
+def test_the_image_installs_every_extra_except_beancount() -> None:
+    extras = tomllib.loads((DEPLOY.parent / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    (installed,) = re.findall(r"posting-engine\[(.+)\]", (DEPLOY / "Containerfile").read_text())
+    assert set(installed.split(",")) == set(extras) - {"beancount"}
+
+
+def test_processes_have_the_time_that_they_may_take_to_drain() -> None:
+    needed_s = cluster().limits.drain_ms_max / 1000 + 10
+    for one in (*resources("StatefulSet"), *resources("Deployment")):
+        assert one["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] >= needed_s
+    for path in UNITS:
+        assert int(re.findall(r"TimeoutStopSec=(\d+)", path.read_text())[0]) >= needed_s
+
+
+@pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
+def test_systemd_takes_the_units_and_starts_nothing_again_that_needs_somebody(path: Path, tmp_path: Path) -> None:
+    text = path.read_text()
+    (codes,) = re.findall(r"^RestartPreventExitStatus=(.+)$", text, re.MULTILINE)
+    goes_on = ARCHIVE_GOES_ON if "--follow" in text else frozenset()
+    assert set(map(int, codes.split())) == set(map(int, STAYS_DOWN - goes_on))
+    if shutil.which("systemd-analyze") is None:
+        pytest.skip("systemd-analyze is not there: `make debian` installs it")
+    (tmp_path / path.name).write_text(text.replace(PROGRAM, "/bin/true"))
+    command = ["systemd-analyze", "verify", "--man=no", str(tmp_path / path.name)]
+    told = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert (told.returncode, told.stderr) == (0, "")
+
+
+def test_an_archive_follows_as_a_service_on_machines_and_in_kubernetes() -> None:
+    (unit,) = (text for path in UNITS if " --follow" in (text := path.read_text()))
+    (started,) = re.findall(rf"^ExecStart={PROGRAM} (.+)$", unit, re.MULTILINE)
+    containers = (one["spec"]["template"]["spec"]["containers"][0] for one in resources("Deployment"))
+    (pod,) = (one["args"] for one in containers if "--follow" in one["args"])
+    for name, *arguments in (started.split(), pod):
+        command = posting_engine.get_command(click.Context(posting_engine), name)
+        assert name == "backup" and command is not None
+        taken = command.make_context(name, arguments).params
+        assert taken["follow"] and taken["archive"].is_absolute()
+    assert "RestartSec=60" in unit, "it must leave time to make room"
+
+
+def test_a_lost_volume_is_replaced_where_its_replica_looks_for_it() -> None:
+    (job,) = resources("Job")
+    spec = job["spec"]["template"]["spec"]
+    name, *arguments = spec["containers"][0]["args"]
+    command = posting_engine.get_command(click.Context(posting_engine), name)
+    assert command is not None
+    asked = command.make_context(name, arguments).params
+    (node,) = (one for one in resources("StatefulSet") if one["metadata"]["name"] == f"group-{asked['group']}")
+    assert replica_config(cluster(), asked["group"], asked["replica"]).folder.startswith("/var/lib/posting-engine/")
+    assert spec["containers"][0]["volumeMounts"] == node["spec"]["template"]["spec"]["containers"][0]["volumeMounts"]
+    (claim,) = (one["persistentVolumeClaim"]["claimName"] for one in spec["volumes"] if one["name"] == "data")
+    assert claim == f"{node['spec']['volumeClaimTemplates'][0]['metadata']['name']}-{asked['replica']}"
+    applied = {path.name for path in (DEPLOY / "kubernetes").glob("*.yaml")}
+    assert "replace.yaml" not in applied, "who applies the folder would replace a replica that is only about to begin"

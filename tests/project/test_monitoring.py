@@ -1,0 +1,248 @@
+"""What `monitoring/` ships: the rules fire in an outage and at no other time, and all that is asked for is there."""
+
+import asyncio
+import json
+import re
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.client import HTTPSConnection
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlencode, urlunsplit
+from urllib.request import urlopen
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from cli.main import posting_engine
+from engine.config import ClusterConfig, metrics_address, split_address
+from engine.core.outcomes import Outcome
+from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.v1.transfer_pb2 import TransferKind
+from tests.support.paths import ROOT
+from tests.support.ports import free_port
+from tests.support.running_cluster import Running, running, two_groups
+from tests.support.running_node import identity, write_cluster
+from tests.support.secure_cluster import secured, shop
+
+MONITORING: Final = ROOT / "monitoring"
+NAMES: Final = re.compile(r"\b(?:posting_engine|process)_[a-z_]+")
+OF_HISTOGRAMS: Final = re.compile(r"_(bucket|sum|count)$")
+WAIT_S_MAX: Final = 60.0
+SCRAPE_S: Final = 0.2
+MAY_BE_EMPTY: Final = {"Requests that failed", "Hot accounts", "Subscriptions behind"}
+"""Panels without figures while nothing of the kind happened."""
+
+
+def alerts() -> dict[str, str]:
+    """By name, the expression of each rule."""
+    read = msgspec.yaml.decode((MONITORING / "alerts.yml").read_bytes())
+    return {rule["alert"]: rule["expr"] for group in read["groups"] for rule in group["rules"]}
+
+
+def panels() -> Iterator[tuple[str, str]]:
+    """The title of a panel, and an expression of it."""
+    for panel in json.loads((MONITORING / "dashboard.json").read_bytes())["panels"]:
+        for target in panel.get("targets", ()):
+            yield panel["title"], target["expr"]
+
+
+def program(name: str) -> str:
+    """A program of Debian's package; skips the test where it is missing."""
+    found = shutil.which(name)
+    if found is None:
+        pytest.skip(f"{name} is not installed: Debian's package is prometheus")
+    return found
+
+
+def test_the_rules_fire_in_each_outage_and_not_in_a_rolling_restart() -> None:
+    tried = subprocess.run(
+        [program("promtool"), "test", "rules", "alerts_test.yml"],
+        cwd=MONITORING,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_S_MAX,
+        check=False,
+    )
+    assert tried.returncode == 0, tried.stdout + tried.stderr
+
+
+def test_each_panel_has_a_place_of_its_own() -> None:
+    taken = set[tuple[int, int]]()
+    for panel in json.loads((MONITORING / "dashboard.json").read_bytes())["panels"]:
+        at = panel["gridPos"]
+        cells = {(x, y) for x in range(at["x"], at["x"] + at["w"]) for y in range(at["y"], at["y"] + at["h"])}
+        assert not cells & taken and at["x"] + at["w"] <= 24, panel["title"]
+        taken |= cells
+
+
+async def test_each_metric_that_a_rule_or_a_panel_names_is_told_by_a_live_cluster(tmp_path: Path) -> None:
+    config = secured(two_groups(tmp_path), tmp_path)
+
+    def told() -> set[str]:
+        names = set[str]()
+        for section in (config.groups[0].replicas[0], config.routers[0]):
+            host, port = split_address(str(metrics_address(section)))
+            connection = HTTPSConnection(host, port, context=shop(config).context, timeout=WAIT_S_MAX)
+            connection.request("GET", "/metrics")
+            text = connection.getresponse().read().decode()
+            connection.close()
+            names |= {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE ")}
+        return names
+
+    async with running(config, shop(config).credentials):
+        names = await asyncio.to_thread(told)
+    asked = {
+        name for expression in (*alerts().values(), *dict(panels()).values()) for name in NAMES.findall(expression)
+    }
+    assert len(asked) > 20
+    assert not [name for name in asked if name not in names and OF_HISTOGRAMS.sub("", name) not in names]
+
+
+class Prometheus:
+    """A real server, which looks at a cluster a few times a second."""
+
+    def __init__(self, port: int) -> None:
+        self._address = f"127.0.0.1:{port}"
+
+    def ask(self, expression: str) -> list[Any]:
+        """What an expression finds now; fails the test if Prometheus cannot read it."""
+        asked = urlunsplit(("http", self._address, "/api/v1/query", urlencode({"query": expression}), ""))
+        with urlopen(asked, timeout=WAIT_S_MAX) as answer:
+            found: list[Any] = json.loads(answer.read())["data"]["result"]
+        return found
+
+    def wait_for(self, expression: str) -> None:
+        """Return once an expression finds something."""
+        until_s = time.monotonic() + WAIT_S_MAX
+        while True:
+            try:
+                if self.ask(expression):
+                    return
+            except OSError:  # it is only starting
+                pass
+            assert time.monotonic() < until_s, expression
+            time.sleep(0.05)
+
+
+@contextmanager
+def prometheus(config: ClusterConfig, folder: Path) -> Iterator[Prometheus]:
+    """Let one watch a secure cluster by the targets that `posting-engine targets` writes, with our rules."""
+    file, port, shown = folder / "targets.json", free_port(), shop(config)
+    written = CliRunner().invoke(posting_engine, ["targets", str(file), "--config", str(write_cluster(config, folder))])
+    assert written.exit_code == 0, written.output
+    settings = {
+        "global": {"scrape_interval": f"{SCRAPE_S * 1000:.0f}ms", "evaluation_interval": "1s"},
+        "rule_files": [str(MONITORING / "alerts.yml")],
+        "scrape_configs": [
+            {
+                "job_name": "any",
+                "file_sd_configs": [{"files": [str(file)]}],
+                "tls_config": {"ca_file": str(shown.ca), "cert_file": str(shown.cert), "key_file": str(shown.key)},
+            }
+        ],
+    }
+    (folder / "prometheus.yml").write_text(json.dumps(settings))
+    command = [
+        program("prometheus"),
+        f"--config.file={folder / 'prometheus.yml'}",
+        f"--storage.tsdb.path={folder / 'tsdb'}",
+    ]
+    with (folder / "prometheus.log").open("wb") as log:
+        server = subprocess.Popen([*command, f"--web.listen-address=127.0.0.1:{port}"], stdout=log, stderr=log)
+    try:
+        yield Prometheus(port)
+    finally:
+        server.terminate()
+        server.wait(WAIT_S_MAX)
+
+
+async def use(cluster: Running) -> None:
+    """Post something of each sort, again and again."""
+    (bank,), (shop_, other) = cluster.accounts(0), cluster.accounts(1, 2)
+    await cluster.node.make_accounts(bank, shop_, other)
+    while True:
+        paid = cluster.pay(bank, shop_, 5)
+        reserve, reverse = TransferKind.TRANSFER_KIND_RESERVE, TransferKind.TRANSFER_KIND_REVERSE
+        held = cluster.pay(bank, other, 5, kind=reserve)
+        back = cluster.pay(bank, shop_, 5, kind=reverse, followed=paid.id)
+        refused = cluster.pay(bank, identity(404))
+        sent = [await cluster.post(one) for one in (paid, paid, held, back, refused, cluster.pay(shop_, other))]
+        await cluster.post(cluster.pay(bank, b"no id"))
+        assert sent == [[Outcome.POSTED]] * 4 + [[Outcome.CREDIT_ACCOUNT_UNKNOWN], [Outcome.POSTED]]
+        await asyncio.sleep(0.01)
+
+
+@pytest.mark.long
+async def test_a_real_prometheus_finds_figures_for_each_panel_and_no_false_alarm(tmp_path: Path) -> None:
+    config = secured(two_groups(tmp_path), tmp_path)
+    program("prometheus")
+
+    def look() -> None:
+        with prometheus(config, tmp_path) as server:
+            server.wait_for('count(count_over_time(up{job="posting-engine"}[1m]) > 10) == 3')
+            for title, expression in panels():
+                asked = expression.replace("$cluster", config.cluster_id).replace("$__rate_interval", "1m")
+                assert server.ask(asked) or title in MAY_BE_EMPTY, title
+            # Of a minute nobody can tell how fast a disk fills, nor whether it is slow or others use it just now: these
+            # rules wait for an hour, and for ten minutes.
+            fired = {name for name, expression in alerts().items() if server.ask(expression)}
+            fired -= {"PostingEngineDiskFilling", "PostingEngineSlowDisk"}
+            assert fired == {"PostingEngineCertificateExpires"}, "those of tests are made for two days"
+            assert len(server.ask('up{job="posting-engine", group!="", replica="a"} == 1')) == 2
+            assert len(server.ask('up{job="posting-engine", router="0"} == 1')) == 1
+
+    async with running(config, shop(config).credentials) as cluster:
+        using = asyncio.create_task(use(cluster))
+        looking = asyncio.create_task(asyncio.to_thread(look))
+        await asyncio.wait({using, looking}, return_when=asyncio.FIRST_COMPLETED)
+        using.cancel()
+        await looking
+
+
+def targets(config: ClusterConfig, folder: Path) -> Any:
+    """What the command prints."""
+    done = CliRunner().invoke(
+        posting_engine, ["targets", "--config", str(write_cluster(config, folder))], standalone_mode=False
+    )
+    if done.exception is not None:
+        raise done.exception
+    return json.loads(done.output)
+
+
+def test_targets_name_who_it_is_and_an_address_that_can_be_reached(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    (router,) = config.routers
+    everywhere = msgspec.structs.replace(router, grpc="192.0.2.7:7000", metrics="0.0.0.0:9100")
+    found = targets(msgspec.structs.replace(config, routers=(everywhere,)), tmp_path)
+    assert [one["targets"] for one in found] == [
+        [config.groups[0].replicas[0].metrics],
+        [config.groups[1].replicas[0].metrics],
+        ["192.0.2.7:9100"],
+    ]
+    common = {"job": "posting-engine", "cluster": config.cluster_id}
+    assert found[1]["labels"] == common | {"group": "1", "replica": "a"}
+    assert found[2]["labels"] == common | {"router": "0"}
+
+
+def test_targets_of_a_standby_say_so(tmp_path: Path) -> None:
+    """It has the cluster's id, and nobody leads it."""
+    config = two_groups(tmp_path)
+    assert not any("standby" in one["labels"] for one in targets(config, tmp_path))
+    following = targets(msgspec.structs.replace(config, standby=str(tmp_path)), tmp_path)
+    assert {one["labels"]["standby"] for one in following} == {"yes"}
+
+
+def test_a_cluster_without_metrics_has_no_targets(tmp_path: Path) -> None:
+    config = two_groups(tmp_path)
+    groups = tuple(
+        msgspec.structs.replace(one, replicas=(msgspec.structs.replace(one.replicas[0], metrics=None),))
+        for one in config.groups
+    )
+    with pytest.raises(EngineStopped, match="give each one") as stopped:
+        targets(msgspec.structs.replace(config, groups=groups, routers=()), tmp_path)
+    assert stopped.value.code is ExitCode.CONFIG_INVALID

@@ -1,0 +1,20 @@
+"""Utilities for reads that overlap an open cross-group transaction."""
+
+from typing import Any
+
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.step_record import steps_of
+from tests.support.peer_groups import Groups
+
+
+async def decide(groups: Groups, chain: Chain, state: State = State.POSTED) -> int:
+    """Let group 1 decide what group 0 has reserved; when it did."""
+    (logged,) = await groups.send(1, Order(Step.DECIDE, 1, chain, (5,)))
+    assert logged is not None
+    assert logged.state is state
+    return logged.timestamp_ns
+
+
+def told(chain: Chain, decided: int) -> Any:
+    return steps_of([Order(Step.COMMIT, 0, chain, (5,))], [decided])

@@ -1,0 +1,77 @@
+"""The console in this process for tests, and what a browser would send it."""
+
+import asyncio
+import http.client
+import ssl
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from apps.common.target import Target
+from apps.console.server import Place, serve
+from engine.rpc.process.process import Lifetime
+from tests.support.ports import LOOPBACK, free_port
+
+ANSWER_S_MAX = 30
+LOOK_S = 0.05
+
+
+class Answer(NamedTuple):
+    status: int
+    headers: Mapping[str, str]
+    text: str
+
+
+class Served:
+    """Asked over a socket."""
+
+    def __init__(self, port: int, tls: ssl.SSLContext | None = None) -> None:
+        """tls: what the browser shows, and trusts."""
+        self.port, self._tls = port, tls
+
+    def shown(self, tls: ssl.SSLContext) -> "Served":
+        """The same, as another browser sees it."""
+        return Served(self.port, tls)
+
+    async def get(self, path: str, method: str = "GET", **headers: str) -> Answer:
+        return await asyncio.to_thread(self._asked, path, method, headers)
+
+    async def until(self, path: str, words: str) -> None:
+        """Wait until a page says something."""
+        for _ in range(int(ANSWER_S_MAX / LOOK_S)):
+            if words in (answer := await self.get(path)).text:
+                return
+            await asyncio.sleep(LOOK_S)
+        raise AssertionError(f"{path} does not say {words!r}: {answer.status} {answer.text}")
+
+    def _asked(self, path: str, method: str, headers: Mapping[str, str]) -> Answer:
+        if self._tls is None:
+            connection = http.client.HTTPConnection(LOOPBACK, self.port, timeout=ANSWER_S_MAX)
+        else:
+            connection = http.client.HTTPSConnection(LOOPBACK, self.port, timeout=ANSWER_S_MAX, context=self._tls)
+        try:
+            connection.request(method, path, headers=dict(headers))
+            answer = connection.getresponse()
+            return Answer(answer.status, dict(answer.getheaders()), answer.read().decode())
+        finally:
+            connection.close()
+
+
+@asynccontextmanager
+async def console(folder: Path, *, only_health: bool = False) -> AsyncIterator[Served]:
+    """Show the cluster of a folder until the block ends."""
+    lifetime, is_up, port = Lifetime(), asyncio.Event(), free_port()
+    place = Place(LOOPBACK, port, {LOOPBACK, "localhost"})
+    target = Target(None, folder, 1.0, None, None, None, None)
+    serving = asyncio.create_task(serve(target, place, lifetime, is_up.set, only_health=only_health))
+    waiting = asyncio.create_task(is_up.wait())
+    await asyncio.wait({serving, waiting}, return_when=asyncio.FIRST_COMPLETED)
+    try:
+        if serving.done():
+            await serving
+        yield Served(port)
+    finally:
+        waiting.cancel()
+        lifetime.end()
+        await serving

@@ -1,0 +1,57 @@
+"""Builds split accounts and their buckets in one group's ledger."""
+
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.model.state import Account
+from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.record_objects import Event, unpack
+from engine.core.records import AccountFlag, Kind
+from engine.core.split.buckets import bucket_row, share_id
+from tests.support.core_histories import ELSEWHERE
+from tests.support.core_scenario import ALICE, BOB, CAROL, Story
+from tests.support.core_steps import FAR, OURS, FarStory
+
+LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+SHOP = ELSEWHERE[0]
+"""An account whose home is another group."""
+FAR_SHARE = share_id(FAR, 7)
+
+
+class Buckets(FarStory):
+    """Group 0 with Bob's ordinary account, and buckets of Alice's, at home here, and of the shop's, elsewhere."""
+
+    def __init__(self, flags: int = LIMITED) -> None:
+        Story.__init__(self)
+        self.create(ALICE, flags=flags)
+        self.create(BOB, CAROL)
+        assert self.split(ALICE, flags) == self.split(SHOP, flags) == (Outcome.BUCKET_MADE, ResultFlag.NONE)
+
+    def split(self, account: bytes, flags: int = 0, version: int = 1, ledger: int = 1) -> tuple[int, int]:
+        (event,) = unpack(bucket_row(account, ledger=ledger, code=0, flags=flags, version=version))
+        (result,) = self.twins.apply([event], self.now).results
+        return result.outcome, result.flags
+
+    def share(self, account: bytes) -> Account:
+        found: Account = self.model.accounts[self.model.accounts[account].partner]
+        return found
+
+    def short(self, *events: Event) -> tuple[int, Outcome] | None:
+        """Return the leg and the reason for which all of a unit is SHORT."""
+        found = {
+            (r.outcome, r.flags, r.position, r.timestamp) for r in self.twins.apply(list(events), self.now).results
+        }
+        ((outcome, flags, leg, reason),) = found
+        return (leg, Outcome(reason)) if (outcome, flags) == (0, ResultFlag.SHORT) else None
+
+    def move(self, amount: int, *, to: bytes | None = None, out_of: bytes | None = None) -> Chain:
+        """Return a pull between an own share account and another group's."""
+        if to is not None:
+            event = self.event(Kind.POST, FAR_SHARE, self.model.accounts[to].partner, amount)
+            return self.chain(event, sides=((FAR, OURS),))
+        event = self.event(Kind.POST, self.model.accounts[out_of].partner, FAR_SHARE, amount)
+        return self.chain(event, sides=((OURS, FAR),))
+
+    def bring(self, account: bytes, amount: int) -> None:
+        """Let money come from another group's share account."""
+        chain = self.move(amount, to=account)
+        assert self.states(Order(Step.DECIDE, OURS, chain, (amount,))) == [State.POSTED]

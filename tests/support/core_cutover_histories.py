@@ -1,0 +1,186 @@
+"""Random histories of one group, behind which accounts move: the group gives them away, or a copy of it becomes the new
+group, or another group gives away accounts that it has holds with."""
+
+import pickle
+from random import Random
+from typing import Final
+
+import msgspec
+import numpy as np
+
+from engine.core.apply_batch import apply_change, apply_events
+from engine.core.batch_io import nothing_known
+from engine.core.bounds import SLOTS
+from engine.core.cross_group.plan import Plan, Side, chain_of
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.step_record import steps_of
+from engine.core.ledger_state import Book
+from engine.core.model.apply_cutover import CutModel
+from engine.core.model.legs import transit_id
+from engine.core.model.rules import is_own_account
+from engine.core.placement import slot_of
+from engine.core.record_objects import Event, pack
+from engine.core.records import AccountFlag, Flag, Kind, Words
+from engine.core.settings import Cut, Settings, SlotRange
+from engine.core.settings_change import CutSlots
+from tests.support.core_histories import HERE, SECOND, SEED, name, settings
+from tests.support.core_step_histories import FAR_ACCOUNTS, OURS, StepHistory, check_balanced
+from tests.support.model_and_kernel import Twins, account_rows, by_position, reservation_rows
+
+FAR: Final = 1
+NEW: Final = 5
+NEWER: Final = 6
+HOLDS_MAX: Final = 12
+TIMEOUTS: Final = (0, 1, 5, 200)
+_LEDGER: Final = 14
+_DECIDED_BY: Final = np.uint64((1 << 48) - 1)
+"""Of a hold's ledger and groups: without the other group, which nobody asks for."""
+
+
+def far_slots() -> set[int]:
+    """Return the slots of the accounts that other groups have in these histories."""
+    both = [one for far in FAR_ACCOUNTS for one in (far, far[:-1] + b"c")]
+    return {slot_of(one, SEED) for one in both} - {slot_of(one, SEED) for one in HERE}
+
+
+def placed() -> Settings:
+    """Return settings by which those accounts are group 1's."""
+    owners = np.full(SLOTS, OURS)
+    owners[[*far_slots(), *range(SLOTS - 600, SLOTS)]] = FAR
+    starts = np.flatnonzero(np.diff(owners, prepend=-1)).tolist()
+    ranges = zip(starts, [*starts[1:], SLOTS], strict=True)
+    return msgspec.structs.replace(
+        settings(), slots=tuple(SlotRange(int(owners[first]), first, end - 1) for first, end in ranges)
+    )
+
+
+class CutTwins(Twins):
+    """Model and kernel of a group, and of a copy of it that becomes a new one, and then a newer one."""
+
+    def __init__(self, **bounds: int) -> None:
+        super().__init__(**bounds)
+        self.model = CutModel(OURS, **bounds)
+        self.replayed = Book(OURS, accounts=1, reservations=1, chains=1, becomes=(NEW, NEWER))
+        self.copied: CutModel | None = None
+
+    def cut(self, cut: Cut, time_ns: int) -> bool:
+        """Let a cut take effect on both; return whether it did."""
+        if self.copied is None:
+            self.copied = pickle.loads(pickle.dumps(self.model))
+            self.copied.becomes = (NEW, NEWER)
+        position, before = self.model.next_position, {name: one.counters for name, one in self.model.accounts.items()}
+        for model, book in ((self.model, self.book), (self.copied, self.replayed)):
+            answer = model.apply_change(CutSlots(cut), time_ns)
+            applied = apply_change(book, CutSlots(cut), time_ns)
+            assert applied.rows.tobytes() == b"".join(answer.rows)
+            self.compare(model, book)
+        is_made = self.model.next_position > position
+        if is_made and cut.source == OURS and self.copied.group == cut.group:
+            check_shared(before, self.model, self.copied)
+        return is_made
+
+    def pass_time(self, time_ns: int) -> None:
+        """Let holds end whose time has come."""
+        assert self.copied is not None
+        for model, book in ((self.model, self.book), (self.copied, self.replayed)):
+            answer = model.apply(b"", time_ns)
+            applied = apply_events(book, np.empty((0, 16), np.uint64), nothing_known(0), time_ns)
+            assert applied.rows.tobytes() == b"".join(answer.rows)
+            self.compare(model, book)
+
+    def compare(self, model: CutModel, book: Book) -> None:
+        """Compare all state, as it is and as a start would find it."""
+        check_balanced(model)
+        scalars, chunks = book.scalars(), [book.account_rows().copy()]
+        restored = Book.restore(
+            model.group, book.settings, scalars, chunks, book.open_reservations(), allowances=book.allowance_rows()
+        )
+        for one in (book, restored):
+            assert one.account_rows().tobytes() == account_rows(model)
+            assert one.allowance_rows().tolist() == model.allowance_rows()
+            assert holds(one.open_reservations()) == holds(reservation_rows(model))
+            assert (one.group, one.last_timestamp_ns) == (model.group, model.last_timestamp)
+            assert not one.tables.in_doubt.any()
+
+
+def check_shared(before: dict[bytes, tuple[int, ...]], source: CutModel, new: CutModel) -> None:
+    """Check that each account has all that it had in one of two groups, and nothing in the other, and that these owe
+    each other the same."""
+    for account, counters in before.items():
+        if not is_own_account(account):
+            here, there = (new, source) if source.is_away(account) and not new.is_away(account) else (source, new)
+            assert here.accounts[account].counters == counters
+            assert not any(there.accounts[account].counters)
+    for ledger in source.ledgers:
+        nothing = (0, 0, 0, 0)
+        ours, theirs = source.accounts.get(transit_id(new.group, ledger)), new.accounts.get(transit_id(OURS, ledger))
+        debits, credits, *held = ours.counters if ours else nothing
+        assert (credits, debits, *reversed(held)) == (theirs.counters if theirs else nothing)
+
+
+def holds(rows: Words) -> list[list[int]]:
+    """Return holds in order, without what nobody asks for."""
+    rows = rows.copy()
+    rows[:, _LEDGER] &= _DECIDED_BY
+    return by_position(rows)
+
+
+def run_cut_history(random: Random, records: int, drawn: type[StepHistory] = StepHistory) -> tuple[int, int]:
+    """Play one random history on both, and let accounts move twice; return how often they did, and how many holds were
+    open. Raises AssertionError at the first difference."""
+    twins = CutTwins(expiries_per_record_max=1 << 16)
+    history = drawn(random, twins.model)
+    twins.settings(placed(), history.next_time())
+    twins.apply(history.opening(), history.next_time())
+    for _ in range(records):
+        if history.chance(2):
+            twins.apply(history.batch(), history.next_time())
+        else:
+            twins.apply_steps(history.steps(), history.next_time())
+    _hold(twins, history)
+    made, held = 0, twins.book.open_reservation_count
+    for source, group in ((random.choice((OURS, OURS, FAR)), NEW), (random.choice((OURS, FAR, NEW)), NEWER)):
+        _end_chains(twins, history)
+        made += twins.cut(Cut(source, group, _slots(random, twins.model, source)), history.next_time())
+        history.time += random.choice((0, 1, 3, 100)) * SECOND
+        twins.pass_time(history.time)
+    return made, held
+
+
+def _hold(twins: CutTwins, history: StepHistory) -> None:
+    """Let there be holds of all sorts: of this group alone, and over groups, decided by any of them."""
+    random, accounts = history.random, twins.model.accounts
+    names = [account for account, one in accounts.items() if one.ledger == 1 and not is_own_account(account)]
+    for _ in range(random.randint(0, HOLDS_MAX)):
+        debit, credit = random.sample(names, 2)
+        fields = {"amount": random.randint(1, 9), "ledger": 1, "flags": Flag.FORCE}
+        event = Event(
+            kind=Kind.RESERVE, debit=debit, credit=credit, timeout_or_version=random.choice(TIMEOUTS), **fields
+        )
+        history.fresh += 1
+        event = event._replace(id=name(3_000_000 + history.fresh))
+        groups = random.choice(((OURS, OURS), (OURS, FAR), (FAR, OURS), (OURS, 2), (FAR, 2)))
+        if groups == (OURS, OURS):
+            twins.apply([event], history.time)
+            continue
+        far = random.choice(FAR_ACCOUNTS)
+        event = event._replace(debit=event.debit if groups[0] == OURS else far)
+        event = event._replace(credit=event.credit if groups[1] == OURS else far[:-1] + b"c")
+        chain = chain_of(pack(event), Plan((Side(*groups),), random.choice((OURS, *set(groups)))))
+        steps = (Step.DECIDE,) if chain.decider == OURS else (Step.RESERVE, Step.HOLD)
+        for step in steps if OURS in chain.groups else ():
+            twins.apply_steps(steps_of([Order(step, OURS, chain, (event.amount,))], [history.time]), history.time)
+
+
+def _end_chains(twins: CutTwins, history: StepHistory) -> None:
+    """Accounts move once nothing waits for another group."""
+    for logged in [one for one in twins.model.states.values() if one.state is State.RESERVED]:
+        twins.apply_steps(steps_of([Order(Step.RELEASE, OURS, logged.chain)]), history.next_time())
+
+
+def _slots(random: Random, model: CutModel, source: int) -> tuple[tuple[int, int], ...]:
+    """Return some of a group's slots, mostly without those of split accounts."""
+    heads = {slot_of(account, SEED) for account, one in model.accounts.items() if one.flags & AccountFlag.BUCKET}
+    heads = set() if random.random() < 0.05 else heads
+    owned = [slot for slot, group in enumerate(model.owners) if group == source and slot not in heads]
+    return tuple((slot, slot) for slot in owned if random.random() < 0.5)

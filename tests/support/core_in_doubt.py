@@ -1,0 +1,27 @@
+"""Builds ledgers whose balances depend on open cross-group transactions."""
+
+from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.record_objects import Event
+from tests.support.core_scenario import ALICE, BOB
+from tests.support.core_steps import OURS, FarStory
+
+NOTHING = Outcome.UNSPECIFIED
+
+
+class Doubts(FarStory):
+    """Alice has 10 and cannot overdraw."""
+
+    def reserve(self, chain: Chain) -> None:
+        assert self.states(Order(Step.RESERVE, OURS, chain)) == [State.RESERVED]
+
+    def post_of(self, amount: int) -> Outcome:
+        return self.post(ALICE, BOB, amount)
+
+    def in_doubt(self, event: Event) -> tuple[int, int, int]:
+        """Post what is in doubt; return (leg, reason, rows stored)."""
+        before = self.model.next_position
+        (result,) = self.twins.apply([event], self.now).results
+        assert (result.flags, result.outcome) == (ResultFlag.IN_DOUBT, NOTHING)
+        return result.position, result.timestamp, self.model.next_position - before

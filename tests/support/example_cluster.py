@@ -1,0 +1,79 @@
+"""The cluster that the examples of the manual run against."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import time
+from datetime import datetime
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from chaos.fault_injection.bad_machine import BadMachine, Troubles, compiled
+from postingengine.testing import executable
+from tests.support.ports import free_port
+
+COMMAND_S_MAX: Final = 300.0
+HASH_SEED: Final = 20261130
+"""Fixed, so that every run places the same accounts in the same groups."""
+
+
+class ExampleCluster:
+    """Two groups in `./data`, as `posting-engine up` makes them, but with one replica per group to save time."""
+
+    def __init__(self, working_directory: Path) -> None:
+        self.working_directory = working_directory
+        self.address = ""
+        """The router's host:port, once started."""
+        self.environment = os.environ | {"PATH": f"{Path(executable()).parent}{os.pathsep}{os.environ['PATH']}"}
+        """The environment for the cluster and for commands that use it."""
+        self._process: subprocess.Popen[bytes] | None = None
+        command = [executable(), "init", "--groups", "2", "--replicas", "1", "--port", str(free_port())]
+        subprocess.run(command, cwd=working_directory, capture_output=True, timeout=COMMAND_S_MAX, check=True)
+        config = working_directory / "data" / "cluster.yml"
+        text, replaced = re.subn(r"(?m)^hash_seed: \d+", f"hash_seed: {HASH_SEED}", config.read_text())
+        assert replaced == 1
+        config.write_text(text)
+
+    def start(self) -> None:
+        """Start the cluster and wait until it serves."""
+        ready_file, log_file = self.working_directory / "ready.json", self.working_directory / "up.log"
+        ready_file.unlink(missing_ok=True)
+        with log_file.open("ab") as log:
+            self._process = subprocess.Popen(
+                [executable(), "up", "--ready-file", str(ready_file)],
+                cwd=self.working_directory,
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+        deadline_s = time.monotonic() + COMMAND_S_MAX
+        while not ready_file.exists():
+            assert self._process.poll() is None, log_file.read_text()
+            assert time.monotonic() < deadline_s, log_file.read_text()
+            time.sleep(0.05)
+        self.address = json.loads(ready_file.read_text())["router"]
+
+    def stop(self) -> None:
+        """Stop the cluster if it is running."""
+        process, self._process = self._process, None
+        if process is not None:
+            process.terminate()
+            process.wait(COMMAND_S_MAX)
+
+    def restart_at(self, now: datetime) -> None:
+        """Restart the cluster with its clock, and the clock of later commands, set to `now`.
+
+        A restart is needed because a running group refuses to follow a clock that jumps.
+        """
+        if not (shutil.which("cc") or shutil.which("gcc")):
+            pytest.skip("setting the cluster's clock needs a C compiler")
+        self.stop()
+        machine = BadMachine(compiled(self.working_directory), self.working_directory / "clock")
+        machine.have(Troubles(clock_ahead_ns=int((now.timestamp() - time.time()) * 1e9)))
+        self.environment |= machine.environment
+        self.start()

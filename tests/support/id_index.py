@@ -1,0 +1,95 @@
+"""Utilities for tests of the id index."""
+
+from pathlib import Path
+
+import lmdb
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.records import Kind, Words
+from engine.storage.environment import DATA_FILE, open_environment, writing
+from engine.storage.ids.index import IdempotencyIndex, IdLimits
+from engine.storage.ids.run_store import RunStore
+from engine.storage.read_ahead import mapped_at
+
+TINY = IdLimits(newest_entries=64, part_bytes=256, filter_keys=128)
+"""Runs of 64 entries in parts of 16: a few hundred rows make runs, merges of merges and filter segments."""
+
+
+class Ids:
+    """`IdempotencyIndex` over an environment of its own, with what it should answer."""
+
+    def __init__(self, folder: Path, limits: IdLimits = TINY) -> None:
+        self.folder, self.limits = folder, limits
+        self.environment: lmdb.Environment = open_environment(folder, map_bytes_max=1 << 28)
+        self.blocks: list[tuple[int, Words]] = []
+        self.end = 0
+        self.open()
+
+    def open(self) -> None:
+        self.store = RunStore(self.environment, self.environment.open_db(b"state"), self.folder)
+        with writing(self.environment, self.folder) as transaction:
+            self.store.sweep(transaction, self.store.manifest())
+        self.known = IdempotencyIndex(self.store, self.limits)
+        for first, rows in self.blocks:
+            if first + len(rows) > self.known.covered_position:
+                self.known.add(rows, first)
+
+    def restart(self) -> None:
+        self.known.close()
+        self.open()
+
+    def close(self) -> None:
+        self.known.close()
+        self.environment.close()
+
+    def add(self, rows: Words) -> None:
+        self.known.add(rows, self.end)
+        self.blocks.append((self.end, rows))
+        self.end += len(rows)
+
+    def save(self) -> None:
+        due = self.known.stored.due_writes()
+        with writing(self.environment, self.folder) as transaction:
+            due.write(transaction)
+        self.store.map_written()
+        if due.has_changed:
+            self.known.stored.written()
+
+    def settle(self) -> None:
+        while not self.known.stored.idle:
+            self.save()
+
+    def positions(self, ids: Words) -> list[set[int]]:
+        found = self.known.find_ids(ids)
+        answers: list[set[int]] = [set() for _ in ids]
+        for number, entry in zip(found.numbers.tolist(), found.entries.tolist(), strict=True):
+            answers[number].add(entry[1])
+        return answers
+
+
+def rows_of(
+    names: npt.NDArray[np.uint64],
+    kind: int = Kind.POST,
+    followed: npt.NDArray[np.uint64] | None = None,
+    outcome: int = 1,
+) -> Words:
+    rows = np.zeros((len(names), 16), np.uint64)
+    rows[:, 0] = names
+    rows[:, 1] = names * np.uint64(7)
+    if followed is not None:
+        rows[:, 8] = followed
+        rows[:, 9] = followed * np.uint64(7)
+    rows[:, 6] = names
+    rows[:, 15] = np.uint64(kind << 16 | outcome << 32)
+    return rows
+
+
+def flip_bit(folder: Path, address: int) -> None:
+    """Alter what lies there in the data file, as a disk may."""
+    with (folder / DATA_FILE).open("r+b") as data:
+        at = address - mapped_at(folder)[0]
+        data.seek(at)
+        byte = data.read(1)[0]
+        data.seek(at)
+        data.write(bytes([byte ^ 1]))

@@ -1,0 +1,89 @@
+"""A PostgreSQL server for tests, of the machine's own package, in a temporary folder."""
+
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from bench.postgres_server import NOT_INSTALLED, as_owner, programs
+from tests.support.ports import free_address
+
+START_S_MAX = 60.0
+PASSWORD = "of the tests"
+ENCODED = PASSWORD.replace(" ", "%20")
+
+
+class PostgresServer:
+    """One server, which can be killed and started again; its superuser is `books`, its database `postgres`."""
+
+    def __init__(self, programs: Path, folder: Path) -> None:
+        self.folder, self._programs = folder, programs
+        self.port = int(free_address().rpartition(":")[2])
+        self.url = f"postgresql://books:{ENCODED}@127.0.0.1:{self.port}/postgres"
+        self._process: subprocess.Popen[bytes] | None = None
+        self._as_owner = as_owner(folder)
+        secret = folder / "password"
+        secret.write_text(PASSWORD)
+        secret.chmod(0o644)
+        how = ["--username=books", "--auth=scram-sha-256", f"--pwfile={secret}", "--no-sync", "--encoding=UTF8"]
+        made = subprocess.run(
+            [*self._as_owner, programs / "initdb", "--locale=C", *how, folder / "data"],
+            capture_output=True,
+            check=False,
+        )
+        assert made.returncode == 0, made.stderr.decode()
+
+    def start(self) -> None:
+        """Start, and wait until it serves."""
+        settings = {"port": self.port, "listen_addresses": "127.0.0.1", "fsync": "off", "shared_buffers": "16MB"}
+        options = [f"--{name}={value}" for name, value in settings.items()]
+        with (self.folder / "log.txt").open("ab") as log:
+            self._process = subprocess.Popen(
+                [*self._as_owner, self._programs / "postgres", "-D", self.folder / "data", "-k", self.folder, *options],
+                stdout=log,
+                stderr=log,
+            )
+        until_s = time.monotonic() + START_S_MAX
+        while True:
+            try:
+                self.connect().close()
+                return
+            except psycopg.OperationalError:
+                assert time.monotonic() < until_s, (self.folder / "log.txt").read_text()
+                time.sleep(0.05)
+
+    def crash(self) -> None:
+        """End it as a power cut would: nothing is written any more; the next start recovers."""
+        process, self._process = self._process, None
+        if process is not None:
+            process.send_signal(signal.SIGQUIT)
+            process.wait(START_S_MAX)
+
+    def connect(self) -> "psycopg.Connection[Any]":
+        return psycopg.connect(self.url, autocommit=True, connect_timeout=10)
+
+    def rows(self, query: str) -> list[Any]:
+        with self.connect() as connection:
+            return connection.execute(query).fetchall()  # type: ignore[arg-type]
+
+
+@contextmanager
+def postgres_server() -> Iterator[PostgresServer]:
+    """Run a server until the block ends; skips the test where the machine has none."""
+    found = programs()
+    if found is None:
+        pytest.skip(NOT_INSTALLED)
+    with tempfile.TemporaryDirectory(prefix="posting-engine-pg-") as folder:
+        server = PostgresServer(found, Path(folder))
+        try:
+            server.start()
+            yield server
+        finally:
+            server.crash()

@@ -1,0 +1,155 @@
+"""What befalls a cluster in years, within minutes: replicas are killed, get and lose votes, accounts move to a new
+group, backups are made and restored as of random moments, and callers pay all the while.
+
+    python -m tests.support.processes.long_lived_cluster --rounds 50 --seed 1
+"""
+
+import argparse
+import json
+import random
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from apps.common.values import time_text
+from postingengine import Account, Client, Transfer
+from tests.support.processes.backed_up_cluster import (
+    ACCOUNTS,
+    DEADLINE_S,
+    Paying,
+    back_up,
+    balances_at,
+    restored,
+    until_nothing_is_open,
+)
+from tests.support.processes.cluster import LOOK_S, START_S_MAX, Cluster, run
+
+GROUPS = (0, 1)
+REPLICAS = "abcde"
+DECIDE_MIN = 3
+PAYMENTS = 60
+"""Between one blow and the next."""
+AGAIN = 1000
+"""Payments that are sent again in one call."""
+MICROSECOND_NS = 1000
+
+
+class Wrong(Exception):
+    """A promise was broken."""
+
+
+def require(condition: bool, sentence: str) -> None:
+    """Raise `Wrong` unless it holds."""
+    if not condition:
+        raise Wrong(sentence)
+
+
+class Years:
+    """One cluster of two groups, of which the first has some replicas more, so that not all of them decide."""
+
+    def __init__(self, folder: Path, seed: int, replicas: str = REPLICAS) -> None:
+        """Start it."""
+        self.folder, self.random, self.replicas = folder, random.Random(seed), replicas
+        self.cluster = Cluster(folder / "cluster", replicas=DECIDE_MIN, groups=len(GROUPS))
+        self.cluster.name_replicas(*replicas)
+        self.cluster.start(*self.cluster.nodes, "router")
+        self.cluster.describe()
+        self.archive, self.restores = folder / "archive", 0
+
+    def run(self, rounds: int) -> None:
+        """Let so many rounds pass, then judge what is left."""
+        with Client(self.cluster.router, timeout_s=float(DEADLINE_S)) as client:
+            client.create_accounts([Account(account, ledger=1) for account in ACCOUNTS]).results()
+            with Paying(client) as paying:
+                grows_at = self.random.randrange(rounds)
+                for number in range(rounds):
+                    if number == grows_at:
+                        self._grow()
+                    self._round(client, paying)
+            until_nothing_is_open(self.cluster)
+            self._until_moved()
+            paid = [Transfer(debit, credit, 1, ledger=1, id=payment) for payment, debit, credit in paying.paid]
+            for at in range(0, len(paid), AGAIN):
+                again = client.post_batch(paid[at : at + AGAIN]).results()
+                require(all(one.posted and one.replayed for one in again), "an acknowledged payment is not there")
+        self._judge(self.cluster)
+
+    def _round(self, client: Client, paying: Paying) -> None:
+        victim = self.random.choice(self.cluster.nodes)
+        self.cluster.kill(victim)
+        paying.until(len(paying.paid) + PAYMENTS)
+        first_ns = back_up(self.cluster, self.archive).last_ns
+        self.cluster.start(victim)
+        count = self.random.randint(DECIDE_MIN, len(self.replicas))
+        chosen = sorted(self.random.sample(self.replicas, count))
+        changed = run("replicas", *chosen, "--server", self.cluster.router, "--deadline", DEADLINE_S)
+        require(changed.returncode == 0, f"{chosen} got no votes: {changed.stderr}")
+        paying.until(len(paying.paid) + PAYMENTS)
+        manifest = back_up(self.cluster, self.archive)
+        asked_ns = self.random.randint(first_ns, manifest.last_ns)
+        moment_ns = manifest.whole_at(asked_ns // MICROSECOND_NS * MICROSECOND_NS)
+        self._restore(moment_ns, balances_at(client, moment_ns))
+
+    def _grow(self) -> None:
+        """Add a group: half of another one's accounts begin to move there, and all else goes on meanwhile."""
+        before = self.cluster.nodes
+        new = self.cluster.name_group(DECIDE_MIN, splits=self.random.choice(GROUPS))
+        ended = [self.cluster.follow("router")]
+        for name in before:
+            ended += self.cluster.stop(name)
+            self.cluster.start(name)
+            self.cluster.until_serving(name)
+        require(not any(ended), f"processes ended with {ended}\n{self.cluster.outputs()}")
+        self.cluster.start(*new)
+
+    def _until_moved(self) -> None:
+        """Wait until the new group has its accounts."""
+        deadline = time.monotonic() + START_S_MAX
+        while True:
+            told = run("groups", "list", "--server", self.cluster.router, "--json", "--deadline", DEADLINE_S)
+            if told.returncode == 0 and all(one["slots"] and one["accounts"] for one in json.loads(told.stdout)):
+                return
+            require(time.monotonic() < deadline, f"no accounts have moved: {told.stdout}{told.stderr}")
+            time.sleep(LOOK_S)
+
+    def _restore(self, moment_ns: int, was: list[int]) -> None:
+        """Compare a cluster restored as of a moment with what the living one says of it."""
+        self.restores += 1
+        place = self.folder / f"restored{self.restores}"
+        with restored(self.archive, place, "--at", time_text(moment_ns)) as new, Client(new.router) as client:
+            until_nothing_is_open(new)
+            require(balances_at(client, moment_ns) == was, f"the book of {time_text(moment_ns)} differs")
+            self._judge(new)
+
+    def _judge(self, cluster: Cluster) -> None:
+        for command in ("audit", "reconcile"):
+            told = run(command, "--server", cluster.router, "--deadline", DEADLINE_S)
+            require(told.returncode == 0, told.stdout + told.stderr)
+        ended = cluster.stop("router", *cluster.nodes)
+        require(not any(ended), f"processes ended with {ended}\n{cluster.outputs()}")
+        found = cluster.verify(cluster.nodes)
+        require(not found, "\n".join(found))
+
+
+def main() -> int:
+    """Run the rounds; say what broke."""
+    parser = argparse.ArgumentParser(prog="python -m tests.support.processes.long_lived_cluster", description=__doc__)
+    parser.add_argument("--rounds", type=int, default=10)
+    parser.add_argument("--seed", type=int, default=1)
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        years = Years(Path(folder), options.seed)
+        try:
+            years.run(options.rounds)
+        except Wrong as wrong:
+            print(f"seed {options.seed}: {wrong}")
+            return 1
+        finally:
+            years.cluster.close()
+    print(f"{options.rounds} rounds, {years.restores} restores, nothing broken")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

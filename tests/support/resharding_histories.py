@@ -1,0 +1,83 @@
+"""Random histories of several groups, one of which is split while they live (`engine.core.reshard_history`)."""
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+
+from engine.core.cross_group.plan import Chain, Original, Plan, Side, chain_of
+from engine.core.placement import slot_of
+from engine.core.records import RECORD, Words, as_records, as_words
+from engine.core.reshard_history import has_slots
+from engine.core.settings import Cut, group_of_slots
+from engine.core.settings_change import CutSlots
+from engine.storage.state_machine import StateMachine
+from tests.support.step_histories import GROUPS, SETTINGS, Sent, World, plain_answer
+from tests.support.storage_histories import change_record, record_of
+
+SOURCE: Final = 0
+NEW: Final = GROUPS
+
+
+class SplitWorld(World):
+    """A world that has one more group in the end."""
+
+    def __init__(self, machines: Sequence[StateMachine], seed: int, *, splits: bool = False) -> None:
+        """As of `World`."""
+        self.owners = np.array(group_of_slots(SETTINGS))
+        super().__init__(list(machines), seed, splits=splits)
+
+    def group_of(self, account: bytes) -> int:
+        """The group that has an account now."""
+        return int(self.owners[slot_of(account, SETTINGS.hash_seed)])
+
+    def cut(self, machine: StateMachine) -> None:
+        """Let a new group, empty so far, take two of the first one's accounts. Nothing is open between groups."""
+        self.machines = [*self.machines, machine]
+        self.logs.append([])
+        for logged in list(self.logs[SOURCE]):  # it begins as a copy
+            assert plain_answer(self.log(NEW, logged.record)) == logged.answer
+            assert machine.state_hash == logged.state_hash
+        staying = [account for account in self.accounts[SOURCE] if account in self.split]
+        going = [account for account in self.accounts[SOURCE] if account not in staying][-2:]
+        slots = sorted({slot_of(account, SETTINGS.hash_seed) for account in going})
+        cut = Cut(SOURCE, NEW, tuple((slot, slot) for slot in slots))
+        self.owners[has_slots(cut)] = NEW
+        for group in (SOURCE, NEW, *range(1, NEW)):
+            self.log(group, change_record(CutSlots(cut), self._tick()))
+        self.accounts[NEW] = going
+        self.accounts[SOURCE] = [account for account in self.accounts[SOURCE] if account not in going]
+        self._lay_out_anew()
+
+    def _lay_out_anew(self) -> None:
+        """Let all who drive know old chains as the groups read them now."""
+        chains = [self._behind(chain) for chain in self.chains]
+        self.chains = [chain for chain in chains if chain.crosses]
+        self.legs = [
+            Sent(row, Original(self._side_behind(as_words(row.tobytes()), original.side), original.decider))
+            for row, original in self.legs
+        ]
+        self.states, self.late = {}, []
+        if self.split:
+            self._look_up_shares()
+
+    def _behind(self, chain: Chain) -> Chain:
+        rows = as_words(chain.rows)
+        sides = (self._side_behind(rows[leg : leg + 1], side) for leg, side in enumerate(chain.plan.sides))
+        return chain_of(chain.rows, Plan(tuple(sides), chain.decider))
+
+    def _side_behind(self, row: Words, side: Side) -> Side:
+        (one,) = as_records(row)
+        homes = (self.group_of(one[name].tobytes()) for name in ("debit", "credit"))
+        return Side(
+            *(NEW if (group, home) == (SOURCE, NEW) else group for group, home in zip(side, homes, strict=True))
+        )
+
+    def let_expire(self) -> None:
+        """End every reservation that has a deadline, and tell the other groups."""
+        self.time_ns += 100_000_000_000
+        for group in range(len(self.machines)):
+            self.log(group, record_of(np.zeros(0, RECORD), self._tick()))
+        for group, machine in enumerate(self.machines):
+            for one in machine.told(machine.overdue(self.time_ns)):
+                self.recover(group, one.logged)

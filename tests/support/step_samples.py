@@ -1,0 +1,24 @@
+"""Sample steps of cross-group transactions."""
+
+from engine.core.cross_group.states import Order, Step
+from engine.core.cross_group.step_record import StepRecord, steps_of
+from tests.support.protocol_rows import laid_out, row
+
+A, B, C = 0, 1, 2
+
+
+def runs_of_batched_steps() -> StepRecord:
+    """Three runs: other sides, then another step with a time and amounts of its own."""
+    chains = [laid_out(row(f"run{number}", amount=7), sides=((A, B if number < 2 else C),)) for number in range(5)]
+    orders = [
+        *(Order(Step.RESERVE, A, chain) for chain in chains[:4]),
+        Order(Step.COMMIT, A, chains[4], (3,), (2,)),
+    ]
+    return steps_of(orders, [50, 50, 50, 50, 0])._replace(compact=True)
+
+
+def decided_one_after_another() -> StepRecord:
+    """Plain COMMITs: four decided one after another, one later, two at one time, another step."""
+    chains = [laid_out(row(f"run{number}", amount=7), sides=((A, B),)) for number in range(8)]
+    orders = [*(Order(Step.COMMIT, A, chain) for chain in chains[:7]), Order(Step.RELEASE, A, chains[7])]
+    return steps_of(orders, [50, 51, 52, 53, 60, 70, 70, 0])._replace(compact=True)

@@ -1,0 +1,37 @@
+"""Utilities for tests of read models over cross-group transactions."""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from engine.storage.state_machine import StateMachine
+from engine.storage.views.views import Views
+from tests.support.step_histories import World
+
+RUN_ROWS = 40
+
+
+@contextmanager
+def following(machine: StateMachine, folder: Path) -> Iterator[Views]:
+    """Views that cover all that is applied."""
+    machine.save()
+    views = Views(folder, machine.store, machine.book, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
+    views.start()
+    try:
+        assert views.wait(machine.synced_log_index, time.monotonic() + 20)
+        yield views
+    finally:
+        views.stop()
+
+
+def finish(lived: World) -> None:
+    """Let recovery workers drive everything to its end, from what the groups themselves say."""
+    for _ in range(60):
+        for group, machine in enumerate(lived.machines):
+            for one in machine.open_chains(-1, 1000):
+                lived.recover(group, one.logged)
+        if not any(machine.book.open_chain_count for machine in lived.machines):
+            return
+    waiting = [[one.logged.chain.chain_id.hex() for one in machine.open_chains(-1, 9)] for machine in lived.machines]
+    raise AssertionError(f"chains stay open: {waiting}")

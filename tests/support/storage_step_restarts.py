@@ -1,0 +1,69 @@
+"""Utilities for restarting a store that holds cross-group transactions."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from engine.core.batch_io import Known
+from engine.core.cross_group.states import Order, Step
+from engine.core.cross_group.step_record import steps_of
+from engine.core.records import Words
+from engine.storage.state_machine import StateMachine
+from tests.support.step_histories import Logged, World, opened_group, plain_answer
+from tests.support.storage_histories import TINY
+
+SAVE_SHARE = 0.6
+RESTART_SHARE = 0.15
+AHEAD_SHARE = 0.5
+
+
+def apply_again(path: Path, group: int, log: list[Logged], rng: np.random.Generator, source: int | None = None) -> None:
+    """Apply a log with saves, restarts and clean stops anywhere, the last one clean; load some records ahead."""
+    while True:
+        with opened_group(path, group, TINY, source) as machine:
+            done = machine.applied_index
+            assert done == 0 or machine.state_hash == log[done - 1].state_hash
+            for index, logged in enumerate(log[done:], done + 1):
+                if rng.random() < AHEAD_SHARE:
+                    machine.prepare(logged.record)
+                assert plain_answer(machine.judge(index, 1, logged.record)) == logged.answer
+                machine.pack()
+                assert machine.state_hash == logged.state_hash
+                if rng.random() < SAVE_SHARE:
+                    machine.save()
+                if rng.random() < RESTART_SHARE:
+                    break
+            else:
+                machine.close()
+                return
+            if rng.random() < 0.5:
+                machine.close()
+
+
+def compare(lived: World, machine: StateMachine, group: int) -> None:
+    """Hold a restarted store against the one that never was."""
+    reference = lived.machines[group]
+    asks = [Order(Step.ASK, group, chain) for chain in lived.chains]
+    asked = steps_of(asks)
+    assert plain_answer(machine.asked(asked)) == plain_answer(reference.asked(asked))
+    assert opened(machine) == opened(reference)
+    rows = np.array(asked.rows)
+    assert known_by_value(machine.loader.load(rows.copy()), rows) == known_by_value(reference.loader.load(rows), rows)
+
+
+def opened(machine: StateMachine) -> list[Any]:
+    """What is open, a page of two at a time."""
+    found, after = list[Any](), -1
+    while page := machine.open_chains(after, 2):
+        found += page
+        after = page[-1].position
+    assert len(found) == machine.book.open_chain_count
+    found += machine.told(machine.overdue(1 << 62))
+    return [(one.logged.chain.digest, one.logged[1:], one.deadline_ns, one.position) for one in found]
+
+
+def known_by_value(known: Known, batch: Words) -> list[Any]:
+    """What is known of each record of a batch."""
+    stored = list(zip(*(field.tolist() for field in known[2:] if field is not None), strict=True))
+    return [[stored[row] if row >= 0 else None for row in column.tolist()] for column in known[:2]]

@@ -1,0 +1,61 @@
+"""A cluster in which one group can be made unresponsive."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+from engine.config import ClusterConfig
+from tests.support.running_cluster import Running, routing, running
+from tests.support.running_node import running_node
+
+
+class Waiting:
+    """The context of a call whose caller waits a second, or longer."""
+
+    def __init__(self, left_s: float = 1.0) -> None:
+        self.left_s = left_s
+
+    def time_remaining(self) -> float:
+        return self.left_s
+
+    def invocation_metadata(self) -> tuple[()]:
+        return ()
+
+    def peer(self) -> str:
+        return "test"
+
+
+CALLER: Any = Waiting(2.0)
+INVOICE = b"invoice-00000042"
+
+
+@asynccontextmanager
+async def silent(config: ClusterConfig, group: int) -> AsyncIterator[None]:
+    """Listen in place of a group's node, and never answer."""
+    ended = asyncio.Event()
+
+    async def hang(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await ended.wait()
+        writer.close()
+
+    (replica,) = config.groups[group].replicas
+    addresses = [one.rsplit(":", 1) for one in (replica.grpc, replica.link) if one is not None]
+    servers = [await asyncio.start_server(hang, host, int(port)) for host, port in addresses]
+    try:
+        yield
+    finally:
+        ended.set()
+        for server in servers:
+            server.close()
+
+
+@asynccontextmanager
+async def without(config: ClusterConfig, group: int) -> AsyncIterator[tuple[Running, bytes, bytes]]:
+    """A cluster one of whose groups fell silent; an account of the other one, and of that."""
+    async with running(config) as cluster:
+        (here,), (there,) = cluster.accounts(1 - group), cluster.accounts(group)
+        await cluster.node.make_accounts(here, there)
+        assert await cluster.post(cluster.pay(here, there, 5, reference=INVOICE)) == [1]
+    async with running_node(config, group=1 - group), silent(config, group), routing(config) as cluster:
+        yield cluster, here, there

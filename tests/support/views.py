@@ -1,0 +1,63 @@
+"""Utilities for tests of the read models."""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from engine.core.records import Kind, as_records
+from engine.storage.state_machine import StateMachine
+from engine.storage.views.statements import Basis, Posted
+from engine.storage.views.views import Views
+
+RUN_ROWS = 100
+"""Journal rows of a run here: some hundred rows make several runs and a tail."""
+
+
+class Line(NamedTuple):
+    time_ns: int
+    position: int
+    debited: bool
+    amount: int
+
+
+@contextmanager
+def views_of(machine: StateMachine, folder: Path, run_rows: int = RUN_ROWS) -> Iterator[Views]:
+    views = Views(folder, machine.store, machine.book, map_bytes_max=1 << 26, run_rows=run_rows)
+    views.start()
+    try:
+        yield views
+    finally:
+        views.stop()
+
+
+def covering(views: Views, machine: StateMachine) -> Views:
+    machine.save()
+    views.wake()
+    assert views.wait(machine.synced_log_index, time.monotonic() + 20)
+    return views
+
+
+def lines_of(machine: StateMachine, account: bytes, basis: Basis) -> list[Line]:
+    """All lines of one account, from every row of the journal."""
+    lines = []
+    rows = as_records(machine.store.journal.rows_at(np.arange(machine.head.next_position, dtype=np.uint64)))
+    for position, row in enumerate(rows):
+        if row["kind"] not in (Kind.POST, Kind.COMMIT, Kind.REVERSE) or row["outcome"] != 1:
+            continue
+        sides = (row["debit"].tobytes(), row["credit"].tobytes())
+        if account in sides:
+            dated = basis is Basis.VALUE and row["effective_at"] != 0
+            time_ns = int(row["effective_at"] if dated else row["timestamp"])
+            debited = (account == sides[0]) != (row["kind"] == Kind.REVERSE)
+            lines.append(Line(time_ns, position, debited, int(row["amount_low"]) + (int(row["amount_high"]) << 64)))
+    return sorted(lines, key=lambda line: (line.time_ns, line.position))
+
+
+def posted(lines: list[Line]) -> Posted:
+    return Posted(
+        sum(line.amount for line in lines if line.debited), sum(line.amount for line in lines if not line.debited)
+    )

@@ -1,0 +1,56 @@
+"""Notes are for whoever can do something about them, and are told once."""
+
+import pytest
+from click.testing import CliRunner
+
+from cli.admin import hot
+from cli.main import posting_engine
+from engine.config import ADDED_SINCE
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.faults import status_of
+from engine.service.standby import STANDBY
+from postingengine.v1 import admin_service_pb2 as messages
+from tests.support.scripted_admin import described, leader, run, serving
+
+MENDED = "hash_seed in cluster.yml differs from the cluster's logged setting, which holds"
+
+
+def test_ledgers_that_were_added_are_no_news_in_each_description() -> None:
+    cluster = described(leader(0))
+    cluster.differences.extend([f"{ADDED_SINCE}: {{ledger: 3}}", MENDED])
+    answers = {"DescribeCluster": cluster, "ReadSettings": messages.ReadSettingsResponse()}
+    notes = [line for line in run("describe", answers)[0].splitlines() if line.startswith("note: ")]
+    assert notes == [f"note: {MENDED}"]
+    assert f"note: {ADDED_SINCE}: {{ledger: 3}}" in run("settings", answers)[0].splitlines()
+
+
+def test_a_replica_that_answers_and_hears_no_leader_is_named() -> None:
+    cluster = described(leader(0))
+    for name, stale_ms in (("b", 200), ("c", 180_000)):
+        cluster.groups[0].replicas.add(replica=name, version="0.0", role="REPLICA_ROLE_FOLLOWER", stale_ms=stale_ms)
+    note, versions = (
+        line for line in run("describe", {"DescribeCluster": cluster})[0].splitlines() if "note: " in line
+    )
+    assert note.startswith("note: replica c of group 0 has been behind its leader for 180 s")
+    assert versions.startswith("note: group 0 runs versions 0.0 and ")
+
+
+def test_a_standby_refuses_a_ledger_in_one_sentence_that_promises_nothing() -> None:
+    refusals = [messages.UnreachableGroup(group=group, fault=status_of(STANDBY)) for group in range(4)]
+    answers = {
+        "DescribeCluster": described(leader(0)),
+        "AddLedger": messages.AddLedgerResponse(unreachable=refusals),
+    }
+    with serving(answers) as address:
+        stopped = CliRunner().invoke(posting_engine, ["ledgers", "add", "GBP:2", "--server", address]).exception
+    assert isinstance(stopped, EngineStopped)
+    assert (stopped.code, str(stopped)) == (ExitCode.REFUSED, STANDBY.message)
+
+
+def test_split_counts_no_group_that_is_still_being_added(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked, request = list[int](), messages.SplitAccountRequest
+    monkeypatch.setattr(hot, "SplitAccountRequest", lambda **fields: asked.append(fields["buckets"]) or request())
+    some = [messages.SlotRange(last=1)]
+    cluster = described(leader(0, slots=some), leader(1, slots=some), leader(2))
+    run("split", {"DescribeCluster": cluster, "SplitAccount": messages.SplitAccountResponse()}, "7")
+    assert asked == [2]

@@ -1,0 +1,230 @@
+"""Interest is exact: days by each convention, weights of dates, and whole cents of what nobody rounded before."""
+
+from collections import defaultdict
+from datetime import date, timedelta
+from decimal import Decimal
+from fractions import Fraction
+from types import SimpleNamespace
+from typing import Any, cast
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+from hypothesis import given
+from hypothesis import strategies as st
+
+from apps.common.connection import Server
+from apps.jobs.day_counts import BASES
+from apps.jobs.interest import DIVISOR, Terms, due, weights
+from apps.jobs.products import Agreed, Asked, Begun, Product, newly_agreed
+from apps.jobs.transfers import as_ids
+from apps.matching.lines import Refused
+from cli.jobs.interest import INTEREST, accrued, job_of
+from cli.main import posting_engine
+from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.v1.outcome_pb2 import Outcome
+from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
+from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer
+from tests.support.ports import free_address
+from tests.support.running_node import identity
+
+DAYS = [
+    ("2023-12-31", "2024-12-31", 366, 360, 360),
+    ("2024-01-31", "2024-02-29", 29, 29, 29),
+    ("2024-02-28", "2024-02-29", 1, 1, 1),
+    ("2024-02-29", "2024-03-31", 31, 31, 30),
+    ("2024-02-29", "2025-02-28", 365, 359, 360),
+    ("2023-02-28", "2023-03-01", 1, 3, 1),
+    ("2023-02-28", "2023-03-31", 31, 32, 30),
+    ("2024-01-30", "2024-01-31", 1, 0, 0),
+    ("2024-01-15", "2024-01-31", 16, 15, 16),
+    ("2024-01-31", "2024-03-30", 59, 60, 60),
+]
+"""Start, end, and the days by ACT, 30E/360 and 30/360, as QuantLib counts them."""
+
+
+@pytest.mark.parametrize(("start", "end", "actual", "european", "american"), DAYS)
+def test_days_are_counted_as_conventions_say(start: str, end: str, actual: int, european: int, american: int) -> None:
+    found = {name: basis.days(date.fromisoformat(start), date.fromisoformat(end)) for name, basis in BASES.items()}
+    assert found == {"ACT/365": actual, "ACT/360": actual, "30E/360": european, "30/360": american}
+
+
+def test_a_month_of_30_days_earns_a_twelfth_of_a_year_whatever_its_length() -> None:
+    for name in ("30E/360", "30/360"):
+        for first in (date(2024, month, 1) for month in range(1, 12)):
+            last = first.replace(month=first.month + 1) - timedelta(days=1)
+            assert weights([Terms(first, Decimal("2.4"), name)], last)[0] * 100_000 == 200 * DIVISOR
+
+
+def earned_on(day: date, basis: str, *, arrives: bool) -> int:
+    """Return what a day counts for an amount: each month has 30 days."""
+    ends_month = (day + timedelta(days=1)).day == 1
+    if basis == "30E/360":
+        return 31 - day.day if ends_month and day.day < 30 else int(ends_month or day.day < 30)
+    if basis == "30/360" and ends_month and not arrives:  # it earns a day on that on which it arrives
+        return 31 - day.day
+    return 1
+
+
+@given(
+    st.lists(
+        st.tuples(st.integers(0, 90), st.decimals(0, 20, places=3), st.sampled_from(sorted(BASES))),
+        min_size=1,
+        max_size=4,
+        unique_by=lambda one: one[0],
+    ),
+    st.integers(0, 120),
+)
+def test_a_weight_is_the_interest_of_one_unit_from_its_date_on(
+    changes: list[tuple[int, Decimal, str]], length: int
+) -> None:
+    first = date(2023, 12, 20)
+    terms = [Terms(first + timedelta(days=day), percent, basis) for day, percent, basis in sorted(changes)]
+    terms[0] = terms[0]._replace(since=first)
+    last = first + timedelta(days=length)
+    found = weights(terms, last)
+    assert len(found) == length + 1
+    for place, weight in enumerate(found):
+        earned = Fraction(0)
+        for day in (first + timedelta(days=one) for one in range(place, length + 1)):
+            now = next(one for one in reversed(terms) if one.since <= day)
+            days = earned_on(day, now.basis, arrives=day == first + timedelta(days=place))
+            earned += Fraction(now.percent) / 100 * days / BASES[now.basis].year
+        assert Fraction(weight, DIVISOR) == earned
+
+
+@pytest.mark.parametrize("basis", BASES)
+def test_money_that_came_and_went_earns_nothing_more(basis: str) -> None:
+    first = date(2023, 1, 1)
+    terms, earned = [Terms(first, Decimal(3), basis)], set()
+    for last in (date(2024, 1, 31) + timedelta(days=more) for more in range(400)):
+        found = weights(terms, last)
+        paid, spent = (found[(date(2023, *one) - first).days] for one in ((2, 28), (3, 15)))
+        earned.add(paid - spent)
+    assert len(earned) == 1, "salaries of years would be told anew at each end of a month"
+
+
+SUM = st.integers(-(1 << 150), 1 << 150)
+
+
+@given(st.lists(st.tuples(st.integers(1, 5), SUM, st.integers(-(1 << 100), 1 << 100)), max_size=20))
+def test_due_is_whole_cents_rounded_down_less_what_was_paid(rows: list[tuple[int, int, int]]) -> None:
+    sums = defaultdict[bytes, list[int]](lambda: [0, 0])
+    for account, earned, paid in rows:
+        sums[identity(account)][0] += earned
+        sums[identity(account)][1] += paid
+    packed = b"".join(
+        identity(account) + earned.to_bytes(24, "little", signed=True) + paid.to_bytes(24, "little", signed=True)
+        for account, earned, paid in rows
+    )
+    found = due(packed)
+    told = {
+        account.tobytes(): int.from_bytes(amount.tobytes(), "little") * (-1 if owes else 1)
+        for account, amount, owes in zip(found.accounts, found.amounts, found.owes, strict=True)
+    }
+    assert 0 not in told.values()
+    for account, (earned, paid) in sums.items():
+        assert 0 <= Fraction(earned, DIVISOR) - paid - told.get(account, 0) < 1
+
+
+def test_what_no_transfer_can_move_is_no_interest() -> None:
+    row = identity(1) + ((1 << 127) * DIVISOR).to_bytes(24, "little") + bytes(24)
+    with pytest.raises(OverflowError):
+        due(row)
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        (("--percent", "2,5"), "is no rate of interest"),
+        (("--percent", "1001"), "is no rate of interest"),
+        (("--percent", "0.0000001"), "is no rate of interest"),
+        (("--basis", "30/365"), "is not one of"),
+        (("--rate", "2.5"), "interest is --percent"),
+        (("--since", "0206-12-17"), "is not between 1970 and 2262"),
+    ],
+)
+def test_a_mistaken_option_ends_in_a_sentence_before_anybody_is_asked(options: tuple[str, ...], words: str) -> None:
+    asked = ["job", "run", "interest", "--day", "2026-12-17", "--ledger", "EUR", "--code", "7", *options]
+    ended = CliRunner().invoke(posting_engine, [*asked, "--server", free_address()])
+    assert ended.exit_code == ExitCode.USAGE
+    assert words in " ".join(ended.output.split())
+
+
+DAY, LATER = date(2026, 12, 17), date(2026, 12, 20)
+FIRST = Asked(Decimal("2.5"), None, identity(1), identity(2))
+AGREED = Agreed(DAY, Decimal("2.5"), "ACT/365", identity(1).hex(), identity(2).hex())
+KNOWN = Product(1, 7, (AGREED, Begun(DAY)))
+BETWEEN = DAY + timedelta(days=1)
+CHANGED = Product(
+    1, 7, (msgspec.structs.replace(AGREED, percent=Decimal(0)), msgspec.structs.replace(AGREED, since=LATER))
+)
+"""Accounts that earned nothing yet: no interest in the books says which days were run."""
+
+
+def test_the_rate_is_agreed_once_and_changes_only_where_that_is_said() -> None:
+    assert newly_agreed(Product(1, 7), FIRST, DAY, None) == AGREED
+    for asked in (Asked(), FIRST, Asked(Decimal("2.50"), "ACT/365", changes=True)):
+        assert newly_agreed(KNOWN, asked, LATER, DAY) is None
+    changed = newly_agreed(KNOWN, Asked(Decimal(3), changes=True), LATER, DAY)
+    assert changed == Agreed(LATER, Decimal(3), "ACT/365", AGREED.expense, AGREED.accrued)
+
+
+@pytest.mark.parametrize(
+    ("product", "asked", "day", "words"),
+    [
+        (Product(1, 7), Asked(Decimal(1)), DAY, "say --percent, --from and --to"),
+        (Product(1, 7), FIRST._replace(since=LATER), DAY, "is behind --day"),
+        (KNOWN, Asked(Decimal(3)), LATER, "add --change"),
+        (KNOWN, Asked(basis="ACT/360"), LATER, "add --change"),
+        (KNOWN, Asked(Decimal(3), changes=True), DAY, "in the books until 2026-12-17"),
+        (
+            CHANGED,
+            Asked(Decimal(1), changes=True),
+            BETWEEN,
+            r"2\.5 % Actual/365 \(fixed\) was agreed from 2026-12-20 on",
+        ),
+        (KNOWN, Asked(expense=identity(3)), LATER, "leave both out"),
+        (KNOWN, Asked(since=LATER), LATER, "leave --since out"),
+        (KNOWN, Asked(), DAY - timedelta(days=1), "not yet on 2026-12-16"),
+    ],
+)
+def test_what_was_agreed_otherwise_is_refused(product: Product, asked: Asked, day: date, words: str) -> None:
+    with pytest.raises(Refused, match=words):
+        newly_agreed(product, asked, day, DAY)
+
+
+class Telling:
+    """A server that says these things of one transfer, the last of them for ever."""
+
+    deadline_s, without_group, posting = 0.2, ExitCode.UNREACHABLE, SimpleNamespace(GetTransfers=None)
+
+    def __init__(self, *told: StoredTransfer) -> None:
+        self._told, self._asked = list(told), [job_of(KNOWN, INTEREST, DAY).ids(as_ids([KNOWN.accrued])).tobytes()]
+
+    def ask(self, _: object, request: GetTransfersRequest) -> GetTransfersResponse:
+        assert list(request.ids) == self._asked, "another try is another booking"
+        now = self._told.pop(0) if len(self._told) > 1 else self._told[0]
+        return GetTransfersResponse(transfers=[TransferAnswer(stored=now)])
+
+
+def booking(**fields: Any) -> StoredTransfer:
+    return StoredTransfer(transfer={"credit_account": identity(2)}, coordinator=1, **fields)
+
+
+ON_ITS_WAY = booking(chain_state=ChainState.CHAIN_STATE_OPEN)
+BOOKED: dict[str, Any] = {"outcome": Outcome.OUTCOME_POSTED, "moved": {"low": 25}}
+
+
+def test_interest_on_its_way_between_groups_is_waited_for() -> None:
+    server = Telling(ON_ITS_WAY, booking(**BOOKED, reversed={}))
+    assert accrued(cast(Server, server), KNOWN, [DAY]).amounts == {DAY: 25}
+
+
+@pytest.mark.parametrize(
+    ("told", "words"),
+    [(ON_ITS_WAY, "is still on its way between groups"), (booking(**BOOKED), "group 1, which decides that, does not")],
+)
+def test_no_interest_is_booked_beside_what_may_be_in_the_books(told: StoredTransfer, words: str) -> None:
+    with pytest.raises(EngineStopped, match=words):
+        accrued(cast(Server, Telling(told)), KNOWN, [DAY])

@@ -1,0 +1,212 @@
+"""A payroll is read as spreadsheets save it, or refused whole with the line and the reason."""
+
+from datetime import date
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from apps.common.values import amount_text, id_of_name, parse_id
+from apps.jobs.payroll import Payroll, read_payroll
+from apps.jobs.transfers import Job
+from apps.matching.lines import Refused, Wanted
+from apps.statements.spreadsheet import as_cell
+from cli.main import posting_engine
+from engine.core.records import AMOUNT, ID
+from engine.exit_codes import ExitCode
+from postingengine.ids import id_of_name as named
+from postingengine.texts import with_texts
+from tests.support.statement_files import EURO
+
+
+def read(text: str, decimal: str | None = None, told: str = "") -> Payroll:
+    return read_payroll(text, EURO, parse_id, decimal, told)
+
+
+@pytest.mark.parametrize(
+    ("text", "amounts"),
+    [
+        ("account,amount\nname:a,12.5\nname:b,7\n", [1250, 700]),
+        ("Account;Amount\r\nname:a;1.234,50\r\nname:b;99,00", [123450, 9900]),
+        ("sep=;\nAMOUNT;IBAN;account\n1234,50 €;x;name:a\n;;\n7;;name:b\n\n", [123450, 700]),
+        ("account\tamount\nname:a\t1'234.50\nname:b\t0.01\n", [123450, 1]),
+        (
+            "Konto;Betrag (€);Währung;Name\nname:a;1.234,50;Euro;\nname:b;2.000,–;€;\n;3.234,50;;Summe\n",
+            [123450, 200000],
+        ),
+        ("Account No.;Net Pay (EUR);Gross\nname:a;1'234.50;2000\nname:b;12.-;20\nTotal:;1246.50;\n", [123450, 1200]),
+        (
+            "account;amount;Valuta;Betrag\nname:a;5;01.04.2026;9\naccount;amount;Valuta\nname:b;6;01.04.2026\n",
+            [500, 600],
+        ),
+        ('account,amount\n="name:a","1,23,456.50"\n\ufeffname:b\u200b,\u202a7\u202c\n', [12345650, 700]),
+        ("account,amount（ＥＵＲ）,currency\nname:a,１２．５０,ＥＵＲ\nname:b,７,\n", [1250, 700]),
+        ("account,amount,reference\nname:a,100,9\nname:b,200,10\n", [10000, 20000]),
+        ("account,amount,reference\nname:a,100,101\nname:b,200,102\n", [10000, 20000]),
+        ("account,amount\nname:a,100.55\nname:b,23", [10055, 2300]),
+        ("compte;montant\nname:a;5\nname:b;6\nTotal général :;11\n", [500, 600]),
+        ("account,amount,tax\nname:a,900,120.50\nname:b,950.25,130.10\n", [90000, 95025]),
+        ('account,amount,description\nname:a,"1,234.50","two\nlines, it seems"\nname:b,1.00,\n', None),
+    ],
+)
+def test_amounts_are_read_as_spreadsheets_save_them(text: str, amounts: list[int] | None) -> None:
+    if amounts is None:
+        with pytest.raises(Refused, match="line 3: description has the control character"):
+            read(text)
+        return
+    found = read(text)
+    assert found.amounts == amounts
+    assert [one.tobytes() for one in found.accounts] == [named("a").bytes, named("b").bytes]
+
+
+def test_somebody_who_is_called_total_is_paid() -> None:
+    assert read("who,account,amount\nShell,7,5\nEsso,8,6\nTotal,9,7\n").amounts == [500, 600, 700]
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("", "has the title 'account'"),
+        ("name:a,5\n", "has the title 'account'"),
+        ("account,amount\n", "no lines below its titles"),
+        ("account,amount,amount\nname:a,1,2\n", "two columns 'amount'"),
+        ("account,amount\nname:a,5\n,6\n", "line 3 has no account"),
+        ("account,amount\nname:a,5\nname:b\n", "line 3 has no amount"),
+        ("account,amount\nname:a,5\nTotal,5\nname:b,5\n", "line 3, account: 'Total' is not an id"),
+        ("account,amount\nname:a,5\nTotal,5.10\n", "line 3 has the total 5.10, and the lines above it add up to 5.00"),
+        ("description,account,amount\nx,name:a,100\ny,name:b,50\nTotal,2,150\n", "line 4 may be the sum of others"),
+        ("description,account,amount\nx,name:a,100\ny,name:b,50\nTotal,2,170\n", "line 4 may be the sum of others"),
+        ("who,account,amount\nTotal pay,15,150\nx,7,100\ny,8,50\n", "line 2 may be the sum of others"),
+        ("who,account,amount\nx,7,100\ny,8,50\nSubtotal,2,150\nz,9,1\n", "line 4 may be the sum of others"),
+        ("account,amount\nname:a,100\nname:b,50\n2,150\n", "line 4 may be the sum of others"),
+        ("account,amount\nname:a,5\n,5\n", "line 3 has no account: if it is the sum of the others, write Total"),
+        ("account,amount,reference\nname:a,1234,50\nname:b,2000,00\n", "line 2: 1234,50 could be one amount"),
+        ("account,amount,reference\nname:a,1.234,50\n", "line 2: 1.234,50 could be one amount"),
+        ("account,amount,description\nname:a,1,500\nname:b,1,234.50\n", "line 3: 1,234.50 could be one amount"),
+        ("account,amount,reference,x\nname:a,9.50,7,\nname:b,1,500,8,\n", "line 3: 1,500 could be one amount"),
+        ("account,Amount (USD)\nname:a,5\n", "its column 'Amount .USD.' is in USD, and the accounts in EUR"),
+        ("account,amount in £\nname:a,5\n", "is in £, and the accounts in EUR"),
+        ("account,amount (cents)\nname:a,5\n", "has the title 'amount'"),
+        ("Konto;Betrag;Auszahlungsbetrag\nname:a;5;4\n", "two columns 'amount', Betrag and Auszahlungsbetrag"),
+        ("account,amount,Currency Code\nname:a,5,US Dollar\n", "line 2 is in US Dollar, and the accounts in EUR"),
+        ("account,amount,Měna\nname:a,5,EUR\nname:b,5,CZK\n", "line 3 is in CZK, and the accounts in EUR"),
+        pytest.param(f"account,amount\nname:a,1{' ' * 100_000}x\n", "is not an amount", id="blanks"),
+        ("Account,Amount,Net pay (EUR)\nname:a,30,21\n", "it has the columns Amount and Net pay"),
+        ("account,amount,status\nname:a,5,ok\nname:b,6,On hold\n", "line 3 has 'On hold' under 'status'"),
+        ("account,amount,S/H\nname:a,5,H\nname:b,6,S\n", "line 3 has 'S' under 's/h'"),
+        ("account,amount\nname:a,100.00\nname:b,23", "it ends within line 3"),
+        ("account,amount\nname:a,5\nname:b,-5\n", "line 3: the amount -5 is not above zero"),
+        ("account,amount\nname:a,5\nname:b,0.00\n", "line 3: the amount 0.00 is not above zero"),
+        ("account,amount\nname:a,5\nname:b,5.0015\n", "line 3, amount: .*2 decimal places"),
+        ("account,amount\nname:a,5\nname:b,.-\n", "line 3, amount: '.-' is not an amount"),
+        ("account,amount\nname:a,5\nname:b,12.00-\n", "line 3: the amount 12.00- is not above zero"),
+        ("account,amount\nname:a,5\nname:b,five\n", "line 3, amount: 'five' is not an amount"),
+        ("account,amount\nname:a,1.234,50\n", "line 2 has more cells"),
+        ("account;amount\nname:a;1.50\nname:b;1,50\n", "cannot both be amounts of one file"),
+        ("account;amount\nname:a;1.234\nname:b;2\n", "line 2: '1.234' could have .*--decimal"),
+        ("account;amount\nname:a;300,5\nname:b;1,250\n", "line 3: '1,250' could have decimals or thousands: write it"),
+        ("account,amount,currency\nname:a,5,EUR\nname:b,5,USD\n", "line 3 is in USD, and the accounts in EUR"),
+        ("Konto;x\naccount;amount;Währung\nname:a;5;usd\n", "line 3 is in usd, and the accounts in EUR"),
+        ("account,amount\nname:a,$5\n", "line 2, amount: '.5' is in ., and the account in EUR"),
+        ("account,amount\nname:a,5 USD\n", "line 2, amount: '5 USD' is in USD, and the account in EUR"),
+        ("account,amount,reference\nname:a,5,S\nname:b,5,S\nname:a,5.00,S\n", "line 4 as line 2; .* --repeated"),
+        ("account,amount,reference\nname:a,5,S 3\nname:a,5,s  3\n", "line 3 as line 2"),
+        ("Salaries in USD\naccount,amount\nname:a,5\n", "its heading says USD, and the accounts are in EUR"),
+        ("account,amount,paid in\nname:a,5,usd\n", "line 2 is in usd"),
+        ('account,amount\nname:a,5\n"name:b,6\n', "line 3: unexpected end of data"),
+        (f"account,amount,reference\nname:a,5,{'x' * 65}\n", "line 2: reference has 65 bytes"),
+        ("account,amount,reference\nname:a,5,8.81566E+15\n", "line 2: .* shortened the reference to 8.81566E.15"),
+    ],
+)
+def test_what_cannot_be_read_refuses_the_whole_file(text: str, why: str) -> None:
+    with pytest.raises(Refused, match=why):
+        read(text)
+
+
+def test_a_line_may_stand_twice_if_somebody_says_so() -> None:
+    text = "account,amount,reference\nname:a,5,S\nname:a,5,S\n"
+    assert read_payroll(text, EURO, parse_id, repeated=True).amounts == [500, 500]
+    assert read("account,amount,reference\nname:a,5,S\nname:a,5,T\nname:a,6,S\n").amounts == [500, 500, 600]
+
+
+def test_a_long_list_is_kept_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("apps.matching.lines.PIECE_LINES", 2)
+    text = "account,amount\n" + "".join(f"name:{one},{one}\n" for one in range(1, 7))
+    found = read(f"{text}Total,21\n")
+    assert [found.told(place)["account"] for place in (5, 0, 3, 1)] == ["name:6", "name:1", "name:4", "name:2"]
+    with pytest.raises(Refused, match="line 8 as line 3"):
+        read(f"{text}name:2,2\n")
+
+
+def test_a_heading_is_skipped_and_columns_that_are_not_read_are_named() -> None:
+    found = read("Salaries of December\n\nAccount,Amount,Currency,Dept\nname:a,5 EUR,EUR,Sales\n")
+    assert (found.amounts, found.lines[0].number, found.unread) == ([500], 4, ["dept"])
+
+
+def test_texts_are_read_by_other_titles_only_where_account_and_amount_are() -> None:
+    assert read("Konto;Betrag;Verwendungszweck\nname:a;5;Lohn\n").told(0)["description"] == "Lohn"
+    assert read("account;amount;Verwendungszweck\nname:a;5;Lohn\n").unread == ["verwendungszweck"]
+
+
+def test_who_runs_it_can_say_what_a_file_leaves_open() -> None:
+    assert read("account;amount\nname:a;1.234\n", decimal=",").amounts == [123400]
+
+
+@pytest.mark.parametrize("amount", ["0,123", ",500", "1234,567"])
+def test_no_decimals_are_taken_for_thousands_whatever_is_said(amount: str) -> None:
+    with pytest.raises(Refused, match="is not an amount whose decimals stand behind"):
+        read(f"account;amount\nname:a;{amount}\n", decimal=".")
+
+
+def test_texts_are_kept_and_a_line_without_one_has_that_of_all() -> None:
+    found = read("account,amount,reference,description\nname:a,5,R1,\nname:b,5,,Bonus\n", told="December")
+    assert [one.tobytes() for one in found.references] == [
+        with_texts("R1", "December")[0],
+        with_texts(bytes(16), "Bonus")[0],
+    ]
+    assert set(found.texts) == {one.tobytes() for one in found.references}
+
+
+@pytest.mark.parametrize("text", ["=1+1", "-5 % for Ann", "@home", "'s-Hertogenbosch", "  plain"])
+def test_a_text_that_we_wrote_for_spreadsheets_is_read_as_it_was(text: str) -> None:
+    found = read(f"account,amount,description\nname:a,5,{as_cell(text)}\n")
+    assert found.told(0)["description"] == text.strip()
+
+
+def test_what_was_refused_is_named_by_its_transfer() -> None:
+    job, payer = Job("payroll", date(2026, 12, 25), 1), id_of_name("employer")
+    found = read("account,amount,transfer\nname:a,5,77\nname:b,6.5,78\n")
+    rows = found.rows(job, payer, 0)
+    assert [one.tobytes() for one in rows[:, ID : ID + 2]] == [(77).to_bytes(16, "big"), (78).to_bytes(16, "big")]
+    assert rows[:, AMOUNT].tolist() == [500, 650]
+    with pytest.raises(Refused, match="line 3 has no transfer"):
+        read("account,amount,transfer\nname:a,5,77\nname:b,5,\n")
+    with pytest.raises(Refused, match="a transfer twice"):
+        read("account,amount,transfer\nname:a,5,77\nname:b,5,77\n")
+
+
+@pytest.mark.parametrize("scale", [0, 2, 3, 8])
+@pytest.mark.parametrize("decimal", [".", ",", None])
+def test_amounts_of_those_who_were_not_served_are_read_with_the_same_options(scale: int, decimal: str | None) -> None:
+    units = [250 * 10**scale, 7 * 10**scale + (scale > 0)]
+    sign = decimal or "."
+    told = "account;amount\n" + "".join(f"name:a;{amount_text(one, scale).replace('.', sign)}\n" for one in units)
+    found = read_payroll(told, Wanted("EUR", scale), parse_id, decimal or sign)
+    assert found.amounts == units
+    for one in units:  # alone: no other line says what its decimals are
+        again = f"account;amount\nname:a;{found.spelled(amount_text(one, scale))}\n"
+        assert read_payroll(again, Wanted("EUR", scale), parse_id, decimal).amounts == [one]
+
+
+def test_a_file_that_is_too_long_is_refused_before_all_of_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("apps.jobs.payroll.LINES_MAX", 3)
+    with pytest.raises(Refused, match="more than 3 lines"):
+        read("account,amount\n" + "name:a,5\n" * 3)
+
+
+@pytest.mark.parametrize("day", ["1969-12-31", "2262-06-01", "25.12.2026"])
+def test_a_day_that_no_transfer_can_have_is_refused_at_once(day: str, tmp_path: Path) -> None:
+    (tmp_path / "pay.csv").write_text("account,amount\nname:a,5\n")
+    asked = ["job", "run", "payroll", str(tmp_path / "pay.csv"), "--from", "name:employer", "--day", day]
+    done = CliRunner().invoke(posting_engine, asked)
+    assert (done.exit_code, day in done.output) == (ExitCode.USAGE, True)

@@ -1,0 +1,165 @@
+"""Balances that files state are held against each other, and the lines that lack between them are told."""
+
+import json
+import random
+import re
+from contextlib import nullcontext
+from datetime import date
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from apps.common.connection import Server
+from apps.common.values import id_text
+from apps.matching.reader import Told
+from apps.matching.settlement import read_mapping
+from cli.matching import match as command
+from cli.matching.folder_watch import Reporter, follow
+from cli.matching.session import Chosen, Session
+from tests.support.matching_session import OTHER, OURS, again_of, client, pay, saved, session, statement
+from tests.support.statement_client import ListedClient
+
+__all__ = ["client", "session"]
+Rows = tuple[int, int, int]
+"""A day of January, what moved, and the balance after it."""
+
+
+def paypal(*rows: Rows, kind: str = "Payment") -> str:
+    told = (f"2027-01-{day:02},{kind},Completed,EUR,{net},{net},T{day}X{held},{held}\n" for day, net, held in rows)
+    return "Date,Type,Status,Currency,Gross,Net,Transaction ID,Balance\n" + "".join(told)
+
+
+def table(*rows: Rows) -> str:
+    told = (f"2027-01-{day:02},t{held},{net}.00,{held}\n" for day, net, held in rows)
+    return "Date,Text,Amount,Balance\n" + "".join(told)
+
+
+def bai2(*rows: Rows) -> str:
+    told = "01,BANK,US,270102,0800,1,,,2/\n"
+    for day, net, held in rows:
+        total = (net + held) * 100
+        told += f"02,US,BANK,1,2701{day:02},,EUR,2/\n03,4711,EUR,015,{held}00,,/\n16,195,{net}00,Z,B{day},,W/\n"
+        told += f"49,{total},3/\n98,{total},1,5/\n"
+    return f"{told}99,{sum(net + held for _, net, held in rows)}00,{len(rows)},{5 * len(rows) + 2}/\n"
+
+
+def take(session: Session, folder: Path, text: str, *, forget: bool = False) -> list[tuple[int, int, int]]:
+    """Take a file in a command of its own, and return what the next one misses."""
+    mapping = saved(folder, "bank.toml", '[columns]\ndate="Date"\nnet="Amount"\ntext=["Text"]\n')
+    taking, path = again_of(session), saved(folder, "file", text)
+    taking._told = Told(mapping=read_mapping(mapping) if text.startswith("Date,Text") else None)
+    assert not (taking.forget([path]) if forget else taking.take_all([path]))  # type: ignore[func-returns-value]
+    assert taking.holes() == again_of(session).holes()
+    return [(one.first.day, one.last.day, one.amount // 100) for one in taking.holes()]
+
+
+@pytest.mark.parametrize("written", [paypal, table, bai2])
+def test_lines_between_two_files_are_missing_until_they_come(session: Session, tmp_path: Path, written) -> None:
+    assert take(session, tmp_path, written((2, 97, 1097))) == []
+    for _ in range(2):
+        assert take(session, tmp_path, written((20, 10, 1607))) == [(2, 20, 500)]
+    assert take(session, tmp_path, written((5, 200, 1297))) == [(5, 20, 300)]
+    assert take(session, tmp_path, written((9, 300, 1597))) == []
+    assert take(session, tmp_path, written((9, 300, 1597)), forget=True) == [(5, 20, 300)]
+    assert take(session, tmp_path, written((5, 200, 1297)), forget=True) == [(2, 20, 500)]
+    assert take(session, tmp_path, written((20, 10, 1607)), forget=True) == []
+
+
+@pytest.mark.parametrize("written", [paypal, table, bai2])
+def test_lines_within_a_file_are_missing(session: Session, tmp_path: Path, written) -> None:
+    assert take(session, tmp_path, written((14, 100, 100), (16, 10, 610))) == [(14, 16, 500)]
+
+
+def test_lines_within_a_day_are_missing(session: Session, tmp_path: Path) -> None:
+    assert take(session, tmp_path, paypal((2, 1, 1), (2, 2, 3))) == []
+    assert take(session, tmp_path, paypal((2, 8, 15))) == [(2, 2, 4)]
+    assert take(session, tmp_path, paypal((2, 4, 7))) == []
+
+
+@pytest.mark.parametrize("written", [table, bai2])
+def test_a_balance_is_held_against_that_of_a_whole_statement(session: Session, tmp_path: Path, written) -> None:
+    assert take(session, tmp_path, statement(1, 2, 100, 5)) == []
+    assert take(session, tmp_path, written((9, 10, 122))) == [(2, 9, 7)]
+
+
+def test_a_provider_s_balance_is_not_the_bank_s(session: Session, tmp_path: Path) -> None:
+    for told in (bai2((2, 5, 105)), paypal((3, 7, 7)), bai2((4, 6, 111)), paypal((5, 1, 8))):
+        assert take(session, tmp_path, told) == []
+
+
+def test_what_is_held_is_not_missing(session: Session, tmp_path: Path) -> None:
+    hold = paypal((3, -50, 47), kind="Payment Hold").partition("\n")[2]
+    assert take(session, tmp_path, paypal((2, 97, 97)) + hold) == []
+    assert take(session, tmp_path, paypal((4, 10, 57))) == []
+    assert len(session.books.lines()) == 2
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [(2, -5, 5), (3, -6, 11)],  # what a card owes
+        [(2, 5, 105), (3, 1, 108), (3, 2, 108), (4, 1, 109), (5, 1, 110)],  # of each day's end
+        [(2, 5, 105), (4, 1, 106), (3, 2, 108)],  # by other dates than the booking's
+        [(2, 5, 70), (3, 1, 20), (4, 2, 90), (5, 3, 10)],  # of something else
+    ],
+)
+def test_other_balances_miss_nothing(session: Session, tmp_path: Path, rows: list[Rows]) -> None:
+    assert take(session, tmp_path, table(*rows)) == []
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_nothing_is_missing_however_files_are_cut(session: Session, tmp_path: Path, seed: int) -> None:
+    chance, rows, held = random.Random(seed), list[Rows](), 1000
+    for day in sorted(chance.choices(range(2, 6), k=12)):
+        held += (net := chance.randint(-400, 900) or 1)
+        rows.append((day, net, held))
+    cuts = [0, *sorted(chance.sample(range(1, 12), 4)), 12]
+    files = [rows[max(cuts[at] - chance.randrange(3), 0) : cuts[at + 1]][:: chance.choice((1, -1))] for at in range(5)]
+    chance.shuffle(files)
+    assert [take(session, tmp_path, paypal(*one)) for one in files][-1] == []
+
+
+@pytest.fixture
+def run(session: Session, client: ListedClient, monkeypatch: pytest.MonkeyPatch):
+    def opened(_server: Server, _client: object, chosen: Chosen, told: Told | None = None) -> Session:
+        return Session(session._server, session._client, chosen, told)
+
+    monkeypatch.setattr(command, "Session", opened)
+    monkeypatch.setattr(command, "faults_told", nullcontext)
+    monkeypatch.setattr(command, "client_of", nullcontext)
+
+    def ran(*words: str):
+        result = CliRunner().invoke(command.match, [*words, "--server", "127.0.0.1:22000"], catch_exceptions=False)
+        assert result.exit_code == 0, result.output
+        return result
+
+    return ran
+
+
+def test_what_is_missing_is_said_by_each_command(
+    session: Session, tmp_path: Path, run, capsys: pytest.CaptureFixture[str]
+) -> None:
+    take(session, tmp_path, bai2((2, 97, 97), (20, 10, 607)))
+    told = {"from": str(date(2027, 1, 2)), "to": "2027-01-20", "amount": 500_00}
+    words = "missing: lines from 2027-01-02 to 2027-01-20 that add up to 500.00"
+    assert words in run("--account", id_text(OURS)).stdout
+    assert json.loads(run("--account", id_text(OURS), "--json").stdout)["missing_lines"] == [told]
+
+    def pause(_: float) -> None:
+        raise InterruptedError
+
+    (folder := tmp_path / "arriving").mkdir()
+    with pytest.raises(InterruptedError):
+        follow(session, folder, Reporter(7, as_json=False), pause)
+    assert words in capsys.readouterr().out
+
+
+def test_the_printed_repair_has_the_days_of_grace(session: Session, client: ListedClient, tmp_path: Path, run) -> None:
+    entry = pay(client, 7_00, "INVOICE-17")
+    take(session, tmp_path, statement(1, 2, 0, 900) + statement(2, 4, 900, 800))
+    assert "--grace-days" not in run("--account", id_text(OURS)).stderr
+    shown = run("--account", id_text(OURS), "--grace-days", "0").stderr
+    (printed,) = re.findall("`posting-engine match (repair [^`]*)`", shown)
+    words = printed.replace("ITEM", id_text(entry)).replace("ACCOUNT", id_text(OTHER)).split()
+    assert "the account is credited with 7.00" in run(*words).stdout

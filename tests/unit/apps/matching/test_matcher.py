@@ -1,0 +1,443 @@
+"""References decide what belongs together, and an amount alone only suggests."""
+
+import random
+from collections import Counter
+from datetime import date
+
+import pytest
+
+from apps.matching.deduplicate import new_lines
+from apps.matching.entries import Entries
+from apps.matching.lines import Kind, Line, Statement, Stored
+from apps.matching.matcher import Decision, State, decide
+from apps.matching.statement_ledger import better_accepted, item_of, repair_of
+from postingengine import Entry, Side, Transfer
+from postingengine.ids import id_of_name
+from tests.support.matching_samples import BANK, OURS, entry, lines
+from tests.support.seeds import seeds
+from tests.support.statement_files import ADYEN, EURO, read
+
+FIRST = date(2027, 1, 1)
+
+M, G, T, D = State.MATCHED, State.GROUPED, State.TIMING, State.DUPLICATE
+HERE, THERE, DIFFERS, MAYBE = State.MISSING_HERE, State.MISSING_THERE, State.AMOUNT_DIFFERS, State.AMBIGUOUS
+
+
+def states(bank: list[Stored], *ours: Entry) -> tuple[list[State], list[State]]:
+    found = decide(bank, Entries(ours))
+    return found.lines, found.entries
+
+
+def test_a_reference_matches_and_equal_amounts_are_told_apart_by_it() -> None:
+    bank = lines((2, 100, "A"), (2, 100, "B"), (2, 100, "C"))
+    assert states(bank, entry(2, 100, "C"), entry(2, 100, "A")) == ([M, HERE, M], [M, M])
+
+
+@pytest.mark.parametrize(
+    ("told", "ours"),
+    [
+        ("our invoice 17, thanks", "invoice 17"),
+        ("0190a1b2-0000-7000-8000-000000000001", bytes.fromhex("0190a1b2000070008000000000000001")),
+        ("INV/2026/7//ABCD/x", "INV/2026/7"),
+        ("TAXRF/FV/AB/2026/7/ABCD/x/", "FV/AB/2026/7"),
+        ("RE/2026/1/RE/2026/2", "RE/2026/2"),
+        ("Rg.Nr.INV-2027-42", "INV-2027-42"),
+        ("RE-1001\\RE-1002", "RE-1002"),
+        ("20270001", (20270001).to_bytes(16, "big")),
+    ],
+)
+def test_a_reference_within_the_banks_text_counts(told: str, ours: str | bytes) -> None:
+    assert states(lines((2, 100, ""), text=told), entry(2, 100, ours)) == ([M], [M])
+    assert states(lines((2, 100, told)), entry(2, 100, ours)) == ([M], [M])
+
+
+def test_what_stands_in_brackets_in_a_banks_text_is_no_batch() -> None:
+    bank = lines((2, 100, ""), text="[INV-2027-17] thanks")
+    assert (bank[0].batch, bank[0].text) == ("", "[INV-2027-17] thanks")
+    assert states(bank, entry(2, 100, "INV-2027-17")) == ([M], [M])
+
+
+def test_any_code_ends_a_short_reference() -> None:
+    assert states(lines((2, 100, "A-7/XYZ/more")), entry(2, 100, "A-7")) == ([M], [M])
+
+
+def test_the_id_of_a_transfer_counts_as_its_reference() -> None:
+    named = id_of_name("payroll 7").bytes
+    assert states(lines((2, 100, "payroll 7")), entry(2, 100, id=named)) == ([M], [M])
+
+
+def test_an_amount_alone_only_suggests() -> None:
+    bank = lines((2, 100, "A"), (2, 70, "B"))
+    found = decide(bank, Entries([entry(3, 100, "X"), entry(3, -70, "Y")]))
+    assert (found.lines, found.entries) == ([MAYBE, HERE], [MAYBE, T])
+    assert [one.suggested for one in found.items() if one.state is MAYBE] == [(0,), (0,)]
+
+
+def test_what_somebody_accepted_counts_as_a_reference() -> None:
+    bank, ours = lines((2, 100, "A")), Entries([entry(3, 60, "X"), entry(3, 40, "Y")])
+    found = decide(bank, ours, accepted=[(bank[0].id, ours.id(0)), (bank[0].id, ours.id(1))])
+    assert (found.lines, found.entries) == ([G], [G, G])
+
+
+def test_several_on_one_side_may_make_up_one_on_the_other() -> None:
+    assert states(lines((2, 100, "A")), entry(2, 60, "A"), entry(2, 40, "A")) == ([G], [G, G])
+    assert states(lines((2, 60, "A"), (2, 40, "A")), entry(2, 100, "A")) == ([G, G], [G])
+
+
+def test_what_differs_is_told_with_the_difference() -> None:
+    found = decide(lines((2, 100, "A")), Entries([entry(2, 97, "A")]))
+    assert (found.lines, found.entries) == ([DIFFERS], [DIFFERS])
+    assert [one.difference for one in found.items()] == [3]
+
+
+def test_the_same_once_more_is_a_duplicate_and_next_months_rent_is_not() -> None:
+    assert states(lines((2, 100, "A"), (3, 100, "A")), entry(2, 100, "A")) == ([M, D], [M])
+    assert states(lines((2, 100, "A"), (9, 1, "")), entry(2, 100, "A"), entry(2, 100, "A")) == ([M, HERE], [M, D])
+    bank = lines((2, 100, "rent"), (28, 100, "rent"))
+    assert states(bank, entry(2, 100, "rent")) == ([M, HERE], [M])
+    assert states(bank, entry(28, 100, "rent")) == ([HERE, M], [M])
+
+
+def test_what_the_bank_told_twice_and_took_back_is_settled() -> None:
+    assert states(lines((2, 100, "A"), (2, 100, "A"), (3, -100, "A")), entry(2, 100, "A")) == ([M, G, G], [M])
+    assert states(lines((2, 100, "A"), (3, -100, "A")), entry(2, 100, "A")) == ([M, HERE], [M])
+
+
+def test_what_came_back_and_is_sent_again_is_no_duplicate() -> None:
+    bank, ours = lines((2, -100, "A"), (3, 100, "A")), [entry(2, -100, "A"), entry(3, 100, "A")]
+    assert states(bank, *ours, entry(4, -100, "A")) == ([M, M], [M, M, T])
+
+
+@pytest.mark.parametrize(("text", "amount"), [("", -20), ("DEP 20270401 3", 800)])
+def test_a_linked_line_is_offered_nothing_by_its_own_number_nor_what_it_is_further_from(text: str, amount: int) -> None:
+    ours = Entries([entry(2, 300, "INV-20270401"), entry(2, amount, "DEP-20270401-3")])
+    (item,) = decide(lines((2, 285, "INV-20270401"), text=text), ours).linked
+    assert (item.state, item.together) == (DIFFERS, ())
+
+
+@pytest.mark.parametrize(("later", "difference"), [(5000, -15), (-1000, -15), (-10, -5)])
+def test_a_later_entry_of_the_same_reference_makes_no_difference_greater(later: int, difference: int) -> None:
+    (item,) = decide(lines((2, 985, "KD-1")), Entries([entry(2, 1000, "KD-1"), entry(9, later, "KD-1")])).items()
+    assert item.difference == difference
+
+
+def test_under_a_reference_that_recurs_next_week_s_entry_is_not_this_line() -> None:
+    bank = lines((1, -99, "C"), (8, -110, "C"))
+    assert states(bank, entry(1, -99, "C"), entry(15, -120, "C")) == ([M, HERE], [M, T])
+    assert states(bank[:1], entry(30, -120, "C")) == ([HERE], [T]), "next month's, where none matched yet"
+    assert states(bank, entry(1, -99, "C"), entry(9, -120, "C")) == ([M, DIFFERS], [M, DIFFERS])
+
+
+def test_the_opening_balance_may_be_posted_without_a_date() -> None:
+    told = Statement("S", "", 500, 497, [Line(date(2027, 1, 30), -3, (), "fee")], FIRST)
+    bank = new_lines(BANK, [told], [], EURO)
+    assert states(bank, entry(5, 500, "funding"))[1] == [State.EARLIER]
+    assert states(bank, entry(5, 500, "INV-1"))[1] == states(bank, entry(5, 501))[1] == [THERE]
+
+
+def test_entries_wait_for_the_bank_for_some_days() -> None:
+    bank = lines((5, 1, "A"), (20, 1, "B"))
+    assert states(bank, entry(18, 5), entry(17, 6), entry(4, 7)) == ([HERE, HERE], [T, THERE, State.EARLIER])
+
+
+def test_a_bank_that_tells_of_no_line_tells_of_no_entry_either() -> None:
+    bank, ours = lines((5, 1, "A")), Entries([entry(17, 5), entry(18, 6)])
+    assert decide(bank, ours).entries == [T, T]
+    assert decide(bank, ours, told_until=date(2027, 1, 20)).entries == [THERE, T]
+    assert decide(bank, ours, told_until=date(2027, 1, 4)).entries == [T, T]
+    assert decide([], ours, told_until=date(2027, 1, 20)).entries == [T, T], "no balance was told yet"
+
+
+def test_what_a_provider_tells_says_nothing_of_what_the_bank_should_have_told(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    payments = settlement(tmp_path_factory)  # of the 4th and 5th
+    ours = Entries([entry(4, 70), entry(1, 80)])
+    before, after = lines((1, 1, "A")), lines((12, 1, "A"))
+    for told in ([*before, *payments], [*payments, *before]):
+        assert decide(told, ours, grace_days=0).entries == [T, THERE], "the bank's next statement may have it"
+    assert decide([*after, *payments], ours).entries == [State.EARLIER, State.EARLIER]
+    assert decide(payments, ours, grace_days=0).entries == [THERE, State.EARLIER], "there is no bank"
+
+
+def test_a_reversal_takes_its_transfer_off_the_list() -> None:
+    bank, original = lines((1, 1, "A"), (20, 1, "B")), b"x" * 16
+    found = states(bank, entry(2, 100, id=original), entry(3, -100, followed=original), entry(4, 9))
+    assert found == ([HERE, HERE], [G, G, THERE])
+
+
+def settlement(tmp_path_factory: pytest.TempPathFactory) -> list[Stored]:
+    return new_lines(BANK, read(tmp_path_factory.mktemp("files"), ADYEN), [], EURO)
+
+
+def by_kind(bank: list[Stored], found: Decision) -> dict[str, set[State]]:
+    told: dict[str, set[State]] = {}
+    for one, state in zip(bank, found.lines, strict=True):
+        told.setdefault(Kind(one.kind).name, set()).add(state)
+    return told
+
+
+def test_a_payout_is_matched_with_the_payments_that_it_sums(tmp_path_factory: pytest.TempPathFactory) -> None:
+    payout = lines((6, 113105, "TX77001XT BATCH 7 SHOP"))
+    bank = [*payout, *settlement(tmp_path_factory)]
+    payments = [
+        entry(4, 2000, "ORDER-1"),
+        entry(4, 2000, "ORDER-2"),
+        entry(4, 110000, "ORDER-3"),
+        entry(4, -500, "ORDER-2"),
+    ]
+    found = decide(bank, Entries(payments))
+    assert set(found.entries) == {M}
+    assert by_kind(bank, found) == {"BANK": {G}, "PAYMENT": {M}, "REFUND": {M}, "FEE": {HERE}, "PAYOUT": {G}}
+
+
+def test_a_payout_that_is_booked_as_one_sum_closes_its_whole_batch(tmp_path_factory: pytest.TempPathFactory) -> None:
+    bank = [*lines((6, 113105, "TX77001XT BATCH 7 SHOP")), *settlement(tmp_path_factory)]
+    found = decide(bank, Entries([entry(6, 113105, "TX77001XT")]))
+    assert found.entries == [M]
+    assert Counter(found.lines) == {M: 1, G: len(bank) - 1}
+
+
+def test_a_batch_of_which_nothing_is_booked_is_missing_though_it_adds_up_to_nothing(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    bank = settlement(tmp_path_factory)
+    assert sum(one.amount for one in bank) == 0
+    found = decide(bank, Entries([]))
+    assert set(found.lines) == {HERE}
+    assert [one.difference for one in found.items()] == [one.amount for one in bank]
+    payout = entry(5, -113105, "TX77001XT")
+    assert by_kind(bank, decide(bank, Entries([payout]))) == {
+        "PAYMENT": {HERE},
+        "REFUND": {HERE},
+        "FEE": {HERE},
+        "PAYOUT": {M},
+    }
+    sums = [payout, entry(5, 113105, "batch 7")]
+    assert by_kind(bank, decide(bank, Entries(sums))) == {"PAYMENT": {G}, "REFUND": {G}, "FEE": {G}, "PAYOUT": {M}}
+
+
+def test_payments_that_are_booked_less_their_fees_add_up_before_their_payout_is(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    bank = settlement(tmp_path_factory)
+    net = [(1970, "ORDER-1"), (1970, "ORDER-2"), (109975, "ORDER-3"), (-500, "ORDER-2"), (-310, "Fees of January 4")]
+    found = decide(bank, Entries(entry(4, *one) for one in net))
+    assert [(one.state, one.difference) for one in found.items()] == [(HERE, -113105)]
+
+
+def test_a_payout_that_the_bank_tells_too_is_missing_by_what_it_sums(tmp_path_factory: pytest.TempPathFactory) -> None:
+    bank = [*lines((6, 113105, "TX77001XT BATCH 7 SHOP")), *settlement(tmp_path_factory)]
+    found = decide(bank, Entries([]))
+    assert by_kind(bank, found) == {"BANK": {G}, "PAYMENT": {HERE}, "REFUND": {HERE}, "FEE": {HERE}, "PAYOUT": {G}}
+    assert sum(one.difference for one in found.items()) == 113105
+
+
+def test_lines_of_a_reference_that_cancel_each_other_are_missing_where_no_entry_is_theirs() -> None:
+    assert states(lines((2, 100, "A"), (3, 50, "A"), (4, -50, "A")), entry(2, 100, "A")) == ([M, HERE, HERE], [M])
+
+
+def suggested(found: Decision) -> dict[tuple[State, str], tuple[int, ...]]:
+    """What is open, by its state and its first line (L) or entry (E), and what it may be."""
+    named = {(one.state, f"L{one.lines[0]}" if one.lines else f"E{one.entries[0]}"): one for one in found.items()}
+    return {name: one.suggested for name, one in named.items()}
+
+
+def test_each_of_several_equal_lines_is_offered_another_entry() -> None:
+    bank = lines(*[(2, 3333, "")] * 5)
+    found = decide(bank, Entries([entry(2, 3333) for _ in bank]))
+    firsts = {name: one[0] for name, one in suggested(found).items()}
+    assert {firsts[MAYBE, f"L{place}"] for place in range(5)} == set(range(5))
+    assert all(firsts[MAYBE, f"E{firsts[MAYBE, f'L{place}']}"] == place for place in range(5))
+    assert all(len(set(one)) == len(one) == 3 for one in suggested(found).values())
+
+
+def test_an_entry_of_the_same_day_is_offered_first_and_a_scarce_one_to_all() -> None:
+    found = suggested(decide(lines((2, 70, ""), (9, 70, "")), Entries([entry(9, 70), entry(1, 70)])))
+    assert (found[MAYBE, "L0"][0], found[MAYBE, "L1"][0]) == (1, 0)
+    assert suggested(decide(lines((2, 70, ""), (2, 70, "")), Entries([entry(2, 70)]))) == {
+        (MAYBE, "L0"): (0,),
+        (MAYBE, "L1"): (0,),
+        (MAYBE, "E0"): (0, 1),
+    }
+
+
+def test_a_line_that_lost_its_entry_to_another_one_is_offered_what_is_free() -> None:
+    bank, ours = lines((2, 3333, ""), (2, 3333, "")), Entries([entry(2, 3333), entry(2, 3333)])
+    both = [(bank[1].id, ours.id(0)), (bank[0].id, ours.id(0))]
+    found = decide(bank, ours, accepted=both)
+    assert (found.lines, found.entries) == ([D, M], [M, MAYBE])
+    assert suggested(found) == {(D, "L0"): (1,), (MAYBE, "E1"): (0,)}
+    assert decide(bank, ours, accepted=[both[0], (bank[0].id, ours.id(1))]).lines == [M, M]
+
+
+def test_what_somebody_accepted_goes_before_the_order_of_days() -> None:
+    bank, ours = lines((2, 100, "A"), (3, 100, "A")), Entries([entry(2, 100, "A"), entry(3, 100)])
+    found = decide(bank, ours, accepted=[(bank[0].id, ours.id(1))])
+    assert (found.lines, found.held) == ([M, M], {0: (1,), 1: (0,)})
+
+
+def test_an_entry_that_is_said_to_be_a_line_that_was_repaired_is_there_twice_however_late_the_repair() -> None:
+    bank = lines((2, 3333, ""), (2, 1, "A"))
+    ours = Entries([entry(2, 3333), entry(28, 3333, bank[0].id)])
+    found = decide(bank, ours, accepted=[(bank[0].id, ours.id(0))])
+    assert (found.lines[0], found.entries) == (M, [D, M])
+
+
+def test_an_entry_that_is_there_twice_may_be_a_line_without_a_reference() -> None:
+    found = decide(lines((2, 100, "A"), (2, 100, "")), Entries([entry(2, 100, "A"), entry(2, 100, "A")]))
+    assert suggested(found) == {(D, "E1"): (1,), (MAYBE, "L1"): (1,)}
+
+
+def test_what_makes_a_group_add_up_is_offered_to_it() -> None:
+    bank, ours = lines((2, 100, "A")), Entries([entry(2, 60, "A"), entry(3, 40), entry(3, 100)])
+    found = decide(bank, ours)
+    assert suggested(found) == {(DIFFERS, "L0"): (1,), (MAYBE, "E1"): (0,)}
+    assert decide(bank, ours, accepted=[(bank[0].id, ours.id(1))]).lines == [G]
+
+
+def test_a_payout_that_is_booked_as_one_sum_without_a_reference_is_offered_the_banks_line(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    bank = [*lines((6, 113105, "TX77001XT BATCH 7 SHOP")), *settlement(tmp_path_factory)]
+    ours = Entries([entry(6, 113105)])
+    found = decide(bank, ours)
+    assert suggested(found)[MAYBE, "E0"] == (0,)
+    assert not list(decide(bank, ours, accepted=[(bank[0].id, ours.id(0))]).items())
+    parts = [entry(4, 2000, "ORDER-1"), entry(4, 2000, "ORDER-2"), entry(4, 110000, "ORDER-3")]
+    assert decide(bank, Entries([entry(6, 113105), *parts])).entries == [T, M, M, M], "its parts are booked"
+
+
+def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
+    """Else a repair would book money that is there."""
+    both = [(2, 3000, "INV-1006"), (2, 5000, "INV-1007")]
+    many = [(1 + one % 8, 100000 + 14 * one**3, "") for one in range(40)]
+    pay = [(9, 250000 + 2 * one**2, "") for one in range(90)]
+    cases: dict[str, tuple[list[tuple[int, int, str]], str, list[tuple[int, int, str]], list[State]]] = {
+        "several invoices in one word": ([(2, 8000, "")], "INV-1006/INV-1007", both, [G]),
+        "the bank writes in capitals": ([(2, 3000, "")], "INV-1006 THANKS", [(2, 3000, "Inv-1006")], [M]),
+        "named, but not all of them": ([(2, 8000, "")], "invoices INV 1006/7", both, [MAYBE]),
+        "named, with another amount": ([(2, 7900, "")], "inv.no. 01006", [(2, 3000, "INV.NO.1006")], [MAYBE]),
+        "one order in two parts": ([(2, 8000, "O-2027-5")], "", [(2, 1, "O-2027-5/1"), (2, 2, "O-2027-5/2")], [MAYBE]),
+        "parts without a reference": ([(2, 8000, "ORDER-5")], "", [(1, 3000, "cash"), (4, 5000, "rest")], [MAYBE]),
+        "less a refund": ([(2, 8000, "")], "", [(1, 9000, "sale"), (1, -1000, "back")], [MAYBE]),
+        "twelve at once": ([(2, 7800, "")], "", [(1, 100 * one, "") for one in range(1, 13)], [MAYBE]),
+        "all of a day of many": ([(2, 60000, "")], "", [(1, 1000, "")] * 60 + [(2, 7, "")] * 60, [MAYBE]),
+        "two of many": ([(2, 1003, "")], "", [(1, 10 * one, "") for one in range(1, 150)] + [(3, 3, "")], [MAYBE]),
+        "an invoice in two payments": ([(2, 3000, ""), (3, 5000, "")], "", [(2, 8000, "INV-1")], [MAYBE, MAYBE]),
+        "one of them with its name": ([(2, 3000, "INV-1"), (3, 5000, "X")], "", [(2, 8000, "INV-1")], [DIFFERS, MAYBE]),
+        "other amounts": ([(2, 8000, "INV-1009")], "", both[:1], [HERE]),
+        "paid late": ([(1, 1, ""), (28, 8000, "")], "", [(2, 3000, "cash"), (2, 5000, "rest")], [HERE, MAYBE]),
+        "before the first statement": ([(20, 8000, "")], "", [(2, 3000, "cash"), (3, 5000, "rest")], [MAYBE]),
+        "a fee that no opening balance has": ([(3, 1, ""), (30, -450, "")], "", [(1, -450, "")], [HERE, MAYBE]),
+        "booked late": ([(2, 8000, "")], "", [(28, 8000, "cash")], [MAYBE]),
+        "by their numbers, less a discount": ([(2, 7840, "")], "Rechnungen 1006, 1007", both, [MAYBE]),
+        "a year names nothing": ([(2, 7840, "")], "fees 2027", [(2, 3000, "RENT/2027")], [HERE]),
+        "less what banks kept": ([(2, 98500, "")], "", [(2, 100000, "INV-1")], [MAYBE]),
+        "a day's, less 1 %": ([(2, 7920, "")], "", [(2, 3000, ""), (2, 5000, "")], [MAYBE]),
+        "with their charges": ([(2, -101500, "")], "", [(2, -100000, "INV-1")], [MAYBE]),
+        "of two days, with a charge": (
+            [(3, -30150, "")],
+            "",
+            [(1, -10000, ""), (2, -20000, ""), (2, -900, "")],
+            [MAYBE],
+        ),
+        "all of a week, with a charge": ([(9, -70150, "")], "", [(day, -10000, "") for day in range(1, 8)], [MAYBE]),
+        "more than was asked": ([(2, 101500, "")], "", [(2, 100000, "INV-1")], [HERE]),
+        "seven of twenty": ([(9, sum(one[1] for one in many[:20:3]), "")], "", many[:20], [MAYBE]),
+        "none of twenty": ([(9, sum(one[1] for one in many[:20:3]) + 1, "")], "", many[:20], [HERE]),
+        "a payroll but two, among others": ([(9, sum(one[1] for one in pay[2:]), "")], "", [*many, *pay], [MAYBE]),
+        "two for two": ([(2, 2000, ""), (3, 6000, "")], "", both, [MAYBE, MAYBE]),
+        "a month's fees": ([(day, -35, "") for day in range(1, 29)], "", [(28, -980, "FEES")], [MAYBE] * 28),
+        "a day's, less fees": ([(2, 1000, ""), (2, -35, "")] * 20, "", [(3, 19300, "DAY")], [MAYBE] * 40),
+        "long ago": ([(28, 8000, "")], "", [(2, 3000, "cash"), (2, 5000, "rest")], [MAYBE]),
+    }
+    for name, (told, text, ours, expected) in cases.items():
+        bank, entries = lines(*told, text=text), Entries([entry(*one) for one in ours])
+        found = decide(bank, entries)
+        assert found.lines == expected, name
+        for item in found.items():
+            explained = better_accepted(found, bank, entries, item)
+            assert (explained is None) == (item.state not in (MAYBE, DIFFERS)), name
+        for line in (one for one in found.linked if one.state is MAYBE):
+            accepted = [(bank[line.lines[0]].id, entries.id(one)) for one in line.together or line.suggested[:1]]
+            after = decide(bank, entries, accepted=accepted)
+            assert after.lines[line.lines[0]] in (M, G, DIFFERS), name
+
+
+def test_lines_that_cancel_each_other_are_no_part_of_an_entry_that_another_line_is() -> None:
+    assert states(lines((2, -97, ""), (2, 700, ""), (2, -700, "")), entry(2, -97))[0] == [MAYBE, HERE, HERE]
+
+
+def test_lines_are_no_parts_of_an_entry_by_chance_nor_of_one_that_another_line_sums_up() -> None:
+    batch = [entry(2, -50_00), entry(2, -71_00)]
+    found = decide(lines((2, -20_00, ""), (2, -30_00, ""), (2, -121_00, "")), Entries(batch))
+    assert [(one.state, one.together) for one in found.linked] == [(MAYBE, ()), (MAYBE, ()), (MAYBE, (1, 0))]
+    others = [(1 + one % 3, 900_001 + 7 * one**3, "") for one in range(20)]
+    found = decide(lines((2, -34_566, ""), (2, 123_586, ""), (2, -94_020, ""), *others), Entries(batch[:1]))
+    assert [(one.state, one.together) for one in found.linked[:3]] == [(MAYBE, ())] * 3
+
+
+def test_what_the_opening_balance_has_is_no_line() -> None:
+    told = Statement("S", "", -450, -900, [Line(date(2027, 1, 30), -450, (), "fee")], date(2027, 1, 28))
+    assert states(new_lines(BANK, [told], [], EURO), entry(1, -450))[0] == [State.EARLIER, HERE]
+
+
+@pytest.mark.parametrize("seed", seeds(3, 40))
+def test_no_sum_of_open_entries_is_missing_however_many_there_are(seed: int) -> None:
+    chance = random.Random(seed)
+    signs = chance.choice([(1,), (1, 1, -1)])
+    told = [(chance.randint(1, 31), chance.choice(signs) * chance.randint(1, 10**9), "") for _ in range(20 + seed % 40)]
+    total = sum(amount for _, amount, _ in chance.sample(told, chance.randint(4, 12)))
+    assert states(lines((31, total, "")), *(entry(*one) for one in told))[0] == [MAYBE]
+    assert HERE not in _of_parts(told, chance)
+
+
+def _of_parts(told: list[tuple[int, int, str]], chance: random.Random) -> list[State]:
+    """Return the states of some lines that one entry is the sum of."""
+    chosen = chance.sample(range(len(told)), chance.randint(4, 12))
+    found = states(lines(*told), entry(31, sum(told[place][1] for place in chosen)))[0]
+    return [found[place] for place in chosen]
+
+
+def test_among_many_a_line_is_missing_by_proof_and_a_sum_by_chance_is_not_offered() -> None:
+    chance = random.Random(1)
+    ours = Entries(entry(2, 5 * chance.randint(2000, 100_000)) for _ in range(60))
+    for amount, among in ((-450, 0), (995, 0), (900_001, 0), (10**9, 0), (900_000, 60)):
+        (item,) = decide(lines((2, amount, "")), ours).linked
+        assert (item.state, item.among, item.together) == (MAYBE if among else HERE, among, ()), amount
+
+
+def booked(transfer: Transfer, day: int) -> Entry:
+    amount = int(transfer.amount) if transfer.debit == OURS else -int(transfer.amount)
+    assert isinstance(transfer.reference, bytes)
+    return entry(day, amount, transfer.reference, id=bytes(transfer.id))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("seed", seeds(5, 60))
+def test_after_all_repairs_both_sides_are_the_same(seed: int) -> None:
+    chance = random.Random(seed)
+    refs = [f"R-{number:04}" for number in range(12)]
+
+    def some(number: int) -> list[tuple[int, int, str]]:
+        amounts = (100, 100, 250, -70)
+        return [(chance.randint(1, 20), chance.choice(amounts), chance.choice([*refs, ""])) for _ in range(number)]
+
+    bank = lines(*some(20), (28, 1, "last"))
+    ours = [entry(*one) for one in some(20)]
+    for _ in range(100):
+        entries = Entries(ours)
+        found = decide(bank, entries)
+        item = next(found.items(), None)
+        if item is None:
+            break
+        id = bank[item.lines[0]].id if item.lines else entries.id(item.entries[0])
+        assert item_of(found, bank, entries, id) == item
+        repair = repair_of(item, bank, entries, (OURS, BANK), 1, Side.DEBIT)
+        assert repair == repair_of(item, bank, entries, (OURS, BANK), 1, Side.DEBIT)
+        ours.append(booked(repair, 28))
+    assert item is None
+    earlier = sum(
+        amount for amount, state in zip(entries.amounts, found.entries, strict=True) if state is State.EARLIER
+    )
+    assert sum(entries.amounts) - earlier == sum(one.amount for one in bank)

@@ -1,0 +1,57 @@
+"""Options of the benchmarks: named as they are run, with their defaults, and refused before anything starts."""
+
+import pytest
+
+from tests.support.bench_run import MAINS, RunBenchmark
+from tests.support.ports import free_address
+
+
+def test_help_names_the_command_and_every_default(bench_run: RunBenchmark) -> None:
+    for module in MAINS:
+        shown = bench_run(module, "--help").stdout
+        assert shown.startswith(f"usage: python -m {module}")
+        options = {line.split()[0] for line in shown.splitlines() if line.startswith("  --")}
+        assert len(options) == shown.count("(default:") > 5, module
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        (["bench.contention", "--rounds", "0"], "0 is not a whole number from 1 on"),
+        (["bench.contention", "--cross-share", "3"], "3 is not a share"),
+        (["bench.contention", "--cross-share", "nan"], "nan is not a share"),
+        (["bench.contention", "--workloads", "nonsense"], "no workload nonsense"),
+        (["bench.peers", "--mixes", "bulk,nonsense"], "no mix nonsense"),
+        (["bench.peers", "--seconds", "nan"], "nan is not a number of seconds"),
+        (["bench.peers", "--seconds", "0"], "within 0 seconds nothing can be measured"),
+        (["bench.peers", "--rates", "500,0"], "0 is not a number above 0"),
+        (["bench.peers", "--server", "127.0.0.1:1", "--tigerbeetle", "it"], "leave --tigerbeetle out"),
+        (["bench.contention", "--live-rate", "0"], "0 is not a number above 0"),
+        (["bench.contention", "--zipf-exponent", "inf"], "inf is not a number from 0 on"),
+        (["bench.contention", "--cards-share", "-1"], "-1 is not a share from 0 to 1"),
+        (["bench.contention", "--buckets", "65"], "65 is not a whole number from 1 to 64"),
+        (["bench.smoke", "--seed", "-1"], "-1 is not a whole number from 0 on"),
+        (["bench.smoke", "--replicas", "none"], "none is not a whole number"),
+    ],
+)
+def test_what_makes_no_sense_is_refused_at_once(options: list[str], words: str, bench_run: RunBenchmark) -> None:
+    refused = bench_run(*options)
+    assert refused.returncode == 2
+    assert words in refused.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        pytest.param(["--server", free_address()], "gave no answer within 10 s", marks=pytest.mark.long, id="silent"),
+        (["--tigerbeetle", "/nowhere/tigerbeetle"], "/nowhere/tigerbeetle is no program that you may run"),
+        (["--report", "/proc/report"], "/proc/report"),
+    ],
+)
+def test_what_cannot_be_measured_or_kept_is_told_in_one_sentence_before_anything_starts(
+    options: list[str], words: str, bench_run: RunBenchmark
+) -> None:
+    refused = bench_run("bench.peers", "--systems", "posting-engine", *options)
+    (sentence,) = refused.stderr.splitlines()
+    assert refused.returncode
+    assert words in sentence

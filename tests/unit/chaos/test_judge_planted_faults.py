@@ -1,0 +1,162 @@
+"""The judge finds each planted fault by what callers were told, names the promise that it breaks, and raises no alarm
+over an honest ledger, however many answers that loses."""
+
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+
+from chaos.history import read_history
+from chaos.judge import Judgement, Promise, Verdict, judge
+from chaos.report.summary import summary_of
+from chaos.workload.runner import Plan, run, settle
+from tests.simulation.virtual_loop import virtually
+from tests.support.plain_ledger import Lie, PlainLedger
+from tests.support.seeds import seeds
+
+SECONDS = 20.0
+LENGTHS_S = (4.0, 8.0, SECONDS, SECONDS, SECONDS)
+"""Most planted faults show at once."""
+BROKEN = {
+    Lie.NO_SYNC: Promise.KEPT,
+    Lie.NO_IDS: Promise.ONCE,
+    Lie.NEW_OUTCOME: Promise.OUTCOME,
+    Lie.STALE_READ: Promise.READ,
+    Lie.OLDER_READ: Promise.READ,
+    Lie.OWN_FORGOTTEN: Promise.READ,
+    Lie.EARLY_EXPIRY: Promise.HOLD,
+    Lie.NO_EXPIRY: Promise.HOLD,
+    Lie.STAYS_RESERVED: Promise.HOLD,
+    Lie.LOST_DECISION: Promise.WHOLE,
+    Lie.MONEY_ON_ITS_WAY: Promise.REFUSAL,
+    Lie.TWO_TIMES: Promise.TIME,
+    Lie.OVERDRAWN: Promise.LIMIT,
+    Lie.FLOATS: Promise.MONEY,
+    Lie.HALF_A_CHAIN: Promise.WHOLE,
+    Lie.NEW_PAST: Promise.PAST,
+    Lie.LATE_JOURNAL: Promise.ORDER,
+    Lie.FALSE_AVAILABLE: Promise.SUMS,
+    Lie.FALSE_RESERVED: Promise.SUMS,
+    Lie.FALSE_REST: Promise.SUMS,
+    Lie.FALSE_END: Promise.SUMS,
+    Lie.NEW_TIME: Promise.TIME,
+    Lie.USED_TWICE: Promise.HOLD,
+    Lie.FORGOTTEN: Promise.HOLD,
+    Lie.NEW_REASON: Promise.OUTCOME,
+    Lie.FALSE_REASON: Promise.REFUSAL,
+    Lie.NEW_PLACE: Promise.PLACE,
+    Lie.ONE_PLACE: Promise.PLACE,
+    Lie.NOT_MARKED: Promise.MARK,
+    Lie.ALL_MARKED: Promise.MARK,
+    Lie.EVENT_SKIPPED: Promise.TOLD,
+    Lie.EVENT_TWICE: Promise.TOLD,
+    Lie.EVENT_MOVED: Promise.PLACE,
+}
+
+
+def judged(ledger: PlainLedger, path: Path, seed: int, seconds: float = SECONDS) -> Judgement:
+    plan = Plan(ledger=1, rate=50.0, seconds=seconds, settle_s=240.0, seed=seed)
+
+    async def play() -> None:
+        await run([ledger, ledger], path, plan, asyncio.Event(), lambda _: None)
+
+    virtually(play())
+    return judge(read_history(path))
+
+
+@pytest.mark.parametrize("seed", seeds(1, 3, first=1))
+def test_an_honest_ledger_passes_though_it_loses_answers(tmp_path: Path, seed: int) -> None:
+    found = judged(PlainLedger(seed=seed, lost_answers=0.1), tmp_path / "history", seed)
+    assert (found.verdict, found.samples, found.unseen) == (Verdict.PASSED, [], [])
+
+
+def test_a_run_that_repeats_the_choices_of_another_has_accounts_of_its_own(tmp_path: Path) -> None:
+    ledger, paths = PlainLedger(), [tmp_path / "first", tmp_path / "second"]
+
+    async def play() -> None:
+        for path in paths:
+            plan = Plan(ledger=1, rate=20.0, seconds=5.0, settle_s=60.0, seed=1)
+            await run([ledger], path, plan, asyncio.Event(), lambda _: None)
+
+    virtually(play())
+    for path in paths:
+        found = judge(read_history(path))
+        assert (found.verdict, found.samples, found.unseen) == (Verdict.PASSED, [], [])
+
+
+@pytest.mark.parametrize("lie", BROKEN, ids=lambda lie: lie.name)
+def test_a_planted_fault_is_found_and_the_promise_that_it_breaks_is_named(tmp_path: Path, lie: Lie) -> None:
+    for seed, seconds in enumerate(LENGTHS_S, 1):
+        ledger = PlainLedger(lie)
+        found = judged(ledger, tmp_path / f"history-{seed}", seed, seconds)
+        if found.broken:  # else it happened to tell nobody anything false
+            break
+    assert ledger.lies or lie in (Lie.FLOATS, Lie.EARLY_EXPIRY, Lie.NO_EXPIRY)
+    assert found.verdict is Verdict.BROKEN
+    assert BROKEN[lie] in found.broken
+
+
+def test_what_is_never_answered_is_unknown_until_it_is_asked_for_again(tmp_path: Path) -> None:
+    ledger, path = PlainLedger(), tmp_path / "history"
+
+    async def play() -> Judgement:
+        asyncio.get_running_loop().call_later(SECONDS / 2, setattr, ledger, "is_away", True)
+        plan = Plan(ledger=1, rate=20.0, seconds=SECONDS, settle_s=5.0, seed=1)
+        await run([ledger], path, plan, asyncio.Event(), lambda _: None)
+        found = judge(read_history(path))
+        ledger.is_away = False
+        with path.open("a") as file:
+            file.write('{"n":9999,"at":')  # as if the tester had been killed, too
+        await settle([ledger], path, 200.0, lambda _: None)
+        return found
+
+    found = virtually(play())
+    assert (found.verdict, found.samples) == (Verdict.UNKNOWN, [])
+    assert "never answered" in found.unseen[0]
+    found = judge(read_history(path))
+    assert (found.verdict, found.samples, found.unseen) == (Verdict.PASSED, [], [])
+
+
+@pytest.mark.parametrize("part", ["whole calls", "questions", "answers"])
+def test_a_history_that_lacks_lines_accuses_no_honest_cluster(tmp_path: Path, part: str) -> None:
+    path = tmp_path / "history"
+    plan = Plan(ledger=1, rate=40.0, seconds=4.0, settle_s=120.0, seed=1)
+
+    async def play() -> None:
+        await run([PlainLedger(lost_answers=0.1)], path, plan, asyncio.Event(), lambda _: None)
+
+    virtually(play())
+    lines = path.read_text().splitlines(keepends=True)
+    numbers = [json.loads(line).get("n") for line in lines]
+    last = max(filter(None, numbers))
+    for lost in range(1, last, 11):
+        gone = [
+            number == lost and (part == "whole calls" or ('"do":' in line) is (part == "questions"))
+            for line, number in zip(lines, numbers, strict=True)
+        ]
+        path.write_text("".join(line for line, is_gone in zip(lines, gone, strict=True) if not is_gone))
+        found = judge(read_history(path))
+        assert not found.broken, (lost, found.samples)
+        if part != "answers":
+            assert found.verdict is Verdict.UNKNOWN
+            assert f"the history lacks call {lost}" in found.unseen
+
+
+def test_a_silent_cluster_holds_up_the_end_no_longer_than_was_allowed(tmp_path: Path) -> None:
+    ledger, path, settle_s = PlainLedger(lost_answers=0), tmp_path / "history", 5.0
+
+    async def play() -> float:
+        loop = asyncio.get_running_loop()
+        loop.call_later(SECONDS - 2, setattr, ledger, "is_away", True)
+        plan = Plan(ledger=1, rate=20.0, seconds=SECONDS, settle_s=settle_s, seed=1)
+        began_s = loop.time()
+        await run([ledger], path, plan, asyncio.Event(), lambda _: None)
+        return loop.time() - began_s
+
+    funding_s = 1.0
+    assert virtually(play()) <= SECONDS + settle_s + funding_s
+    history = read_history(path)
+    summary = summary_of(history, judge(history))
+    assert summary.unanswered
+    assert 1 < summary.longest_gap_s < 2 + funding_s, "what nobody waited for any more counts"

@@ -1,0 +1,52 @@
+"""Whoever once had no answer asks until there is one, whatever a later call is told of itself."""
+
+import random
+from pathlib import Path
+
+import grpc
+import pytest
+
+from chaos.history import Writer, read_history
+from chaos.judge import judge
+from chaos.workload.callers import Callers, accounts_of
+from chaos.workload.recorder import Recorder
+from postingengine.faults import Told, fault_of
+from tests.simulation.virtual_loop import virtually
+from tests.support.plain_ledger import Book, PlainLedger
+
+LOST = fault_of(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came"), outcome_unknown=True)
+NOT_LOGGED = fault_of(Told(grpc.StatusCode.UNAVAILABLE, "nobody leads", logged="no"), outcome_unknown=False)
+
+
+@pytest.mark.parametrize(
+    ("faults", "asked_again"), [([NOT_LOGGED], 0), ([LOST], 1), ([LOST, NOT_LOGGED], 2), ([LOST, NOT_LOGGED, LOST], 3)]
+)
+def test_what_was_once_unknown_is_asked_for_until_it_is_answered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, faults: list[Exception], asked_again: int
+) -> None:
+    ledger, accounts, path = PlainLedger(lost_answers=0), accounts_of("r"), tmp_path / "history"
+    post, left = ledger.post, list(faults)
+
+    def failing(legs: object) -> object:
+        fault = left.pop(0) if left else None
+        told = None if fault is NOT_LOGGED else post(legs)  # type: ignore[arg-type]
+        if fault:
+            raise fault
+        return told
+
+    async def play() -> int:
+        with Writer(path) as writer:
+            writer.begin("r", accounts, began_at="", ledger=1)
+            for one in accounts.values():
+                ledger.books[bytes.fromhex(one.id)] = Book(is_limited=False)
+            callers = Callers(Recorder([ledger], writer, accounts, 1), accounts, random.Random(1))
+            monkeypatch.setattr(ledger, "post", failing)
+            await callers.pay()
+            times = 0
+            while callers.unanswered:
+                await callers.ask_unanswered(10.0)
+                times += 1
+            return times
+
+    assert virtually(play()) == asked_again
+    assert judge(read_history(path)).facts.payments[0].took_effect is (asked_again > 0)

@@ -1,0 +1,92 @@
+"""What operators are told of who decides in a group."""
+
+import pytest
+from click.testing import CliRunner
+
+from cli.main import posting_engine
+from engine.exit_codes import ExitCode
+from engine.replication.interface import Grade, LogStatus, ReplicaStatus, Role, Trouble
+from engine.service.api.admin import why_not_leader
+from postingengine.v1.admin_service_pb2 import ChangeReplicasResponse, ReplicaDescription, ReplicaRole
+from tests.support.scripted_admin import described, leader, run, serving
+
+DEADLINE = ("--deadline", "0.5")
+LED = {"DescribeCluster": described(leader(0))}
+
+
+def test_a_change_ends_once_nothing_is_left_to_do() -> None:
+    done = ChangeReplicasResponse(replicas=["a", "b", "c"])
+    assert run("replicas", {**LED, "ChangeReplicas": done}, "a", "b", "c") == (
+        "group 0 is decided by a, b, c\n",
+        ExitCode.OK,
+    )
+
+
+def test_a_change_that_does_not_go_on_ends_and_can_be_repeated() -> None:
+    stuck = ChangeReplicasResponse(replicas=["a"], waits_for="b to catch up: it has record 3 of 9")
+    assert run("replicas", {**LED, "ChangeReplicas": stuck}, "a", "b", *DEADLINE) == (
+        "group 0 is decided by a\n",
+        ExitCode.REFUSED,
+    )
+
+
+def test_a_change_is_not_said_to_be_made_while_it_waits() -> None:
+    stuck = ChangeReplicasResponse(replicas=["a", "b"], waits_for="a majority to take note of who votes")
+    assert run("replicas", {**LED, "ChangeReplicas": stuck}, "b", "a", *DEADLINE) == ("", ExitCode.REFUSED)
+
+
+def test_a_change_says_once_what_it_waits_for() -> None:
+    stuck = ChangeReplicasResponse(replicas=["a"], waits_for="b to be started")
+    with serving({**LED, "ChangeReplicas": stuck}) as address:
+        done = CliRunner().invoke(posting_engine, ["replicas", "a", "b", "--server", address, *DEADLINE])
+    assert done.stderr.count("Group 0 waits for b to be started.") == 1
+
+
+@pytest.mark.parametrize(
+    ("named", "grades", "why"),
+    [
+        ("b", {}, ""),
+        ("d", {}, "it gets one by `posting-engine replicas a b c d --group 0`"),
+        ("b", {"b": Grade.FULL}, "replica b of group 0 is not made its leader: FULL"),
+        ("b", {"b": Grade.CLOCK_WRONG, "a": Grade.FULL}, "CLOCK_WRONG"),
+        ("b", {"b": Grade.CLOCK_WRONG, "a": Grade.FULL, "c": Grade.DAMAGED}, ""),
+        ("b", dict.fromkeys("abc", Grade.FULL), ""),
+        ("", {"b": Grade.FULL}, ""),
+        ("", {"b": Grade.FULL, "c": Grade.DAMAGED}, "replica c of group 0 is not made its leader: DAMAGED"),
+    ],
+)
+def test_a_leader_refuses_a_worse_one_whoever_asks(named: str, grades: dict[str, Grade], why: str) -> None:
+    troubles = {name: Trouble(grade, grade.name) for name, grade in grades.items()}
+    peers = tuple(ReplicaStatus(one, Role.FOLLOWER, 9, 0.0, trouble=troubles.get(one, Trouble())) for one in "abcd")
+    said = why_not_leader(LogStatus("a", Role.LEADER, "a", 1, 1, 9, 9, 9, 9, 0, peers, ("a", "b", "c")), named, 0)
+    assert said.endswith(why)
+    assert bool(said) == bool(why)
+
+
+def test_a_replica_without_a_vote_is_named() -> None:
+    group = leader(0)
+    group.replicas[0].voters.append("a")
+    follower = ReplicaRole.REPLICA_ROLE_FOLLOWER
+    group.replicas.append(ReplicaDescription(replica="b", address="h:2", role=follower, version="1", voters=["a"]))
+    told, _ = run("describe", {"DescribeCluster": described(group)})
+    notes = [line for line in told.splitlines() if line.startswith("note: replica")]
+    assert notes == ["note: replica b of group 0 has no vote: it gets one by `posting-engine replicas a b --group 0`"]
+
+
+def test_one_command_gives_all_their_votes() -> None:
+    group = leader(0)
+    group.replicas[0].voters.append("a")
+    group.replicas.extend(ReplicaDescription(replica=name, address=f"h{name}:2") for name in ("b", "c", ""))
+    told, _ = run("describe", {"DescribeCluster": described(group)})
+    notes = [line for line in told.splitlines() if "no vote" in line]
+    assert [one.split("`")[1] for one in notes] == ["posting-engine replicas a b c --group 0"] * 2
+
+
+def test_a_vote_of_a_replica_that_the_file_lacks_is_named() -> None:
+    group = leader(0)
+    group.replicas[0].voters.extend(["a", "b"])
+    group.replicas.append(ReplicaDescription(address="h:2"))  # where a router still looks for it
+    told, _ = run("describe", {"DescribeCluster": described(group)})
+    (note,) = [line for line in told.splitlines() if line.startswith("note: replica")]
+    assert "replica b of group 0 has a vote and is not in cluster.yml" in note
+    assert "`posting-engine replicas a --group 0`" in note

@@ -1,0 +1,420 @@
+"""A standby becomes a cluster with all that its archive has: whatever befell the archive, and an earlier try."""
+
+import asyncio
+import errno
+import shutil
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, TypeVar
+
+import pytest
+from click.testing import CliRunner, Result
+
+from apps.common.credentials import own_credentials
+from cli.admin.groups import write_group
+from cli.backups import standby as promote_command
+from cli.backups.backup import note_certificates
+from cli.cluster.up_state import PROMOTING_FILE
+from cli.main import posting_engine
+from engine.config import load_config
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.security.certificates import node_name, security_of
+from engine.service import restore, standby
+from engine.storage.archive.manifest import is_secure, read_manifest
+from engine.storage.archive.tail import Logged
+from engine.storage.archive.writer import open_archive
+from engine.storage.folder import open_existing
+from engine.storage.journal.pages import Place as PagePlace
+from engine.storage.journal.pages import open_page
+from engine.storage.recovery import open_state_machine
+from engine.storage.state_machine import StateMachine
+from engine.storage.verify.verify import verify
+from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
+from tests.support.archives import CLUSTER, PART_BYTES, back_up
+from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
+
+T = TypeVar("T")
+RECORDS = make_records(6, 60)
+FIRST, SECOND = 30, 45
+"""So many are in the archive of which the standby is made, and so many at first when it is promoted."""
+
+
+def asked(*words: str | Path) -> Result:
+    return CliRunner().invoke(posting_engine, [str(word) for word in words])
+
+
+def promoted(folder: Path) -> int:
+    """Promote a standby; return the log index of the last record that it has of the other cluster."""
+    done = asked("promote", "--folder", folder)
+    assert done.exit_code == 0, done.output + str(done.exception)
+    heads = {verify(folder / "group-0" / name, outcomes=False).head.log_index for name in "ab"}
+    assert len(heads) == 1
+    return heads.pop() - 1
+
+
+def refused(folder: Path, code: ExitCode) -> str:
+    done = asked("promote", "--folder", folder)
+    assert isinstance(done.exception, EngineStopped), done.output
+    assert done.exception.code == code
+    return str(done.exception)
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Any:
+    with opened(tmp_path / "data", ROOMY) as made:
+        apply_all(made, RECORDS[:FIRST])
+        back_up(tmp_path / "archive", {0: made})
+        assert asked("standby", tmp_path / "archive", "--to", tmp_path / "standby", "--replicas", 2).exit_code == 0
+        yield made
+
+
+def go_on(machine: StateMachine, archive: Path, until: int) -> None:
+    apply_all(machine, RECORDS[machine.applied_index : until])
+    back_up(archive, {0: machine})
+
+
+def test_a_standby_is_verified_without_a_log_and_a_cluster_with_one(machine: StateMachine, tmp_path: Path) -> None:
+    for name in "ab":
+        checked = asked("verify", tmp_path / "standby" / "group-0" / name)
+        assert checked.exit_code == 0, str(checked.exception)
+        assert "it is a standby's, which has no log" in checked.output
+    promoted(tmp_path / "standby")
+    for name in "ab":
+        assert "the log's records" in asked("verify", tmp_path / "standby" / "group-0" / name).output
+
+
+@pytest.mark.parametrize("ends_ago_s", [1, -60, 60])
+def test_a_cluster_that_lives_is_not_replaced_unasked(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ends_ago_s: int
+) -> None:
+    """An archive that stands still is no hindrance, however young; an old one, as a copy is, is not waited for."""
+    slept, archive = [0.0], tmp_path / "archive"
+    newest_ns = read_manifest(archive).groups[0].last_ns
+
+    def sleep(seconds: float) -> None:
+        slept[0] += seconds
+        if grows and machine.applied_index < SECOND:
+            go_on(machine, archive, SECOND)
+
+    clock = {"time_ns": lambda: newest_ns + int((ends_ago_s + slept[0]) * 1e9), "monotonic": lambda: slept[0]}
+    monkeypatch.setattr(promote_command, "time", SimpleNamespace(sleep=sleep, **clock))
+    grows = ends_ago_s < 60
+    if grows:
+        assert "the other cluster lives" in refused(tmp_path / "standby", ExitCode.REFUSED)
+        assert not (tmp_path / "standby" / PROMOTING_FILE).exists()
+        if ends_ago_s < 0:
+            done = asked("promote", "--folder", tmp_path / "standby", "--yes")
+            assert done.exit_code == 0, done.output
+            return
+        grows = False
+    before_s = slept[0]
+    promoted(tmp_path / "standby")
+    assert slept[0] - before_s < promote_command.LIVES_S + 1
+    assert ends_ago_s < 60 or not slept[0]
+
+
+@pytest.mark.parametrize(
+    ("is_followed", "is_led", "grows_at_s", "waits_s"),
+    [(True, True, 20, None), (True, True, 99, 50), (True, False, 20, 0), (False, True, 20, 0)],
+)
+def test_a_backup_that_waits_for_a_silent_group_is_not_taken_for_the_end_of_all(
+    machine: StateMachine,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    is_followed: bool,
+    is_led: bool,
+    grows_at_s: int,
+    waits_s: int | None,
+) -> None:
+    slept = [0.0]
+
+    def manifest(_: Path) -> SimpleNamespace:
+        return SimpleNamespace(
+            groups=[SimpleNamespace(last_ns=1 + (slept[0] > grows_at_s)), SimpleNamespace(last_ns=1)]
+        )
+
+    clock = {"time_ns": lambda: int((10 + slept[0]) * 1e9), "monotonic": lambda: slept[0]}
+    monkeypatch.setattr(
+        promote_command, "time", SimpleNamespace(sleep=lambda _: slept.append(slept.pop() + 1), **clock)
+    )
+    with open_archive(tmp_path / "archive", CLUSTER) if is_followed else nullcontext():
+        monkeypatch.setattr("engine.storage.archive.manifest.read_manifest", manifest)
+        monkeypatch.setattr("engine.storage.archive.tail.read_tail", lambda *_: None if is_led else ())
+        with pytest.raises(EngineStopped, match="lives") if waits_s is None else nullcontext():
+            promote_command._require_lost(tmp_path / "archive")
+    assert waits_s is None or slept[0] == pytest.approx(waits_s, abs=1)
+
+
+def test_a_damaged_archive_leaves_a_standby_that_another_copy_promotes(machine: StateMachine, tmp_path: Path) -> None:
+    go_on(machine, tmp_path / "archive", SECOND)
+    path = tmp_path / "archive" / "group-0" / read_manifest(tmp_path / "archive").groups[0].parts[-1].name
+    whole = path.read_bytes()
+    path.write_bytes(whole[:-1] + bytes([whole[-1] ^ 1]))
+    assert "or `restore --at " in refused(tmp_path / "standby", ExitCode.DATA_DAMAGED)
+    path.write_bytes(whole)
+    assert promoted(tmp_path / "standby") == SECOND
+
+
+def test_a_promotion_that_was_given_up_does_not_settle_the_moment_of_a_later_one(
+    machine: StateMachine, tmp_path: Path
+) -> None:
+    go_on(machine, tmp_path / "archive", SECOND)
+    path = tmp_path / "standby" / "cluster.yml"
+    text = path.read_text()
+    path.write_text(text.replace("cluster_id: ", "'cluster_id': "))
+    assert "cannot be changed by itself" in refused(tmp_path / "standby", ExitCode.CONFIG_INVALID)
+    assert (tmp_path / "standby" / PROMOTING_FILE).exists()
+    path.write_text(text)
+    go_on(machine, tmp_path / "archive", len(RECORDS))
+    assert promoted(tmp_path / "standby") == len(RECORDS)
+
+
+def test_a_promotion_is_ended_by_no_second_one_and_once_interrupted_all_say_how_to_go_on(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder, said = tmp_path / "standby", list[str]()
+
+    def meanwhile(*_: object) -> None:
+        said.append(refused(folder, ExitCode.FOLDER_IN_USE))
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr("os.kill", lambda *_: pytest.fail("no standby runs"))
+        patch.setattr(restore, "_become", meanwhile)
+        assert "interrupted: run this again" in refused(folder, ExitCode.INCOMPLETE)
+        patch.setattr("cli.cluster.up.signal.signal", lambda *_: None)
+        patch.setattr("cli.cluster.up.Supervisor", None)
+        assert f"`posting-engine promote --folder {folder}`" in str(asked("up", "--folder", folder).exception)
+    assert "is being promoted at this moment" in said[0]
+    assert promoted(folder) == FIRST
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_standby_that_lost_its_first_replica_is_promoted_by_another(
+    machine: StateMachine, tmp_path: Path, is_lost: bool
+) -> None:
+    go_on(machine, tmp_path / "archive", SECOND)
+    shutil.rmtree(tmp_path / "standby" / "group-0" / "a")
+    if not is_lost:
+        (tmp_path / "standby" / "group-0" / "a").mkdir()  # another disk is there
+    assert promoted(tmp_path / "standby") == SECOND
+
+
+def test_what_was_told_of_is_promoted_though_a_backup_goes_on_meanwhile(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The group is led again: its journal has now what the archive had beside it."""
+    tail = [Logged(number, 1, record) for number, record in enumerate(RECORDS[FIRST:], FIRST + 1)]
+    with open_archive(tmp_path / "archive", CLUSTER, PART_BYTES) as writer:
+        writer.commit({0: tail})
+
+    def go_on_and_promote(*arguments: Any, **options: Any) -> None:
+        go_on(machine, tmp_path / "archive", len(RECORDS))
+        promote(*arguments, **options)
+
+    promote = restore.promote
+    monkeypatch.setattr(restore, "promote", go_on_and_promote)
+    assert promoted(tmp_path / "standby") == len(RECORDS)
+
+
+def test_what_a_group_logged_without_a_majority_is_promoted(machine: StateMachine, tmp_path: Path) -> None:
+    go_on(machine, tmp_path / "archive", SECOND)
+    tail = [Logged(number, 1, record) for number, record in enumerate(RECORDS[SECOND:], SECOND + 1)]
+    with open_archive(tmp_path / "archive", CLUSTER, PART_BYTES) as writer:
+        writer.commit({0: tail})
+    assert promoted(tmp_path / "standby") == len(RECORDS)
+
+
+def test_a_standby_that_cannot_be_promoted_is_not_stopped(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cli.backups.standby._stop", lambda *_: pytest.fail("it answers no reads any more"))
+    passing_over = asked("promote", "--folder", tmp_path / "standby", "--without-archive")
+    assert "leave --without-archive out" in str(passing_over.exception)
+    (tmp_path / "archive").rename(tmp_path / "lost")
+    assert "add --without-archive" in refused(tmp_path / "standby", ExitCode.DATA_MISSING)
+    write_group(tmp_path / "standby" / "cluster.yml", 1, 1)
+    done = asked("promote", "--folder", tmp_path / "standby", "--without-archive")
+    assert "only the archive can bring several groups to one moment" in str(done.exception)
+
+
+def test_a_standby_whose_archive_is_lost_too_is_promoted_by_its_furthest_replica(
+    machine: StateMachine, tmp_path: Path
+) -> None:
+    (tmp_path / "archive").rename(tmp_path / "lost")
+    assert "add --without-archive" in refused(tmp_path / "standby", ExitCode.DATA_MISSING)
+    apply_all(machine, RECORDS[FIRST:SECOND])
+    machine.save()
+    with open_existing(tmp_path / "standby" / "group-0" / "b") as folder:
+        further, _ = open_state_machine(folder, 0, ROOMY)
+        further.take(further_blocks(machine, further))
+        further.close()
+    done = asked("promote", "--folder", tmp_path / "standby", "--without-archive")
+    assert done.exit_code == 0, done.output + str(done.exception)
+    heads = {verify(tmp_path / "standby" / "group-0" / name, outcomes=False).head for name in "ab"}
+    assert [one.log_index for one in heads] == [SECOND + 1]
+
+
+def further_blocks(machine: StateMachine, behind: StateMachine) -> list[bytes]:
+    """Return what one store has that another one lacks."""
+    with open_page(machine.store.journal, PagePlace(behind.applied_index, behind.head.next_position), 1 << 30) as page:
+        return [bytes(block) for block in page.blocks]
+
+
+def test_an_archive_that_was_set_back_is_refused(machine: StateMachine, tmp_path: Path) -> None:
+    with opened(tmp_path / "older", ROOMY) as older:
+        apply_all(older, RECORDS[: FIRST - 10])
+        (tmp_path / "archive").rename(tmp_path / "newest")
+        back_up(tmp_path / "archive", {0: older})
+    assert "bring its newest copy back" in refused(tmp_path / "standby", ExitCode.REFUSED)
+    (tmp_path / "archive").rename(tmp_path / "set back")
+    (tmp_path / "newest").rename(tmp_path / "archive")
+    assert promoted(tmp_path / "standby") == FIRST
+
+
+def replica_of(machine: StateMachine) -> Any:
+    """What a standby needs of a replica."""
+
+    async def run(job: Callable[[], T]) -> T:
+        try:
+            return job()
+        except EngineStopped as stopped:
+            raise AssertionError("it would end the replica") from stopped
+
+    applier = SimpleNamespace(run=run, on_save=[], jumped_to=lambda _: None)
+    place = SimpleNamespace(group=0, config=SimpleNamespace(groups=[SimpleNamespace(group=0)]))
+    return SimpleNamespace(machine=machine, applier=applier, place=place, refuse=lambda _: None, shortage="")
+
+
+async def test_a_standby_waits_for_an_archive_that_is_damaged_or_away(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its replica would end by a block that does not follow, which the archive's next copy may mend."""
+    monkeypatch.setattr(standby, "LOOK_EVERY_S", 0.01)
+    go_on(machine, tmp_path / "archive", SECOND)
+    path = tmp_path / "archive" / "group-0" / read_manifest(tmp_path / "archive").groups[0].parts[-1].name
+    whole, is_away = path.read_bytes(), [False]
+    path.write_bytes(whole[:-1] + bytes([whole[-1] ^ 1]))
+    newest = standby.newest_archive
+
+    def newest_archive(folder: Path) -> Path:
+        if is_away[0]:
+            raise OSError(errno.ESTALE, "Stale file handle")
+        return newest(folder)
+
+    monkeypatch.setattr(standby, "newest_archive", newest_archive)
+    with opened(tmp_path / "follower", ROOMY) as follower:
+        log = standby.ArchiveLog("a")
+        following = standby.Standby(replica_of(follower), log, tmp_path / "archive")
+        following.start()
+        async with asyncio.timeout(60):
+            while "does not follow" not in log.stays:
+                await asyncio.sleep(0.01)
+            assert follower.applied_index == SECOND - 1
+            is_away[0] = True
+            while "Stale file handle" not in log.stays:
+                await asyncio.sleep(0.01)
+            path.write_bytes(whole)
+            is_away[0] = False
+            while log.stays or follower.applied_index < SECOND:
+                await asyncio.sleep(0.01)
+        await following.stop()
+
+
+async def test_a_standby_whose_disk_is_nearly_full_stays_where_it_is(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(standby, "LOOK_EVERY_S", 0.01)
+    with opened(tmp_path / "follower", ROOMY) as follower:
+        replica, log = replica_of(follower), standby.ArchiveLog("a")
+        replica.shortage = "the disk is nearly full"
+        following = standby.Standby(replica, log, tmp_path / "archive")
+        following.start()
+        async with asyncio.timeout(60):
+            while log.stays != replica.shortage:
+                await asyncio.sleep(0.01)
+            assert (follower.applied_index, log.true_at_ns) == (0, 0)
+            replica.shortage = ""
+            while follower.applied_index < FIRST:
+                await asyncio.sleep(0.01)
+        await following.stop()
+
+
+async def test_a_standby_goes_on_with_the_next_of_several_archives(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(standby, "LOOK_EVERY_S", 0.01)
+    kept = tmp_path / "kept"
+    back_up(kept / "2026-01-01T000000Z", {0: machine})
+    with opened(tmp_path / "follower", ROOMY) as follower:
+        log = standby.ArchiveLog("a")
+        following = standby.Standby(replica_of(follower), log, kept)
+        following.start()
+        async with asyncio.timeout(60):
+            while follower.applied_index < FIRST:
+                await asyncio.sleep(0.01)
+            apply_all(machine, RECORDS[FIRST:])
+            back_up(kept / "2026-02-01T000000Z", {0: machine})
+            while follower.applied_index < len(RECORDS):
+                await asyncio.sleep(0.01)
+        await following.stop()
+        assert follower.head == machine.head
+
+
+@pytest.mark.parametrize("command", ["restore", "standby", "promote"])
+def test_what_is_made_of_a_secure_cluster_stays_closed_until_it_has_certificates(
+    machine: StateMachine, tmp_path: Path, command: str
+) -> None:
+    archive, folder = tmp_path / "archive", tmp_path / ("standby" if command == "promote" else "made")
+    open_archive(archive, CLUSTER, secure=True).__exit__(None, None, None)
+    words = [command, "--folder", folder] if command == "promote" else [command, archive, "--to", folder]
+    done = asked(*words)
+    assert done.exit_code == 0, done.output + str(done.exception)
+    assert "nobody gets in before it has certificates of its own" in done.output
+    config = load_config(folder / "cluster.yml")
+    with pytest.raises(EngineStopped, match="`posting-engine certs` makes it"):
+        own_credentials(config)  # without which `up` starts nothing
+    with pytest.raises(EngineStopped, match="`posting-engine certs` makes them"):
+        security_of(config, node_name(0, "a"))
+    told = next(line for line in done.output.splitlines() if "posting-engine certs" in line)
+    assert asked(*told.replace("NAME", "shop").split()[1:]).exit_code == 0
+    assert own_credentials(config) is not None
+    assert security_of(config, node_name(0, "a")) is not None
+
+
+@pytest.mark.parametrize("command", ["restore", "standby", "promote"])
+def test_whoever_wants_plain_text_is_told_what_that_means(machine: StateMachine, tmp_path: Path, command: str) -> None:
+    archive, folder = tmp_path / "archive", tmp_path / ("standby" if command == "promote" else "made")
+    open_archive(archive, CLUSTER, secure=True).__exit__(None, None, None)
+    words = [command, "--folder", folder] if command == "promote" else [command, archive, "--to", folder]
+    done = asked(*words, "--plain")
+    assert "whoever reaches its ports may read and post everything, whatever `roles list` says" in done.output
+    assert own_credentials(load_config(folder / "cluster.yml")) is None
+
+
+def test_a_standby_that_is_half_switched_is_not_called_closed(machine: StateMachine, tmp_path: Path) -> None:
+    path = tmp_path / "standby/cluster.yml"
+    path.write_text(f"{path.read_text()}\nsecurity: {{plain: accepted}}\n")
+    said = asked("promote", "--folder", path.parent).output
+    assert ("may read and post everything" in said, "nobody gets in" in said) == (True, False)
+
+
+@pytest.mark.parametrize("has_certificates", [False, True])
+def test_who_follows_a_cluster_notes_that_it_got_certificates(tmp_path: Path, has_certificates: bool) -> None:
+    note_certificates(tmp_path, lambda: DescribeClusterResponse(has_certificates=has_certificates))
+    assert is_secure(tmp_path) == has_certificates
+
+
+def test_certificates_of_the_cluster_that_a_standby_followed_are_made_anew(
+    machine: StateMachine, tmp_path: Path
+) -> None:
+    open_archive(tmp_path / "archive", CLUSTER, secure=True).__exit__(None, None, None)
+    folder = tmp_path / "another"
+    assert asked("standby", tmp_path / "archive", "--to", folder).exit_code == 0
+    for _ in range(2):
+        assert "files in" in asked("certs", "--folder", folder, "--client", "shop").output
+        assert security_of(load_config(folder / "cluster.yml"), node_name(0, "a")) is not None
+        asked("promote", "--folder", folder)

@@ -1,0 +1,153 @@
+"""Before anything is restarted, `upgrade` says what stands in the way."""
+
+import json
+import os
+import queue
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from apps.common.target import Target
+from cli.cluster import upgrade
+from cli.cluster.up import PROCESSES_FILE, _require_named
+from cli.cluster.up_state import Reloaded, note_reloaded, only_supervisor
+from cli.cluster.upgrade import heir_of, look_over, not_restarted, require_router_version, require_version
+from cli.main import posting_engine
+from engine.config import GroupConfig, ReplicaConfig
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.process import process
+from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, ReplicaDescription
+from tests.support.ports import free_address
+from tests.support.running_node import cluster, write_cluster
+from tests.support.scripted_admin import serving
+
+
+def group(*replicas: dict[str, Any], leader: str = "a") -> DescribeClusterResponse:
+    """A group whose replicas run version 1.2, but for what is said of each."""
+    told = [
+        ReplicaDescription(**({"replica": "abcde"[place], "version": "1.2"} | one))
+        for place, one in enumerate(replicas)
+    ]
+    return DescribeClusterResponse(groups=[GroupDescription(group=0, leader=leader, replicas=told)])
+
+
+SILENT: dict[str, Any] = {"version": ""}
+
+
+@pytest.mark.parametrize(
+    ("described", "sentence"),
+    [
+        (group({}, {}, {}), ""),
+        (group({}), ""),
+        (group({}, {}), ""),
+        (group({}, {}, {}, {}, SILENT), ""),
+        (group({}, {}, SILENT), "would stop with one more replica down, as c is silent: start that first"),
+        (group({}, SILENT, SILENT, leader=""), "has no majority, as b and c are silent"),
+        (group({}, {}, {}, leader=""), "nobody leads group 0"),
+        (group({}, {"damage": "a block is damaged"}, {}), "`posting-engine replace --group 0 --replica b`"),
+        (group(*[{"standby": {}}] * 3, leader=""), ""),
+        (group({}, *[{**SILENT, "replica": "", "address": f"h:{port}"} for port in (1, 2)]), "h:1 and h:2 are silent"),
+        (group({"voters": "abc"}, {}, SILENT, {}, {}), "as c is silent"),
+        (group({}, {"shortage": "free 1 MB"}, {}), "replica b of group 0 lacks room: free 1 MB"),
+        (group(*[{"shortage": "the map of /a is nearly full: raise `store_map_bytes_max` and restart"}] * 3), ""),
+        (group({"copying": "copies group 1"}, {}, {}), "wait until the new group has its accounts"),
+        (group({}, {"version": "1.10"}, {}), "runs version 1.10, and 1.3 is installed here"),
+    ],
+)
+def test_what_would_be_refused_is_said_with_its_reason(described: DescribeClusterResponse, sentence: str) -> None:
+    refused, notes = look_over(described, "1.3")
+    assert len(refused) == bool(sentence), refused
+    assert sentence in "".join(refused)
+    assert ["callers wait" in one for one in notes] == [True] * (len(described.groups[0].replicas) < 3)
+
+
+@pytest.mark.parametrize(("runs", "said"), [("1.2", "runs version 1.2, and this"), ("", "runs an older version")])
+def test_a_router_with_other_code_is_named(tmp_path: Path, runs: str, said: str) -> None:
+    target = Target(None, tmp_path, 0.3, None, None, None, None)
+    with serving({"DescribeCluster": DescribeClusterResponse(router_version=runs)}) as address:
+        require_router_version(address, target._replace(deadline=60), runs)
+        with pytest.raises(EngineStopped, match=said):
+            require_router_version(address, target, "1.3")
+
+
+@pytest.mark.parametrize(
+    ("voters", "in_file", "advice"),
+    [("abcde", "abc", "a b c"), ("abc", "cde", "c d"), ("abc", "abc", ""), ("abc", "abcde", ""), ("", "a", "")],
+)
+def test_a_file_that_lacks_a_voter_is_not_gone_by(tmp_path: Path, voters: str, in_file: str, advice: str) -> None:
+    replicas = tuple(
+        ReplicaConfig(id=one, peer=free_address(), grpc=free_address(), folder=str(tmp_path / one)) for one in in_file
+    )
+    config = msgspec.structs.replace(cluster(tmp_path), groups=(GroupConfig(group=0, replicas=replicas),))
+    write_cluster(config, tmp_path)
+    described = group({"voters": voters, "version": "0"}, *[{"version": "0"}] * 3, SILENT)
+    described.cluster_id = config.cluster_id
+    with serving({"DescribeCluster": described}) as address, only_supervisor(tmp_path / "logs", address):
+        note_reloaded(tmp_path / "logs", Reloaded(os.getpid(), begun_ns=0, loads_anew=True))
+        (tmp_path / "logs" / PROCESSES_FILE).write_text(json.dumps({"router": address}))
+        words = ["upgrade", "--check", "--server", address, "--folder", str(tmp_path)]
+        checked = CliRunner().invoke(posting_engine, words, standalone_mode=False).exception
+        if advice:
+            assert f"`posting-engine replicas {advice} --group 0`" in str(checked)
+            with pytest.raises(EngineStopped, match=f"`posting-engine replicas {advice} --group 0`"):
+                _require_named(config, tmp_path / "logs")
+        else:
+            assert checked is None
+            _require_named(config, tmp_path / "logs")
+
+
+def test_an_upgrade_says_what_it_waits_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    said = queue.Queue[str]()
+
+    def never_restarted(*_: object) -> None:
+        raise EngineStopped(ExitCode.REFUSED, said.get(timeout=20))
+
+    monkeypatch.setattr(upgrade.click, "echo", lambda words, err: said.put(words))
+    monkeypatch.setattr(upgrade, "_group", lambda *_: GroupDescription())
+    monkeypatch.setattr(upgrade, "_until_restarted", never_restarted)
+    target = Target(None, tmp_path, 0.0, None, None, None, None)
+    with pytest.raises(EngineStopped, match="for replica a of group 0 to run anew"):
+        upgrade._restart_all(cast(Any, None), target, cluster(tmp_path), ["true"], "1.3")
+
+
+def test_an_upgrade_restarts_nobody_whom_the_leader_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def holds(*_: object) -> bool:
+        return True
+
+    monkeypatch.setattr("cli.cluster.preflight.holds", holds)
+    monkeypatch.setattr(upgrade, "_group", lambda *_: group({}).groups[0])
+    monkeypatch.setattr(upgrade, "SPARED_S_MAX", 0.0)
+    write_cluster(cluster(tmp_path), tmp_path)
+    with serving({"DescribeCluster": group(*[{"version": "0"}] * 3)}) as address:
+        checked = CliRunner().invoke(
+            posting_engine, ["upgrade", "--check", "--server", address, "--folder", str(tmp_path)]
+        )
+    assert "nothing is restarted: group 0 would stop without replica a" in str(checked.exception)
+    target = Target(None, tmp_path, 0.0, None, None, None, None)
+    with pytest.raises(EngineStopped, match="would stop without replica a"):
+        upgrade._restart_all(cast(Any, None), target, cluster(tmp_path), ["false"], "1.3")
+
+
+def test_an_upgrade_asks_for_no_leader_that_would_be_refused() -> None:
+    (told,) = group({"voters": "abc"}, {}, {"clock_warning": "set it"}, {}).groups
+    assert (heir_of(told, ["b", "c", "d"]), heir_of(told, ["c", "d"])) == ("b", "")
+
+
+def test_who_runs_for_longer_than_the_upgrade_took_was_not_restarted() -> None:
+    described = group({"uptime_ms": 4_000}, {"uptime_ms": 6_000}, SILENT)
+    assert not_restarted(described, 5.0) == ["replica b of group 0"]
+
+
+def test_who_was_restarted_with_other_code_of_the_same_number_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(process, "__file__", str(tmp_path / "engine/rpc/process/process.py"))
+    (tmp_path / "router").mkdir()
+    running = ReplicaDescription(replica="b", version=process.installed_version())
+    require_version(running, 1, process.installed_version())
+    (tmp_path / "router" / "new.py").write_text("pass")
+    with pytest.raises(EngineStopped, match="replica b of group 1 was restarted with version"):
+        require_version(running, 1, process.installed_version())

@@ -1,0 +1,61 @@
+"""`posting-engine audit`: when it calls the books unbalanced, and when not."""
+
+import json
+
+import pytest
+
+from apps.common.trial_balance import require_balanced
+from apps.common.values import amount_text
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.service.reading.audit import trial_balance_message
+from engine.storage.sums.audit import TrialBalance
+from postingengine.v1.admin_service_pb2 import AuditResponse, GroupAudit, LedgerTrialBalance
+from postingengine.v1.types_pb2 import Uint128
+from tests.support.scripted_admin import described, leader, run
+
+
+def sums(debits: int, credits: int) -> LedgerTrialBalance:
+    return LedgerTrialBalance(ledger=1, debits_posted=Uint128(low=debits), credits_posted=Uint128(low=credits))
+
+
+def test_a_group_without_accounts_balances() -> None:
+    require_balanced([GroupAudit(balanced=True), GroupAudit(balanced=True, trial_balances=[sums(5, 5)])])
+
+
+@pytest.mark.parametrize(
+    "group",
+    [
+        GroupAudit(balanced=False, trial_balances=[sums(5, 5)]),
+        GroupAudit(balanced=False),
+        GroupAudit(balanced=True, trial_balances=[sums(5, 5), sums(5, 6)]),
+    ],
+)
+def test_a_group_whose_word_or_sums_differ_fails_the_check(group: GroupAudit) -> None:
+    with pytest.raises(EngineStopped, match="is not balanced") as stopped:
+        require_balanced([group])
+    assert stopped.value.code == ExitCode.CHECK_FAILED
+
+
+@pytest.mark.parametrize("total", [(1 << 128) - 1, 1 << 128, 5 * (1 << 128) + 7, (1 << 191) + 1])
+def test_sums_are_shown_whole_at_any_size(total: int) -> None:
+    """Four accounts of 2^126 each are enough to pass 128 bits."""
+    balance = TrialBalance(1, 4, total, total, total - 1, total - 1)
+    group = GroupAudit(balanced=True, trial_balances=[trial_balance_message(balance, total - 1)])
+    asked = {"Audit": AuditResponse(groups=[group]), "DescribeCluster": described(leader(0))}
+    printed, code = run("audit", asked)
+    assert code == ExitCode.OK
+    assert [amount_text(total, 2)] * 2 == printed.splitlines()[1].split()[3:5]
+    (ledger,) = json.loads(run("audit", asked, "--json")[0])[0]["ledgers"]
+    assert (ledger["debits_posted"], ledger["credits_reserved"]) == (total, total - 1)
+
+
+def test_sums_that_differ_above_their_128_bits_do_differ() -> None:
+    uneven = trial_balance_message(TrialBalance(1, 4, 1 << 128, 0, 0, 0), 0)
+    with pytest.raises(EngineStopped, match="is not balanced"):
+        require_balanced([GroupAudit(balanced=True, trial_balances=[uneven])])
+
+
+def test_old_programs_see_equal_sums_where_they_are_equal() -> None:
+    """They read the lower 128 bits alone."""
+    sums = trial_balance_message(TrialBalance(1, 4, 5 << 128, 5 << 128, 0, 0), 0)
+    assert sums.debits_posted == sums.credits_posted == Uint128()

@@ -1,0 +1,116 @@
+"""A folder is watched: each file is taken once it is whole, and each item is told when it opens and when it settles."""
+
+import json
+import os
+import re
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from apps.common.values import id_text
+from apps.matching.deduplicate import new_lines
+from apps.matching.entries import Entries
+from apps.matching.lines import Line, Statement
+from apps.matching.matcher import decide
+from cli.matching.folder_watch import Arrivals, OpenItems, Reporter, served
+from cli.matching.session import Matched
+from postingengine import Entry
+from tests.support.matching_samples import entry, lines
+from tests.support.ports import free_address
+from tests.support.statement_files import EURO
+
+
+def test_a_file_is_told_once_it_has_stopped_growing(tmp_path: Path) -> None:
+    arrivals, file = Arrivals(tmp_path), tmp_path / "january.xml"
+    file.write_text("<a")
+    assert arrivals.look() == []
+    file.write_text("<a/>")
+    assert arrivals.look() == []
+    assert arrivals.look() == [file]
+    assert arrivals.look() == []
+    os.utime(file, ns=(5, 5))  # sent again
+    assert [arrivals.look(), arrivals.look()] == [[], [file]]
+    (tmp_path / ".hidden").write_text("")
+    assert [arrivals.look(), arrivals.look()] == [[], []]
+
+
+def test_a_table_that_ends_within_a_row_is_waited_for(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    arrivals, file = Arrivals(tmp_path), tmp_path / "january.csv"
+    file.write_text("Day,Sum\n2027-01-02,12")
+    assert [arrivals.look() for _ in range(3)] == [[], [], []]
+    assert capsys.readouterr().err.count("its last row has no line end") == 1
+    os.utime(file, ns=(5, 5))
+    assert [arrivals.look(), arrivals.look()] == [[], [file]]
+    file.write_text("Day,Sum\n2027-01-02,1250\n")
+    assert [arrivals.look(), arrivals.look()] == [[], [file]]
+
+
+def test_a_folder_may_be_away_for_a_while(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    folder = tmp_path / "share"
+    folder.mkdir()
+    arrivals, file = Arrivals(folder), folder / "january.xml"
+    file.write_text("<a/>")
+    assert [arrivals.look(), arrivals.look()] == [[], [file]]
+    folder.rename(tmp_path / "away")
+    assert [arrivals.look(), arrivals.look()] == [[], []]
+    assert capsys.readouterr().err.count("share cannot be read, and is tried again: No such file") == 1
+    (tmp_path / "away").rename(folder)
+    assert [arrivals.look(), arrivals.look()] == [[], []], "its files were told before"
+
+
+def metrics(address: str) -> list[str]:
+    with closing(HTTPConnection(address, timeout=10)) as asked:
+        asked.request("GET", "/metrics")
+        return asked.getresponse().read().decode().splitlines()
+
+
+def test_what_is_open_is_served_by_age() -> None:
+    today = datetime.now(UTC).date()
+    told = [Line(today - timedelta(days=days), 250, (), "") for days in (0, 5, 5, 9, 99)]
+    bank = new_lines(bytes(16), [Statement("S", "", None, None, told)], [], EURO)
+    items, address = OpenItems(b"a" * 16), free_address()
+    with served(address, items):
+        assert not any("match_" in line for line in metrics(address)), "nothing is open as far as nobody knows"
+        items.hear(Matched(bank, Entries(), decide(bank, Entries()), 2))
+        items.hold()
+        lines = metrics(address)
+    found = dict(re.findall(r'match_open_items\{.*age="(.*)"\} (.*)', "\n".join(lines)))
+    assert found == {"0-1": "1.0", "2-7": "2.0", "8-30": "1.0", "31 or more": "1.0"}
+    assert any(line.startswith("posting_engine_match_open_amount{") and line.endswith(" 12.5") for line in lines)
+    (age,) = [float(line.rpartition(" ")[2]) for line in lines if line.startswith("posting_engine_match_age_seconds{")]
+    assert 0 <= age < 3600
+    with pytest.raises(ConnectionRefusedError):
+        metrics(address)
+
+
+def test_an_item_is_told_when_it_opens_ages_and_settles(capsys: pytest.CaptureFixture[str]) -> None:
+    bank, reporter = lines((2, 100, "A"), (3, 70, "B")), Reporter(0, as_json=False)
+
+    def told(*ours: Entry) -> list[str]:
+        entries = Entries(ours)
+        reporter.tell(Matched(bank, entries, decide(bank, entries), 2))
+        return [line.partition(":")[0] for line in capsys.readouterr().out.splitlines()]
+
+    assert told() == ["open", "open"]
+    assert told() == []
+    assert told(entry(2, 100, "A")) == ["settled"]
+    assert told(entry(2, 100, "A"), entry(3, 70, "B")) == ["settled"]
+
+
+def test_an_item_is_told_again_when_what_it_may_be_is_taken(capsys: pytest.CaptureFixture[str]) -> None:
+    bank, reporter = lines((2, 100, ""), (2, 100, "")), Reporter(10_000, as_json=True)
+    ours = Entries([entry(2, 100), entry(2, 100)])
+    names = [id_text(ours.id(place)) for place in range(2)]
+
+    def told(*accepted: tuple[bytes, bytes]) -> list[str]:
+        reporter.tell(Matched(bank, ours, decide(bank, ours, accepted=accepted), 2))
+        said = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+        return [one["open"]["perhaps"][0] for one in said if "open" in one and one["open"]["lines"]]
+
+    assert told() == names
+    assert told() == []
+    assert told((bank[0].id, ours.id(1))) == [names[0]]
+    assert told((bank[0].id, ours.id(1))) == []

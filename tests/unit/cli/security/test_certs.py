@@ -1,0 +1,237 @@
+"""`posting-engine certs` makes what a whole cluster needs, and nodes say what is wrong with what they are given."""
+
+import contextlib
+import datetime
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+
+from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, write_new_cluster
+from apps.common.credentials import shown_to
+from cli.main import posting_engine
+from cli.security import certificates
+from cli.security.certs import secure_cluster
+from engine.config import ClusterConfig, SecurityConfig
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.security.certificates import CONSOLE, client_name, files_of, node_name, router_name, security_of
+from tests.support.runbook import advised
+
+NAMES = ("node-0-a", "node-0-b", "router-0", "console", "client-operator")
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> ClusterConfig:
+    return write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(1, 2))
+
+
+def certs(folder: Path, *arguments: str) -> Result:
+    return CliRunner().invoke(posting_engine, ["certs", "--folder", str(folder), *arguments])
+
+
+def stems(folder: Path, suffix: str) -> set[str]:
+    return {path.stem for path in (folder / "certificates").glob(f"*{suffix}")}
+
+
+def test_the_page_for_the_night_renews_what_expires(tmp_path: Path, config: ClusterConfig) -> None:
+    certs(tmp_path, "--client", "shop", "--days", "1")
+    assert (
+        CliRunner().invoke(posting_engine, [*advised("CertificateExpires"), "--folder", str(tmp_path)]).exit_code == 0
+    )
+    assert "Nothing was made" in certs(tmp_path).output
+
+
+def test_one_command_makes_all_and_keeps_what_is_there(tmp_path: Path, config: ClusterConfig) -> None:
+    said = certs(tmp_path, "--client", "shop")
+    assert f"Write `security: {{}}` into {tmp_path / FILE_NAME}" in said.output
+    assert stems(tmp_path, ".pem") == {*NAMES, "client-shop", "ca"}
+    before = (tmp_path / "certificates" / "node-0-a.pem").read_bytes()
+    assert "Nothing was made" in certs(tmp_path).output
+    assert (tmp_path / "certificates" / "node-0-a.pem").read_bytes() == before
+    assert f"Made {len(NAMES) + 1} files" in certs(tmp_path, "--renew", "--days", "29").output
+    assert f"Made {len(NAMES) + 1} files" in certs(tmp_path).output, "they would have expired soon, the shop's too"
+    assert (tmp_path / "certificates" / "node-0-a.pem").read_bytes() != before
+    secure = secure_cluster(tmp_path / FILE_NAME)
+    assert isinstance(secure.security, SecurityConfig)
+    for name in (node_name(0, "a"), node_name(0, "b"), router_name(0), CONSOLE):
+        assert security_of(secure, name) is not None
+
+
+def test_another_authority_signs_requests(tmp_path: Path, config: ClusterConfig) -> None:
+    company = tmp_path / "company"
+    write_new_cluster(company, DEFAULT_LEDGERS, Shape(1, 1))
+    certs(company)
+    authority = x509.load_pem_x509_certificate((company / "certificates" / "ca.pem").read_bytes())
+    signer = load_pem_private_key((company / "certificates" / "ca.key").read_bytes(), None)
+    assert "have them signed" in certs(tmp_path, "--requests").output
+    folder = tmp_path / "certificates"
+    assert stems(tmp_path, ".csr") == stems(tmp_path, ".key") == set(NAMES)
+    now = datetime.datetime.now(datetime.UTC)
+    for name in NAMES:
+        asked = x509.load_pem_x509_csr((folder / f"{name}.csr").read_bytes())
+        built = (
+            x509.CertificateBuilder(authority.subject, asked.subject, asked.public_key(), x509.random_serial_number())
+            .not_valid_before(now)
+            .not_valid_after(now + datetime.timedelta(days=1))
+        )
+        for extension in asked.extensions:
+            built = built.add_extension(extension.value, extension.critical)
+        (folder / f"{name}.pem").write_bytes(built.sign(signer, SHA256()).public_bytes(Encoding.PEM))  # type: ignore[arg-type]
+    (folder / "ca.pem").write_bytes((company / "certificates" / "ca.pem").read_bytes())
+    assert security_of(secure_cluster(tmp_path / FILE_NAME), node_name(0, "a")) is not None
+
+
+@pytest.mark.parametrize(
+    ("broken", "sentence"),
+    [
+        (lambda folder: (folder / "node-0-a.pem").unlink(), "node-0-a.pem cannot be read"),
+        (lambda folder: (folder / "node-0-a.key").chmod(0o644), "others than its owner may read: `chmod 600"),
+        (lambda folder: (folder / "router-0.key").replace(folder / "node-0-a.key"), "are not a certificate in PEM and"),
+        (lambda folder: (folder / "ca.pem").write_text("nothing"), "is no authority's certificate in PEM"),
+        (
+            lambda folder: [(folder / f"node-0-b.{one}").replace(folder / f"node-0-a.{one}") for one in ("pem", "key")],
+            "/node/0/b, not spiffe://",
+        ),
+    ],
+)
+def test_a_node_names_what_is_wrong_with_its_certificate(tmp_path: Path, config: ClusterConfig, broken, sentence):
+    secure = secure_cluster(tmp_path / FILE_NAME)
+    broken(tmp_path / "certificates")
+    with pytest.raises(EngineStopped, match=sentence) as stopped:
+        security_of(secure, node_name(0, "a"))
+    assert stopped.value.code is ExitCode.CONFIG_INVALID
+
+
+def test_an_empty_section_is_refused_instead_of_read_as_none(tmp_path: Path, config: ClusterConfig) -> None:
+    with (tmp_path / FILE_NAME).open("a") as file:
+        file.write("\nsecurity:\n")
+    with pytest.raises(EngineStopped, match="security"):
+        secure_cluster(tmp_path / FILE_NAME)
+
+
+def test_a_revoked_certificate_is_listed_and_can_be_made_anew(tmp_path: Path, config: ClusterConfig) -> None:
+    certs(tmp_path, "--client", "shop")
+    folder = tmp_path / "certificates"
+    before = {name: (folder / f"{name}.pem").read_bytes() for name in ("client-shop", "node-0-a")}
+    for name in ("client/shop", "node/0/a"):
+        assert f"{name} counts no longer where {folder / 'revoked.pem'} is" in certs(tmp_path, "--revoke", name).output
+    listed = {one.serial_number for one in x509.load_pem_x509_crl((folder / "revoked.pem").read_bytes())}
+    assert listed == {x509.load_pem_x509_certificate(one).serial_number for one in before.values()}
+    assert "Made 2 files" in certs(tmp_path, "--client", "shop").output
+    assert (folder / "client-shop.pem").read_bytes() != before["client-shop"]
+    with pytest.raises(EngineStopped, match="name one as the file is called, such as client/shop"):
+        CliRunner().invoke(
+            posting_engine, ["certs", "--folder", str(tmp_path), "--revoke", "nobody"], catch_exceptions=False
+        )
+
+
+def test_of_revocations_at_once_none_is_lost_and_each_can_be_repeated(
+    tmp_path: Path, config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certs(tmp_path, "--client", "shop")
+    folder, write, both = tmp_path / "certificates", certificates.write, threading.Barrier(2)
+
+    def once_both_have_read(path: Path, data: bytes) -> Path:
+        with contextlib.suppress(threading.BrokenBarrierError):
+            both.wait(0.1)
+        return write(path, data)
+
+    monkeypatch.setattr(certificates, "write", once_both_have_read)
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda name: certificates.revoke(folder, config.cluster_id, [name]), ("client/shop", "router/0")))
+    assert len(x509.load_pem_x509_crl((folder / "revoked.pem").read_bytes())) == 2
+    (folder / "revoked.pem").unlink()
+    assert "refuses its own router/0 until `posting-engine certs`" in certs(tmp_path, "--revoke", "router/0").output
+    assert len(x509.load_pem_x509_crl((folder / "revoked.pem").read_bytes())) == 1
+
+
+def test_who_is_revoked_has_no_earlier_certificate_left(tmp_path: Path, config: ClusterConfig) -> None:
+    """A thief has the one that was there before it was renewed, and that has not expired."""
+    folder, serials = tmp_path / "certificates", set[int]()
+    for _ in range(3):
+        certs(tmp_path, "--client", "shop", "--renew")
+        serials.add(x509.load_pem_x509_certificate((folder / "client-shop.pem").read_bytes()).serial_number)
+    certs(tmp_path, "--revoke", "client/shop")
+    listed = [one.serial_number for one in x509.load_pem_x509_crl((folder / "revoked.pem").read_bytes())]
+    assert sorted(listed) == sorted(serials) and len(serials) == 3
+    certs(tmp_path, "--client", "shop")
+    certs(tmp_path, "--revoke", "client/shop")
+    assert len(list(x509.load_pem_x509_crl((folder / "revoked.pem").read_bytes()))) == 4
+
+
+def test_callers_that_were_made_earlier_are_renewed_when_they_must_be(tmp_path: Path, config: ClusterConfig) -> None:
+    certs(tmp_path, "--client", "shop", "--days", "10")
+    assert "Made" in certs(tmp_path).output, "they expire within 30 days"
+    assert "Nothing was made" in certs(tmp_path).output
+    place = tmp_path / "certificates"
+    for name in ("ca.pem", "ca.key"):
+        (place / name).unlink()
+    for why in ("the authority is gone", "--renew means all"):
+        assert f"Made {len(NAMES) + 1} files" in certs(tmp_path, "--renew").output, why
+
+
+def test_what_was_made_half_way_is_made_anew(tmp_path: Path, config: ClusterConfig) -> None:
+    certs(tmp_path)
+    place = tmp_path / "certificates"
+    (place / "node-0-a.key").write_bytes((place / "node-0-b.key").read_bytes())  # and then the disk was full
+    assert "Made node-0-a.pem" in certs(tmp_path).output
+    assert security_of(secure_cluster(tmp_path / FILE_NAME), node_name(0, "a")) is not None
+
+
+def test_a_process_that_moves_gets_a_certificate_with_its_new_host_beside_all_that_it_had(
+    tmp_path: Path, config: ClusterConfig
+) -> None:
+    certs(tmp_path, "--host", "balancer.example")
+    path = tmp_path / FILE_NAME
+    path.write_text(path.read_text().replace(config.routers[0].grpc, "ledger.example:7000"))
+    assert "Made router-0.pem" in certs(tmp_path).output
+    shown = x509.load_pem_x509_certificate((tmp_path / "certificates" / "router-0.pem").read_bytes())
+    named = shown.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert {"ledger.example", "balancer.example", "localhost"} <= set(named.get_values_for_type(x509.DNSName))
+    assert "Nothing was made" in certs(tmp_path).output
+
+
+def test_the_key_of_an_authority_is_never_written_over(tmp_path: Path, config: ClusterConfig) -> None:
+    certs(tmp_path)
+    place = tmp_path / "certificates"
+    key = (place / "ca.key").read_bytes()
+    (place / "ca.pem").rename(tmp_path / "ca.pem")  # moved to another machine, not copied
+    refused = certs(tmp_path, "--client", "shop").exception
+    assert isinstance(refused, EngineStopped)
+    assert "bring that here" in str(refused)
+    assert (place / "ca.key").read_bytes() == key
+
+
+def test_another_authority_signs_again_with_the_same_keys(tmp_path: Path, config: ClusterConfig) -> None:
+    certs(tmp_path, "--requests")
+    place = tmp_path / "certificates"
+    key = (place / "node-0-a.key").read_bytes()
+    refused = certs(tmp_path).exception
+    assert isinstance(refused, EngineStopped)
+    assert refused.code == ExitCode.CONFIG_INVALID
+    assert "wait for your own authority" in str(refused)
+    assert "Made" in certs(tmp_path, "--requests").output, "nothing was signed yet"
+    assert (place / "node-0-a.key").read_bytes() == key
+
+
+def test_who_names_a_certificate_trusts_the_authority_of_the_cluster_that_is_asked(
+    tmp_path: Path, config: ClusterConfig
+) -> None:
+    secure = secure_cluster(tmp_path / FILE_NAME)
+    cert, key = files_of(tmp_path / "certificates", client_name("operator"))
+    for server, is_known in ((None, True), (secure.routers[0].grpc, True), ("elsewhere.example:7000", False)):
+        shown = shown_to(server, tmp_path, None, cert, key)
+        assert shown is not None
+        assert (shown.tls is not None) == is_known, "else gRPC asks the system's authorities"
+
+
+def test_a_host_may_have_letters_beyond_ascii(tmp_path: Path, config: ClusterConfig) -> None:
+    certs(tmp_path, "--host", "bücher.example")
+    cert = x509.load_pem_x509_certificate((tmp_path / "certificates" / f"{CONSOLE}.pem").read_bytes())
+    names = cert.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert "xn--bcher-kva.example" in names.get_values_for_type(x509.DNSName)

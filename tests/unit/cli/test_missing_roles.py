@@ -1,0 +1,66 @@
+"""Who lacks a role for what only adds to an answer gets the rest, and is told what is left out."""
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from apps.common.connection import LedgerInfo, Server
+from apps.statements.monthly_statement import ledgers_at
+from cli.day.matching import unmatched_at
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, status_of, unavailable
+from postingengine import Client, NotAllowed, Unavailable
+from postingengine.faults import told_by
+from postingengine.v1.admin_service_pb2 import ReadSettingsResponse, SettingChange
+from postingengine.v1.types_pb2 import Ledger
+from tests.integration.cli.day.test_report import SOME_DAY
+
+DENIED = Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, "you lack the role")
+AWAY = unavailable(Reason.NOT_READY, "starting")
+OF_BANKS = [Ledger(ledger=2, code="EUR-STATEMENTS", scale=2)]
+
+
+def raising(error: Exception) -> Any:
+    def fail(*_: object, **__: object) -> None:
+        raise error
+
+    return fail
+
+
+def serving(ask: Any) -> Server:
+    ledgers = {1: LedgerInfo(1, "EUZ", 2), 2: LedgerInfo(2, "USD", 2)}
+    stubs = {"admin": SimpleNamespace(ReadSettings=1), "posting": SimpleNamespace(ListEntries=2)}
+    return cast(Server, SimpleNamespace(address="here", ledgers=ledgers, ask=ask, **stubs))
+
+
+def test_a_days_report_goes_without_what_may_not_be_read(capsys: pytest.CaptureFixture[str]) -> None:
+    server = serving(raising(AssertionError()))
+    for fault, kind in ((DENIED, NotAllowed), (AWAY, Unavailable)):
+        error = kind(told_by(status_of(fault)), outcome_unknown=False)
+        client = cast(Client, SimpleNamespace(find_accounts=raising(error)))
+        if fault is DENIED:
+            assert unmatched_at(server, client, OF_BANKS, SOME_DAY, 5) == []
+            assert "is left out: that needs the role read" in capsys.readouterr().err
+        else:
+            with pytest.raises(EngineStopped, match="starting"):
+                unmatched_at(server, client, OF_BANKS, SOME_DAY, 5)
+
+
+def test_ledgers_have_the_codes_of_then_for_whoever_may_know_them(capsys: pytest.CaptureFixture[str]) -> None:
+    changes = [
+        SettingChange(timestamp=3, name="ledger 1", before="", after="EUR:2"),
+        SettingChange(timestamp=5, name="ledger 1", before="EUR:2", after="EUX:2"),
+        SettingChange(timestamp=6, name="ledger 1", before="EUX:2", after="EUY:2"),
+        SettingChange(timestamp=7, name="ledger 2", before="", after="USD:2, not in use yet"),
+        SettingChange(timestamp=8, name="ledger 1", before="EUY:2", after="EUZ:2"),
+    ]
+    server = serving(lambda *_: ReadSettingsResponse(history=changes))
+    codes = {time: [one.code for one in ledgers_at(server, time).values()] for time in (2, 4, 5, 9)}
+    assert codes == {2: ["EUR", "USD"], 4: ["EUR", "USD"], 5: ["EUX", "USD"], 9: ["EUZ", "USD"]}
+    stopped = EngineStopped(ExitCode.REFUSED, "refused")
+    stopped.__cause__ = CallFailed(DENIED)
+    assert ledgers_at(serving(raising(stopped)), 5)[1].code == "EUZ"
+    assert "has the role audit" in capsys.readouterr().err
+    with pytest.raises(EngineStopped, match="away"):
+        ledgers_at(serving(raising(EngineStopped(ExitCode.UNREACHABLE, "away"))), 5)

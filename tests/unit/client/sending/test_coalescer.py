@@ -1,0 +1,275 @@
+"""Single posts go together in packed calls, within bounds, and each gets its own answer."""
+
+import asyncio
+from collections import deque
+from concurrent.futures import Future
+from decimal import Decimal
+
+import pytest
+from opentelemetry.trace import SpanContext
+
+from engine.rpc import faults
+from postingengine import AsyncClient, Kind, NotAdmitted, Outcome, Result, Transfer, Unavailable, new_id
+from postingengine.results import PACKED_RESULT
+from postingengine.sending.batch import Batch
+from postingengine.sending.coalescer import Coalescer
+from postingengine.texts import texts_of
+from postingengine.transfers import pack
+from postingengine.v1 import posting_service_pb2
+from tests.support.client_fakes import TIMESTAMP, FakePosting, serving
+
+pytestmark = pytest.mark.usefixtures("patient_client")
+A, B = bytes([1]) * 16, bytes([2]) * 16
+
+
+def sizes(fake: FakePosting) -> list[int]:
+    return [len(records) for records in fake.batches]
+
+
+async def test_posts_of_one_turn_of_the_loop_travel_in_one_call() -> None:
+    fake = FakePosting()
+    async with serving(fake) as address, AsyncClient(address) as client:
+        results = await asyncio.gather(*(client.post(A, B, 5, ledger=1) for _ in range(100)))
+    assert sizes(fake) == [100]
+    assert [result.position for result in results] == list(range(100))
+
+
+async def test_a_batch_says_that_it_is_of_several_callers() -> None:
+    fake = FakePosting()
+    async with serving(fake) as address, AsyncClient(address) as client:
+        await client.post(A, B, 5, ledger=1)
+        await asyncio.gather(*(client.post(A, B, 5, ledger=1) for _ in range(2)))
+        await client.post_batch([Transfer(A, B, 5, 1) for _ in range(2)])
+    assert fake.shared == [False, True, False], "nobody else waits for the first, and the last is one caller's own"
+
+
+async def test_what_is_asked_again_and_again_leaves_room_for_other_posts() -> None:
+    fake, answers = FakePosting(), asyncio.Event()
+
+    async def hold_up_retries() -> None:
+        if fake.attempts[-1] > 1:
+            await answers.wait()
+
+    fake.gate = hold_up_retries
+    async with serving(fake) as address, AsyncClient(address, timeout_s=60, calls_in_flight_max=4) as client:
+        failing = []
+        for _ in range(6):
+            id = new_id().bytes
+            fake.item_faults[id] = deque([faults.fate_unknown("group 1 does not answer")])
+            failing.append(asyncio.create_task(client.post(A, B, 5, ledger=1, id=id)))
+            await asyncio.sleep(0.1)
+        async with asyncio.timeout(30):
+            assert (await client.post(A, B, 5, ledger=1)).posted
+        answers.set()
+        assert all(one.posted for one in await asyncio.gather(*failing))
+
+
+async def test_each_post_gets_the_answer_of_its_own_id() -> None:
+    fake, ids = FakePosting(), [new_id().bytes for _ in range(50)]
+    fake.refuse = {ids[7]: Outcome.INSUFFICIENT_FUNDS}
+    async with serving(fake) as address, AsyncClient(address) as client:
+        results = await asyncio.gather(*(client.post(A, B, 5, ledger=1, id=one) for one in ids))
+    assert [result.id for result in results] == ids
+    assert [result.posted for result in results] == [number != 7 for number in range(50)]
+    assert results[7].refused
+    assert results[7].outcome is Outcome.INSUFFICIENT_FUNDS
+    assert {result.timestamp for result in results} == {TIMESTAMP}
+
+
+async def test_posts_made_while_calls_are_in_flight_wait_and_go_together() -> None:
+    fake, gate = FakePosting(), asyncio.Event()
+    fake.gate = gate.wait
+    async with serving(fake) as address, AsyncClient(address, calls_in_flight_max=2) as client:
+        tasks = []
+        for _ in range(20):
+            tasks.append(asyncio.create_task(client.post(A, B, 5, ledger=1)))
+            await asyncio.sleep(0.002)
+        while fake.calls_now < 2:
+            await asyncio.sleep(0.002)
+        gate.set()
+        await asyncio.gather(*tasks)
+    assert sizes(fake) == [1, 1, 18], "two calls in flight, no more"
+
+
+async def test_a_flood_of_posts_is_cut_into_full_calls_one_at_a_time() -> None:
+    fake = FakePosting()
+    fake.gate = lambda: asyncio.sleep(0.01)
+    async with serving(fake) as address, AsyncClient(address, timeout_s=300, calls_in_flight_max=1) as client:
+        await asyncio.gather(*(client.post(A, B, 5, ledger=1) for _ in range(20_000)))
+    assert sizes(fake) == [8190, 8190, 3620]
+    assert fake.calls_at_once == 1
+
+
+async def test_a_call_never_carries_more_than_8190_and_a_chain_is_never_cut() -> None:
+    fake = FakePosting()
+    chain = [Transfer(A, B, 5, 1) for _ in range(3)]
+    async with serving(fake) as address, AsyncClient(address, timeout_s=300) as client:
+        posts = [client.post(A, B, 5, ledger=1) for _ in range(8189)]
+        await asyncio.gather(*posts, client.post_chain(chain))
+    assert sorted(sizes(fake)) == [3, 8189]
+
+
+async def test_the_legs_of_a_chain_are_linked_and_answered_in_order() -> None:
+    fake = FakePosting()
+    legs = [Transfer(A, B, amount, 1) for amount in (1, 2, 3)]
+    async with serving(fake) as address, AsyncClient(address) as client:
+        results = await client.post_chain(legs)
+    assert [record[123] for record in fake.batches[0]] == [1, 1, 0]
+    assert [result.id for result in results] == [leg.id for leg in legs]
+
+
+async def test_posts_beyond_the_queue_wait_and_none_is_lost() -> None:
+    fake = FakePosting()
+    async with serving(fake) as address, AsyncClient(address, queue_transfers_max=10) as client:
+        results = await asyncio.gather(*(client.post(A, B, 5, ledger=1) for _ in range(500)))
+    assert len({result.id for result in results}) == 500
+    assert max(sizes(fake)) <= 10
+
+
+async def test_a_post_that_finds_no_room_until_its_deadline_was_not_sent() -> None:
+    fake, gate = FakePosting(), asyncio.Event()
+    fake.gate = gate.wait
+    async with serving(fake) as address, AsyncClient(address, queue_transfers_max=1) as client:
+        first = asyncio.create_task(client.post(A, B, 5, ledger=1))
+        await asyncio.sleep(0)
+        with pytest.raises(NotAdmitted) as caught:
+            await client.post(A, B, 5, ledger=1, timeout_s=0.1)
+        assert not caught.value.outcome_unknown
+        gate.set()
+        assert (await first).posted
+    assert sizes(fake) == [1]
+
+
+async def test_room_that_comes_as_who_waits_for_it_leaves_goes_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    leave = Coalescer._leave
+    async with serving(FakePosting()) as address, AsyncClient(address, queue_transfers_max=1, timeout_s=60) as client:
+        first, second, third = (asyncio.create_task(client.post(A, B, 5, ledger=1)) for _ in range(3))
+        monkeypatch.setattr(Coalescer, "_leave", lambda self, rows: (leave(self, rows), second.cancel()))
+        async with asyncio.timeout(30):
+            assert (await first).posted and (await third).posted
+    assert second.cancelled()
+
+
+async def test_a_cancelled_post_spoils_nobody_else_s() -> None:
+    fake, gate = FakePosting(), asyncio.Event()
+    fake.gate = gate.wait
+    async with serving(fake) as address, AsyncClient(address) as client:
+        tasks = [asyncio.create_task(client.post(A, B, 5, ledger=1)) for _ in range(3)]
+        await asyncio.sleep(0.05)
+        tasks[1].cancel()
+        gate.set()
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+    assert isinstance(results[1], asyncio.CancelledError)
+    assert [one.posted for one in results if not isinstance(one, BaseException)] == [True, True]
+
+
+async def test_closing_waits_for_what_was_submitted_and_refuses_what_comes_later() -> None:
+    fake = FakePosting()
+    async with serving(fake) as address:
+        client = AsyncClient(address)
+        post = asyncio.create_task(client.post(A, B, 5, ledger=1))
+        await asyncio.sleep(0)
+        await client.close()
+        assert (await post).posted
+        with pytest.raises(Unavailable, match="closed"):
+            await client.post(A, B, 5, ledger=1)
+
+
+async def test_closing_tells_those_who_wait_for_room() -> None:
+    fake, gate = FakePosting(), asyncio.Event()
+    fake.gate = gate.wait
+    async with serving(fake) as address:
+        client = AsyncClient(address, queue_transfers_max=1, timeout_s=600)
+        first, *others = (asyncio.create_task(client.post(A, B, 5, ledger=1)) for _ in range(4))
+        await asyncio.sleep(0)
+        closing = asyncio.create_task(client.close())
+        async with asyncio.timeout(30):
+            told = await asyncio.gather(*others, return_exceptions=True)
+            gate.set()
+            assert (await first).posted
+            await closing
+    assert [str(one) for one in told] == ["the client is closed"] * 3
+
+
+async def test_closing_waits_for_a_batch_too() -> None:
+    fake, gate = FakePosting(), asyncio.Event()
+    fake.gate = gate.wait
+    async with serving(fake) as address:
+        client = AsyncClient(address, timeout_s=60)
+        batch = asyncio.create_task(client.post_batch([Transfer(A, B, 5, 1)]))
+        while not fake.calls_now:
+            await asyncio.sleep(0.01)
+        closing = asyncio.create_task(client.close())
+        await asyncio.sleep(0.1)
+        gate.set()
+        assert (await batch).results()[0].posted
+        await closing
+    assert fake.attempts == [1]
+
+
+class Forgetful(FakePosting):
+    """Leaves the last transfer out of its first answer."""
+
+    def _answer(self, records: list[bytes]) -> posting_service_pb2.PostTransfersResponse:
+        answer = super()._answer(records)
+        if len(self.batches) == 1:
+            answer.packed_results = answer.packed_results[: -PACKED_RESULT.size] + bytes(PACKED_RESULT.size)
+        return answer
+
+
+async def test_what_a_server_left_out_of_its_answer_is_asked_for_again() -> None:
+    for is_batch in (False, True):
+        async with serving(Forgetful()) as address, AsyncClient(address, timeout_s=600) as client, asyncio.timeout(30):
+            if is_batch:
+                answers = (await client.post_batch([Transfer(A, B, 5, 1) for _ in range(3)])).results()
+            else:
+                answers = await client.post_chain([Transfer(A, B, 5, 1) for _ in range(3)])
+        assert [(one.posted, one.replayed) for one in answers][-1] == (True, True)
+
+
+async def test_a_decimal_uses_the_ledger_s_scale_which_is_asked_for_once() -> None:
+    fake = FakePosting()
+    async with serving(fake) as address, AsyncClient(address) as client:
+        for ledger, amount in ((1, "12.50"), (2, "12"), (3, "1"), (1, "0.01")):
+            await client.post(A, B, Decimal(amount), ledger=ledger)
+    moved = [int.from_bytes(records[0][48:64], "little") for records in fake.batches]
+    assert moved == [1250, 12, 10**18, 1]
+    assert fake.ledger_calls == 2, "one reading, of two pages"
+
+
+async def test_an_inexact_decimal_is_refused_before_anything_is_sent() -> None:
+    fake = FakePosting()
+    async with serving(fake) as address, AsyncClient(address) as client:
+        with pytest.raises(ValueError, match="not exact"):
+            await client.post(A, B, Decimal("0.001"), ledger=1)
+        with pytest.raises(ValueError, match="no ledger 9"):
+            await client.post(A, B, Decimal("1"), ledger=9)
+        with pytest.raises(TypeError, match="float"):
+            await client.post(A, B, 1.5, ledger=1)  # type: ignore[arg-type]
+    assert not fake.batches
+
+
+async def test_the_highest_log_index_seen_is_kept_for_reading_one_s_own_writes() -> None:
+    fake = FakePosting()
+    async with serving(fake) as address, AsyncClient(address) as client:
+        for _ in range(3):
+            await client.post(A, B, 5, ledger=1)
+        assert client.seen_log_indexes == {0: 3}
+
+
+def test_what_is_asked_again_takes_along_only_what_its_own_rows_need() -> None:
+    """Else the requests of a client would grow for as long as a group is away."""
+    spans = [SpanContext(1, number, is_remote=False) for number in range(1, 11)]
+    records = [pack(Kind.POST, new_id(), A, B, 5, 1, description=f"payment {number}") for number in range(20)]
+    batch = Batch()
+    for record in records:
+        batch.add(record, Future[Result](), 0.0)
+    batch.above += spans
+    for rows in (20, 15, 10):
+        again = Batch()
+        for chain in batch.chains(range(rows)):
+            again.extend(batch, chain)
+        batch = again
+    assert batch.packed == b"".join(records[:10])
+    assert [*batch.texts.values()] == [*texts_of(records[:10])]
+    assert batch.above == spans

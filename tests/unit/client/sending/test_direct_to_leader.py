@@ -1,0 +1,230 @@
+"""Lone posts that go to a leader itself: while it leads and answers, and through a router at once where it does not."""
+
+import asyncio
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import grpc
+import pytest
+
+from engine.rpc import faults
+from engine.rpc.faults import Reason
+from engine.rpc.server import streaming
+from engine.rpc.tcp_transport.caller_connections import LEADERS_KEY, ClientLinks, told_of
+from postingengine import AsyncClient, Client, new_id
+from postingengine.sending import direct, link
+from postingengine.sending.link import LeadersPause, LinkCall, offer_in
+from tests.support.client_fake_server import WAIT_S_MAX, Served, until
+from tests.support.ports import free_address
+
+A, B = bytes([1]) * 16, bytes([2]) * 16
+CLUSTER = "0a" * 16
+
+
+class There:
+    """A fake router with a port for links, and two replicas of which the second one leads."""
+
+    def __init__(self, served: Served, router: str, replicas: list[str]) -> None:
+        self.served, self.fake = served, served.fake
+        self.leads = True
+        handler = grpc.stream_stream_rpc_method_handler(streaming(served.server.StreamTransfers))
+        self.router = ClientLinks(router, CLUSTER, handler, None)
+        self.follower = ClientLinks(replicas[0], CLUSTER, handler, None, lambda: False)
+        self.leader = ClientLinks(replicas[1], CLUSTER, handler, None, lambda: self.leads)
+
+    @property
+    def links(self) -> tuple[ClientLinks, ...]:
+        return self.router, self.follower, self.leader
+
+    def step_down(self) -> None:
+        """Let callers go, as a leader does that leads no longer."""
+        self.leads = False
+        self.served.call(self.leader.leave)
+        until(lambda: not self.leader.links)
+
+
+@pytest.fixture
+def there() -> Iterator[There]:
+    router, replicas = free_address(), [free_address(), free_address()]
+    with Served(told_of(router, CLUSTER, replicas)) as served:
+        made = There(served, router, replicas)
+        for one in made.links:
+            served.run(one.start())
+        try:
+            yield made
+        finally:
+            for one in made.links:
+                served.run(one.stop(0))
+
+
+def post(client: Client, **options: Any) -> None:
+    assert client.post(A, B, 5, ledger=1, timeout_s=WAIT_S_MAX, **options).posted
+
+
+def way_of(client: Client) -> str:
+    call = client._direct._call
+    if not isinstance(call, LinkCall):
+        return "stream"
+    return "leader" if call.is_leaders else "router"
+
+
+def post_until(client: Client, way: str) -> None:
+    deadline_s = time.monotonic() + WAIT_S_MAX
+    while way_of(client) != way:
+        assert time.monotonic() < deadline_s, way_of(client)
+        post(client)
+
+
+def test_lone_posts_go_to_who_leads_and_each_is_sent_once(there: There) -> None:
+    with Client(there.served.address) as client:
+        post_until(client, "leader")
+        ids = [new_id() for _ in range(10)]
+        assert [client.post(A, B, 5, ledger=1, id=id).id for id in ids] == ids
+        assert (len(there.leader.links), len(there.router.links), len(there.follower.links)) == (1, 0, 0)
+        assert client._running_loop is None and set(there.fake.attempts) == {1}
+    until(lambda: not there.leader.links)
+
+
+def test_while_nobody_leads_posts_go_by_the_routers_link_and_later_to_the_new_leader(
+    there: There, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    there.leads = False
+    with Client(there.served.address) as client:
+        post_until(client, "router")
+        for _ in range(2 * link.POSTS_MIN):
+            post(client)
+        assert way_of(client) == "router" and client._direct._linking._coming is None  # nor is it tried again at once
+        there.leads = True
+        monkeypatch.setattr(client._direct._linking, "_leaders_pause", LeadersPause())  # it is over
+        post_until(client, "leader")
+        until(lambda: not there.router.links)
+        assert set(there.fake.attempts) == {1}
+
+
+def test_who_leads_no_longer_lets_its_callers_go_and_no_post_is_sent_twice(there: There) -> None:
+    with Client(there.served.address) as client:
+        post_until(client, "leader")
+        there.step_down()
+        time.sleep(2 * direct.LOOK_S_MIN)
+        post(client)
+        assert way_of(client) == "stream"
+        post_until(client, "router")
+        assert set(there.fake.attempts) == {1}
+
+
+def test_a_leader_that_falls_silent_is_not_waited_for(there: There, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(direct, "ATTEMPT_S_MAX", WAIT_S_MAX)
+    with Client(there.served.address) as client:
+        post_until(client, "leader")
+
+        async def frozen() -> None:
+            there.fake.gate = None  # of the next post
+            await asyncio.Event().wait()
+
+        there.fake.gate = frozen
+        payment, posted = new_id(), len(there.fake.stored)
+        post(client, id=payment)
+        assert len(there.fake.stored) == posted + 1 and there.fake.attempts[-1] == 2
+        assert way_of(client) == "stream"
+        until(client._direct.take)
+        client._direct.let_next()
+        post_until(client, "router")  # the leader is left alone for a while
+
+
+def test_a_leader_that_says_to_go_elsewhere_is_left(there: There) -> None:
+    with Client(there.served.address) as client:
+        post_until(client, "leader")
+        there.fake.call_faults.append(faults.unavailable(Reason.NOT_LEADER, "this replica does not lead"))
+        post(client)
+        until(lambda: not there.leader.links)
+        assert way_of(client) == "stream"
+
+
+def used_by(client: AsyncClient) -> str:
+    assert client._running is not None
+    stream = client._running.endpoints.current.stream
+    ways = None if stream is None else stream._ways
+    if ways is None or ways._used is None or not ways._used.is_ready:
+        return "stream"
+    return "leader" if ways._is_leaders else "router"
+
+
+async def post_at_once(client: AsyncClient, count: int) -> None:
+    results = await asyncio.gather(*(client.post(A, B, 5, ledger=1, timeout_s=WAIT_S_MAX) for _ in range(count)))
+    assert all(result.posted for result in results)
+
+
+async def post_until_used(client: AsyncClient, way: str) -> None:
+    async with asyncio.timeout(WAIT_S_MAX):
+        await post_at_once(client, 1)
+        while used_by(client) != way:
+            await post_at_once(client, 1)
+
+
+async def test_an_event_loops_posts_go_to_who_leads_and_each_is_sent_once(there: There) -> None:
+    async with AsyncClient(there.served.address) as client:
+        await post_until_used(client, "leader")
+        await post_at_once(client, 300)
+        assert used_by(client) == "leader" and len(there.leader.links) == 1
+        until(lambda: not there.router.links)
+        assert set(there.fake.attempts) == {1}
+    until(lambda: not there.leader.links)
+
+
+async def test_an_event_loop_goes_on_by_the_router_where_its_leader_leads_no_longer(there: There) -> None:
+    async with AsyncClient(there.served.address) as client:
+        await post_until_used(client, "leader")
+        await asyncio.to_thread(there.step_down)
+        await post_until_used(client, "router")
+        await post_at_once(client, 30)
+        assert used_by(client) == "router"
+        there.leads = True
+        await post_until_used(client, "leader")
+
+
+async def test_an_event_loop_waits_for_no_leader_that_falls_silent(
+    there: There, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("postingengine.sending.coalescer.ATTEMPT_S_MAX", WAIT_S_MAX)
+    async with AsyncClient(there.served.address) as client:
+        await post_until_used(client, "leader")
+
+        async def frozen() -> None:
+            there.fake.gate = None  # of the next batch
+            await asyncio.Event().wait()
+
+        there.fake.gate = frozen
+        posted = len(there.fake.stored)
+        await post_at_once(client, 20)
+        assert len(there.fake.stored) == posted + 20 and there.fake.attempts[-1] == 2
+        assert used_by(client) != "leader"
+
+
+def test_who_finds_no_steady_leader_looks_more_and_more_seldom() -> None:
+    pause, now_s, waited_s = LeadersPause(), 1000.0, []
+    for lasted_s in (0.0, 1.0, 1.0, link.LEADERS_STEADY_S, 1.0):
+        pause.found(now_s)
+        now_s += lasted_s
+        pause.begin(now_s)
+        began_s = now_s
+        while not pause.is_over(now_s):
+            now_s += 0.5
+        waited_s.append(now_s - began_s)
+    assert waited_s == [1, 2, 4, 1, 2]
+
+
+@pytest.mark.parametrize("count", [1, 3, 9])
+def test_leaders_are_read_however_many_there_are(count: int) -> None:
+    leaders = tuple(f"group-0-{number}.nodes.example:7301" for number in range(count))
+    (_, told), (key, named) = told_of("127.0.0.1:7001", CLUSTER, leaders)
+    length = bytes([len(named)]) if len(named) < 127 else b"\x7f" + _varint(len(named) - 127)
+    headers = b"\x00\x12postingengine-link" + bytes([len(told)]) + told.encode()
+    headers += b"\x00" + bytes([len(key)]) + key.encode() + length + named.encode() + b"\x00\x05other\x01x"
+    offer = offer_in(headers)
+    assert key == LEADERS_KEY and offer is not None
+    assert (offer.port, offer.leaders) == (7001, leaders)
+
+
+def _varint(number: int) -> bytes:
+    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)

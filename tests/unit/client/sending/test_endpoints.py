@@ -1,0 +1,102 @@
+"""Connections as they are in the world: gone silent without a word, and a web proxy in the environment."""
+
+import asyncio
+from urllib.parse import urlunsplit
+
+import pytest
+
+from postingengine import AsyncClient
+from postingengine.sending import endpoints
+from postingengine.sending import endpoints as watch
+from tests.support.client_fakes import FakePosting, ServingStreams
+from tests.support.ports import free_address
+from tests.support.stalling_proxy import SilentProxy
+
+A, B = bytes([1]) * 16, bytes([2]) * 16
+WAIT_S_MAX = 30.0
+QUICK_MS = {"grpc.keepalive_time_ms": 300, "grpc.http2.ping_timeout_ms": 300}
+
+
+async def stream_of(client: AsyncClient) -> None:
+    """Post once; return when later posts go by a stream."""
+    assert (await client.post(A, B, 5, ledger=1)).posted
+    assert client._running is not None
+    async with asyncio.timeout(WAIT_S_MAX):
+        while client._running.endpoints.current.stream is None:
+            await asyncio.sleep(0.002)
+
+
+async def test_a_silent_connection_is_left_within_an_attempt_also_where_there_is_one_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for module in ("sending.coalescer", "sending.retry"):
+        monkeypatch.setattr(f"postingengine.{module}.ATTEMPT_S_MAX", 0.5)
+    monkeypatch.setattr(endpoints, "SILENT_S_MAX", 0.3)
+    fake = FakePosting()
+    async with (
+        ServingStreams(fake) as server,
+        SilentProxy(server.address) as proxy,
+        AsyncClient(proxy.address, timeout_s=WAIT_S_MAX) as client,
+    ):
+        await stream_of(client)
+        proxy.hush()
+        assert (await client.post(A, B, 5, ledger=1)).posted
+        proxy.hush()
+        assert len(await client.ledgers()) == 3
+    assert proxy.connections >= 3 and len(fake.stored) == 2
+
+
+async def test_an_idle_connection_that_went_silent_is_found_out_by_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    quick = tuple((name, QUICK_MS.get(name, value)) for name, value in endpoints.OPTIONS)
+    monkeypatch.setattr(endpoints, "OPTIONS", quick)
+    async with (
+        ServingStreams(FakePosting()) as server,
+        SilentProxy(server.address) as proxy,
+        AsyncClient(proxy.address) as client,
+    ):
+        await stream_of(client)
+        proxy.hush()
+        async with asyncio.timeout(WAIT_S_MAX):
+            while client._running is not None and client._running.endpoints.current.stream is not None:
+                await asyncio.sleep(0.01)
+
+
+async def test_a_proxy_for_the_web_is_not_asked_for_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY"):
+        monkeypatch.setenv(name, urlunsplit(("http", free_address(), "", "", "")))
+    for name in ("no_proxy", "no_grpc_proxy", "grpc_proxy"):
+        monkeypatch.delenv(name, raising=False)
+    async with ServingStreams(FakePosting()) as server, AsyncClient(server.address) as client:
+        assert (await client.post(A, B, 5, ledger=1, timeout_s=WAIT_S_MAX)).posted
+
+
+async def test_a_server_that_stands_still_is_left_for_the_next_and_a_busy_one_is_waited_for(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Within an attempt, which would take longer than the test waits."""
+    for module in ("sending.coalescer", "sending.retry"):
+        monkeypatch.setattr(f"postingengine.{module}.ATTEMPT_S_MAX", 10 * WAIT_S_MAX)
+    unpinged = tuple((name, value) for name, value in endpoints.OPTIONS if name != "grpc.keepalive_time_ms")
+    monkeypatch.setattr(endpoints, "OPTIONS", unpinged)
+    monkeypatch.setattr(watch, "QUIET_S_MAX", 0.1)
+    first, other = FakePosting(), FakePosting()
+    async with (
+        ServingStreams(first) as server,
+        ServingStreams(other) as next_one,
+        SilentProxy(server.address) as proxy,
+        AsyncClient([proxy.address, next_one.address], timeout_s=20 * WAIT_S_MAX) as client,
+        asyncio.timeout(WAIT_S_MAX),
+    ):
+        await stream_of(client)
+        opened = asyncio.Event()
+        first.gate = opened.wait
+        busy = asyncio.create_task(client.post(A, B, 5, ledger=1))
+        await asyncio.sleep(1.0)
+        opened.set()
+        assert (await busy).posted
+        assert (len(first.stored), len(other.stored)) == (2, 0)
+        proxy.hush()
+        asked = asyncio.create_task(client.ledgers())
+        assert (await client.post(A, B, 5, ledger=1)).posted
+        assert len(await asked) == 3
+        assert (len(first.stored), len(other.stored)) == (2, 1)

@@ -1,0 +1,74 @@
+"""Clients made before a fork, as gunicorn --preload and Celery have them, and event loops that follow one another."""
+
+import asyncio
+import sys
+from asyncio.subprocess import PIPE
+from collections import Counter
+
+import pytest
+
+from postingengine import AsyncClient, Client
+from tests.support.client_fakes import FakePosting, ServingStreams
+from tests.support.forking_caller import CREDIT, DEBIT, FORKS, POSTS_EACH, THREADS
+
+WAIT_S_MAX = 60.0
+
+
+async def posts_of(how: str) -> tuple[Counter[str], FakePosting]:
+    """Run the program that forks; return its lines, counted, and what it posted to."""
+    fake = FakePosting()
+    async with ServingStreams(fake) as server, asyncio.timeout(WAIT_S_MAX):
+        program = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "tests.support.forking_caller", server.address, how, stdout=PIPE, stderr=PIPE
+        )
+        try:
+            said, complaints = await program.communicate()
+        except BaseException:
+            program.kill()
+            raise
+    assert program.returncode == 0
+    assert b"Traceback" not in complaints and b"destroyed" not in complaints, complaints.decode()
+    return Counter(said.decode().splitlines()), fake
+
+
+async def test_a_client_lives_on_in_a_forked_child_and_in_its_parent_and_nothing_is_posted_twice() -> None:
+    posts, fake = await posts_of("client")
+    assert posts == {
+        "parent POSTED": 2,
+        "thread POSTED": THREADS * POSTS_EACH,
+        "before POSTED": FORKS,
+        "new POSTED": FORKS,
+    }
+    assert len(fake.stored) == posts.total()
+
+
+async def test_a_child_reads_what_its_parent_has_written() -> None:
+    async with ServingStreams(FakePosting()) as server:
+        client = Client(server.address)
+        await asyncio.to_thread(client.post, DEBIT, CREDIT, 1, ledger=1, timeout_s=WAIT_S_MAX)
+        client.begin_anew()  # as behind a fork
+        await asyncio.to_thread(client.ledgers, timeout_s=WAIT_S_MAX)
+        assert client._client.seen_log_indexes == {0: 1}
+        await asyncio.to_thread(client.close)
+
+
+async def test_beside_an_open_async_client_the_child_is_told_at_once_that_grpc_is_gone() -> None:
+    posts, fake = await posts_of("async-client")
+    assert posts == {"before FORKED": 1, "new FORKED": 1}
+    assert len(fake.stored) == 2
+
+
+def test_an_async_client_says_that_it_belongs_to_another_event_loop() -> None:
+    client = AsyncClient("127.0.0.1:1", timeout_s=0.01)
+
+    async def use() -> None:
+        async with client:
+            pass
+
+    async def post() -> None:
+        await client.post(DEBIT, CREDIT, 1, ledger=1)
+
+    asyncio.run(use())
+    for again in (use, post):
+        with pytest.raises(RuntimeError, match="make one in each loop"):
+            asyncio.run(again())

@@ -1,0 +1,250 @@
+"""A router's port for lone posts: taken where it is offered and answers, and never missed where it does not."""
+
+import asyncio
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import grpc
+import pytest
+
+from engine.config import split_address
+from engine.rpc import faults
+from engine.rpc.server import streaming
+from engine.rpc.tcp_transport.caller_connections import ROUTER, ClientLinks, told_of
+from engine.rpc.tcp_transport.frames import greeting
+from postingengine import AsyncClient, Client, InvalidRequest, Transfer, new_id
+from postingengine.sending import link, stream
+from postingengine.sending.link import LinkCall, Offer, offer_in
+from postingengine.sending.link_connection import Host, LinkConnection
+from tests.support.client_fake_server import WAIT_S_MAX, Served, until
+from tests.support.ports import free_address
+
+A, B = bytes([1]) * 16, bytes([2]) * 16
+CLUSTER, OTHER_CLUSTER = "0a" * 16, "0b" * 16
+
+
+class Linked:
+    """A fake with streams, and links that serve them too."""
+
+    def __init__(self, served: Served, address: str) -> None:
+        self.served, self.fake, self.address = served, served.fake, address
+        handler = grpc.stream_stream_rpc_method_handler(streaming(served.server.StreamTransfers))
+        self.links = ClientLinks(address, CLUSTER, handler, None)
+
+    def lose(self) -> None:
+        """End every connection at once."""
+        self.served.call(lambda: [one.abort() for one in list(self.links.links)] and None)
+
+
+@contextmanager
+def linked(tells: str = CLUSTER) -> Iterator[Linked]:
+    """`tells`: the cluster that the stream names beside the port."""
+    address = free_address()
+    with Served(told_of(address, tells)) as served:
+        made = Linked(served, address)
+        served.run(made.links.start())
+        try:
+            yield made
+        finally:
+            served.run(made.links.stop(0))
+
+
+def post(client: Client) -> None:
+    assert client.post(A, B, 5, ledger=1, timeout_s=WAIT_S_MAX).posted
+
+
+def by_link(client: Client) -> bool:
+    return isinstance(client._direct._call, LinkCall)
+
+
+def post_until_by_link(client: Client) -> None:
+    deadline_s = time.monotonic() + WAIT_S_MAX
+    while not by_link(client):
+        assert time.monotonic() < deadline_s
+        post(client)
+
+
+def test_who_posts_much_goes_by_link_and_each_post_is_sent_once() -> None:
+    with linked() as there, Client(there.served.address) as client:
+        for _ in range(link.POSTS_MIN - 1):
+            post(client)
+        assert there.links.links == set()  # who posts little makes no second connection
+        post_until_by_link(client)
+        ids = [new_id() for _ in range(10)]
+        assert [client.post(A, B, 5, ledger=1, id=id).id for id in ids] == ids
+        until(lambda: there.fake.streams_opened == 2)
+        assert by_link(client) and client._running_loop is None
+        assert set(there.fake.attempts) == {1}
+        assert len(there.fake.stored) == len(there.fake.attempts)
+    until(lambda: not there.links.links)
+
+
+def test_a_refusal_by_link_is_the_same_refusal() -> None:
+    with linked() as there, Client(there.served.address) as client:
+        post_until_by_link(client)
+        there.fake.call_faults.append(faults.invalid("AMOUNT_ZERO", "amount is 0", field="amount"))
+        with pytest.raises(InvalidRequest, match="amount is 0"):
+            client.post(A, B, 5, ledger=1)
+        post(client)
+        assert by_link(client)
+
+
+@pytest.mark.parametrize("is_there", [True, False])
+def test_where_no_router_of_the_cluster_answers_posts_stay_on_the_stream(is_there: bool) -> None:
+    with linked(OTHER_CLUSTER) as there, Client(there.served.address) as client:
+        if not is_there:
+            there.served.run(there.links.stop(0))
+        for _ in range(link.POSTS_MIN):
+            post(client)
+        coming = client._direct._linking._coming
+        assert coming is not None
+        until(coming.done)
+        for _ in range(2 * link.POSTS_MIN):
+            post(client)
+        assert client._direct._linking._coming is None  # nor is it tried again at once
+        assert not by_link(client)
+        assert (set(there.fake.attempts), there.fake.streams_opened) == ({1}, 1)
+
+
+def test_what_a_lost_link_leaves_open_is_asked_again_by_stream() -> None:
+    with linked() as there, Client(there.served.address) as client:
+        post_until_by_link(client)
+        posted = len(there.fake.stored)
+
+        async def lost() -> None:
+            there.fake.gate = None
+            for one in list(there.links.links):
+                one.abort()
+            await asyncio.sleep(0)
+
+        there.fake.gate = lost
+        post(client)
+        assert len(there.fake.stored) == posted + 1
+        until(client._direct.take)
+        client._direct.let_next()
+        for _ in range(2 * link.POSTS_MIN):
+            post(client)
+        assert not by_link(client) and not there.links.links
+
+
+def test_a_router_that_stops_lets_its_links_go_and_no_post_is_sent_twice() -> None:
+    with linked() as there, Client(there.served.address) as client:
+        post_until_by_link(client)
+        there.served.call(there.served.server.streams.end)
+        until(lambda: not there.links.links)
+        time.sleep(2 * 0.01)  # `direct.LOOK_S_MIN`
+        there.served.call(lambda: setattr(there.served.server.streams, "_is_ending", False))
+        post(client)
+        assert set(there.fake.attempts) == {1}
+
+
+async def post_at_once(client: AsyncClient, count: int) -> None:
+    results = await asyncio.gather(*(client.post(A, B, 5, ledger=1, timeout_s=WAIT_S_MAX) for _ in range(count)))
+    assert all(result.posted for result in results)
+
+
+def link_of(client: AsyncClient) -> stream.Stream | None:
+    """The link, while posts go by it."""
+    running = client._running
+    by_grpc = None if running is None else running.endpoints.current.stream
+    beside = None if by_grpc is None else by_grpc._ways
+    found = None if beside is None else beside._used
+    return found if found is not None and found.is_ready else None
+
+
+async def post_until_linked(client: AsyncClient) -> stream.Stream:
+    async with asyncio.timeout(WAIT_S_MAX):
+        while (found := link_of(client)) is None:
+            await client.post(A, B, 5, ledger=1)
+    return found
+
+
+async def test_an_event_loops_posts_go_by_link_too_and_each_is_sent_once() -> None:
+    with linked() as there:
+        async with AsyncClient(there.served.address) as client:
+            found = await post_until_linked(client)
+            before = found._number
+            await post_at_once(client, 300)  # more than fits what a link receives at a time
+            assert found._number > before
+            assert set(there.fake.attempts) == {1}
+            assert len(there.fake.stored) == sum(map(len, there.fake.batches))
+        until(lambda: there.fake.streams_ended == 2)  # in order, not by a lost connection
+
+
+async def test_batches_that_an_event_loop_posts_at_once_leave_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    sent: list[int] = []
+    send = LinkConnection._send
+
+    def counted(self: LinkConnection) -> None:
+        sent.append(len(self._unsent) // 2)  # the length and the message of each
+        send(self)
+
+    with linked() as there:
+        async with AsyncClient(there.served.address) as client:
+            await post_until_linked(client)
+            monkeypatch.setattr(LinkConnection, "_send", counted)
+            batches = [[Transfer(A, B, 5, 1) for _ in range(40)] for _ in range(6)]
+            answers = await asyncio.gather(*map(client.post_batch, batches))
+            assert [len(one.results()) for one in answers] == [40] * 6
+            assert sent == [6]
+
+
+async def test_a_lost_link_leaves_an_event_loop_its_stream() -> None:
+    with linked() as there:
+        async with AsyncClient(there.served.address) as client:
+            await post_until_linked(client)
+            there.lose()
+            await post_at_once(client, 10)
+            for _ in range(2 * link.POSTS_MIN):
+                await client.post(A, B, 5, ledger=1)
+            assert link_of(client) is None and not there.links.links
+
+
+async def test_a_link_that_nobody_used_for_long_is_made_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+    with linked() as there:
+        async with AsyncClient(there.served.address) as client:
+            old = await post_until_linked(client)
+            monkeypatch.setattr(stream, "IDLE_S_MAX", -1.0)
+            await client.post(A, B, 5, ledger=1)
+            monkeypatch.undo()
+            assert await post_until_linked(client) is not old
+            assert set(there.fake.attempts) == {1}
+
+
+async def test_where_no_router_answers_an_event_loop_stays_on_the_stream() -> None:
+    with linked(OTHER_CLUSTER) as there:
+        async with AsyncClient(there.served.address) as client:
+            for _ in range(4 * link.POSTS_MIN):
+                await client.post(A, B, 5, ledger=1)
+            assert link_of(client) is None
+            assert set(there.fake.attempts) == {1}
+        host, port = split_address(there.address)
+        with pytest.raises(ConnectionError):
+            await LinkConnection(Host(host, None), Offer(port, greeting(OTHER_CLUSTER, ROUTER))).initial_metadata()
+
+
+async def test_a_link_that_is_given_up_while_it_comes_stays_open_nowhere() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listening:  # whose greeting never comes
+        port = listening.getsockname()[1]
+        coming = LinkConnection(Host("127.0.0.1", None), Offer(port, greeting(CLUSTER, ROUTER)))
+        coming.cancel()
+        with pytest.raises(ConnectionError):
+            async with asyncio.timeout(WAIT_S_MAX):
+                await coming.initial_metadata()
+
+
+@pytest.mark.parametrize(
+    ("headers", "port"),
+    [
+        (b"\x00\x12postingengine-link\x25" + b"7001 " + b"c" * 32, 7001),
+        (b"\x00\x12postingengine-link\xa5" + b"7001 " + b"c" * 32, None),  # compressed
+        (b"\x00\x12postingengine-link\x04none", None),
+        (b"\x00\x14postingengine-stream\x0atimeout_ms", None),
+        (b"postingengine-link", None),
+    ],
+)
+def test_only_a_plain_port_is_an_offer(headers: bytes, port: int | None) -> None:
+    offer = offer_in(headers)
+    assert (None if offer is None else offer.port) == port

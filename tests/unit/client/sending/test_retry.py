@@ -1,0 +1,398 @@
+"""What fails is asked again with the same ids until the deadline; then the fault says if the outcome is unknown."""
+
+import asyncio
+import time
+from collections import deque
+from decimal import Decimal
+from typing import Any, cast
+from unittest.mock import MagicMock
+
+import grpc
+import pytest
+
+from engine.rpc import faults
+from engine.rpc.faults import Fault, Reason
+from postingengine import (
+    Account,
+    AccountUpdate,
+    AsyncClient,
+    Client,
+    DeadlineExceeded,
+    InvalidItem,
+    NotAdmitted,
+    NotAllowed,
+    Transfer,
+    Unavailable,
+    new_id,
+    reading,
+)
+from postingengine import (
+    Fault as ClientFault,
+)
+from postingengine.faults import Told
+from postingengine.sending.retry import Attempts, without_answer
+from postingengine.sending.stream import NotAnswered
+from tests.support.client_fakes import FakePosting, serving
+from tests.support.fake_time import let_pass
+from tests.support.ports import free_address
+
+pytestmark = pytest.mark.usefixtures("patient_client")
+A, B = bytes([1]) * 16, bytes([2]) * 16
+OVERLOADED = faults.overloaded("the queue is full")
+TOO_LATE = OVERLOADED._replace(retry_after_ms=60_000)
+"""No further attempt fits before the deadline."""
+NO_LEADER = faults.unavailable(Reason.NOT_LEADER, "no leader is known")
+UNKNOWN_FATE = faults.fate_unknown("leadership changed")
+INVALID = faults.invalid("AMOUNT_ZERO", "amount is 0", field="amount")
+FORBIDDEN = Fault(grpc.StatusCode.PERMISSION_DENIED.value[0], "ROLE_MISSING", "the role post is needed")
+
+
+def ids_of(fake: FakePosting) -> list[list[bytes]]:
+    return [[record[:16] for record in records] for records in fake.batches]
+
+
+@pytest.mark.parametrize("fault", [OVERLOADED, NO_LEADER, UNKNOWN_FATE, None], ids=["full", "no", "unknown", "lost"])
+async def test_a_failed_call_is_repeated_with_the_same_ids(fault: Fault | None) -> None:
+    fake = FakePosting()
+    fake.call_faults = deque([fault, fault])
+    async with serving(fake) as address, AsyncClient(address) as client:
+        results = await asyncio.gather(*(client.post(A, B, 5, ledger=1) for _ in range(3)))
+    assert ids_of(fake) == [[result.id for result in results]] * 3
+    assert fake.batches[0] == fake.batches[1] == fake.batches[2]
+    assert fake.attempts == [1, 2, 3]
+
+
+async def test_what_was_posted_but_not_answered_comes_back_replayed() -> None:
+    fake = FakePosting()
+    fake.call_faults = deque([None])
+    async with serving(fake) as address, AsyncClient(address) as client:
+        result = await client.post(A, B, 5, ledger=1)
+    assert (result.posted, result.replayed) == (True, True)
+    assert len(fake.stored) == 1
+
+
+async def test_the_engine_s_pushback_is_honoured() -> None:
+    fake = FakePosting()
+    fake.call_faults = deque([OVERLOADED._replace(retry_after_ms=200)])
+    async with serving(fake) as address, AsyncClient(address) as client:
+        started = time.monotonic()
+        await client.post(A, B, 5, ledger=1)
+    assert time.monotonic() - started >= 0.2
+    assert len(fake.batches) == 2
+
+
+async def test_a_transient_fault_of_an_item_repeats_that_item_alone() -> None:
+    fake, ids = FakePosting(), [new_id().bytes for _ in range(5)]
+    fake.item_faults = {ids[1]: deque([NO_LEADER, NO_LEADER]), ids[3]: deque([UNKNOWN_FATE])}
+    async with serving(fake) as address, AsyncClient(address) as client:
+        results = await asyncio.gather(*(client.post(A, B, 5, ledger=1, id=one) for one in ids))
+    assert all(result.posted for result in results)
+    assert ids_of(fake) == [ids, [ids[1], ids[3]], [ids[1]]]
+    assert fake.attempts == [1, 2, 3]
+
+
+async def test_an_invalid_item_raises_for_its_own_caller_only() -> None:
+    fake, ids = FakePosting(), [new_id().bytes for _ in range(4)]
+    fake.item_faults = {ids[2]: deque([INVALID])}
+    async with serving(fake) as address, AsyncClient(address) as client:
+        results = await asyncio.gather(*(client.post(A, B, 5, ledger=1, id=one) for one in ids), return_exceptions=True)
+    fault = results[2]
+    assert isinstance(fault, InvalidItem)
+    assert (fault.field, fault.reason, fault.item, fault.outcome_unknown) == ("amount", "AMOUNT_ZERO", 0, False)
+    assert [one.posted for one in results if not isinstance(one, BaseException)] == [True] * 3
+    assert len(fake.batches) == 1
+
+
+async def test_an_invalid_leg_is_named_by_its_place_in_the_chain() -> None:
+    fake, legs = FakePosting(), [Transfer(A, B, 5, 1) for _ in range(3)]
+    follows = INVALID._replace(field="", reason="CHAIN_INVALID")
+    fake.item_faults = {legs[row].id: deque([fault]) for row, fault in enumerate((follows, INVALID, follows))}  # type: ignore[misc]
+    async with serving(fake) as address, AsyncClient(address) as client:
+        before = asyncio.create_task(client.post(A, B, 5, ledger=1))
+        with pytest.raises(InvalidItem) as caught:
+            await client.post_chain(legs)
+        assert (await before).posted
+    assert (caught.value.item, caught.value.field) == (1, "amount")
+    assert str(caught.value) == f"item 1, amount: {INVALID.message}"
+
+
+async def test_a_chain_is_repeated_whole() -> None:
+    fake, legs = FakePosting(), [Transfer(A, B, 5, 1) for _ in range(3)]
+    fake.item_faults = {legs[1].id: deque([NO_LEADER])}  # type: ignore[dict-item]
+    async with serving(fake) as address, AsyncClient(address) as client:
+        results, _ = await asyncio.gather(client.post_chain(legs), client.post(A, B, 5, ledger=1))
+    assert all(result.posted for result in results)
+    assert ids_of(fake)[1] == [leg.id for leg in legs]
+
+
+async def test_what_was_never_admitted_is_known_not_to_be_logged() -> None:
+    fake = FakePosting()
+    fake.call_faults = deque([OVERLOADED, OVERLOADED, TOO_LATE])
+    async with serving(fake) as address, AsyncClient(address, timeout_s=4) as client:
+        with pytest.raises(NotAdmitted) as caught:
+            await client.post(A, B, 5, ledger=1)
+    assert not caught.value.outcome_unknown
+    assert caught.value.attempts == len(fake.batches) == 3
+
+
+async def test_one_attempt_that_may_be_logged_makes_the_outcome_unknown() -> None:
+    fake = FakePosting()
+    fake.call_faults = deque([UNKNOWN_FATE, TOO_LATE])
+    async with serving(fake) as address, AsyncClient(address, timeout_s=4) as client:
+        with pytest.raises(Unavailable, match="ask again with the same id") as caught:
+            await client.post(A, B, 5, ledger=1)
+    assert caught.value.outcome_unknown
+
+
+async def test_what_is_invalid_was_so_at_the_attempt_before() -> None:
+    fake, id = FakePosting(), new_id().bytes
+    fake.call_faults.append(UNKNOWN_FATE)
+    fake.item_faults[id] = deque([INVALID])
+    async with serving(fake) as address, AsyncClient(address) as client:
+        with pytest.raises(InvalidItem) as caught:
+            await client.post(A, B, 0, ledger=1, id=id)
+        assert (caught.value.attempts, caught.value.outcome_unknown) == (2, False)
+
+
+async def test_an_answer_that_never_comes_leaves_the_outcome_unknown_at_the_deadline() -> None:
+    fake = FakePosting()
+    fake.gate = asyncio.Event().wait
+    async with serving(fake) as address, AsyncClient(address) as client:
+        with pytest.raises(DeadlineExceeded) as caught:
+            await client.post(A, B, 5, ledger=1, timeout_s=0.2)
+    assert caught.value.outcome_unknown
+
+
+async def test_a_deadline_that_cuts_an_attempt_off_tells_what_the_engine_said_before() -> None:
+    cut_off = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "Stream removed")
+    before = Told(grpc.StatusCode.RESOURCE_EXHAUSTED, "the disk is nearly full", "DISK_FULL", "no")
+    told = without_answer(cut_off, before)
+    assert told.message == "no answer came within the deadline; an earlier attempt failed: the disk is nearly full"
+    assert told.code is grpc.StatusCode.DEADLINE_EXCEEDED and told.may_be_logged
+    assert without_answer(cut_off, None).message == "no answer came within the deadline"
+    assert without_answer(before, before) is before
+
+
+async def test_each_post_has_its_own_deadline_in_a_shared_call() -> None:
+    fake, gate = FakePosting(), asyncio.Event()
+    fake.gate = gate.wait
+    async with serving(fake) as address, AsyncClient(address) as client:
+        patient = asyncio.create_task(client.post(A, B, 5, ledger=1))
+        with pytest.raises(DeadlineExceeded):
+            await client.post(A, B, 5, ledger=1, timeout_s=0.1)
+        gate.set()
+        assert (await patient).posted
+    assert [len(records) for records in fake.batches] == [2]
+
+
+@pytest.fixture
+def one_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What fails without a word of the engine is not asked again before any deadline."""
+    monkeypatch.setattr("postingengine.sending.retry.BACKOFF_FIRST_S", 3600.0)
+    monkeypatch.setattr("postingengine.sending.retry.BACKOFF_S_MAX", 3600.0)
+
+
+@pytest.mark.usefixtures("one_attempt")
+async def test_nobody_there_is_unavailable_at_the_deadline() -> None:
+    async with AsyncClient("127.0.0.1:1") as client:
+        with pytest.raises(Unavailable, match=r"^127\.0\.0\.1:1 cannot be reached: Connection refused$"):
+            await client.post(A, B, 5, ledger=1)
+        let_pass(3600)  # a client that is closed waits until then
+
+
+async def test_the_deadline_of_a_post_holds_also_where_its_ledger_is_to_be_looked_up_first() -> None:
+    amount, address = Decimal("1.00"), free_address()
+    async with asyncio.timeout(40), AsyncClient(address, timeout_s=60) as client:
+        for asked in (
+            client.post(A, B, amount, ledger=1, timeout_s=0.1),
+            client.post_chain([Transfer(A, B, amount, 1)], timeout_s=0.1),
+            client.post_batch([Transfer(A, B, amount, 1)], timeout_s=0.1),
+            client.create_account(Account(A, 1, overdraft_limit=amount), timeout_s=0.1),
+            client.update_account(AccountUpdate(A, 1, 1, overdraft_limit=amount), timeout_s=0.1),
+        ):
+            with pytest.raises(ClientFault) as caught:
+                await asked
+            assert not caught.value.outcome_unknown
+        with Client(address, timeout_s=60) as blocking:
+            for post in (
+                lambda: blocking.post(A, B, amount, ledger=1, timeout_s=0.1),
+                lambda: blocking.post_chain([Transfer(A, B, amount, 1)], timeout_s=0.1),
+            ):
+                with pytest.raises(ClientFault):
+                    await asyncio.to_thread(post)
+
+
+@pytest.mark.usefixtures("one_attempt")
+async def test_a_read_that_fails_leaves_no_outcome_unknown() -> None:
+    async with AsyncClient("127.0.0.1:1") as client:
+        with pytest.raises(Unavailable) as caught:
+            await client.balance(A)
+    assert not caught.value.outcome_unknown and "same id" not in str(caught.value)
+
+
+@pytest.mark.parametrize("changes", [False, True])
+async def test_a_call_that_takes_longer_than_an_attempt_gets_longer_ones(
+    monkeypatch: pytest.MonkeyPatch, changes: bool
+) -> None:
+    monkeypatch.setattr("postingengine.sending.retry.ATTEMPT_S_MAX", 0.01)
+    allowed = list[float]()
+
+    async def slow(_: Any, number: int, timeout_s: float) -> None:
+        allowed.append(timeout_s)
+        await asyncio.sleep(timeout_s)
+        if number < 4:
+            raise NotAnswered(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed"))
+
+    endpoints = cast(Any, MagicMock(__len__=lambda _: 1))
+    await Attempts(endpoints, asyncio.get_running_loop().time() + 60, changes=changes).ask(slow)
+    assert allowed[-1] == 0.08
+
+
+@pytest.mark.parametrize("address", ["localhost", "tcp://localhost:7000", "localhost:port", "a b:1", "[::1]"])
+def test_what_is_no_address_is_refused_at_once(address: str) -> None:
+    with pytest.raises(ValueError, match="write host:port"):
+        AsyncClient(address)
+
+
+@pytest.mark.parametrize("address", ["router-0.example:7000", "127.0.0.1:1, 127.0.0.1:2", "[::1]:7000", "unix:/tmp/s"])
+def test_addresses_have_a_port_or_a_scheme_of_grpc(address: str) -> None:
+    AsyncClient(address)
+
+
+async def test_a_caller_without_the_role_is_told_at_once() -> None:
+    fake = FakePosting()
+    fake.call_faults = deque([FORBIDDEN])
+    async with serving(fake) as address, AsyncClient(address) as client:
+        with pytest.raises(NotAllowed, match="role"):
+            await client.post(A, B, 5, ledger=1)
+    assert len(fake.batches) == 1
+
+
+async def test_the_second_address_serves_when_the_first_is_down() -> None:
+    fake = FakePosting()
+    async with serving(fake) as address, AsyncClient(["127.0.0.1:1", address]) as client:
+        assert (await client.post(A, B, 5, ledger=1)).posted
+        assert (await client.ledgers())[1].code == "EUR"
+
+
+async def test_the_second_address_takes_over_when_the_first_dies() -> None:
+    first, second = FakePosting(), FakePosting()
+    async with serving(second) as survivor:
+        async with serving(first) as victim:
+            client = AsyncClient(f"{victim}, {survivor}")
+            assert (await client.post(A, B, 5, ledger=1)).posted
+        assert (await client.post(A, B, 5, ledger=1)).posted
+        await client.close()
+    assert (len(first.batches), len(second.batches)) == (1, 1)
+
+
+async def test_a_server_that_comes_back_is_found_within_a_moment() -> None:
+    fake = FakePosting()
+    async with serving(fake) as address:
+        client = AsyncClient(address)
+        assert (await client.post(A, B, 5, ledger=1)).posted
+    post = asyncio.create_task(client.post(A, B, 5, ledger=1))
+    await asyncio.sleep(0.3)
+    async with serving(fake, address):
+        assert (await post).posted
+        await client.close()
+
+
+async def test_a_fault_names_the_ids_to_ask_again_with_also_those_that_the_client_made() -> None:
+    fake, own = FakePosting(), new_id()
+    fake.call_faults = deque([UNKNOWN_FATE._replace(retry_after_ms=60_000)] * 3)
+    legs = [Transfer(A, B, 5, 1, id=own), *(Transfer(A, B, 5, 1) for _ in range(4))]
+    told: list[Unavailable] = []
+    async with serving(fake) as address:
+        for post in (
+            lambda client: client.post(A, B, 5, ledger=1),
+            lambda client: client.post_chain(legs),
+            lambda client: client.post_batch(legs[:2]),
+        ):
+            async with AsyncClient(address, timeout_s=4) as client:
+                with pytest.raises(Unavailable) as caught:
+                    await post(client)
+                told.append(caught.value)
+        async with AsyncClient(address) as client:
+            again = await client.post(A, B, 5, ledger=1, id=told[0].ids[0])
+    assert [list(one.ids) for one in told] == ids_of(fake)[:3]
+    assert ids_of(fake)[3] == [again.id] == list(told[0].ids)
+    assert str(told[0]).endswith(f"ask again with the same id {again.id}")
+    assert str(told[1]).endswith("and 2 more, see `ids`") and str(own) in str(told[1])
+    assert told[2].ids[0] == own
+
+
+async def test_a_fault_that_logged_nothing_names_no_id_to_ask_again_with() -> None:
+    fake = FakePosting()
+    fake.call_faults = deque([TOO_LATE])
+    async with serving(fake) as address, AsyncClient(address, timeout_s=4) as client:
+        with pytest.raises(NotAdmitted) as caught:
+            await client.post(A, B, 5, ledger=1)
+    assert (caught.value.ids, caught.value.outcome_unknown) == ((), False)
+
+
+async def test_reads_wait_in_the_client_where_posts_pass_them_and_who_gets_no_turn_hears_why(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(reading, "READS_MAX", 1)
+    monkeypatch.setattr(reading, "HELD_S_MAX", 3600.0)
+    has_come, may_end = asyncio.Event(), asyncio.Event()
+
+    class Slow(FakePosting):
+        async def ListLedgers(self, request: Any, context: Any) -> Any:  # noqa: N802 - the contract names it
+            has_come.set()
+            await may_end.wait()
+            return await super().ListLedgers(request, context)
+
+    async with serving(Slow()) as address, AsyncClient(address) as client:
+        first, second = (asyncio.create_task(client.ledgers()) for _ in range(2))
+        await has_come.wait()
+        with pytest.raises(DeadlineExceeded, match="too many reads were asked of this client") as failed:
+            await client.ledgers(timeout_s=0.01)
+        assert failed.value.retryable
+        assert (await client.post(A, B, 1, ledger=1)).posted
+        may_end.set()
+        assert await first == await second
+
+
+class BehindAProxy(FakePosting):
+    """Takes three transfers in a call at most, and refuses more in the words that gRPC has for nginx's answer."""
+
+    async def PostTransfers(self, request: Any, context: Any) -> Any:  # noqa: N802 - the contract names it
+        if len(request.packed) > 3 * 128:
+            self.attempts.append(request.attempt)
+            await context.abort(grpc.StatusCode.UNKNOWN, "Received http2 header with status: 413")
+        return await super().PostTransfers(request, context)
+
+
+async def test_posts_that_are_too_many_for_a_proxy_go_in_smaller_calls_and_chains_whole() -> None:
+    fake, legs = BehindAProxy(), [Transfer(A, B, 5, ledger=1, id=new_id().bytes) for _ in range(7)]
+    async with serving(fake) as address, AsyncClient(address, timeout_s=2) as client:
+        await asyncio.gather(client.post_chain(legs[:3]), *map(client.post_transfer, legs[3:]))
+    assert sorted(id for ids in ids_of(fake) for id in ids) == [one.id for one in legs]
+    assert [one.id for one in legs[:3]] in ids_of(fake)
+
+
+@pytest.mark.parametrize("method", ["post_batch", "post_chain"])
+async def test_what_a_caller_made_too_large_for_a_proxy_is_sent_once_and_told_so(method: str) -> None:
+    fake = BehindAProxy()
+    async with serving(fake) as address, AsyncClient(address, timeout_s=2) as client:
+        with pytest.raises(ClientFault, match="send smaller batches, or raise its limit; the outcome is unknown"):
+            await getattr(client, method)([Transfer(A, B, 5, ledger=1) for _ in range(4)])
+    assert fake.attempts == [1]
+
+
+@pytest.mark.parametrize("timeout_s", [float("nan"), "5"])
+async def test_a_time_that_is_no_number_is_refused_before_anything_is_sent(timeout_s: Any) -> None:
+    fake = FakePosting()
+    async with serving(fake) as address, AsyncClient(address) as client:
+        with Client(address) as blocking:
+            for call in (
+                lambda: client.post(A, B, 5, ledger=1, timeout_s=timeout_s),
+                lambda: asyncio.to_thread(blocking.post, A, B, 5, ledger=1, timeout_s=timeout_s),
+                lambda: asyncio.to_thread(blocking.ledgers, timeout_s=timeout_s),
+                lambda: asyncio.to_thread(Client, address, timeout_s=timeout_s),
+            ):
+                with pytest.raises(InvalidItem, match="it must be a number of seconds"):
+                    await asyncio.wait_for(call(), 20)
+    assert (fake.batches, fake.ledger_calls) == ([], 0)

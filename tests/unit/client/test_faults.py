@@ -1,0 +1,81 @@
+"""One way to be told no: whatever can never succeed raises the same class, whoever finds out."""
+
+import pickle
+import socket
+from collections.abc import Callable
+from decimal import Decimal
+from typing import Any
+
+import pytest
+
+from postingengine import Account, AccountUpdate, AsyncClient, Client, Fault, InvalidItem, Transfer
+from tests.support.client_fake_server import Served
+from tests.support.client_fakes import FakePosting, ServingStreams
+
+NEVER = {
+    "inexact": ((1, 2, Decimal("1.005")), 1, "AMOUNT_INEXACT", "amount"),
+    "negative": ((1, 2, -1), 1, "VALUE_OUT_OF_RANGE", "amount"),
+    "negative as a Decimal": ((1, 2, Decimal(-1)), 1, "VALUE_OUT_OF_RANGE", "amount"),
+    "a float": ((1, 2, 1.5), 1, "VALUE_OUT_OF_RANGE", "amount"),
+    "a ledger that nobody can count in": ((1, 2, Decimal(1)), 77, "LEDGER_UNKNOWN", "ledger"),
+    "a code that no ledger has": ((1, 2, 1), "XXX", "LEDGER_UNKNOWN", "ledger"),
+    "a text as an account": (("alice", 2, 1), 1, "VALUE_OUT_OF_RANGE", "debit"),
+    "half an id": ((b"8", 2, 1), 1, "ID_LENGTH_INVALID", "debit"),
+}
+
+
+@pytest.fixture(scope="module")
+def served() -> Any:
+    with Served() as served:
+        yield served
+
+
+@pytest.mark.parametrize(("arguments", "ledger", "reason", "field"), NEVER.values(), ids=NEVER)
+def test_what_can_never_be_posted_is_an_invalid_item_and_a_value_error(
+    served: Served, arguments: Any, ledger: Any, reason: str, field: str
+) -> None:
+    with Client(served.address, timeout_s=30) as client:
+        ways: list[Callable[[], object]] = [
+            lambda: client.post(*arguments, ledger=ledger),
+            lambda: client.reserve(*arguments, ledger=ledger),
+            lambda: client.post_batch([Transfer(*arguments, ledger)]),
+        ]
+        for way in ways:
+            with pytest.raises(InvalidItem) as told:
+                way()
+            assert isinstance(told.value, ValueError)
+            assert (told.value.reason, told.value.field, told.value.retryable) == (reason, field, False)
+            assert not told.value.outcome_unknown
+    assert served.fake.stored == {}
+
+
+async def test_the_item_at_fault_is_named() -> None:
+    async with ServingStreams(FakePosting()) as server, AsyncClient(server.address, timeout_s=30) as client:
+        good, bad = Transfer(1, 2, 1, "EUR"), Transfer(1, 2, Decimal("0.001"), "EUR")
+        for wrong in (client.post_chain([good, bad]), client.post_batch([good, bad])):
+            with pytest.raises(InvalidItem, match=r"^item 1: 0\.001 is not exact") as told:
+                await wrong
+            assert told.value.item == 1
+        with pytest.raises(InvalidItem, match=r"^item 1: code is -1"):
+            await client.create_accounts([Account(1, "EUR"), Account(2, "EUR", code=-1)])
+        with pytest.raises(InvalidItem, match=r"^item 0: expected_version is a float"):
+            await client.update_accounts([AccountUpdate(1, "EUR", 1.5)])  # type: ignore[arg-type]
+
+
+async def test_where_nobody_listens_nothing_was_sent_and_it_may_be_tried_again() -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))  # nobody else gets this port, and nobody listens there
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        async with AsyncClient(address, timeout_s=0.1) as client:
+            for asked in (client.post(1, 2, 1, ledger=1), client.post_batch([Transfer(1, 2, 1, 1)])):
+                with pytest.raises(Fault, match=f"^{address} cannot be reached: Connection refused$") as told:
+                    await asked
+                assert (told.value.outcome_unknown, told.value.retryable) == (False, True)
+
+
+def test_a_reservation_is_told_from_a_payment(served: Served) -> None:
+    with Client(served.address, timeout_s=30) as client:
+        held, paid = client.reserve(1, 2, 5, ledger=1), client.post(1, 2, 5, ledger="EUR")
+    assert (held.posted, held.reserved, paid.posted, paid.reserved) == (True, True, True, False)
+    assert repr(held).startswith("Result(RESERVED, ")
+    assert pickle.loads(pickle.dumps(held)).reserved

@@ -1,0 +1,149 @@
+"""How a transfer ended, by what two groups say of it: the whole table, and that it never contradicts the driver."""
+
+from itertools import product
+from typing import Any
+
+import pytest
+
+from engine.core.cross_group.driver import answer, outcomes
+from engine.core.cross_group.resolve_outcome import Ending, Told, Word, told
+from engine.core.cross_group.states import REFUSALS, ChainState, State
+from engine.core.outcomes import Outcome
+from tests.support.protocol_rows import laid_out, row
+
+OTHER, DECIDER = 0, 1
+WORDS = {
+    "posted": Outcome.POSTED,
+    "refused": Outcome.INSUFFICIENT_FUNDS,
+    "vague": Outcome.CHAIN_FAILED,
+    "secured": Outcome.SECURED,
+    "open": Outcome.UNSPECIFIED,
+}
+TABLE = """
+decider  other    told     by       waits
+posted   posted   posted   decider  -
+posted   secured  posted   decider  -
+posted   open     posted   decider  -
+posted   none     posted   decider  -
+posted   silent   posted   decider  -
+refused  refused  refused  decider  -
+refused  vague    refused  decider  -
+refused  secured  refused  decider  -
+refused  open     refused  decider  -
+refused  none     refused  decider  -
+refused  silent   refused  decider  -
+vague    refused  vague    decider  -
+vague    vague    vague    decider  -
+vague    none     vague    decider  -
+vague    silent   vague    decider  -
+none     posted   posted   other    -
+none     refused  REFUSED  other    -
+none     vague    REFUSED  other    -
+none     secured  OPEN     other    -
+none     open     OPEN     other    -
+silent   posted   posted   other    -
+silent   refused  REFUSED  other    decider
+silent   vague    REFUSED  other    decider
+silent   secured  OPEN     other    decider
+silent   open     OPEN     other    decider
+"""
+"""Capitals: no outcome is told, only that much is known. `waits`: for whom, unless a part will do."""
+HOLDS = """
+decider    other    told       held-by  waits
+held       held     held       -        -
+held       silent   held       -        -
+committed  held     committed  -        -
+released   held     released   -        -
+expired    expired  expired    -        -
+expired    held     expired    other    -
+expired    silent   expired    decider  other
+silent     held     held       -        decider
+silent     expired  expired    other    decider
+none       held     held       -        -
+"""
+"""A reservation that took effect. `held-by`: whose word tells how much of it still holds money, though it has expired;
+of one who says so itself, it is what was given back."""
+
+
+def rows(table: str) -> list[Any]:
+    head, *lines = [line.split() for line in table.strip().splitlines()]
+    return [pytest.param(*line, id=" ".join(line[:2])) for line in lines if len(line) == len(head)]
+
+
+def silent_in(**said: str) -> set[int]:
+    return {{"decider": DECIDER, "other": OTHER}[who] for who, word in said.items() if word == "silent"}
+
+
+@pytest.mark.parametrize(("decider", "other", "ending", "by", "waits"), rows(TABLE))
+def test_what_two_groups_say_is_told_as_one_answer(decider: str, other: str, ending: str, by: str, waits: str) -> None:
+    said = {DECIDER: decider, OTHER: other}
+    words = [Word(group, DECIDER, WORDS[one]) for group, one in said.items() if one in WORDS]
+    found = told(words, silent_in(decider=decider, other=other))
+    word = words[found.best]
+    name = next(name for name, outcome in WORDS.items() if outcome == word.outcome)
+    assert (name if found.ending is Ending.AS_SAID else found.ending.name) == ending
+    assert word.group == {"decider": DECIDER, "other": OTHER}[by]
+    assert found.waits_for == (None if waits == "-" else DECIDER)
+
+
+@pytest.mark.parametrize(("decider", "other", "state", "held_by", "waits"), rows(HOLDS))
+def test_a_reservation_is_told_as_it_stands(decider: str, other: str, state: str, held_by: str, waits: str) -> None:
+    groups = {"decider": DECIDER, "other": OTHER}
+    said = {DECIDER: decider, OTHER: other}
+    words = [
+        Word(group, DECIDER, Outcome.POSTED, State[one.upper()], homes=(OTHER, DECIDER))
+        for group, one in said.items()
+        if one not in ("none", "silent")
+    ]
+    found = told(words, silent_in(decider=decider, other=other))
+    assert words[found.best].hold is State[state.upper()]
+    assert (None if found.holder is None else words[found.holder].group) == groups.get(held_by)
+    assert found.waits_for == groups.get(waits)
+
+
+def test_what_else_took_effect_under_the_same_id_is_named() -> None:
+    """Two bodies of one id that share no group can both post: whoever asks sees both."""
+    two = [Word(0, 0, Outcome.POSTED, body=b"5"), Word(1, 1, Outcome.POSTED, body=b"7")]
+    assert told(two) == Told(0, Ending.AS_SAID, None, (1,), None)
+    assert not told([two[0], Word(1, 0, Outcome.POSTED, body=b"5")]).others
+
+
+def test_a_copy_of_the_past_holds_nothing() -> None:
+    """A group took it over with a journal, and has none of the accounts."""
+    expired = Word(1, 1, Outcome.POSTED, State.EXPIRED, homes=(0, 1))
+    assert told([expired, Word(2, 1, Outcome.POSTED, State.HELD)]).holder is None
+
+
+def test_groups_of_earlier_engines_decide_what_they_have_not_only_secured() -> None:
+    assert told([Word(0, None, Outcome.SECURED), Word(1, None, Outcome.POSTED)]).best == 1
+    assert told([Word(0, None, Outcome.SECURED)]).ending is Ending.OPEN
+
+
+def test_whoever_was_answered_is_told_the_same_later() -> None:
+    """By all that two groups may have on record of one chain."""
+    chain, compared = laid_out(row(), row("t.1"), sides=((OTHER, DECIDER),) * 2), 0
+    stored = {State.RESERVED: Outcome.SECURED, State.RELEASED: Outcome.UNSPECIFIED}
+
+    def word(group: int, logged: ChainState, leg: int) -> Word:
+        return Word(group, DECIDER, stored.get(logged.state, outcomes(chain, logged)[leg]))
+
+    reasons = (Outcome.INSUFFICIENT_FUNDS, Outcome.CHAIN_ABORTED)
+    logged = [ChainState(chain, state, (30, 30)) for state in (State.RESERVED, State.POSTED, State.COMMITTED)]
+    logged += [ChainState(chain, state, reason=why, leg=at) for state in REFUSALS for why in reasons for at in (0, 1)]
+    logged.append(ChainState(chain, State.RELEASED, (30, 30)))
+    for other, decided in product(logged, logged):
+        if decided.state not in (State.POSTED, *REFUSALS) or other.state is State.POSTED:
+            continue  # a coordinator has nothing else, and nobody else has that
+        if decided.state is State.POSTED and other.state in (State.RELEASED, *REFUSALS):
+            continue  # it decides only what the other one has reserved,
+        if decided.state in REFUSALS and other.state is State.COMMITTED:
+            continue  # which commits only what it decided
+        known = answer(chain, {OTHER: other, DECIDER: decided})
+        if known is not None:
+            for leg in range(chain.legs):
+                words = [word(OTHER, other, leg), word(DECIDER, decided, leg)]
+                found = told(words)
+                assert found.ending is Ending.AS_SAID
+                assert words[found.best].outcome == outcomes(chain, known)[leg]
+                compared += 1
+    assert compared

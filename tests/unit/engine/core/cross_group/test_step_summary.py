@@ -1,0 +1,103 @@
+"""What is told of batched steps from their runs alone, and when the journal may keep a payload as it is."""
+
+import numpy as np
+import pytest
+
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import PAYLOAD_HEADER, StepRecord, StepsDamaged, decode_steps, encode_steps
+from engine.core.cross_group.step_summary import decided_times, outline_of, sides_of_payload
+from tests.support.step_samples import decided_one_after_another, runs_of_batched_steps
+
+RUN_BYTES = 24
+
+
+def as_asked() -> StepRecord:
+    """Three runs of five batched steps; each moves what it asks for."""
+    record = runs_of_batched_steps()
+    return record._replace(amounts=record.amounts[:0])
+
+
+def changed(payload: bytes, at: int, byte: int) -> bytes:
+    return payload[:at] + bytes((byte,)) + payload[at + 1 :]
+
+
+def test_the_runs_name_the_steps_and_the_payload_is_kept() -> None:
+    payload = encode_steps(as_asked())
+    assert outline_of(as_asked(), payload) == (frozenset({Step.RESERVE, Step.COMMIT}), payload)
+
+
+def test_a_payload_with_amounts_is_written_anew() -> None:
+    record = runs_of_batched_steps()
+    assert outline_of(record, encode_steps(record)) == (frozenset({Step.RESERVE, Step.COMMIT}), b"")
+
+
+def test_a_payload_of_version_1_is_written_anew() -> None:
+    record = as_asked()._replace(compact=False)
+    assert outline_of(record, encode_steps(record)) == (frozenset({Step.RESERVE, Step.COMMIT}), b"")
+
+
+@pytest.mark.parametrize("at", [2, PAYLOAD_HEADER.size + 5, PAYLOAD_HEADER.size + RUN_BYTES + 14])
+def test_a_payload_that_says_something_where_nothing_is_said_is_written_anew(at: int) -> None:
+    payload = changed(encode_steps(as_asked()), at, 1)
+    record = decode_steps(as_asked().rows, payload)
+    assert outline_of(record, payload).payload == b""
+    assert encode_steps(record) == encode_steps(as_asked())
+
+
+def test_a_payload_with_one_run_said_as_two_is_written_anew() -> None:
+    whole = encode_steps(as_asked())
+    runs = np.frombuffer(whole, "<u8", 9, PAYLOAD_HEADER.size).reshape(3, 3)
+    first = runs[:1].copy()
+    first[0, 0] -= np.uint64(1)
+    second = runs[:1].copy()
+    second[0, 0] -= first[0, 0] & np.uint64(0xFFFFFFFF)
+    header = PAYLOAD_HEADER.pack(2, 0, 4, 5, 0)
+    payload = b"".join((header, first, second, runs[1:], whole[PAYLOAD_HEADER.size + 3 * RUN_BYTES :]))
+    record = decode_steps(as_asked().rows, payload)
+    assert encode_steps(record) == whole
+    assert outline_of(record, payload).payload == b""
+
+
+def test_a_payload_whose_times_count_up_is_kept_and_tells_when_each_was_decided() -> None:
+    record = decided_one_after_another()
+    payload = encode_steps(record)
+    assert outline_of(record, payload) == (frozenset({Step.COMMIT, Step.RELEASE}), payload)
+    for told in (payload, encode_steps(record._replace(compact=False))):
+        times = decided_times(record.rows, told)
+        assert times is not None
+        assert times.tolist() == [50, 51, 52, 53, 60, 70, 70, 0]
+    reserves = as_asked()._replace(steps=as_asked().steps.copy())
+    reserves.steps["step"] = Step.RESERVE
+    assert decided_times(reserves.rows, encode_steps(reserves)) is None
+
+
+@pytest.mark.parametrize(("run", "first", "times"), [(0, 1, 51), (0, 3, 53), (2, 1, 70)])
+def test_a_payload_whose_counting_run_is_said_as_two_is_written_anew(run: int, first: int, times: int) -> None:
+    record = decided_one_after_another()
+    whole = encode_steps(record)
+    runs = np.frombuffer(whole, "<u8", 12, PAYLOAD_HEADER.size).reshape(4, 3)
+    parts = np.repeat(runs[run : run + 1], 2, axis=0)
+    length = int(parts[0, 0]) & 0xFFFFFFFF
+    parts[0, 0] -= np.uint64(length - first)
+    parts[1, 0] -= np.uint64(first)
+    parts[1, 2] = times
+    for part, steps in zip(parts, (first, length - first), strict=True):
+        if steps == 1:
+            part[1] &= np.uint64((1 << 48) - 1)
+    header = PAYLOAD_HEADER.pack(3, 0, 5, 8, 0)
+    payload = b"".join((header, np.concatenate((runs[:run], parts, runs[run + 1 :])), whole[16 + 4 * RUN_BYTES :]))
+    assert decode_steps(record.rows, payload).steps["time"].tolist() == record.steps["time"].tolist()
+    assert outline_of(record, payload).payload == b""
+    assert encode_steps(decode_steps(record.rows, payload)) == whole
+
+
+def test_sides_are_those_of_the_steps_in_either_version() -> None:
+    for record in (as_asked(), runs_of_batched_steps(), as_asked()._replace(compact=False)):
+        sides = sides_of_payload(record.rows, encode_steps(record))
+        assert sides.tolist() == record.sides.tolist()
+        assert sides.flags.carray
+
+
+def test_runs_that_do_not_fit_their_rows_are_damage() -> None:
+    with pytest.raises(StepsDamaged):
+        sides_of_payload(as_asked().rows[:4], encode_steps(as_asked()))

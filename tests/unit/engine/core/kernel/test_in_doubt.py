@@ -1,0 +1,225 @@
+"""Limits that hold or fail by what other groups give back are neither met nor refused until that is known."""
+
+from random import Random
+
+import pytest
+
+from engine.core.apply_batch import apply_events
+from engine.core.batch_io import nothing_known
+from engine.core.cross_group.states import Order, State, Step
+from engine.core.ledger_state import Book
+from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.record_objects import Event, pack
+from engine.core.records import AccountFlag, Flag, Kind, as_words
+from tests.support.core_in_doubt import Doubts
+from tests.support.core_scenario import ALICE, BEGIN, BOB, CAROL, DAVE
+from tests.support.core_scenario import chain as linked
+from tests.support.core_steps import FAR, OURS, STRANGER
+
+
+def test_money_that_may_come_back_is_neither_there_nor_lacking() -> None:
+    story = Doubts()
+    payment = story.out(10)
+    story.reserve(payment)
+    late = story.event(Kind.POST, ALICE, BOB, 10)
+    assert story.in_doubt(late) == (0, Outcome.INSUFFICIENT_FUNDS, 0)
+    assert story.post_of(11) == Outcome.INSUFFICIENT_FUNDS  # however the payment ends
+    assert story.states(Order(Step.RELEASE, OURS, payment)) == [State.RELEASED]
+    assert story.tell(late) == [Outcome.POSTED]
+
+
+def test_money_that_went_is_lacking_for_good() -> None:
+    story = Doubts()
+    payment = story.out(10)
+    story.reserve(payment)
+    late = story.event(Kind.POST, ALICE, BOB, 1)
+    assert story.in_doubt(late) == (0, Outcome.INSUFFICIENT_FUNDS, 0)
+    assert story.states(Order(Step.COMMIT, OURS, payment, (10,))) == [State.COMMITTED]
+    assert story.tell(late) == [Outcome.INSUFFICIENT_FUNDS]
+
+
+def test_what_somebody_holds_is_not_in_doubt() -> None:
+    story = Doubts()
+    assert story.tell(story.event(Kind.RESERVE, ALICE, BOB, 10)) == [Outcome.POSTED]
+    assert story.post_of(1) == Outcome.INSUFFICIENT_FUNDS
+
+
+def test_a_step_in_doubt_leaves_no_trace_and_is_heard_later() -> None:
+    story = Doubts()
+    first, second = story.out(10), story.out(4)
+    story.reserve(first)
+    (answer,) = story.run(Order(Step.RESERVE, OURS, second)).answers
+    assert (answer.logged, answer.reason) == (None, Outcome.INSUFFICIENT_FUNDS)
+    assert story.states(Order(Step.RELEASE, OURS, first), Order(Step.RESERVE, OURS, second)) == [
+        State.RELEASED,
+        State.RESERVED,
+    ]
+
+
+def test_an_account_that_pays_its_last_money_is_not_told_to_be_full() -> None:
+    story = Doubts()
+    payment = story.out(10)
+    story.reserve(payment)
+    version = story.model.accounts[ALICE].version
+    closing = Event(
+        kind=Kind.UPDATE_ACCOUNT, id=story.new_id(), debit=ALICE, ledger=1, timeout_or_version=version, flags=32
+    )
+    closing = closing._replace(flags=AccountFlag.CLOSED)
+    assert story.in_doubt(closing) == (0, Outcome.ACCOUNT_NOT_EMPTY, 0)
+    assert story.states(Order(Step.COMMIT, OURS, payment, (10,))) == [State.COMMITTED]
+    assert story.tell(closing) == [Outcome.ACCOUNT_UPDATED]
+
+
+def test_a_credit_line_in_use_by_a_payment_under_way_may_still_be_lowered() -> None:
+    story = Doubts()
+    story.create(CAROL, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, amount=50)
+    payment = story.chain(story.event(Kind.POST, CAROL, STRANGER, 50), sides=((OURS, FAR),))
+    story.reserve(payment)
+    lowered = Event(kind=Kind.UPDATE_ACCOUNT, id=story.new_id(), debit=CAROL, ledger=1, timeout_or_version=1, amount=10)
+    assert story.in_doubt(lowered) == (0, Outcome.LIMIT_BELOW_USE, 0)
+    assert story.states(Order(Step.RELEASE, OURS, payment)) == [State.RELEASED]
+    assert story.tell(lowered) == [Outcome.ACCOUNT_UPDATED]
+
+
+def test_room_for_credits_that_a_debit_under_way_may_make_is_in_doubt() -> None:
+    """A card may be credited only up to what it was debited, and its only debit is on its way to another group."""
+    story = Doubts()
+    story.create(CAROL, flags=AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
+    payment = story.chain(story.event(Kind.POST, CAROL, STRANGER, 5), sides=((OURS, FAR),))
+    story.reserve(payment)
+    story.give(BOB, 5)
+    assert story.in_doubt(story.event(Kind.POST, BOB, CAROL, 5)) == (0, Outcome.CREDIT_LIMIT_EXCEEDED, 0)
+
+
+def test_a_reservation_past_its_deadline_that_another_group_ends_is_in_doubt() -> None:
+    story = Doubts()
+    held = story.out(10, Kind.RESERVE, timeout_or_version=5)
+    story.reserve(held)
+    story.run(Order(Step.HOLD, OURS, held, (10,)), time_ns=story.now)
+    assert story.post_of(1) == Outcome.INSUFFICIENT_FUNDS
+    story.wait(6)
+    late = story.event(Kind.POST, ALICE, BOB, 10)
+    assert story.in_doubt(late) == (0, Outcome.INSUFFICIENT_FUNDS, 0)
+    assert story.post_of(11) == Outcome.INSUFFICIENT_FUNDS
+    story.twins.restore()
+    assert story.in_doubt(late) == (0, Outcome.INSUFFICIENT_FUNDS, 0)
+    assert story.states(Order(Step.EXPIRE, OURS, held, given_back=(10,))) == [State.HELD]
+    assert story.tell(late) == [Outcome.POSTED]
+
+
+def test_a_chain_in_doubt_burns_none_of_its_ids() -> None:
+    story = Doubts()
+    payment = story.out(10)
+    story.reserve(payment)
+    legs = [story.event(Kind.POST, BOB, ALICE, 0x0), story.event(Kind.POST, ALICE, BOB, 10)]
+    legs = [legs[0]._replace(amount=1, flags=1 | 8), legs[1]]  # LINKED, FORCE
+    results = story.twins.apply(legs, story.now).results
+    assert {(one.flags, one.position) for one in results} == {(ResultFlag.IN_DOUBT, 1)}
+    assert story.states(Order(Step.RELEASE, OURS, payment)) == [State.RELEASED]
+    assert story.tell(*legs) == [Outcome.POSTED, Outcome.POSTED]
+
+
+def test_records_of_the_first_format_are_refused_as_they_were() -> None:
+    """What an older engine logged and answered has the same outcome on this one."""
+    story = Doubts()
+    story.reserve(story.out(10))
+    late = story.event(Kind.POST, ALICE, BOB, 10)
+    story.model.rules = 1
+    told = story.model.apply(pack(late), BEGIN + 1)
+    applied = apply_events(story.twins.book, as_words(pack(late)).copy(), nothing_known(1), BEGIN + 1, rules=1)
+    assert told.results[0].outcome == applied.results["outcome"][0] == Outcome.INSUFFICIENT_FUNDS
+
+
+def test_a_restored_book_knows_what_is_under_way() -> None:
+    story = Doubts()
+    payment = story.out(6)
+    story.reserve(payment)
+    assert story.tell(story.event(Kind.RESERVE, ALICE, BOB, 3)) == [Outcome.POSTED]
+    story.twins.restore()
+    book: Book = story.twins.book
+    row = int(book.find_accounts(as_words(ALICE.ljust(128, b"\0"))[:, :2])[0])
+    assert book.tables.in_doubt[row].tolist() == [6, 0, 0, 0]
+    assert story.in_doubt(story.event(Kind.POST, ALICE, BOB, 7))[1] == Outcome.INSUFFICIENT_FUNDS
+    assert story.post_of(8) == Outcome.INSUFFICIENT_FUNDS
+
+
+def in_line(story: Doubts, *events: Event, runs: tuple[range, ...] = ()) -> list[bool]:
+    """Apply a record, all of it one run kept in order unless others are named; return what is in doubt."""
+    answer = story.twins.apply_in_order(list(events), story.now, runs or (range(len(events)),))
+    return [result.flags == ResultFlag.IN_DOUBT for result in answer.results]
+
+
+def test_what_depends_on_a_doubt_before_it_in_its_call_waits_and_nothing_else() -> None:
+    story = Doubts()
+    story.create(CAROL, DAVE)
+    story.reserve(story.out(10))
+    hold = story.event(Kind.RESERVE, ALICE, CAROL, 1)
+    told = [
+        (story.event(Kind.POST, CAROL, DAVE, 1), False),
+        (hold, True),
+        (story.event(Kind.POST, CAROL, DAVE, 1), False),  # neither has a limit
+        (story.event(Kind.POST, BOB, DAVE, 1), False),  # nothing before it would bring Bob money
+        (story.event(Kind.COMMIT, ALICE, CAROL, 1, followed=hold.id), True),
+        (story.event(Kind.POST, ALICE, BOB, 11), True),
+        (story.event(Kind.POST, BOB, DAVE, 1), True),
+        (story.event(Kind.POST, DAVE, CAROL, 1, flags=Flag.BALANCING_DEBIT), True),
+        (hold._replace(debit=STRANGER, credit=story.new_account()), True),
+    ]
+    assert in_line(story, *(event for event, _ in told)) == [waits for _, waits in told]
+
+
+def test_only_its_own_call_waits_for_a_doubt_and_only_if_that_is_kept_in_order() -> None:
+    story = Doubts()
+    story.reserve(story.out(10))
+    events = [story.event(Kind.POST, *pair, 1) for _ in range(3) for pair in ((ALICE, BOB), (BOB, ALICE))]
+    runs = (range(0, 1), range(1, 2), range(4, 6))
+    assert in_line(story, *events, runs=runs) == [True, False, True, False, True, True]
+
+
+def random_call(story: Doubts, random: Random, accounts: list[bytes]) -> list[Event]:
+    events: list[Event] = []
+    for _ in range(random.randint(2, 8)):
+        unit = []
+        for _ in range(random.choice((1, 1, 1, 2, 3))):
+            kind, amount = random.choice((Kind.POST, Kind.POST, Kind.RESERVE)), random.randint(1, 10)
+            unit.append(story.event(kind, *random.sample(accounts, 2), amount))
+            if events and random.random() < 0.3 and (old := random.choice(events)).kind <= Kind.RESERVE:
+                kind = Kind.REVERSE if old.kind == Kind.POST else Kind.COMMIT
+                unit[-1] = story.event(kind, old.debit, old.credit, old.amount, followed=old.id)
+        if len(unit) == 1 and unit[0].kind == Kind.POST and random.random() < 0.2:
+            unit[0] = unit[0]._replace(flags=Flag.BALANCING_DEBIT)
+        events += linked(*unit)
+    return events
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_call_fares_as_if_all_of_it_had_waited(seed: int) -> None:
+    def play(*, waits: bool) -> tuple[list[int], list[tuple[int, ...]]]:
+        story, random = Doubts(), Random(seed)
+        free, limited = ([story.new_account() for _ in range(2)] for _ in range(2))
+        story.create(*free)
+        story.create(*limited, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
+        accounts, payment = [ALICE, BOB, *free, *limited], story.out(10)
+        story.reserve(payment)
+        events = [story.event(Kind.POST, ALICE, BOB, 5), *random_call(story, random, accounts)]
+        outcomes = dict[bytes, int]()
+        for is_first in (True, False)[waits:]:
+            if not is_first:
+                story.run(Order(Step.RELEASE, OURS, payment))
+            left = [one for one in events if not outcomes.get(one.id)]
+            results = story.twins.apply_in_order(left, story.now, [range(len(left))]).results
+            outcomes |= {one.id: result.outcome for one, result in zip(left, results, strict=True)}
+        return [outcomes[one.id] for one in events], [story.balances(one) for one in accounts]
+
+    assert play(waits=False) == play(waits=True)
+
+
+def test_an_update_waits_for_an_earlier_one_of_its_account_that_is_in_doubt() -> None:
+    story = Doubts()
+    story.reserve(story.out(10))
+    updates = [(ALICE, 1, AccountFlag.CLOSED), (BOB, 1, AccountFlag.FROZEN), (ALICE, 2, AccountFlag.FROZEN)]
+    events = [
+        Event(id=story.new_id(), kind=Kind.UPDATE_ACCOUNT, ledger=1, debit=name, timeout_or_version=at, flags=flags)
+        for name, at, flags in updates
+    ]
+    assert in_line(story, *events) == [True, False, True]

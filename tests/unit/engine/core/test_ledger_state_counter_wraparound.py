@@ -1,0 +1,37 @@
+"""Counters that turn over: their differences, and sums over a book whose transit accounts have turned over."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from engine.core.records import TURN, evened, signed
+from engine.storage.sums.audit import trial_balances
+from tests.support.core_scenario import Story
+
+AMOUNTS = st.integers(0, 8 * TURN)
+
+
+@given(AMOUNTS, st.integers(-(1 << 127), (1 << 127) - 1))
+def test_a_difference_survives_any_number_of_turns(credits: int, difference: int) -> None:
+    assert signed((credits + difference) % TURN - credits % TURN) == difference
+
+
+@given(AMOUNTS, st.integers(0, 7), st.integers(0, 7))
+def test_sums_that_are_equal_but_for_turns_are_told_as_equal(total: int, debits_lack: int, credits_lack: int) -> None:
+    debits, credits = evened(total + (7 - debits_lack) * TURN, total + (7 - credits_lack) * TURN)
+    assert debits == credits == total + (7 - min(debits_lack, credits_lack)) * TURN
+
+
+@given(AMOUNTS, st.integers(-(1 << 126), 1 << 126))
+def test_sums_that_differ_stay_as_they_are(debits: int, difference: int) -> None:
+    credits = max(0, debits + difference)
+    assert evened(debits, credits) == (debits, credits)
+
+
+def test_a_ledgers_sums_may_pass_any_bound() -> None:
+    story, most = Story(), (1 << 127) - 1
+    accounts = [story.new_account() for _ in range(10)]
+    story.create(*accounts)
+    for debit, credit in zip(accounts[::2], accounts[1::2], strict=True):
+        story.post(debit, credit, most)
+    (balance,) = trial_balances(story.twins.book)
+    assert (balance.debits_posted, balance.credits_posted, balance.is_even) == (5 * most, 5 * most, True)

@@ -1,0 +1,194 @@
+"""Replicas ask each other what their clocks show: those that know the question, when they meet and once a second."""
+
+from functools import partial
+
+import pytest
+
+from engine.replication.interface import ClockReading
+from engine.replication.raft.boot import Machine
+from engine.replication.raft.peer_clocks import DATE_EVERY_S
+from engine.replication.transport.messages import (
+    COMPARES_CLOCKS,
+    Applied,
+    ClockAnswer,
+    ClockRequest,
+    PreVote,
+    PreVoteRequest,
+    Vote,
+)
+from tests.support import raft_harness
+from tests.support.raft_harness import OLD, Bench, hello
+
+
+class ShownClock:
+    """Shows what the test says, and remembers what it is told."""
+
+    def __init__(self) -> None:
+        self.heard_of: list[tuple[str, ClockReading, int, bool]] = []
+
+    def steady_ns(self) -> int:
+        return 77
+
+    def reading(self) -> ClockReading:
+        return ClockReading(1000, 2000)
+
+    def heard(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
+        self.heard_of.append((peer, reading, asked_ns, leads))
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    shown = ShownClock()
+    monkeypatch.setattr(raft_harness, "Machine", partial(Machine, clock=shown))
+    return shown
+
+
+@pytest.fixture
+def bench(clock):
+    made = Bench()
+    yield made
+    made.close()
+
+
+def greet(bench: Bench, peer: str, boot: bytes) -> None:
+    """A peer comes again, maybe with another release."""
+    assert bench.transport.handshake.judge(hello(peer, boot=boot)) is None
+    bench.log._reception.connected(peer)
+
+
+def test_a_peer_of_an_earlier_release_is_never_asked(bench):
+    for peer in "bc":
+        greet(bench, peer, OLD)
+    bench.transport.sent.clear()
+    bench.run(3.0)
+    assert not bench.told(ClockRequest)
+    greet(bench, "b", bytes(12) + COMPARES_CLOCKS)
+    assert bench.transport.sent[-1][:2] == ("b", ClockRequest(77))
+    greet(bench, "b", OLD)
+    bench.transport.sent.clear()
+    bench.run(3.0)
+    assert not bench.told(ClockRequest)
+
+
+def test_peers_are_asked_once_a_second_and_told_apart_by_who_leads(bench, clock):
+    for peer in "bc":
+        greet(bench, peer, bytes(12) + COMPARES_CLOCKS)
+    bench.transport.sent.clear()
+    bench.run(5.0)
+    assert 4 <= len(bench.told(ClockRequest, "b")) <= 6
+    bench.append(9, (0, 0), [])
+    bench.receive("b", ClockAnswer(77, 5, 6))
+    bench.receive("c", ClockAnswer(78, 7, 0))
+    assert clock.heard_of == [("b", ClockReading(5, 6), 77, True), ("c", ClockReading(7, 0), 78, False)]
+
+
+def test_who_asks_gets_its_own_time_back(bench):
+    bench.receive("c", ClockRequest(123))
+    assert bench.told(ClockAnswer, "c") == [ClockAnswer(123, 1000, 2000)]
+
+
+def test_a_hello_says_that_this_release_compares_clocks(bench):
+    assert bench.transport.handshake.hello().boot.endswith(COMPARES_CLOCKS)
+
+
+# Answers date what comes behind them: a state is never told to be younger than it is.
+
+FROZEN_S = 8.0
+
+
+@pytest.fixture
+def dated(make_bench, clock):
+    """Makes benches whose steady clock runs."""
+
+    def make(**options) -> Bench:
+        made = make_bench(**options)
+        clock.steady_ns = lambda: round(made.loop.time() * 1e9)
+        return made
+
+    return make
+
+
+def answer(bench: Bench, peer: str) -> None:
+    """A peer answers the last question that it has got."""
+    bench.receive(peer, ClockAnswer(bench.told(ClockRequest, peer)[-1].asked_ns, 5, 6))
+
+
+def freeze(bench: Bench) -> None:
+    bench.loop.virtual_s += FROZEN_S
+
+
+def following(bench: Bench, term: int = 1) -> float | None:
+    """Let b lead for a while, whose first record is committed; return the age that is told."""
+    for _ in range(10):
+        bench.run(0.03)
+        answer(bench, "b")
+        bench.append(term, (0, 0), [(1, b"one")], commit=1)
+    bench.run(0.03)
+    return bench.log.staleness_s()
+
+
+def leading(bench: Bench) -> float | None:
+    """Let b and c follow for a while; return the age that is told."""
+    bench.elect()
+    for _ in range(10):
+        bench.run(0.03)
+        for peer in "bc":
+            answer(bench, peer)
+            bench.acknowledge(peer, 1)
+    return bench.log.staleness_s()
+
+
+def test_what_a_follower_reads_after_a_freeze_does_not_make_it_younger(dated):
+    bench = dated()
+    assert following(bench) < 2 * DATE_EVERY_S
+    freeze(bench)
+    bench.append(1, (1, 1), [(1, b"lay in the socket")], commit=2)
+    bench.run(0.1)
+    assert bench.applied[-1][0] == 2
+    assert bench.log.staleness_s() > FROZEN_S
+    answer(bench, "b")
+    bench.append(1, (2, 1), [], commit=2)
+    bench.run(0.03)
+    assert bench.log.staleness_s() < 2 * DATE_EVERY_S
+
+
+def test_a_leader_that_has_committed_nothing_in_its_term_makes_nobody_younger(dated):
+    """The one before may have acknowledged more than this one knows to be committed."""
+    bench = dated()
+    following(bench)
+    bench.run(FROZEN_S)
+    assert following(bench, term=2) > FROZEN_S
+
+
+def test_acks_that_a_leader_reads_after_a_freeze_do_not_make_it_younger(dated):
+    bench = dated()
+    assert leading(bench) < 2 * DATE_EVERY_S
+    freeze(bench)
+    for peer in "bc":
+        bench.acknowledge(peer, 1)
+    bench.run(0.05)
+    assert bench.log.staleness_s() > FROZEN_S
+
+
+def test_two_of_five_that_hear_only_each_other_do_not_make_each_other_younger(dated):
+    leader = dated(members=tuple("abcde"))
+    while not leader.told(PreVoteRequest):
+        leader.run(0.05)
+    asked = leader.told(PreVoteRequest)[-1]
+    leader.receive("c", PreVote(0, asked.round, True))
+    leader.loop.call_later(0.0015, leader.log._reception.received, "c", Vote(1), memoryview(b""))
+    assert leading(leader) < 2 * DATE_EVERY_S
+    leader.run(0.4)
+    leader.receive("b", ClockRequest(123))
+    word, answered = (message for _, message, _ in leader.transport.sent[-2:])
+    assert (type(word), type(answered)) == (Applied, ClockAnswer)
+    assert word.unconfirmed_ms >= 400
+
+    follower = dated(members=tuple("abcde"))
+    follower.run(2.0)
+    follower.receive("b", word)
+    answer(follower, "b")
+    asked_s = follower.told(ClockRequest, "b")[-1].asked_ns / 1e9
+    follower.append(1, (0, 0), [(1, b"one")], commit=1)
+    follower.run(0.03)
+    assert follower.log.staleness_s() >= follower.loop.time() - asked_s + 0.4

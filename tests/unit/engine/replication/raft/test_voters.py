@@ -1,0 +1,282 @@
+"""Who decides in a group: changed one replica at a time, by one operator, and never so that the group would stop."""
+
+import msgspec
+import pysyncobj.syncobj as library
+import pytest
+
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.replication.interface import ChangeRefused, Grade, NotProposed, Role
+from engine.replication.raft.election import OLDER_FIRST_S
+from engine.replication.raft.membership_change import CLAIM_S
+from engine.replication.raft.settings import RaftSettings
+from engine.replication.transport.messages import (
+    Applied,
+    PreVote,
+    PreVoteRequest,
+    Promote,
+    Vote,
+    VoteRequest,
+    VotersTold,
+)
+from tests.support.raft_harness import NEW, OLD, Bench, hello
+
+ALL = ("a", "b", "c", "d")
+
+
+def greet(bench: Bench, *peers: str, boot: bytes = NEW) -> None:
+    """Peers connect, of this version or of another."""
+    for peer in peers:
+        assert bench.transport.handshake.judge(hello(peer, boot=boot)) is None
+
+
+def tell(bench: Bench, peer: str, term: int, made_in: int, number: int, members: tuple[str, ...]) -> None:
+    bench.receive(peer, VotersTold(term, made_in, number, list(members), False))
+
+
+def agree(bench: Bench, *peers: str) -> None:
+    """Peers take over the voters that they were told last, and say so."""
+    told = bench.told(VotersTold)[-1]
+    for peer in peers:
+        bench.receive(peer, msgspec.structs.replace(told, asks=False))
+    bench.run()
+
+
+def lead(bench: Bench, *followers: str) -> int:
+    """All of this version; it leads, and its followers hold what it does."""
+    greet(bench, *(one for one in bench.members if one != "a"))
+    term = bench.elect()
+    bench.run()
+    for peer in followers:
+        bench.acknowledge(peer, 1)
+    bench.run()
+    return term
+
+
+@pytest.fixture
+def leader(make_bench):
+    """It leads b and c; cluster.yml has just got d, which follows."""
+    bench = make_bench()
+    bench.power_cut()
+    bench.members = ALL
+    bench.boot()
+    lead(bench, "b", "c", "d")
+    return bench
+
+
+def test_a_replica_that_is_new_in_the_file_follows_and_counts_nowhere(leader):
+    assert leader.log.status().voters == ("a", "b", "c")
+    answers = []
+    leader.log.propose(b"record", answers.append)
+    leader.run(0.001)
+    leader.acknowledge("d", 2)
+    leader.run()
+    assert answers == []
+    leader.acknowledge("c", 2)
+    leader.run()
+    assert answers == [2]
+
+
+def test_a_replica_gets_its_vote_once_a_majority_knows_who_votes_and_then_counts(leader):
+    assert leader.log.change_voters(ALL).waits_for == "a majority to take note of who votes"
+    agree(leader, "b")
+    assert leader.log.change_voters(ALL).voters == ALL
+    assert leader.log.change_voters(ALL).waits_for
+    agree(leader, "b", "d")
+    assert leader.log.change_voters(ALL) == (ALL, "")
+    answers = []
+    leader.log.propose(b"record", answers.append)
+    leader.run(0.001)
+    leader.acknowledge("b", 2)
+    leader.run()
+    assert answers == []  # two of four
+    leader.acknowledge("d", 2)
+    leader.run()
+    assert answers == [2]
+
+
+def test_voters_that_would_need_a_full_disk_are_refused_unless_nothing_gets_worse(leader):
+    leader.receive("b", Applied(1, Grade.FULL, "its disk is full"))
+    for wanted in ("b", "ab"):
+        with pytest.raises(ChangeRefused, match="each write would need replica b, and its disk is full"):
+            leader.log.change_voters(wanted)
+    leader.receive("c", Applied(1, Grade.FULL, "its disk is full"))
+    with pytest.raises(ChangeRefused, match="each write would need replica b"):
+        leader.log.change_voters("ab")  # room at c would help no more
+    assert leader.log.change_voters(ALL).waits_for
+    leader.log._changer._now = lambda: leader.loop.time() + CLAIM_S
+    leader.transport.connected.remove("c")
+    assert leader.log.change_voters("ab").waits_for
+
+
+def test_who_votes_outlives_a_power_cut(leader):
+    leader.log.change_voters(ALL)
+    agree(leader, "b", "c")
+    leader.log.change_voters(ALL)
+    leader.power_cut()
+    leader.boot()
+    assert leader.log.status().voters == ALL
+
+
+def test_a_replica_that_lacks_much_gets_no_vote_yet(leader):
+    leader.log.change_voters(ALL)
+    agree(leader, "b", "c")
+    leader.log._sender.followers["d"].learner = True
+    change = leader.log.change_voters(ALL)
+    assert change.voters == ("a", "b", "c")
+    assert change.waits_for == "d to catch up: it has record 1 of 1"
+    leader.log._sender.connection_changed("d")
+    leader.receive("d", Applied(1))
+    assert leader.log.change_voters(ALL).waits_for.endswith("record 1 of 1"), "what it says counts until its first ack"
+
+
+@pytest.mark.parametrize(
+    ("wanted", "sentence"),
+    [
+        (("a", "x"), "no replica x in its cluster.yml"),
+        (("c", "d"), "without c, d no majority of c, d would be up"),
+        (("a", "c"), "without c no majority of a, c would be up"),
+        ((), "no majority of no replica"),
+    ],
+)
+def test_a_change_by_which_the_group_would_stop_is_refused(leader, wanted, sentence):
+    leader.transport.connected.remove("c")
+    leader.transport.connected.remove("d")
+    with pytest.raises(ChangeRefused, match=sentence):
+        leader.log.change_voters(wanted)
+
+
+def test_a_leader_knows_who_is_of_an_earlier_release(leader):
+    greet(leader, "b", boot=bytes(4) + NEW[4:])
+    assert [one.replica for one in leader.log.status().peers if one.is_earlier] == ["b"]
+    greet(leader, "b")
+    assert not any(one.is_earlier for one in leader.log.status().peers)
+
+
+def test_an_older_version_has_to_be_upgraded_first(leader):
+    greet(leader, "b", boot=OLD)
+    with pytest.raises(ChangeRefused, match="b runs a version that cannot change who votes: upgrade it first"):
+        leader.log.change_voters(ALL)
+
+
+def test_of_two_operators_the_first_one_goes_on(leader):
+    leader.log.change_voters(ALL)
+    with pytest.raises(ChangeRefused, match="somebody else is changing the replicas that vote to a, b, c, d"):
+        leader.log.change_voters(("a", "b"))
+    leader.log.change_voters(ALL)
+    leader.log._changer._now = lambda: leader.loop.time() + CLAIM_S
+    leader.log.change_voters(("a", "b"))
+
+
+def test_a_follower_changes_nothing(make_bench):
+    with pytest.raises(NotProposed):
+        make_bench().log.change_voters(("a",))
+
+
+def test_a_candidate_that_missed_a_change_is_told_of_it_and_gets_no_vote(make_bench):
+    bench = make_bench()
+    greet(bench, "b", "c")
+    tell(bench, "b", 3, 3, 1, ("a", "b"))
+    bench.receive("c", PreVoteRequest(4, 1, 0, 0))
+    bench.receive("c", VoteRequest(4, 0, 0))
+    assert not bench.told(PreVote, "c")[-1].granted
+    assert bench.told(Vote, "c") == []
+    assert bench.told(VotersTold, "c")[-1].members == ["a", "b"]
+    tell(bench, "c", 4, 3, 1, ("a", "b"))
+    bench.receive("c", VoteRequest(4, 0, 0))
+    assert bench.told(Vote, "c") == [Vote(4)]
+
+
+def test_a_new_folder_is_told_who_votes_by_those_who_were_there_at_the_birth(make_bench):
+    bench = make_bench()
+    greet(bench, "b")
+    bench.log._reception.connected("b")
+    assert bench.told(VotersTold, "b")[-1].members == ["a", "b", "c"]
+
+
+def test_a_new_folder_votes_only_once_it_knows_for_whom(make_bench):
+    bench = make_bench(voter=False)
+    greet(bench, "b")
+    bench.append(5, (0, 0), [(5, b"one")], commit=0)
+    bench.run()
+    bench.receive("b", Promote(5, 1))
+    assert not bench.log._electorate.may_campaign
+    tell(bench, "b", 5, 0, 0, ("a", "b", "c"))
+    bench.receive("b", Promote(5, 1))
+    assert bench.log._electorate.may_campaign
+
+
+def test_a_replica_without_a_vote_does_not_campaign(make_bench):
+    bench = make_bench()
+    greet(bench, "b", "c")
+    tell(bench, "b", 3, 3, 1, ("b", "c"))
+    before = len(bench.told(PreVoteRequest))
+    bench.run(3.0)
+    assert len(bench.told(PreVoteRequest)) == before
+
+
+@pytest.mark.parametrize("voter", [True, False])
+def test_nobody_campaigns_unasked_because_time_passed_within_a_look_at_the_clock(make_bench, monkeypatch, voter):
+    """As where other threads had the processor: a new replica would end its group's birth with that, for ever."""
+    bench = make_bench(voter=voter)
+    read = library.monotonicTime
+    monkeypatch.setattr(library, "monotonicTime", lambda: read() + RaftSettings().election_s_max)
+    bench.run(3.0)
+    assert bool(bench.told(PreVoteRequest)) == voter
+    assert not bench.told(VoteRequest)
+    assert bench.log.status().term == 0
+
+
+def test_replicas_of_an_older_version_lead_while_one_is_up(make_bench):
+    bench = make_bench()
+    greet(bench, "b", boot=OLD)
+    bench.run(0.9 * OLDER_FIRST_S)
+    assert bench.told(PreVoteRequest) == []
+    greet(bench, "b")
+    bench.run(0.4)
+    assert bench.told(PreVoteRequest)
+
+
+def test_where_no_older_version_takes_the_lead_the_new_one_does(make_bench):
+    bench = make_bench()
+    greet(bench, "b", boot=OLD)
+    bench.run(2 * OLDER_FIRST_S)
+    assert bench.told(PreVoteRequest)
+
+
+def test_a_file_that_names_too_few_of_those_who_decide_is_refused(make_bench):
+    bench = make_bench()
+    bench.power_cut()
+    bench.members = ("a", "d")
+    with pytest.raises(EngineStopped, match="names only a: name the others again") as refused:
+        bench.boot()
+    assert refused.value.code is ExitCode.CONFIG_INVALID
+
+
+def test_votes_of_a_replica_that_has_none_any_more_elect_nobody(make_bench):
+    """With f and b alone it would be elected, and c, d and e could elect another one in the same term."""
+    bench = make_bench(members=("a", "b", "c", "d", "e", "f"))
+    greet(bench, "b", "c", "d", "e", "f")
+    while not bench.told(PreVoteRequest):
+        bench.run(0.05)
+    request = bench.told(PreVoteRequest)[-1]
+    for peer in ("b", "c", "d"):
+        bench.receive(peer, PreVote(0, request.round, True))
+    bench.run(0.001)
+    term = bench.told(VoteRequest)[-1].term
+    bench.receive("f", Vote(term))
+    tell(bench, "e", term - 1, 0, 1, ("a", "b", "c", "d", "e"))
+    bench.receive("b", Vote(term))
+    assert bench.log.status().role is Role.CANDIDATE
+
+
+""""""
+
+
+def test_a_leader_decides_nothing_with_voters_that_a_later_one_made(leader):
+    """With d alone it would answer reads, though the others have moved on without it."""
+    answers, term = [], leader.log.status().term
+    leader.log.barrier(answers.append)
+    tell(leader, "d", term, term + 2, 2, ("a", "c", "d"))
+    assert (leader.log.status().role, leader.log.status().term) == (Role.FOLLOWER, term + 2)
+    leader.run()
+    assert answers == [None]

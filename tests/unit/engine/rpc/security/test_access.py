@@ -1,0 +1,139 @@
+"""What roles mean for a caller, how a group takes them over, and what is said of those who lack one."""
+
+import logging
+
+import msgspec
+import numpy as np
+import pytest
+
+from engine.config import LimitsConfig
+from engine.core.records import RECORD, Flag, Kind, Words
+from engine.core.roles import GRANTS_MAX, Grant, Policy, Role, Roles, problem_with
+from engine.core.settings import Settings, decode_settings, encode_settings
+from engine.core.settings_change import SetRoles, changed, decode_change, described, encode_change
+from engine.rpc.faults import CallFailed, Reason
+from engine.rpc.process.metrics import exposition
+from engine.rpc.security import access
+from engine.rpc.security.access import Access
+from engine.rpc.security.caller_limits import CallerLimits, CallerRules
+from tests.support.storage_histories import SETTINGS
+
+ALICE = Grant("alice", Role.ADMIN)
+CLUSTER = "0123456789abcdef" * 2
+
+
+def with_roles(version: int, *grants: Grant, policy: Policy = Policy.ENFORCED) -> Roles:
+    return Roles(version, policy, tuple(sorted((ALICE, *grants))))
+
+
+def behind(settings: Settings, roles: Roles) -> Settings:
+    return changed(settings, decode_change(encode_change(SetRoles(roles)))) or settings
+
+
+def transfers(*items: tuple[int, int]) -> Words:
+    """Rows in these ledgers, with these flags."""
+    rows = np.zeros(len(items), RECORD)
+    rows["kind"] = Kind.POST
+    rows["ledger"], rows["flags"] = zip(*items, strict=True)
+    return rows.view(np.uint64).reshape(-1, 16)
+
+
+def test_a_group_takes_over_newer_roles_only() -> None:
+    first, second = with_roles(1), with_roles(2, Grant("bob", Role.READ, 1))
+    newest = behind(behind(SETTINGS, second), first)
+    assert newest.roles == second
+    assert behind(newest, with_roles(2)) == newest, "of two changes at a time the later one changes nothing"
+
+
+@pytest.mark.parametrize(
+    ("roles", "problem"),
+    [
+        (Roles(1, Policy.TRIAL), "nobody could grant a role any more"),
+        (with_roles(1, Grant("bob", Role.ADMIN, 1)), "somebody administers one ledger only"),
+        (with_roles(1, *(Grant(f"{one}", Role.READ) for one in range(GRANTS_MAX))), "more than 1000 roles"),
+    ],
+    ids=["no administrator", "an administrator of one ledger", "too many"],
+)
+def test_no_group_takes_over_what_no_cluster_can_have(roles: Roles, problem: str) -> None:
+    assert problem in str(problem_with(roles))
+    assert behind(SETTINGS, roles) == SETTINGS
+
+
+def test_settings_without_roles_are_stored_as_before_there_were_any() -> None:
+    assert b"roles" not in encode_settings(SETTINGS)
+    assert b"roles" not in msgspec.msgpack.encode(SETTINGS)
+    assert not any("roles" in name for name in described(SETTINGS))
+    settings = behind(SETTINGS, with_roles(1))
+    assert decode_settings(encode_settings(settings)) == settings
+
+
+def lacking(grants: tuple[Grant, ...], words: Words) -> list[int]:
+    """Which transfers `bob` may not post."""
+    faults = Access(CLUSTER, lambda: with_roles(1, *grants)).denied_transfers("bob", words)
+    assert {one.reason for one in faults} <= {Reason.ROLE_MISSING}
+    return [one.item for one in faults if one.item is not None]
+
+
+def test_each_transfer_needs_its_ledger_and_to_force_one_more_role() -> None:
+    posts, forces = Grant("bob", Role.POST, 1), Grant("bob", Role.FORCE, 1)
+    batch = transfers((1, 0), (2, 0), (1, Flag.FORCE), (1, Flag.LINKED), (2, 0), (1, 0))
+    assert lacking((posts,), batch) == [1, 2, 3, 4], "with a leg its chain is denied"
+    assert lacking((posts, forces), batch) == [1, 3, 4]
+    assert lacking((posts, forces), np.tile(batch, (2, 1))) == [1, 3, 4, 7, 9, 10], (
+        "nor does it matter how many there are"
+    )
+    assert lacking((posts, forces), np.tile(batch[:1], (99, 1))) == []
+    assert lacking((posts, Grant("bob", Role.POST, 2), forces), batch) == []
+    assert lacking((Grant("bob", Role.POST), Grant("bob", Role.FORCE)), batch) == []
+    with pytest.raises(
+        CallFailed, match=r"bob lacks the role post in ledger 2: .* `posting-engine roles grant bob post"
+    ):
+        lacking((posts,), transfers((2, 0), (2, 0)))
+
+
+@pytest.mark.parametrize("count", [1, 99])
+def test_exempting_a_transfer_from_limits_needs_the_role_force(count: int) -> None:
+    posts, forces = Grant("bob", Role.POST), Grant("bob", Role.FORCE, 1)
+    batch = transfers((1, Flag.LIMIT_EXEMPT), *[(1, 0)] * count)
+    assert lacking((posts,), batch) == [0]
+    assert lacking((posts, forces), batch) == []
+
+
+def test_a_policy_that_is_tried_denies_nothing_and_says_what_it_would(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(access, "WARNED_MAX", 2)
+    tried = Access(CLUSTER, lambda: with_roles(1, policy=Policy.TRIAL))
+    with caplog.at_level(logging.WARNING):
+        for _ in range(3):
+            assert tried.denied_transfers("bob", transfers((1, 0))) == []
+            assert not tried.require("bob", (Role.AUDIT,))
+        assert [one.getMessage() for one in caplog.records] == [
+            "bob lacks the role post in ledger 1 and would be denied",
+            "bob lacks the role audit and would be denied",
+        ]
+        for number in range(10):
+            tried.require(f"caller {number}", (Role.READ,))
+    assert tried.denied == {(Role.POST, "trial"): 3, (Role.AUDIT, "trial"): 3, (Role.READ, "trial"): 10}
+    assert len(tried._warned) <= 2, "callers are not remembered without end"
+
+
+def test_roles_count_from_the_moment_that_they_changed() -> None:
+    holds = [with_roles(1)]
+    checked = Access(CLUSTER, lambda: holds[-1])
+    name = f"spiffe://{CLUSTER}/client/shop"
+    with pytest.raises(CallFailed, match=r"^client/shop lacks the role read in ledger 1: .* --ledger 1`$"):
+        checked.require(name, (Role.READ,), [1])
+    holds.append(with_roles(2, Grant(name, Role.READ, 1)))
+    assert checked.require(name, (Role.READ,), [1])
+    with pytest.raises(CallFailed, match="lacks the role read for all ledgers"):
+        checked.require(name, (Role.READ,), [0])
+
+
+def test_metrics_count_who_was_turned_away_by_role_and_policy() -> None:
+    rules = CallerRules(Access(CLUSTER, lambda: with_roles(1, policy=Policy.TRIAL)), CallerLimits(LimitsConfig()))
+    for _ in range(2):
+        rules.access.require("bob", (Role.READ,))
+    told = exposition(rules.metrics()).decode()
+    assert 'posting_engine_denied_total{policy="trial",role="read"} 2.0' in told
+    assert "posting_engine_refused_by_share_total 0.0" in told

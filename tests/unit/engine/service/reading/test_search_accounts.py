@@ -1,0 +1,46 @@
+"""Accounts are listed by the book, while others are made: the apply thread changes it before the journal."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from engine.core.records import Words
+from engine.service.reading import search as found_accounts
+from postingengine.v1.finding_pb2 import ListAccountsRequest
+from tests.support.storage_histories import History, apply_all, opened
+
+ACCOUNTS = 12
+
+
+def test_an_account_that_the_journal_is_yet_to_get_is_listed_the_next_time(tmp_path: Path) -> None:
+    settings, creation = History(1, ACCOUNTS).first_records()
+    none: Any = None
+    with opened(tmp_path / "data") as machine:
+        replica: Any = SimpleNamespace(machine=machine)
+
+        def found() -> tuple[int, int | None]:
+            ids, behind = found_accounts._find_accounts(replica, ListAccountsRequest(), (), -1, 100, none, 0)
+            return len(ids), behind
+
+        apply_all(machine, [settings])
+        machine.judge(machine.applied_index + 1, 1, creation)
+        assert found() == (0, None)
+        machine.pack()
+        assert found() == (ACCOUNTS, None)
+
+
+def test_a_table_that_grows_while_it_is_listed_has_an_end(tmp_path: Path) -> None:
+    class Growing:
+        def __init__(self, rows: Words) -> None:
+            self.rows, self.tables = rows, SimpleNamespace(accounts=rows[: ACCOUNTS // 2])
+
+        @property
+        def account_count(self) -> int:
+            self.tables = SimpleNamespace(accounts=self.rows)
+            return len(self.rows)
+
+    with opened(tmp_path / "data") as machine:
+        apply_all(machine, [*History(1, ACCOUNTS).first_records()])
+        book: Any = Growing(machine.book.account_rows())
+        found = found_accounts._scan(book, ListAccountsRequest(), -1, 100, machine.book.next_position)
+    assert (len(found.positions), found.behind) == (ACCOUNTS, None)

@@ -1,0 +1,536 @@
+"""Each leader's recovery worker drives what its group has open, whatever died, over the model's groups."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine, Sequence, Set
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from engine.core.cross_group.driver import next_steps
+from engine.core.cross_group.plan import Chain, Plan, Side
+from engine.core.cross_group.states import ChainState, Order, State, Step, is_open
+from engine.core.cross_group.step_record import StepRecord, steps_of
+from engine.core.cross_group.step_responses import SHORT, StepAnswers, blank_answers, encode_answers
+from engine.core.outcomes import Outcome
+from engine.core.records import Kind
+from engine.peer.v1.peer_service_pb2 import StepResponse
+from engine.rpc.faults import CallFailed, Fault, Reason, invalid, overloaded, stale_placement, unavailable
+from engine.rpc.steps import SentAs
+from engine.service.recovery import group_clients, worker
+from engine.service.recovery.outbox import Errand, Outbox
+from engine.service.recovery.worker import OpenChain, RecoveryWorker
+from tests.model.ledger import DEBITS_LIMITED, FROZEN, Account
+from tests.simulation.virtual_loop import virtually
+from tests.support.fake_groups import FakeGroups
+from tests.support.fake_network import FakeNetwork, Weather, names_in
+from tests.support.protocol_rows import laid_out, linked, row
+
+FUNDS = 1_000
+MS = 1_000_000
+GRACE_NS = 500 * MS
+GROUPS = 3
+A, B, C = (names_in(at, GROUPS, 1, "account")[0] for at in range(GROUPS))
+SHUT = names_in(1, GROUPS, 1, "shut")[0]
+B2 = names_in(1, GROUPS, 1, "other")[0]
+
+
+class Cluster:
+    """Three groups of the model, each with a recovery worker; time is the loop's."""
+
+    def __init__(self) -> None:
+        accounts = {(at, name): Account(credits=FUNDS, flags=DEBITS_LIMITED) for at, name in enumerate((A, B, C))}
+        accounts[1, SHUT], accounts[1, B2] = Account(flags=FROZEN), Account()
+        self.groups = FakeGroups(GROUPS, accounts)
+        self.network = FakeNetwork(self.groups, 1, Weather(late_s_max=0.001))
+        self.deadline_ns = 0
+        self.down: set[int] = set()
+        self.short: set[int] = set()
+        """Groups whose buckets are short: they decide nothing."""
+        self.leads = True
+        self.sent: list[tuple[int, list[Step]]] = []
+        self.workers = [self._worker(at) for at in range(GROUPS)]
+
+    def _worker(self, at: int) -> RecoveryWorker:
+        async def page(after: int, count: int, _: Set[int]) -> Sequence[OpenChain]:
+            opened = [
+                OpenChain(number, self.deadline_ns, logged)
+                for number, (group, logged) in enumerate(self.groups.open_states())
+                if group == at and number > after
+            ]
+            return opened[:count]
+
+        def clock_ns() -> int:
+            return int(asyncio.get_running_loop().time() * 1e9)
+
+        return RecoveryWorker(
+            at, [page], self._sender, is_leader=lambda: self.leads, clock_ns=clock_ns, grace_ns=GRACE_NS
+        )
+
+    def _sender(self, to: int) -> Callable[[StepRecord], Coroutine[Any, Any, StepAnswers]]:
+        send = self.network._sender(to)
+
+        async def deliver(record: StepRecord) -> StepAnswers:
+            self.sent.append((to, [Step(kind) for kind in record.steps["step"]]))
+            if to in self.down:
+                await asyncio.sleep(0.01)
+                raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "down"))
+            if to in self.short and set(record.steps["step"]) == {Step.DECIDE}:
+                answers = blank_answers(len(record.steps))
+                answers.answers["flags"], answers.answers["reason"] = SHORT, Outcome.CREDIT_LIMIT_EXCEEDED
+                return answers
+            replies = await send(record, SentAs((), 0), asyncio.get_running_loop().time() + 5)
+            told: StepAnswers = replies.answers
+            return told
+
+        return deliver
+
+    def route(self, chain: Chain, *steps: Step) -> None:
+        """A router that dies once it has sent these steps."""
+        states: dict[int, ChainState] = {}
+        for step in steps:
+            for order in next_steps(chain, states):
+                if order.step is step:
+                    logged, _ = self.groups.run(order.group, order)
+                    assert logged is not None
+                    states[order.group] = logged
+
+    def logged(self, at: int, chain: Chain) -> ChainState | None:
+        return self.groups.run(at, Order(Step.ASK, at, chain))[0]
+
+    def states(self, chain: Chain) -> list[State]:
+        states = [self.logged(at, chain) for at in chain.groups]
+        return [State.NONE if logged is None else logged.state for logged in states]
+
+    async def scan(self, *workers: int, after_s: float = 1.0) -> None:
+        await asyncio.sleep(after_s)
+        for at in workers or range(GROUPS):
+            await self.workers[at].scan()
+            await self.workers[at].at_rest()
+
+    def chain(self, *rows: bytes, sides: tuple[tuple[int, int], ...], decider: int) -> Chain:
+        return self.groups.chain(b"".join(rows), Plan(tuple(Side(*side) for side in sides), decider))
+
+    def plain(self, name: str, **fields: Any) -> Chain:
+        return self.chain(row(name, debit=A, credit=B, **fields), sides=((0, 1),), decider=1)
+
+
+def test_what_a_router_left_reserved_is_decided_and_committed() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        chain = cluster.plain("t1")
+        cluster.route(chain, Step.RESERVE)
+        await cluster.scan()
+        assert cluster.states(chain) == [State.COMMITTED, State.POSTED]
+        assert not cluster.groups.open_states()
+
+    virtually(story())
+
+
+def test_what_a_router_left_decided_is_committed() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        chain = cluster.plain("t1")
+        cluster.route(chain, Step.RESERVE, Step.DECIDE)
+        await cluster.scan(0)
+        assert cluster.states(chain) == [State.COMMITTED, State.POSTED]
+
+    virtually(story())
+
+
+def test_a_refusal_by_the_decider_gives_back_what_is_secured() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        chain = cluster.chain(row("t1", debit=A, credit=SHUT), sides=((0, 1),), decider=1)
+        cluster.route(chain, Step.RESERVE)
+        await cluster.scan()
+        assert cluster.states(chain) == [State.RELEASED, State.REFUSED]
+        assert cluster.groups.account(0, A) == Account(credits=FUNDS, flags=DEBITS_LIMITED)
+
+    virtually(story())
+
+
+def test_a_chain_is_left_alone_for_the_grace() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        cluster.route(cluster.plain("t1"), Step.RESERVE)
+        await cluster.scan(after_s=0.4)
+        assert cluster.sent == []
+        await cluster.scan(after_s=0.1)
+        assert cluster.sent
+
+    virtually(story())
+
+
+def test_a_follower_drives_nothing() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        cluster.leads = False
+        cluster.route(cluster.plain("t1"), Step.RESERVE)
+        await cluster.scan()
+        assert cluster.sent == []
+
+    virtually(story())
+
+
+def three(cluster: Cluster) -> Chain:
+    """A chain from A over B to C, which decides."""
+    rows = linked(row("t1", debit=A, credit=B), row("t2", debit=B, credit=C))
+    return cluster.chain(rows, sides=((0, 1), (1, 2)), decider=2)
+
+
+def test_three_groups_end_forward_before_the_deadline() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        chain = three(cluster)
+        cluster.groups.run(0, Order(Step.RESERVE, 0, chain))
+        await cluster.scan(0)
+        assert cluster.states(chain) == [State.COMMITTED, State.COMMITTED, State.POSTED]
+
+    virtually(story())
+
+
+def test_past_the_deadline_the_holder_of_one_reservation_has_it_aborted() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        chain = three(cluster)
+        cluster.groups.run(0, Order(Step.RESERVE, 0, chain))
+        cluster.deadline_ns = 2
+        await cluster.scan(0)
+        assert cluster.states(chain) == [State.RELEASED, State.TOMBSTONE, State.TOMBSTONE]
+        decided = cluster.logged(2, chain)
+        assert decided is not None
+        assert decided.reason == Outcome.CHAIN_ABORTED
+        assert not cluster.groups.open_states()
+
+    virtually(story())
+
+
+def test_the_chain_of_what_is_followed_is_no_word_for_the_follower(caplog: pytest.LogCaptureFixture) -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        original = cluster.groups.local(row("o1", debit=B, credit=B2), 1)
+        cluster.groups.run(1, Order(Step.DECIDE, 1, original))
+        legs = linked(row("f1", debit=A, credit=C), row("f2", debit=B, credit=B2, kind=Kind.REVERSE, followed="o1"))
+        chain = cluster.chain(legs, sides=((0, 2), (1, 1)), decider=2)
+        cluster.groups.run(0, Order(Step.RESERVE, 0, chain))
+        await cluster.scan(0)
+        assert cluster.sent == [(1, [Step.RESERVE])]
+        assert cluster.states(chain)[0] is State.RESERVED
+        cluster.deadline_ns = 2
+        await cluster.scan(0)
+        assert cluster.states(chain)[0] is State.RELEASED
+        assert "cannot be driven" not in caplog.text
+
+    virtually(story())
+
+
+def test_hundreds_of_chains_go_in_a_handful_of_requests() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        for number in range(300):
+            cluster.route(cluster.plain(f"t{number}", amount=1), Step.RESERVE)
+        await cluster.scan(0)
+        assert not cluster.groups.open_states()
+        assert len(cluster.sent) <= 8
+        assert cluster.workers[0].driven == 300
+
+    virtually(story())
+
+
+def test_a_group_that_is_down_keeps_only_its_own_chains_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker, "PAGE_CHAINS_MAX", 8)
+    monkeypatch.setattr(worker, "ACTIVE_CHAINS_MAX", 16)
+
+    async def story() -> None:
+        cluster = Cluster()
+        cluster.down = {2}
+        stuck = [
+            cluster.chain(row(f"s{number}", debit=A, credit=C, amount=1), sides=((0, 2),), decider=2)
+            for number in range(40)
+        ]
+        for chain in stuck:
+            cluster.route(chain, Step.RESERVE)
+        free = cluster.plain("t1")
+        cluster.route(free, Step.RESERVE)
+        await cluster.scan(0)
+        assert cluster.states(free) == [State.COMMITTED, State.POSTED]
+        assert set(cluster.workers[0].waits_for.values()) == {frozenset({2})}
+        cluster.down.clear()
+        await cluster.scan(0)
+        await cluster.scan(0)
+        await cluster.scan(0)
+        assert not cluster.groups.open_states()
+        assert cluster.workers[0].waits_for == {}
+
+    virtually(story())
+
+
+def test_a_group_without_room_for_reservations_hears_what_frees_money_all_the_same() -> None:
+    async def work() -> None:
+        delivered, refused, requests = list[int](), list[int](), list[int]()
+
+        async def send(record: StepRecord) -> StepAnswers:
+            requests.append(len(record.steps))
+            if Step.RESERVE in record.steps["step"]:
+                raise CallFailed(overloaded("the disk is nearly full", reason=Reason.DISK_NEARLY_FULL))
+            return blank_answers(len(record.steps))
+
+        outbox = Outbox(1, send)
+        for at in range(60):
+            order = Order(Step.COMMIT if at % 30 else Step.RESERVE, 1, laid_out(row(f"t{at}"), sides=((1, 0),)), (30,))
+            outbox.put(Errand(order, 1, lambda *_, at=at: delivered.append(at), lambda _, at=at: refused.append(at)))
+        await asyncio.sleep(1)
+        assert (refused, len(delivered), requests) == ([0, 30], 58, [58, 2])
+        assert outbox.answers, "it is not away"
+
+    virtually(work())
+
+
+def test_a_group_is_tried_again_though_the_oldest_that_wait_for_it_wait_for_another_one_first() -> None:
+    """Of what silent groups decide, a scan may come to a few only."""
+
+    async def story() -> None:
+        cluster = Cluster()
+        read_all = cluster.workers[0]._pages[0]
+
+        async def page(after: int, count: int, silent: Set[int]) -> Sequence[OpenChain]:
+            found = await read_all(after, count, silent)
+            return [one for one in found if one.logged.chain is stuck or one.logged.chain.decider not in silent]
+
+        cluster.workers[0]._pages = [page]
+        both = linked(row("s1", debit=A, credit=B2, amount=1), row("s2", debit=A, credit=C, amount=1))
+        stuck = cluster.chain(both, sides=((0, 1), (0, 2)), decider=2)
+        free = cluster.chain(row("t1", debit=A, credit=C, amount=1), sides=((0, 2),), decider=2)
+        cluster.groups.run(0, Order(Step.RESERVE, 0, stuck))
+        cluster.route(free, Step.RESERVE)
+        cluster.down = {1, 2}
+        await cluster.scan(0)
+        cluster.down = {1}
+        for _ in range(4):
+            await cluster.scan(0, after_s=0.1)
+        assert cluster.states(free) == [State.COMMITTED, State.POSTED]
+        assert cluster.states(stuck)[0] is State.RESERVED
+
+    virtually(story())
+
+
+def test_a_hold_past_its_deadline_ends_once_its_decider_says_so() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        hold = cluster.plain("h1", kind=Kind.RESERVE, timeout_s=5)
+        cluster.route(hold, Step.RESERVE, Step.DECIDE, Step.HOLD)
+        assert cluster.states(hold) == [State.HELD, State.HELD]
+        await cluster.scan(0)
+        assert cluster.sent == [], "a hold that is not due is nobody's business"
+        cluster.deadline_ns = 2
+        await cluster.scan(0)
+        assert cluster.sent == [(1, [Step.ASK])]
+        cluster.groups.expire()
+        await cluster.scan(0)
+        logged = cluster.logged(0, hold)
+        assert logged is not None
+        assert not is_open(logged)
+
+    virtually(story())
+
+
+def test_a_hold_is_told_from_when_its_timeout_counts() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        times: list[int] = []
+        chain = cluster.plain("h1", kind=Kind.RESERVE, timeout_s=5)
+        cluster.route(chain, Step.RESERVE)
+        send = cluster._sender(0)
+
+        async def watched(record: StepRecord) -> StepAnswers:
+            times.extend(int(step["time"]) for step in record.steps if step["step"] == Step.HOLD)
+            return await send(record)
+
+        cluster.workers[0]._senders = lambda to: watched if to == 0 else cluster._sender(to)
+        await cluster.scan(0)
+        decided = cluster.logged(1, chain)
+        assert decided is not None
+        assert times == [decided.timestamp_ns]
+
+    virtually(story())
+
+
+def test_a_group_that_says_nonsense_ends_nothing() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        cluster.route(cluster.plain("t1"), Step.RESERVE)
+
+        async def nonsense(record: StepRecord) -> StepAnswers:
+            whole = await cluster._sender(1)(record)
+            return whole._replace(answers=whole.answers[:0])
+
+        cluster.workers[0]._senders = lambda _: nonsense
+        await cluster.scan(0)
+        assert len(list(cluster.groups.open_states())) == 1
+        assert cluster.workers[0].waits_for == {b"t1".ljust(16, b"\0"): frozenset({1})}
+
+    virtually(story())
+
+
+def test_a_chain_that_a_bucket_is_short_for_waits_for_money_and_is_not_asked_about_at_every_scan() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        chain = cluster.plain("t1")
+        cluster.route(chain, Step.RESERVE)
+        cluster.short = {1}
+        await cluster.scan()
+        await cluster.scan(after_s=worker.SHORT_AGAIN_S / 2)
+        assert cluster.sent == [(1, [Step.DECIDE])]
+        await cluster.scan(after_s=worker.SHORT_AGAIN_S)
+        assert cluster.sent == [(1, [Step.DECIDE])] * 2
+        assert cluster.states(chain) == [State.RESERVED, State.NONE]
+        cluster.short.clear()
+        await cluster.scan()
+        assert cluster.states(chain) == [State.COMMITTED, State.POSTED]
+
+    virtually(story())
+
+
+@pytest.mark.parametrize("deadline_s", [0, 40])
+def test_a_chain_that_a_bucket_stays_short_for_is_aborted_behind_its_deadline(deadline_s: int) -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        cluster.deadline_ns = deadline_s * 10**9
+        chain = cluster.plain("t1")
+        cluster.route(chain, Step.RESERVE)
+        cluster.short = {1}
+        await cluster.scan()
+        await cluster.scan(after_s=worker.SHORT_ENDS_AFTER_S / 2)
+        assert cluster.states(chain) == [State.RESERVED, State.NONE]
+        await cluster.scan(after_s=worker.SHORT_ENDS_AFTER_S / 2)
+        if deadline_s:
+            assert cluster.states(chain) == [State.RESERVED, State.NONE], "a router may be bringing the money"
+            await cluster.scan(after_s=deadline_s)
+        assert cluster.states(chain) == [State.RELEASED, State.TOMBSTONE]
+        logged = cluster.logged(1, chain)
+        assert logged is not None
+        assert logged.reason == Outcome.CHAIN_ABORTED
+        assert cluster.groups.account(0, A) == Account(credits=FUNDS, flags=DEBITS_LIMITED)
+        await cluster.scan()
+        assert cluster.workers[0]._short == {}, "what has ended is forgotten"
+
+    virtually(story())
+
+
+async def test_a_group_that_gives_no_answer_in_time_has_more_time_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else one that takes longer for every answer would never be heard, and what it decided never be obeyed."""
+    takes_s, now_s, given = 9.0, [100.0], list[float]()
+
+    async def call(_: str, __: bytes, deadline_s: float, ___: object) -> bytes:
+        given.append(deadline_s - now_s[0])
+        now_s[0] += min(takes_s, given[-1])
+        if given[-1] < takes_s:
+            raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "no answer"))
+        return StepResponse(answers=encode_answers(blank_answers(1))).SerializeToString()
+
+    monkeypatch.setattr(group_clients, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    replica: Any = SimpleNamespace(place=SimpleNamespace(group=0, config=SimpleNamespace(cluster_id="")))
+    others = group_clients.Neighbours(replica)
+    others._clients[1] = cast(Any, SimpleNamespace(group=1, call=call))
+    send = others.way_to(1)
+    for _ in range(6):
+        with contextlib.suppress(CallFailed):
+            await send(steps_of([Order(Step.ASK, 1, laid_out(row(), sides=((0, 1),)))]))
+    assert given == [2, 4, 8, 16, 18, 18]
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_what_all_have_reserved_waits_for_its_coordinator_however_long(is_silent: bool) -> None:
+    """is_silent: another group, which cannot say that it has reserved."""
+
+    async def story() -> None:
+        cluster = Cluster()
+        chain = three(cluster)
+        cluster.route(chain, Step.RESERVE)
+        cluster.deadline_ns, cluster.down = 2, {1, 2}
+        await cluster.scan(0)
+        cluster.down = {1, 2} if is_silent else {2}
+        await cluster.scan(0)
+        cluster.down -= {2}
+        await cluster.scan(0)
+        ended = [State.RELEASED, State.RESERVED, State.TOMBSTONE]
+        assert cluster.states(chain) == (ended if is_silent else [State.COMMITTED, State.COMMITTED, State.POSTED])
+
+    virtually(story())
+
+
+def test_what_was_short_before_its_coordinator_went_away_is_tried_again() -> None:
+    async def story() -> None:
+        cluster = Cluster()
+        chain = cluster.plain("t1")
+        cluster.route(chain, Step.RESERVE)
+        cluster.deadline_ns, cluster.short = 30 * 10**9, {1}
+        await cluster.scan()
+        cluster.short, cluster.down = set(), {1}
+        await cluster.scan(after_s=40)
+        cluster.down.clear()
+        await cluster.scan()
+        assert cluster.states(chain) == [State.COMMITTED, State.POSTED]
+
+    virtually(story())
+
+
+def test_what_its_coordinator_can_never_decide_ends_by_its_deadline() -> None:
+    """What a leg follows has come since, and another group has decided that."""
+
+    async def story() -> None:
+        cluster = Cluster()
+        legs = linked(row("f1", debit=A, credit=B), row("f2", debit=B, credit=B2, kind=Kind.REVERSE, followed="o1"))
+        chain = cluster.chain(legs, sides=((0, 1), (1, 1)), decider=1)
+        cluster.route(chain, Step.RESERVE)
+        legs = linked(row("o1", debit=B, credit=B2), row("o2", debit=B, credit=C))
+        cluster.route(cluster.chain(legs, sides=((1, 1), (1, 2)), decider=2), Step.RESERVE, Step.DECIDE, Step.COMMIT)
+        await cluster.scan(0)
+        assert cluster.states(chain) == [State.RESERVED, State.NONE]
+        cluster.deadline_ns = 2
+        await cluster.scan(0)
+        assert cluster.states(chain) == [State.RELEASED, State.TOMBSTONE]
+
+    virtually(story())
+
+
+def test_a_slow_group_is_asked_to_reserve_though_there_is_always_more_to_commit() -> None:
+    async def story() -> None:
+        answered = list[Step]()
+
+        async def send(record: StepRecord) -> StepAnswers:
+            await asyncio.sleep(0.3)
+            return blank_answers(len(record.steps))
+
+        outbox, chain = Outbox(1, send), laid_out(row(), sides=((1, 0),))
+        for step in (Step.COMMIT, Step.RESERVE, *[Step.COMMIT] * 20):
+            outbox.put(Errand(Order(step, 1, chain, (30,)), 1, lambda one, *_: answered.append(one.order.step), print))
+            await asyncio.sleep(0.1)
+        outbox.close()
+        assert answered[:2] == [Step.COMMIT, Step.RESERVE]
+
+    virtually(story())
+
+
+@pytest.mark.parametrize("fault", [stale_placement("moved"), invalid(Reason.STEPS_UNREADABLE, "too new")])
+def test_a_step_that_a_group_never_takes_fails_alone(fault: Fault) -> None:
+    async def work() -> None:
+        delivered, refused, requests = list[int](), list[int](), list[int]()
+        orders = [Order(Step.RESERVE, 1, laid_out(row(f"t{at}"), sides=((1, 0),))) for at in range(64)]
+
+        async def send(record: StepRecord) -> StepAnswers:
+            requests.append(len(record.steps))
+            if orders[5].chain.chain_id in record.steps["chain_id"].tolist():
+                raise CallFailed(fault)
+            return blank_answers(len(record.steps))
+
+        outbox = Outbox(1, send)
+        for at, order in enumerate(orders):
+            outbox.put(Errand(order, 1, lambda *_, at=at: delivered.append(at), lambda _, at=at: refused.append(at)))
+        await asyncio.sleep(1)
+        assert (refused, len(delivered), outbox.answers) == ([5], 63, True)
+        assert len(requests) < 20
+
+    virtually(work())

@@ -1,0 +1,44 @@
+"""The feed of those who follow lets go of the store while another one takes its place."""
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from engine.rpc.faults import CallFailed, Reason
+from engine.service.subscriptions.feed import Feed
+from engine.storage.events import Filter, Place, Reader
+from engine.storage.folder import open_folder
+from engine.storage.recovery import open_state_machine
+from tests.support.storage_histories import IDENTITY, ROOMY, History
+
+
+async def test_nobody_reads_while_a_snapshot_takes_the_place_of_the_store(tmp_path: Path) -> None:
+    with open_folder(tmp_path, IDENTITY) as folder:
+        machine, _ = open_state_machine(folder, 0, ROOMY)
+        for index, record in enumerate(History(1).first_records(), 1):
+            machine.apply(index, 1, record)
+        machine.save()
+        replica: Any = SimpleNamespace(
+            machine=machine, applier=SimpleNamespace(is_followed=False, on_apply=[], on_save=[])
+        )
+        feed, reader = Feed(replica), Reader(0, Filter())
+        before = await feed.read(reader, Place(0))
+        assert len(before.positions) == 13
+        await asyncio.to_thread(feed.suspend)
+        with pytest.raises(CallFailed) as refused:
+            await feed.read(reader, Place(0))
+        assert refused.value.fault.reason == Reason.NOT_READY
+        feed.resume()
+        assert (await feed.read(reader, Place(0))).packed == before.packed
+
+        applied = feed.applied.count
+        waiting = asyncio.create_task(feed.applied.behind(applied, 3600.0))
+        await asyncio.sleep(0)
+        feed.applied.tell()
+        await asyncio.wait_for(waiting, 30.0)
+        await asyncio.wait_for(feed.applied.behind(applied, 3600.0), 30.0)  # it came before it was waited for
+        await asyncio.to_thread(feed.close)
+        machine.close()

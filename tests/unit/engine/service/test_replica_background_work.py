@@ -1,0 +1,127 @@
+"""What a replica does again and again beside its log goes on while a snapshot takes its store's place, or the process
+ends."""
+
+import asyncio
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.service import snapshots
+from engine.service.background_tasks import begun, ended
+from engine.service.replica import Replica
+from engine.service.snapshots import StoreSnapshots
+from engine.storage import snapshot
+from engine.storage.folder import open_folder
+from engine.storage.recovery import open_state_machine
+from engine.storage.snapshot import write_snapshot
+from tests.support.storage_histories import IDENTITY, ROOMY, apply_all, make_records, opened
+
+SPARE = 1 << 20
+
+
+def test_a_store_that_another_one_replaces_has_the_room_that_it_had(tmp_path: Path) -> None:
+    with opened(tmp_path, ROOMY) as machine:
+        apply_all(machine, make_records(5, 3))
+        machine.save()
+        before = machine.space(0)
+        machine.abandon()
+        assert machine.space(0).map_bytes_used == before.map_bytes_used > 0
+
+
+async def test_a_replica_ends_whose_upkeep_fails() -> None:
+    stopped: list[EngineStopped] = []
+
+    async def start(*_: object) -> None:
+        """Begin."""
+
+    async def keep_up() -> None:
+        raise KeyError("what nobody thought of")
+
+    log = SimpleNamespace(on_role_change=lambda _: None, start=start)
+    applier = SimpleNamespace(start=lambda: None, put=None)
+    replica: Any = SimpleNamespace(log=log, applier=applier, machine=SimpleNamespace(applied_index=0))
+    replica._keep_up, replica._failed, replica._role_changed = keep_up, stopped.append, None
+    replica._upkeep_ended = lambda upkeep: Replica._upkeep_ended(replica, upkeep)
+    await Replica.start(replica)
+    await asyncio.wait({replica._upkeep})
+    await asyncio.sleep(0)
+    assert [one.code for one in stopped] == [ExitCode.FAILED]
+    assert "what nobody thought of" in str(stopped[0])
+
+
+async def test_no_snapshot_is_made_or_collected_where_it_would_fill_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    free = [snapshots.BEGIN_TIMES * SPARE]
+    monkeypatch.setattr(snapshots, "disk_bytes_free", lambda _: free[0])
+    left = tmp_path / "snapshots" / "outgoing.new"
+    left.parent.mkdir()
+    left.write_bytes(b"of a process that ended")
+    with open_folder(tmp_path, IDENTITY) as folder:
+        machine, _ = open_state_machine(folder, 0, ROOMY)
+        apply_all(machine, make_records(5, 3))
+        machine.save()
+        store = StoreSnapshots(folder, IDENTITY, machine, ROOMY, SPARE)
+        assert not left.exists()
+        assert store.lacks_room(4 * SPARE).startswith("free 5 MB on the disk of ")
+        store.incoming().write_bytes(bytes(4 * SPARE))  # it goes when the next one comes
+        assert not store.lacks_room(4 * SPARE)
+        with pytest.raises(EngineStopped, match="MB on the disk of") as stopped:
+            await store.make()
+        assert stopped.value.code == ExitCode.DISK_FULL
+        assert not store.must_go()
+        free[0] = snapshots.STAY_TIMES * SPARE - 1
+        assert store.must_go().startswith("free 1 MB on the disk of ")
+        free[0] = 1 << 40
+        assert (await store.make()).path.exists()
+        with pytest.raises(EngineStopped, match="nobody waits"):
+            write_snapshot(machine.store, IDENTITY, tmp_path / "other", lambda: False)
+        assert not list(tmp_path.glob("other*"))
+        machine.close()
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+async def test_a_snapshot_that_nobody_waits_for_any_more_leaves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_copied: bool
+) -> None:
+    """Its leader steps down before it is copied, or while it is synced, which takes long on a busy disk."""
+    is_syncing, goes_on = threading.Event(), threading.Event()
+
+    def sync(*_: object) -> None:
+        is_syncing.set()
+        assert goes_on.wait(60)
+
+    monkeypatch.setattr(snapshot, "sync_descriptor", sync)
+    with open_folder(tmp_path, IDENTITY) as folder:
+        machine, _ = open_state_machine(folder, 0, ROOMY)
+        apply_all(machine, make_records(5, 3))
+        machine.save()
+        store = StoreSnapshots(folder, IDENTITY, machine, ROOMY, 0)
+        making = asyncio.create_task(store.make())
+        await (asyncio.to_thread(is_syncing.wait, 60) if is_copied else asyncio.sleep(0))
+        making.cancel()
+        await asyncio.wait((making,))
+        goes_on.set()
+        await asyncio.get_running_loop().shutdown_default_executor()
+        assert not list((tmp_path / "snapshots").iterdir())
+        machine.close()
+
+
+async def test_what_fails_beside_a_replica_is_told_and_keeps_it_from_no_clean_end(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def fail() -> None:
+        raise KeyError("what nobody thought of")
+
+    task = begun(fail(), "looking around")
+    await asyncio.wait((task,))
+    await ended(task)
+    assert "looking around has ended" in caplog.text
+    assert "what nobody thought of" in caplog.text
+    await ended(begun(asyncio.sleep(60), "sleeping"))
+    await ended(None)
+    assert caplog.text.count("has ended") == 1

@@ -1,0 +1,114 @@
+"""Where a group's replicas serve: by cluster.yml, then by their own word."""
+
+from typing import Any
+
+import pytest
+
+from engine.config import ClusterConfig, GroupConfig, ReplicaConfig
+from engine.core.settings import Ledger
+from engine.replication.transport.messages import TELLS_ADDRESSES, AddressesTold
+from engine.replication.transport.transport import Address
+from engine.rpc.group_client import GroupClient, client_of
+from engine.service.replica_identity import Members
+from postingengine.v1.admin_service_pb2 import (
+    DescribeClusterResponse,
+    GroupDescription,
+    ReplicaDescription,
+    ServedAt,
+)
+from tests.support.raft_harness import NEW, hello
+
+MOVED = ["192.0.2.9:7101", "192.0.2.9:7201", "192.0.2.9:7301", "192.0.2.9:7501", ""]
+
+
+def replica(name: str, host: str) -> ReplicaConfig:
+    return ReplicaConfig(
+        id=name,
+        peer=f"{host}:7101",
+        grpc=f"{host}:7201",
+        link=f"{host}:7301",
+        callers=f"{host}:7501",
+        folder=f"data/{name}",
+    )
+
+
+def config() -> ClusterConfig:
+    replicas = tuple(replica(name, f"192.0.2.{number}") for number, name in enumerate("abc", 1))
+    group = GroupConfig(group=0, replicas=replicas)
+    return ClusterConfig(cluster_id="e" * 32, hash_seed=1, ledgers=(Ledger(1, "EUR", 2),), groups=(group,))
+
+
+def test_a_replica_that_has_moved_is_known_by_its_new_addresses() -> None:
+    members = Members(config(), 0, "a")
+    assert members.address_of("b") == "192.0.2.2:7201"
+    assert not members.has_heard("b")
+    members.heard("b", [*MOVED, "said by later releases"])
+    assert members.address_of("b") == "192.0.2.9:7201"
+    assert members.peers["b"] == Address("192.0.2.9", 7101)
+    assert members.has_heard("b")
+    members.left("b")
+    assert not members.has_heard("b")
+    assert members.address_of("b") == "192.0.2.9:7201"
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        ["0.0.0.0:7101", "0.0.0.0:7201", "", "", ""],
+        ["127.0.0.1:7101", "127.0.0.1:7201", "", "", ""],
+        ["192.0.2.9:7101", "[::]:7201", "", "", ""],
+        ["192.0.2.9", "192.0.2.9:7201", "", "", ""],
+        ["192.0.2.9:7101", "", "", "", ""],
+        ["192.0.2.9:7101"],
+        [],
+    ],
+)
+def test_an_address_that_leads_nowhere_from_here_is_not_taken_over(said: list[str]) -> None:
+    members = Members(config(), 0, "a")
+    members.heard("b", said)
+    members.heard("z", MOVED)
+    assert [one.grpc for one in members.replicas] == [f"192.0.2.{number}:7201" for number in (1, 2, 3)]
+
+
+def test_replicas_tell_each_other_when_they_connect_unless_one_is_older(make_bench: Any) -> None:
+    members = Members(config(), 0, "a")
+    bench = make_bench(addresses=members)
+    assert bench.told(AddressesTold, "b") == [AddressesTold(list(members.own))]
+    bench.receive("b", AddressesTold(MOVED))
+    assert members.address_of("b") == "192.0.2.9:7201"
+    assert members.has_heard("b")
+    bench.log._reception.disconnected("b")
+    assert not members.has_heard("b")
+    bench.transport.handshake.judge(hello("b", boot=NEW.replace(TELLS_ADDRESSES, bytes(4))))
+    bench.log._reception.connected("b")
+    assert len(bench.told(AddressesTold, "b")) == 1
+
+
+def described(*served: tuple[str, ServedAt | None]) -> DescribeClusterResponse:
+    replicas = [ReplicaDescription(replica=name, served_at=at) for name, at in served]
+    return DescribeClusterResponse(groups=[GroupDescription(group=0, replicas=replicas)])
+
+
+class Described(GroupClient):
+    """A client whose replicas all give one description."""
+
+    said = DescribeClusterResponse()
+
+    async def call_replica(self, *_: Any) -> bytes:
+        return self.said.SerializeToString()
+
+
+async def test_callers_of_a_group_go_where_its_replicas_say() -> None:
+    known = config()
+    client = client_of(known, known.groups[0], make=Described)
+    assert isinstance(client, Described)
+    assert client.callers == [f"192.0.2.{number}:7501" for number in (1, 2, 3)]
+    client.said = described(
+        ("a", ServedAt(api="192.0.2.9:7201", callers="192.0.2.9:7501")), ("b", None), ("d", ServedAt(api="new:1"))
+    )
+    await client.look_around()
+    assert client.addresses == ("192.0.2.9:7201", "192.0.2.2:7201", "192.0.2.3:7201", "new:1")
+    assert client.leader == "192.0.2.9:7201"
+    assert client.callers == [f"192.0.2.{number}:7501" for number in (9, 2, 3)]
+    assert client.behind("192.0.2.1:7201") == client.addresses[0]
+    await client.close()

@@ -1,0 +1,50 @@
+"""A new leader admits nothing before it knows which accounts are its own: what it refused for that would be refused for
+ever, and posted by the group that has them."""
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from engine.core.log_record import RecordKind, encode_log_record
+from engine.core.settings import Cut
+from engine.core.settings_change import CutSlots
+from engine.replication.interface import records_behind
+from engine.replication.wal.segmented_log import Entry
+from engine.service import replica
+from engine.service.replica import Replica
+from tests.support.storage_histories import change_record
+
+TICK = encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=1, callers=[])
+CUT = change_record(CutSlots(Cut(0, 1, ((2048, 4095),))))
+NO_OP = b"\0"
+
+
+class Log:
+    """A log's records, from index 1 on."""
+
+    base_index = 0
+
+    def __init__(self, *records: bytes) -> None:
+        self._records, self.last_index = records, len(records)
+
+    def entry_at(self, index: int) -> Entry:
+        return Entry(index, 1, self._records[index - 1], 0)
+
+
+def may_be_placed_anew(*unapplied: bytes) -> bool:
+    """Ask a replica that has applied two records before these."""
+    log = Log(CUT, TICK, *unapplied)
+    follower: Any = SimpleNamespace(
+        machine=SimpleNamespace(applied_index=2),
+        log=SimpleNamespace(records_behind=lambda index, bytes_max: records_behind(log, index, bytes_max)),
+    )
+    return Replica._may_be_placed_anew(follower)
+
+
+def test_accounts_may_have_moved_in_any_record_that_is_not_applied(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replica, "UNAPPLIED_BYTES_MAX", 4 * len(TICK))
+    assert not may_be_placed_anew()
+    assert not may_be_placed_anew(TICK, TICK, NO_OP)
+    assert may_be_placed_anew(TICK, CUT, NO_OP)
+    assert may_be_placed_anew(*[TICK] * 9, CUT, NO_OP)

@@ -1,0 +1,509 @@
+"""Where and when records are applied, and what the apply thread has behind it, as `describe` tells it."""
+
+import asyncio
+import itertools
+import os
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from engine import threads
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.service.writing import applier as applier_module
+from engine.service.writing import applier as delayed
+from engine.service.writing import applier as small_records
+from engine.service.writing.applier import BULK_BYTES_MAX, DELAYED_BYTES_MAX, Applier
+from engine.service.writing.submission import Answer
+from tests.support.scripted_log import ScriptedLog
+
+HANDED = 5
+SMALL, LARGE = b"record", bytes(small_records.HERE_BYTES_MAX + 1)
+WAIT_S_MAX = 30.0
+SLOW_S = 0.01
+
+
+@pytest.fixture(autouse=True)
+def never_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    """However long the machine lets a record take, it counts as quick, and an idle thread leaves the machine alone."""
+    monkeypatch.setattr(small_records, "HERE_S_MAX", 3600.0)
+    monkeypatch.setattr(applier_module, "IDLE_S", 3600.0)
+
+
+class Machine:
+    """Applies nothing: the thread is never started."""
+
+    applied_index = 3
+    state_hash = bytes(32)
+
+
+def applier(machine: Machine) -> Applier:
+    loop = asyncio.get_running_loop()
+    return Applier(machine, ScriptedLog(), loop, answered=list, failed=print, group_records_max=1)  # type: ignore[arg-type]
+
+
+async def test_no_ops_that_the_log_kept_to_itself_are_no_lag():
+    assert applier(Machine()).applied_through(HANDED) == HANDED
+
+
+async def test_a_record_that_waits_is_lag():
+    machine = Machine()
+    waiting = applier(machine)
+    waiting.put(4, 1, b"record")
+    assert waiting.applied_through(HANDED) == 3
+    machine.applied_index = 4
+    assert waiting.applied_through(HANDED) == HANDED
+
+
+async def test_a_record_that_waits_takes_nothing_back_that_was_told():
+    """Behind the last record there were no-ops: whoever heard of these must not hear of that record's index again."""
+    machine = Machine()
+    waiting = applier(machine)
+    assert waiting.applied_through(82) == 82
+    waiting.put(83, 1, b"record")
+    assert waiting.applied_through(83) == 82
+    waiting.put(84, 1, b"record")
+    assert waiting.applied_through(84) == 82
+    machine.applied_index = 83
+    assert waiting.applied_through(84) == 83
+
+
+async def test_what_a_snapshot_brought_is_told_before_the_log_counts_it():
+    machine = Machine()
+    installed = applier(machine)
+    installed.jumped_to(9)
+    machine.applied_index = 9
+    assert installed.applied_through(HANDED) == 9
+
+
+class Noting:
+    """Notes which thread applied what, and that nothing is asked of it between the halves of applying."""
+
+    state_hash = bytes(32)
+
+    def __init__(self) -> None:
+        self.applied_index, self.threads = 0, list[int]()
+        self.saved_index = 0
+        self.judged: tuple[int, bytes] | None = None
+        self.prepared = list[bytes]()
+        self.saving, self.saves_slowly = list[tuple[int, Callable[[], None]]](), False
+        """Up to which record each save under way is, and what tells that it is written."""
+
+    def apply(self, log_index: int, term: int, record: bytes) -> str:
+        results = self.judge(log_index, term, record)
+        self.pack()
+        return results
+
+    def prepare(self, record: bytes) -> None:
+        assert self.judged is None
+        self.prepared.append(record)
+
+    def judge(self, log_index: int, term: int, record: bytes) -> str:
+        assert self.judged is None
+        if record == b"bad":
+            raise EngineStopped(ExitCode.APPLY_FAILED, "bad")
+        if record == b"slow":
+            time.sleep(SLOW_S)
+        self.threads.append(threading.get_ident())
+        self.judged = (log_index, record)
+        return "done"
+
+    def pack(self) -> None:
+        if self.judged is not None:
+            if self.judged[1] == b"cannot be packed":
+                raise EngineStopped(ExitCode.APPLY_FAILED, "not packed")
+            self.applied_index, self.judged = self.judged[0], None
+
+    def save(self) -> None:
+        assert self.judged is None
+        self.saved_index = self.applied_index
+
+    def begin_save(self, written: Callable[[], None]) -> bool:
+        if self.saved_index == self.applied_index:
+            return False
+        self.saving.append((self.applied_index, written))
+        if not self.saves_slowly:
+            written()
+        return True
+
+    def end_save(self) -> None:
+        assert self.judged is None
+        self.saved_index = self.saving.pop(0)[0]
+
+
+class Bench:
+    """An applier at work, and what it said."""
+
+    def __init__(self, group_records_max: int) -> None:
+        self.machine, self.told, self.failures = Noting(), list[int](), list[EngineStopped]()
+        self.applied_when_told = list[int]()
+        self.changed = asyncio.Event()
+        self.applier = Applier(
+            self.machine,  # type: ignore[arg-type]
+            ScriptedLog(),
+            asyncio.get_running_loop(),
+            answered=self._answered,
+            failed=self._failed,
+            group_records_max=group_records_max,
+        )
+
+    def _answered(self, answers: Iterable[Answer]) -> None:
+        answered = [one.log_index for one in answers]
+        self.told += answered
+        self.applied_when_told += [self.machine.applied_index] * len(answered)
+        self.changed.set()
+
+    def _failed(self, stopped: EngineStopped) -> None:
+        self.failures.append(stopped)
+        self.changed.set()
+
+    def put(self, *records: bytes) -> None:
+        for record in records:
+            self.applier.put(self.applier._delivery.log_index + 1, 1, record)
+
+    async def told_all(self, count: int) -> None:
+        """Wait until so many answers were told; they are in order."""
+        async with asyncio.timeout(WAIT_S_MAX):
+            while len(self.told) < count:
+                self.changed.clear()
+                await self.changed.wait()
+        assert self.told == list(range(1, count + 1))
+
+    @property
+    def here(self) -> list[bool]:
+        """Of each record applied, whether it was in this thread."""
+        return [one == threading.get_ident() for one in self.machine.threads]
+
+
+def _is_here() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+@asynccontextmanager
+async def running(*, leads: bool = True, group_records_max: int = 100) -> AsyncIterator[Bench]:
+    bench = Bench(group_records_max)
+    bench.applier.hurry(leads)
+    bench.applier.start()
+    yield bench
+    await bench.applier.stop()
+
+
+async def test_a_leader_applies_a_small_record_at_once_and_tells_it_later():
+    async with running() as bench:
+        bench.put(SMALL)
+        assert bench.here == [True]
+        assert bench.told == []
+        await bench.told_all(1)
+
+
+async def test_an_answer_found_here_is_told_before_the_record_is_packed():
+    async with running() as bench:
+        bench.put(SMALL)
+        await bench.told_all(1)
+        assert bench.applied_when_told == [0]
+        assert await bench.applier.run(lambda: bench.machine.applied_index) == 1
+
+
+async def test_what_was_judged_here_is_packed_before_the_next_record_is():
+    async with running() as bench:
+        bench.put(SMALL, SMALL)
+        assert bench.machine.applied_index == 1
+        bench.put(LARGE, SMALL)
+        assert bench.machine.applied_index >= 2
+        await bench.told_all(4)
+        assert bench.here[:3] == [True, True, False]
+
+
+async def test_what_was_answered_is_packed_while_the_log_has_the_next_record(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(small_records, "UNPACKED_S_MAX", 3600.0)
+    async with running() as bench:
+        bench.put(SMALL)
+        await bench.told_all(1)
+        assert bench.machine.applied_index == 0
+        bench.applier.prepare(SMALL)
+        assert bench.machine.applied_index == 1
+
+
+async def test_what_was_answered_is_packed_soon_though_no_next_record_comes():
+    async with running() as bench:
+        bench.put(SMALL)
+        await bench.told_all(1)
+        async with asyncio.timeout(WAIT_S_MAX):
+            while bench.machine.applied_index < 1:
+                await asyncio.sleep(0)
+
+
+async def test_whoever_wants_the_machine_waits_until_it_is_packed():
+    async with running() as bench:
+        for log_index in range(1, 100):
+            bench.put(SMALL)
+            assert await bench.applier.run(lambda: (bench.machine.judged, bench.machine.applied_index)) == (
+                None,
+                log_index,
+            )
+
+
+async def test_a_record_that_cannot_be_packed_was_answered_and_ends_the_process():
+    async with running() as bench:
+        bench.put(b"cannot be packed")
+        await bench.told_all(1)
+        async with asyncio.timeout(WAIT_S_MAX):
+            while not bench.failures:
+                await asyncio.sleep(0)
+        assert [one.code for one in bench.failures] == [ExitCode.APPLY_FAILED]
+        bench.machine.judged = None
+
+
+async def test_a_small_record_is_prepared_while_nothing_else_is_done():
+    async with running() as bench:
+        bench.applier.prepare(SMALL)
+        bench.applier.prepare(LARGE)
+        assert bench.machine.prepared == [SMALL]
+        bench.put(SMALL)
+        bench.applier.prepare(SMALL)  # not before the one before is packed
+        assert bench.machine.prepared == [SMALL]
+        await bench.told_all(1)
+        bench.applier._queued += 1  # as if the thread had something to do
+        bench.applier.prepare(SMALL)
+        bench.applier._queued -= 1
+        assert bench.machine.prepared == [SMALL]
+
+
+async def test_what_follows_a_large_record_waits_for_it():
+    bench = Bench(100)
+    bench.applier.hurry(True)
+    bench.put(LARGE, SMALL, SMALL)  # before the thread can have done with the first
+    bench.applier.start()
+    await bench.told_all(3)
+    assert bench.here == [False] * 3
+    await bench.applier.stop()
+
+
+async def test_small_and_large_ones_in_turn_are_told_in_order():
+    async with running(group_records_max=3) as bench:
+        for _ in range(200):
+            bench.put(SMALL, LARGE, SMALL)
+            await asyncio.sleep(0)
+        await bench.told_all(600)
+
+
+async def test_an_answer_waits_for_no_read_that_came_after_the_record():
+    """Reads that wait for what the answer brings about would ask again and again, and hold it back for ever."""
+    bench = Bench(group_records_max=100)
+    bench.applier.hurry(True)
+    bench.applier.put(1, 1, LARGE)
+    told = threading.Event()
+    bench.applier._answered = lambda _: told.set()
+    read = asyncio.ensure_future(bench.applier.run(lambda: told.wait(WAIT_S_MAX)))
+    await asyncio.sleep(0)  # both are queued
+    bench.applier.start()
+    assert await read
+    await bench.applier.stop()
+
+
+async def test_after_a_record_that_waited_for_the_disk_the_next_ones_go_to_the_thread(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    monkeypatch.setattr(small_records, "HERE_S_MAX", SLOW_S / 2)
+    reads = itertools.count(1)
+    monkeypatch.setattr(small_records, "disk_reads", lambda: next(reads))
+    async with running() as bench:
+        bench.put(b"slow")
+        for number in range(small_records.HERE_AGAIN_RECORDS + 1):
+            await bench.told_all(number + 1)
+            await bench.applier.run(lambda: None)
+            await asyncio.sleep(0.005)  # the thread counts what it has done after it has told it
+            bench.put(SMALL)
+        assert bench.here[: small_records.HERE_AGAIN_RECORDS + 1] == [True] + [False] * small_records.HERE_AGAIN_RECORDS
+        await bench.told_all(small_records.HERE_AGAIN_RECORDS + 2)
+
+
+async def test_a_record_that_waited_for_the_processor_alone_sends_none_to_the_thread(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(small_records, "HERE_S_MAX", SLOW_S / 2)
+    monkeypatch.setattr(small_records, "disk_reads", lambda: 0)
+    async with running() as bench:
+        bench.put(b"slow", SMALL, SMALL)
+        await bench.told_all(3)
+        assert bench.here == [True] * 3
+
+
+async def test_what_is_applied_here_is_saved_by_the_thread_once_there_is_enough():
+    async with running(group_records_max=4) as bench:
+        bench.put(*[SMALL] * 4)
+        async with asyncio.timeout(WAIT_S_MAX):
+            while bench.machine.saved_index < 4:
+                await asyncio.sleep(0.001)
+
+
+async def test_records_are_applied_and_answered_while_others_are_saved(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(applier_module, "SAVE_S_MAX", 0.0)
+    async with running() as bench:
+        bench.machine.saves_slowly = True
+        saved = asyncio.Event()
+        bench.applier.on_save.append(lambda: bench.applier._loop.call_soon_threadsafe(saved.set))
+        bench.put(LARGE)
+        async with asyncio.timeout(WAIT_S_MAX):
+            while not bench.machine.saving:
+                await asyncio.sleep(0.001)
+            bench.put(SMALL, LARGE, LARGE)
+            await bench.told_all(4)
+            assert [log_index for log_index, _ in bench.machine.saving] == [1]
+            assert not saved.is_set()
+            bench.machine.saves_slowly = False
+            bench.machine.saving[0][1]()
+            await saved.wait()
+            while bench.machine.saved_index < 4:
+                await asyncio.sleep(0.001)
+
+
+async def test_a_record_that_cannot_be_applied_here_ends_the_process():
+    async with running() as bench:
+        bench.put(b"bad")
+        async with asyncio.timeout(WAIT_S_MAX):
+            await bench.changed.wait()
+        assert [one.code for one in bench.failures] == [ExitCode.APPLY_FAILED]
+        assert bench.told == []
+
+
+async def test_a_short_read_runs_here_behind_what_was_applied():
+    async with running() as bench:
+        bench.put(SMALL)
+        assert await bench.applier.run(lambda: (bench.machine.applied_index, _is_here()), is_short=True) == (1, True)
+        assert not await bench.applier.run(_is_here)
+
+
+async def test_a_short_read_waits_for_what_the_thread_has_to_do():
+    bench = Bench(group_records_max=100)
+    bench.applier.hurry(True)
+    bench.put(LARGE)
+    read = asyncio.ensure_future(bench.applier.run(lambda: (bench.machine.applied_index, _is_here()), is_short=True))
+    for _ in range(3):
+        await asyncio.sleep(0)  # it is queued
+    bench.applier.start()
+    assert await read == (1, False)
+    await bench.applier.stop()
+
+
+async def test_short_reads_one_after_the_other_leave_time_for_others():
+    async with running() as bench:
+        turns = list[int]()
+
+        async def read(number: int) -> None:
+            for _ in range(3):
+                await bench.applier.run(lambda: turns.append(number), is_short=True)
+
+        await asyncio.gather(read(1), read(2))
+        assert turns == [1, 2, 1, 2, 1, 2]
+
+
+async def test_a_short_read_that_finds_damage_ends_the_process():
+    async with running() as bench:
+
+        def look() -> None:
+            raise EngineStopped(ExitCode.DATA_DAMAGED, "a block is damaged")
+
+        with pytest.raises(EngineStopped):
+            await bench.applier.run(look, is_short=True)
+        assert [one.code for one in bench.failures] == [ExitCode.DATA_DAMAGED]
+        assert await bench.applier.run(lambda: bench.machine.applied_index, is_short=True) == 0
+
+
+async def test_a_follower_lets_small_records_wait_for_each_other():
+    async with running(leads=False) as bench:
+        bench.put(SMALL, SMALL)
+        assert bench.here == []
+        await bench.told_all(2)
+        assert bench.here == [False, False]
+
+
+async def test_a_follower_applies_at_once_what_a_read_or_leadership_waits_for_and_what_is_much():
+    async with running(leads=False) as bench:
+        bench.put(SMALL)
+        assert await bench.applier.run(lambda: bench.machine.applied_index) == 1
+        bench.put(SMALL)
+        bench.applier.hurry(True)
+        assert bench.applier._queued == 3
+        bench.applier.hurry(False)
+        bench.put(bytes(BULK_BYTES_MAX + 1))
+        assert bench.applier._queued == 4
+        bench.applier.is_followed = True
+        bench.put(bytes(DELAYED_BYTES_MAX + 1))
+        assert bench.applier._queued == 5
+        await bench.told_all(4)
+
+
+async def test_a_follower_lets_its_leader_apply_bulk_first(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(delayed, "DELAY_S_MAX", 3600.0)
+    async with running(leads=False) as bench:
+        bench.put(SMALL)
+        bench.put(bytes(DELAYED_BYTES_MAX + 1))
+        assert bench.applier._queued == 0
+        await bench.told_all(2)
+
+
+@pytest.mark.parametrize("leads", [True, False])
+async def test_only_a_leaders_apply_thread_interrupts_others(leads: bool):
+    async with running(leads=leads) as bench:
+        policy = await bench.applier.run(lambda: os.sched_getscheduler(0))
+    assert policy == (os.SCHED_OTHER if leads else os.SCHED_BATCH)
+
+
+@pytest.mark.parametrize(
+    ("leads", "lone", "behind", "rests_behind"),
+    [
+        (False, 3, None, [1, 2]),
+        (False, 6, None, [2, 3, 4, 5]),
+        (False, 3, bytes(applier_module.LONE_BYTES_MAX + 1), []),
+        (False, 3, "a read", []),
+        (True, 3, None, []),
+    ],
+)
+async def test_a_follower_rests_between_lone_posts_unless_anything_waits_or_it_falls_behind(
+    monkeypatch: pytest.MonkeyPatch, leads: bool, lone: int, behind: bytes | str | None, rests_behind: list[int]
+):
+    monkeypatch.setattr(applier_module, "LONE_BEHIND_MAX", 4)
+    rests = list[int]()
+    monkeypatch.setattr(threads.Pieces, "rest", lambda _: rests.append(bench.machine.applied_index))
+    async with running(leads=leads) as bench:
+        with bench.applier._turn_lock:  # until all is queued
+            bench.put(*[SMALL] * lone, *[behind] * isinstance(behind, bytes))
+            bench.applier.hurry(leads)
+            read = asyncio.ensure_future(bench.applier.run(list) if behind == "a read" else asyncio.sleep(0))
+            await asyncio.sleep(0)
+        await read
+        await bench.told_all(lone + isinstance(behind, bytes))
+    assert rests == rests_behind
+
+
+@pytest.mark.parametrize(("piece_s", "rests"), [(0.0, 2), (3600.0, 0)])
+def test_a_rest_comes_once_a_piece_is_done(monkeypatch: pytest.MonkeyPatch, piece_s: float, rests: int):
+    slept, pieces = list[float](), threads.Pieces()
+    monkeypatch.setattr(threads, "PIECE_S", piece_s)
+    monkeypatch.setattr(threads, "time", SimpleNamespace(perf_counter=time.perf_counter, sleep=slept.append))
+    pieces.rest()
+    pieces.rest()
+    assert slept == [threads.REST_S] * rests
+
+
+async def test_a_follower_applies_by_itself_soon_what_somebody_follows(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(delayed, "DELAY_S_MAX", 3600.0)
+    async with running(leads=False) as bench:
+        bench.applier.is_followed = True
+        bench.put(SMALL)
+        async with asyncio.timeout(WAIT_S_MAX):
+            while bench.machine.applied_index < 1:
+                await asyncio.sleep(0.001)
+
+
+async def test_a_follower_saves_soon_what_somebody_waits_for(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(delayed, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(applier_module, "SAVE_S_MAX", 3600.0)
+    async with running(leads=False) as bench:
+        bench.applier.save_soon(3600.0)
+        bench.put(SMALL)
+        async with asyncio.timeout(WAIT_S_MAX):
+            while bench.machine.saved_index < 1:
+                await asyncio.sleep(0.001)

@@ -1,0 +1,476 @@
+import asyncio
+
+import numpy as np
+import pytest
+
+from engine.config import LimitsConfig
+from engine.core.batch_io import RESULT
+from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
+from engine.core.log_record import FORMAT_VERSION, RULES_6
+from engine.core.records import Flag, Kind, Words
+from engine.exit_codes import ExitCode
+from engine.replication.interface import NotProposed
+from engine.rpc.faults import RESOURCE_EXHAUSTED, UNAVAILABLE, CallFailed, Reason, unavailable
+from engine.service.writing.batcher import AGAIN_S
+from engine.service.writing.submission import (
+    RECORD_WAIT_S_MAX,
+    Answer,
+    Caller,
+    DuplicateTally,
+    Flight,
+    Priority,
+    Submission,
+)
+from engine.service.writing.transfer_queue import TransferQueue
+from tests.support.batcher_harness import NOW_NS, BatcherBench, expected_failures
+from tests.support.fake_time import let_pass
+from tests.support.scripted_log import TERM
+
+pytestmark = pytest.mark.usefixtures("no_failures")
+ME = Caller("me", 1)
+LINKED = np.uint64(Flag.LINKED << 24)
+
+
+def rows(count: int, *, first: int = 1, linked: int = 0) -> Words:
+    """Rows with ids from `first`; the first `linked` of them are LINKED."""
+    words = np.zeros((count, 16), np.uint64)
+    words[:, 0] = np.arange(first, first + count)
+    words[:linked, 15] = LINKED
+    return words
+
+
+class Bench(BatcherBench):
+    """Posts rows; the position of each is its id."""
+
+    def post(self, words: Words, caller: Caller = ME, within_s: float = 60) -> "asyncio.Task[Submission]":
+        return self.loop.create_task(self.batcher.post(words, caller, self.loop.time() + within_s))
+
+    def answer_next(self) -> None:
+        """Commit and answer the oldest record."""
+        index, record = self.log.commit_next()
+        results = np.zeros(len(record.rows), RESULT)
+        results["position"] = record.rows[:, 0]
+        results["outcome"] = 1
+        self.batcher.answered([Answer(index, TERM, results)])
+
+
+async def answered(bench: Bench, *tasks: "asyncio.Task[Submission]") -> list[Submission]:
+    while not all(task.done() for task in tasks):
+        await bench.settle()
+        if bench.log.proposed:
+            bench.answer_next()
+    return [await task for task in tasks]
+
+
+async def refused(post: "asyncio.Task[Submission]") -> CallFailed:
+    with pytest.raises(CallFailed) as failed:
+        await post
+    return failed.value
+
+
+async def test_at_rest_a_record_goes_at_once() -> None:
+    bench = Bench()
+    bench.post(rows(1))
+    await bench.settle()
+    assert [len(record.rows) for record in bench.log.records()] == [1]
+
+
+async def test_callers_of_one_turn_share_a_record_and_get_their_own_answers() -> None:
+    bench = Bench()
+    first, second = bench.post(rows(2, first=10)), bench.post(rows(1, first=20))
+    await bench.settle()
+    (record,) = bench.log.records()
+    assert [(one.first_row, one.rows, one.identity, one.first_seen_ns) for one in record.callers] == [
+        (0, 2, "me", NOW_NS),
+        (2, 1, "me", NOW_NS),
+    ]
+    bench.answer_next()
+    assert (await first).results["position"].tolist() == [10, 11]
+    assert (await second).results["position"].tolist() == [20]
+
+
+async def test_an_open_chain_is_refused_and_not_linked_to_the_next_caller() -> None:
+    bench = Bench()
+    open_chain, neighbor = bench.post(rows(2, first=10, linked=2)), bench.post(rows(1, first=20))
+    await bench.settle()
+    assert [record.rows[:, 0].tolist() for record in bench.log.records()] == [[20]]
+    assert (await refused(open_chain)).fault.reason == "CHAIN_OPEN"
+    await answered(bench, neighbor)
+
+
+async def test_while_a_record_is_in_flight_small_ones_gather() -> None:
+    bench = Bench()
+    tasks = [bench.post(rows(1))]
+    await bench.settle()
+    for number in range(5):
+        tasks.append(bench.post(rows(1, first=100 + number)))
+        await bench.settle()
+    assert len(bench.log.proposed) == 1
+    bench.answer_next()
+    await bench.settle()
+    assert [len(record.rows) for record in bench.log.records()] == [5]
+    await answered(bench, *tasks)
+
+
+async def test_a_large_batch_becomes_records_of_the_target_size_in_order() -> None:
+    bench = Bench(log_record_bytes_target=100 * 128)
+    task = bench.post(rows(190))
+    await bench.settle()
+    assert [len(record.rows) for record in bench.log.records()] == [100, 90]
+    (submission,) = await answered(bench, task)
+    assert submission.results["position"].tolist() == list(range(1, 191))
+    assert submission.log_index == 2
+
+
+async def test_a_full_batch_becomes_two_records() -> None:
+    bench = Bench()
+    task = bench.post(rows(8190))
+    await bench.settle()
+    assert [len(record.rows) for record in bench.log.records()] == [4096, 4094]
+    await answered(bench, task)
+
+
+async def test_a_backlog_of_bulk_makes_records_four_times_as_full_unless_live_traffic_waits() -> None:
+    bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=1, live_batch_transfers_max=4)
+    tasks = [bench.post(rows(120))]
+    await bench.settle()
+    assert [len(record.rows) for record in bench.log.records()] == [40]
+    tasks.append(bench.post(rows(3, first=200)))
+    await bench.settle()
+    sizes = []
+    for _ in range(4):
+        bench.answer_next()
+        await bench.settle()
+        sizes += [len(record.rows) for record in bench.log.records()]
+    assert sizes == [10, 40, 33]  # with the live one; of a backlog; of what is left of it
+    await answered(bench, *tasks)
+
+
+async def test_fuller_records_put_no_more_rows_before_a_live_post_than_records_of_the_target_size_would() -> None:
+    bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=6, live_batch_transfers_max=4)
+    tasks = [bench.post(rows(200))]
+    await bench.settle()
+    assert [len(record.rows) for record in bench.log.records()] == [40, 40]
+    tasks.append(bench.post(rows(3, first=300)))
+    await bench.settle()
+    assert [len(record.rows) for record in bench.log.records()] == [40, 40, 10]
+    bench.answer_next()
+    await bench.settle()
+    assert [len(record.rows) for record in bench.log.records()] == [40, 10, 40]
+    await answered(bench, *tasks)
+
+
+@pytest.mark.parametrize("target", [128, LOG_RECORD_BYTES_TARGET, 1 << 20])
+async def test_a_record_of_a_backlog_fits_into_the_log(target: int) -> None:
+    bench = Bench(log_record_bytes_target=target, log_records_in_flight_max=1)
+    tasks = [bench.post(rows(8190, first=1 + number * 8190)) for number in range(12)]
+    await bench.settle()
+    bench.answer_next()
+    await bench.settle()
+    (record,) = bench.log.records()
+    assert target // 128 <= len(record.rows) <= max(2 * target, 1 << 20) // 128
+    for task in tasks:
+        task.cancel()
+
+
+@pytest.mark.parametrize("before", [2045, 2046, 2049, 2050])
+async def test_a_long_chain_goes_behind_other_rows_only_where_the_log_has_room_for_both(before: int) -> None:
+    bench = Bench()
+    tasks = [bench.post(rows(before)), bench.post(rows(8190, first=10_000, linked=8189))]
+    await bench.settle()
+    assert [len(record.rows) for record in bench.log.records()] == ([10_235] if before == 2045 else [before, 8190])
+    await answered(bench, *tasks)
+
+
+async def test_callers_with_long_names_leave_less_room_for_rows() -> None:
+    bench = Bench(log_record_bytes_target=1 << 20, queue_age_ms_max=60_000)
+    caller = Caller("x" * IDENTITY_BYTES_MAX, 1, Priority.BULK)
+    tasks = [bench.post(rows(2, first=1 + 2 * number), caller) for number in range(4096)]
+    await bench.settle()
+    assert len(bench.log.records()[0].rows) > 4096
+    await answered(bench, *tasks)
+
+
+async def test_a_chain_is_never_cut() -> None:
+    bench = Bench(log_record_bytes_target=10 * 128)
+    words = rows(40)
+    words[5:24, 15] = LINKED  # one chain: rows 5 to 24
+    task = bench.post(words)
+    await bench.settle()
+    lengths = [len(record.rows) for record in bench.log.records()]
+    assert lengths == [25, 10, 5]
+    await answered(bench, task)
+
+
+async def test_limited_accounts_are_no_chain_though_their_flag_looks_like_one() -> None:
+    bench = Bench(log_record_bytes_target=4 * 128)
+    accounts = rows(10, linked=10)
+    accounts[:, 15] |= np.uint64(Kind.CREATE_ACCOUNT << 16)
+    task = bench.post(accounts)
+    await bench.settle()
+    assert [len(record.rows) for record in bench.log.records()] == [4, 4, 2]
+    await answered(bench, task)
+
+
+async def test_no_more_records_are_in_flight_than_allowed() -> None:
+    bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=3)
+    task = bench.post(rows(10))
+    await bench.settle()
+    assert len(bench.log.proposed) == 3
+    bench.answer_next()
+    await bench.settle()
+    assert len(bench.log.proposed) == 3
+    await answered(bench, task)
+
+
+async def test_a_full_queue_refuses_before_anything_is_logged() -> None:
+    bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1, admission_queue_bytes_max=10 * 128)
+    bench.post(rows(8))
+    await bench.settle()
+    fault = (await refused(bench.post(rows(8, first=50)))).fault
+    assert (fault.code, fault.reason, fault.logged) == (RESOURCE_EXHAUSTED, "OVERLOADED", "no")
+    assert fault.retry_after_ms
+    assert len(bench.log.proposed) == 1
+
+
+async def test_an_old_queue_refuses_however_short_it_is() -> None:
+    bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1, queue_age_ms_max=500)
+    bench.post(rows(2))
+    await bench.settle()
+    let_pass(0.6)
+    fault = (await refused(bench.post(rows(1, first=50)))).fault
+    assert fault.code == RESOURCE_EXHAUSTED
+    assert "ms to be logged, longer than allowed" in fault.message
+
+
+async def test_the_live_lane_goes_first_but_does_not_starve_bulk() -> None:
+    bench = Bench(log_record_bytes_target=4 * 128, log_records_in_flight_max=1, live_batch_transfers_max=4)
+    tasks = [bench.post(rows(100, first=1000))]
+    await bench.settle()
+    tasks += [bench.post(rows(4, first=10 * number)) for number in range(1, 10)]
+    await bench.settle()
+    order = []
+    for _ in range(9):
+        bench.answer_next()
+        await bench.settle()
+        order.append("bulk" if bench.log.records()[0].rows[0, 0] >= 1000 else "live")
+    assert order[:4] == ["live", "live", "live", "bulk"]
+    assert order.count("live") > 2 * order.count("bulk")
+    await answered(bench, *tasks)
+
+
+async def test_a_stream_keeps_its_lane_whatever_the_size_of_its_batches() -> None:
+    bench = Bench(log_record_bytes_target=4 * 128, log_records_in_flight_max=1, live_batch_transfers_max=4)
+    stream = Caller("stream", 1, Priority.BULK)
+    tasks = [bench.post(rows(20, first=1000), stream)]
+    await bench.settle()
+    tasks.append(bench.post(rows(1, first=10), stream))
+    seen = []
+    await bench.settle()
+    while bench.log.proposed:
+        seen += [int(row[0]) for record in bench.log.records() for row in record.rows]
+        bench.answer_next()
+        await bench.settle()
+    assert seen == [*range(1000, 1020), 10]
+    await asyncio.gather(*tasks)
+
+
+async def test_expired_work_is_dropped_before_it_is_logged() -> None:
+    bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
+    running = bench.post(rows(1))
+    await bench.settle()
+    late = bench.post(rows(3, first=50), within_s=0)
+    await bench.settle()
+    bench.answer_next()
+    await bench.settle()
+    assert not bench.log.proposed
+    (missing,) = (await late).missing
+    assert (missing.rows, missing.fault.reason, missing.fault.logged) == (3, "DEADLINE_PASSED", "no")
+    await running
+
+
+async def test_a_submission_of_which_nothing_is_logged_at_its_deadline_is_told_so_then_and_never_logged() -> None:
+    bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
+    running = bench.post(rows(1))
+    await bench.settle()
+    late = bench.post(rows(3, first=50), within_s=0.01)
+    (missing,) = (await late).missing
+    assert (missing.rows, missing.fault.reason, missing.fault.logged) == (3, "DEADLINE_PASSED", "no")
+    assert bench.batcher.waiting_rows == 0
+    bench.answer_next()
+    await bench.settle()
+    assert not bench.log.proposed
+    await running
+
+
+async def test_what_a_timer_ended_before_the_clock_has_its_deadline_is_not_taken_again() -> None:
+    loop = asyncio.get_running_loop()
+    queue = TransferQueue(LimitsConfig(), clock_ns=lambda: NOW_NS, loop=loop, duplicates=DuplicateTally())
+    early = queue.admit(rows(2), ME, loop.time() + 60)
+    queue.expire(early)
+    assert queue.next_record() is None
+    assert (queue.waits, queue.waiting_rows) == (False, 0)
+    assert [part.fault.reason for part in early.done.result().missing] == ["DEADLINE_PASSED"]
+
+
+async def test_at_its_deadline_nobody_knows_what_becomes_of_a_submission_that_is_partly_logged() -> None:
+    bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
+    late = bench.post(rows(3))
+    await bench.settle()
+    assert [len(record.rows) for record in bench.log.records()] == [1]
+    let_pass(61)
+    with pytest.raises(CallFailed) as failed:
+        await late
+    assert (failed.value.fault.reason, failed.value.fault.logged) == ("FATE_UNKNOWN", "unknown")
+    bench.answer_next()
+    await bench.settle()
+    assert not bench.log.proposed
+    assert bench.batcher.waiting_rows == 0
+
+
+async def test_what_expired_behind_a_record_without_a_fate_holds_up_nobody() -> None:
+    bench = Bench(log_records_in_flight_max=1)
+    first = bench.post(rows(1))
+    await bench.settle()
+    behind = bench.post(rows(1, first=50))
+    await bench.settle()
+    let_pass(RECORD_WAIT_S_MAX + 1)
+    await refused(first)
+    bench.batcher.give_up_overdue()
+    await bench.settle()
+    bench.post(rows(1, first=60))
+    await bench.settle()
+    assert [record.rows[0, 0] for record in bench.log.records()] == [1, 60]
+    assert [one.fault.logged for one in (await behind).missing] == ["no"]
+
+
+async def test_what_a_caller_gave_up_is_not_logged() -> None:
+    bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
+    running = bench.post(rows(1))
+    await bench.settle()
+    gone = bench.post(rows(3, first=50))
+    await bench.settle()
+    gone.cancel()
+    await bench.settle()
+    bench.answer_next()
+    await bench.settle()
+    assert not bench.log.proposed
+    assert await bench.batcher.drained(0.1)
+    await running
+
+
+async def test_an_answer_counts_by_log_index_and_term_whether_or_not_the_log_has_told_of_the_commit() -> None:
+    bench = Bench()
+    task = bench.post(rows(1))
+    await bench.settle()
+    (index, _, _), results = bench.log.proposed[0], np.ones(1, RESULT)
+    bench.batcher.answered([Answer(index, TERM + 1, np.zeros(1, RESULT))])  # another leader's record took the place
+    assert bench.batcher.in_flight == 1
+    bench.batcher.answered([Answer(index, TERM, results)])
+    assert (await task).results["outcome"].tolist() == [1]
+    bench.log.commit_next()
+    assert bench.batcher.in_flight == 0
+
+
+async def test_an_unknown_fate_is_told_for_its_rows_only() -> None:
+    bench = Bench(log_record_bytes_target=2 * 128)
+    task = bench.post(rows(4))
+    await bench.settle()
+    bench.log.lose_next()
+    await bench.settle()
+    (submission,) = await answered(bench, task)
+    (missing,) = submission.missing
+    assert (missing.first, missing.rows, missing.fault.logged) == (0, 2, "unknown")
+    assert submission.results["position"].tolist() == [0, 0, 3, 4]
+
+
+async def test_nothing_follows_a_new_placement_by_the_old_one_however_long_that_takes_to_be_applied() -> None:
+    bench = Bench()
+    replacing = bench.loop.create_task(bench.batcher.replace_placement(b"", "me"))
+    for _ in range(2):
+        await bench.settle()
+        let_pass(RECORD_WAIT_S_MAX + 1)
+        bench.batcher.give_up_overdue()
+        await bench.settle()
+        assert (await refused(bench.post(rows(1)))).fault.reason == "PLACEMENT_STALE"
+        let_pass(AGAIN_S)
+    await bench.settle()
+    while bench.log.proposed:
+        bench.answer_next()
+    await replacing
+    (submission,) = await answered(bench, bench.post(rows(1)))
+    assert not submission.missing
+
+
+async def test_who_ceases_to_lead_while_the_placement_changes_waits_for_it_no_more() -> None:
+    bench = Bench()
+    replacing = bench.loop.create_task(bench.batcher.replace_placement(b"", "me"))
+    await bench.settle()
+    bench.log.refuse = NotProposed("not the leader", leader="b")
+    bench.log.lose_next()
+    with pytest.raises(CallFailed, match="not the leader"):
+        await replacing
+
+
+async def test_a_replica_that_does_not_lead_names_who_does() -> None:
+    bench = Bench()
+    bench.log.refuse = NotProposed("not the leader", leader="b")
+    submission = await bench.post(rows(2))
+    (missing,) = submission.missing
+    assert (missing.fault.code, missing.fault.reason) == (UNAVAILABLE, "NOT_LEADER")
+    assert (missing.fault.leader, missing.fault.logged) == ("b:1", "no")
+
+
+async def test_a_full_log_is_asked_again_when_something_comes_back() -> None:
+    bench = Bench(log_record_bytes_target=128)
+    first = bench.post(rows(1))
+    await bench.settle()
+    bench.log.refuse = NotProposed("full", full=True)
+    second = bench.post(rows(1, first=50))
+    await bench.settle()
+    bench.log.refuse = None
+    bench.answer_next()
+    await bench.settle()
+    assert bench.log.records()[0].rows[0, 0] == 50
+    await answered(bench, first, second)
+
+
+async def test_a_stop_ends_what_waits_and_lets_what_is_logged_end() -> None:
+    bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
+    logged, waiting = bench.post(rows(1)), bench.post(rows(1, first=50))
+    await bench.settle()
+    bench.batcher.give_up_waiting(unavailable(Reason.STOPPING, "stopping"))
+    assert (await waiting).missing[0].fault.reason == "STOPPING"
+    assert not logged.done()
+    bench.answer_next()
+    assert not (await logged).missing
+
+
+async def test_a_batcher_that_breaks_ends_the_process_instead_of_leading_in_silence(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    bench = Bench()
+    monkeypatch.setattr(TransferQueue, "next_record", lambda _: 1 // 0)
+    bench.post(rows(1))
+    await bench.settle()
+    assert [stopped.code for stopped in expected_failures()] == [ExitCode.FAILED]
+
+
+async def test_an_answer_that_cannot_be_told_ends_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = Bench()
+    monkeypatch.setattr(Flight, "answered", lambda *_: 1 // 0)
+    bench.batcher.answered([])
+    assert [stopped.code for stopped in expected_failures()] == [ExitCode.FAILED]
+
+
+async def test_a_call_that_is_kept_in_order_goes_whole_and_in_no_record_of_others() -> None:
+    bench = Bench()
+    bench.batcher.keeps_order = lambda _: True
+    calls = (rows(1), ME), (rows(2, first=2), Caller("many", 1, is_shared=True)), (rows(8190, first=4), ME)
+    tasks = [bench.post(*one) for one in calls]
+    await bench.settle()
+    records = [bench.log.commit_next()[1] for _ in range(2)]
+    told = [(one.version, len(one.rows), one.in_order.tolist()) for one in records]
+    assert told == [(FORMAT_VERSION, 3, []), (RULES_6, 8190, [[0, 8190]])]
+    for task in tasks:
+        task.cancel()

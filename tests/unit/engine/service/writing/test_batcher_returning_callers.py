@@ -1,0 +1,98 @@
+"""Callers who send again as soon as they have their answers share records, instead of taking turns."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import numpy as np
+import pytest
+
+from engine.core.batch_io import RESULT
+from engine.service.writing.submission import Answer, Caller
+from tests.support.batcher_harness import BatcherBench
+from tests.support.fake_time import let_pass, standing_still
+from tests.support.scripted_log import TERM
+
+pytestmark = pytest.mark.usefixtures("no_failures")
+TOOK_S = 0.01
+"""From a record's proposal to its answer."""
+ROUNDS = 12
+
+
+@pytest.fixture(autouse=True)
+async def still() -> AsyncIterator[None]:
+    with standing_still():
+        yield
+
+
+class Bench(BatcherBench):
+    """Two callers, one row each."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tasks: set[asyncio.Task[object]] = set()
+
+    async def post(self) -> None:
+        """Let a caller post, whoever it is."""
+        words = np.zeros((1, 16), np.uint64)
+        task: asyncio.Task[object] = self.loop.create_task(
+            self.batcher.post(words, Caller("me", 1), self.loop.time() + 60)
+        )
+        self.tasks.add(task)
+        await self.settle()
+
+    async def answer(self) -> int:
+        """Answer the only record on its way once it took its time; return how many rows it had."""
+        let_pass(TOOK_S)
+        index, record = self.log.commit_next()
+        results = np.zeros(len(record.rows), RESULT)
+        results["outcome"] = 1
+        self.batcher.answered([Answer(index, TERM, results)])
+        await self.settle()
+        return len(record.rows)
+
+    def on_their_way(self) -> list[int]:
+        """Return how many rows each record has that is proposed and not answered."""
+        return [len(record.rows) for record in self.log.records()]
+
+
+async def used_to_callers_who_return() -> Bench:
+    """Return a bench with a record on its way, and another caller who waits."""
+    bench = Bench()
+    await bench.post()
+    await bench.post()
+    for _ in range(ROUNDS):
+        for _ in range(await bench.answer()):
+            await bench.post()
+    return bench
+
+
+async def test_what_waits_goes_with_what_those_bring_who_usually_come_back_at_once() -> None:
+    bench = await used_to_callers_who_return()
+    assert bench.on_their_way() == [2]
+    assert await bench.answer() == 2
+    await bench.post()
+    assert bench.on_their_way() == []
+    await bench.post()
+    assert bench.on_their_way() == [2]
+
+
+async def test_nobody_waits_longer_than_half_as_long_as_the_record_before_took() -> None:
+    bench = await used_to_callers_who_return()
+    await bench.answer()
+    await bench.post()
+    let_pass(TOOK_S * 0.4)
+    await bench.settle()
+    assert bench.on_their_way() == []
+    let_pass(TOOK_S * 0.2)
+    await bench.settle()
+    assert bench.on_their_way() == [1]
+
+
+async def test_nobody_waits_for_callers_who_take_their_time() -> None:
+    bench = Bench()
+    await bench.post()
+    for _ in range(ROUNDS):
+        let_pass(2 * TOOK_S)
+        await bench.post()
+        await bench.answer()
+        assert bench.on_their_way() == [1]

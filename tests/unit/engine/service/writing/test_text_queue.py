@@ -1,0 +1,135 @@
+"""Texts go into the log ahead of the rows that refer to them, once, and with them or not at all."""
+
+from unittest.mock import AsyncMock, Mock
+
+import numpy as np
+import pytest
+
+from engine.core.batch_io import RESULT
+from engine.core.log_record import RecordKind
+from engine.core.records import Words
+from engine.core.texts import decode_texts, reference_value
+from engine.replication.interface import NotProposed
+from engine.rpc.faults import CallFailed, Logged, Reason, fate_unknown, unavailable
+from engine.rpc.texts import GroupTexts, Texts
+from engine.service.writing import text_queue
+from engine.service.writing.submission import Answer, Caller
+from postingengine.texts import reference_of
+from tests.support.batcher_harness import BatcherBench
+from tests.support.scripted_log import TERM
+
+pytestmark = pytest.mark.usefixtures("no_failures")
+ME = Caller("me", 1)
+AWAY = unavailable(Reason.NOT_LEADER, "another one leads")
+
+
+def texts(*words: str) -> Texts:
+    return {reference_of(one): reference_value(one) for one in words}
+
+
+def rows(first: int) -> Words:
+    words = np.zeros((1, 16), np.uint64)
+    words[:, 0] = first
+    return words
+
+
+class Bench(BatcherBench):
+    def post(self, first: int, known: Texts) -> None:
+        self.tasks = [
+            *getattr(self, "tasks", []),
+            self.loop.create_task(self.batcher.post(rows(first), ME, 1e9, known)),
+        ]
+
+    def logged(self) -> list[set[str] | int]:
+        """What was proposed, in order: texts, or the id of the first row."""
+        return [
+            {value[1:].decode() for _, value in decode_texts(record.extra)}
+            if record.kind is RecordKind.TEXTS
+            else int(record.rows[0, 0])
+            for record in self.log.records()
+        ]
+
+
+async def test_texts_of_many_callers_go_together_ahead_of_their_rows() -> None:
+    bench = Bench()
+    bench.post(1, texts("a", "b"))
+    bench.post(2, texts("b", "c"))
+    await bench.settle()
+    assert bench.logged() == [{"a", "b", "c"}, 1]
+
+
+async def test_what_was_logged_is_not_logged_again_unless_it_may_be_lost() -> None:
+    bench = Bench()
+    bench.post(1, texts("a"))
+    await bench.settle()
+    bench.batcher._texts.put(texts("a"))
+    assert not bench.batcher._texts.waits
+    bench.batcher.give_up_waiting(AWAY)
+    bench.batcher._texts.put(texts("a"))
+    assert bench.batcher._texts.waits
+
+
+async def test_rows_whose_texts_the_log_does_not_take_are_not_logged() -> None:
+    bench = Bench()
+    bench.log.refuse = NotProposed("it leads no more")
+    bench.post(1, texts("a"))
+    await bench.settle()
+    bench.log.refuse = None
+    bench.post(2, {})
+    await bench.settle()
+    assert bench.logged() == [2]
+    assert [one.fault.message for one in (await bench.tasks[0]).missing] == ["it leads no more"]
+
+
+async def test_a_log_that_is_full_for_a_moment_gets_all_in_order() -> None:
+    bench = Bench()
+    bench.post(1, {})
+    await bench.settle()
+    bench.log.refuse = NotProposed("the log is full", full=True)
+    bench.post(2, texts("a"))
+    await bench.settle()
+    bench.log.refuse = None
+    index, record = bench.log.commit_next()
+    results = np.zeros(1, RESULT)
+    bench.batcher.answered([Answer(index, TERM, results)])
+    await bench.settle()
+    assert len(record.rows) == 1
+    assert bench.logged() == [{"a"}, 2]
+
+
+async def test_too_many_texts_are_refused_and_many_make_several_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = Bench()
+    monkeypatch.setattr(text_queue, "RECORD_BYTES_TARGET", 40)
+    monkeypatch.setattr(text_queue, "WAITING_BYTES_MAX", 100)
+    bench.post(1, texts("a", "b", "c", "d", "e"))
+    await bench.settle()
+    assert [len(one) if isinstance(one, set) else one for one in bench.logged()] == [2, 2, 1, 1]
+    with pytest.raises(CallFailed, match="most allowed"):
+        bench.batcher._texts.put(texts(*map(str, range(9))))
+
+
+async def test_texts_of_rows_that_nobody_waits_for_any_more_leave_room_for_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    bench = Bench(log_records_in_flight_max=1)
+    monkeypatch.setattr(text_queue, "WAITING_BYTES_MAX", 100)
+    bench.post(1, {})
+    await bench.settle()
+    bench.post(2, texts("a", "b", "c", "d"))
+    await bench.settle()
+    bench.tasks[1].cancel()
+    await bench.settle()
+    index, _ = bench.log.commit_next()
+    bench.batcher.answered([Answer(index, TERM, np.zeros(1, RESULT))])
+    await bench.settle()
+    bench.post(3, texts("e", "f"))
+    await bench.settle()
+    assert bench.logged() == [{"a", "b", "c", "d"}]  # and then the others, in their turn
+    assert not bench.tasks[2].done()
+
+
+async def test_where_the_fate_of_texts_is_unknown_that_of_their_rows_is_not() -> None:
+    silent = Mock(call=AsyncMock(side_effect=CallFailed(fate_unknown("no answer"))))
+    with pytest.raises(CallFailed) as failed:
+        await GroupTexts("cluster", lambda _: silent).keep(1, texts("a"), 0.0)
+    assert (failed.value.fault.reason, failed.value.fault.logged) == (Reason.GROUP_UNREACHABLE, Logged.NO)

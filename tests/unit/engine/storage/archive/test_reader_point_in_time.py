@@ -1,0 +1,197 @@
+"""A moment of an archive is whole over all groups: what one has obeyed another has decided, whatever their clocks say;
+what is still open there can be finished."""
+
+import copy
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+
+from cli.backups.backup import shortfall
+from cli.backups.journal_copy import Copied
+from engine.core.cross_group.states import Step
+from engine.core.log_record import decode_log_record, encode_log_record
+from engine.storage.archive.manifest import ArchivedGroup, Manifest
+from engine.storage.archive.reader import ends_beyond, read_blocks
+from engine.storage.archive.rebuild import rebuild
+from engine.storage.folder import open_folder
+from engine.storage.journal.block import decode_block
+from engine.storage.journal.step_rows import steps_of_block
+from engine.storage.recovery import open_state_machine
+from engine.storage.sums.audit import transit_balances, trial_balances
+from tests.support.archives import CLUSTER, back_up
+from tests.support.step_histories import GROUPS, World, identity_of, opened_group
+from tests.support.storage_histories import ROOMY, kill
+
+RECORDS = 250
+MOMENTS = 60
+BEHIND_NS = 60_000_000_000
+"""How far the clock of the last group is behind: too far to be followed."""
+WHILE = range(40, 70)
+"""Records of its log."""
+OBEYS = (Step.COMMIT, Step.HOLD)
+
+
+class Skewed(World):
+    """The clock of one group is behind for a while, and not followed by the others."""
+
+    def log(self, group: int, record: bytes) -> Any:
+        if group == GROUPS - 1 and len(self.logs[group]) in WHILE:
+            old = decode_log_record(record)
+            time_ns = old.timestamp_ns - BEHIND_NS
+            rows, extra = old.rows.tobytes(), old.extra
+            record = encode_log_record(old.kind, rows, timestamp_ns=time_ns, callers=list(old.callers), extra=extra)
+        return super().log(group, record)
+
+
+class Archived:
+    """A world, and the archive of all its groups."""
+
+    def __init__(self, world: World, folder: Path) -> None:
+        self.world, self.folder = world, folder
+        self.manifest = back_up(folder, dict(enumerate(world.machines)))
+
+    @cached_property
+    def steps(self) -> dict[int, list[tuple[int, Step, int, bytes]]]:
+        """What each group's blocks did, in order: when, the step, its decider and its chain."""
+        return {
+            group.group: [
+                (header.timestamp_ns, Step(int(step["step"])), int(step["decider"]), step["digest"].tobytes())
+                for header, data in read_blocks(self.folder, group)
+                if (record := steps_of_block(decode_block(data))) is not None
+                for step in record.steps
+            ]
+            for group in self.manifest.groups
+        }
+
+
+@pytest.fixture(scope="module", params=[World, partial(World, splits=True), Skewed], ids=["plain", "split", "skewed"])
+def archived(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Archived]:
+    folder = tmp_path_factory.mktemp("archived")
+    with ExitStack() as stack:
+        machines = [stack.enter_context(opened_group(folder / f"w{group}", group, ROOMY)) for group in range(GROUPS)]
+        world: World = request.param(machines, seed=5)
+        world.run(RECORDS)
+        yield Archived(world, folder / "archive")
+
+
+def torn_at(archived: Archived, time_ns: int) -> list[bytes]:
+    """Those at one moment of all groups."""
+    return torn(archived, {one.group: time_ns for one in archived.manifest.groups})
+
+
+def torn(archived: Archived, ends: Mapping[int, int]) -> list[bytes]:
+    """The chains of which one group has obeyed what the group that decides does not know, or which one has decided and
+    another does not know, where each group is there up to a time of its own."""
+    decided: set[tuple[int, bytes]] = set()
+    known: set[tuple[int, bytes]] = set()
+    obeyed: list[tuple[int, bytes]] = []
+    needed: list[tuple[int, bytes]] = []
+    others = {chain.digest: chain.others for chain in archived.world.chains}
+    for group, steps in archived.steps.items():
+        for time_ns, effect, decider, digest in steps:
+            if time_ns > ends[group]:
+                break
+            known.add((group, digest))
+            if effect is Step.DECIDE:
+                decided.add((group, digest))
+                needed += [(other, digest) for other in others[digest]]
+            elif effect in OBEYS:
+                obeyed.append((decider, digest))
+    return [one[1] for one in obeyed if one not in decided] + [one[1] for one in needed if one not in known]
+
+
+def moments(manifest: Manifest, seed: int) -> list[int]:
+    rng = np.random.default_rng(seed)
+    return [int(one) for one in rng.integers(manifest.first_ns, manifest.last_ns, MOMENTS)]
+
+
+def test_nothing_is_torn_at_any_moment_that_is_whole(archived: Archived) -> None:
+    manifest, tears = archived.manifest, 0
+    for time_ns in moments(manifest, 1):
+        whole_ns = manifest.whole_at(time_ns)
+        assert whole_ns <= time_ns
+        assert torn_at(archived, whole_ns) == []
+        tears += bool(torn_at(archived, time_ns))
+    if isinstance(archived.world, Skewed):
+        assert tears, "the clocks must tear some moment, or this shows nothing"
+        assert any(group.ahead for group in manifest.groups)
+    else:
+        assert manifest.whole_at(manifest.last_ns) == manifest.last_ns, "clocks that agree lose no moment"
+
+
+def test_what_is_open_at_a_moment_is_finished_on_all_sides_or_on_none(archived: Archived, tmp_path: Path) -> None:
+    manifest = archived.manifest
+    until_ns = [manifest.whole_at(time_ns) for time_ns in moments(manifest, 2)[:3]]
+    opened = 0
+    for number, time_ns in enumerate(one for one in until_ns if one >= manifest.first_ns):
+        with ExitStack() as stack:
+            machines = []
+            for group in manifest.groups:
+                identity = identity_of(group.group)
+                folder = stack.enter_context(open_folder(tmp_path / f"{number}-{group.group}", identity))
+                rebuild(folder, group.group, read_blocks(archived.folder, group, time_ns), ROOMY)
+                machines.append(open_state_machine(folder, group.group, ROOMY)[0])
+                stack.callback(kill, machines[-1])
+            restored = copy.copy(archived.world)
+            restored.machines, restored.states, restored.logs = machines, {}, [[] for _ in machines]
+            for group_number, machine in enumerate(machines):
+                for one in machine.open_chains(-1, 1000):
+                    opened += 1
+                    restored.recover(group_number, one.logged)
+            assert [machine.book.open_chain_count for machine in machines] == [0] * GROUPS
+            balances = {
+                (own, one.other_group, one.ledger): one.balance
+                for own, machine in enumerate(machines)
+                for one in transit_balances(machine.book)
+            }
+            for (own, other, ledger), balance in balances.items():
+                assert balance == -balances.get((other, own, ledger), 0), "money left one group and reached no other"
+            assert all(one.is_even for machine in machines for one in trial_balances(machine.book))
+    assert opened, "some moment has something open"
+
+
+@pytest.mark.parametrize("lost", range(GROUPS))
+def test_where_a_group_lost_its_end_the_others_keep_all_that_does_not_need_it(lost: int, tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        machines = [stack.enter_context(opened_group(tmp_path / f"w{group}", group, ROOMY)) for group in range(GROUPS)]
+        world = World(machines, seed=lost)
+        world.run(RECORDS // 2)
+        archived = Archived(world, tmp_path / "archive")
+        has_all = ends_beyond(archived.folder, archived.manifest, {}, archived.manifest.first_ns)
+        assert all(one.last_ns <= has_all[one.group] for one in archived.manifest.groups), "nobody lost anything"
+        world.run(RECORDS // 2)
+        archived.manifest = back_up(archived.folder, {at: one for at, one in enumerate(machines) if at != lost})
+    manifest = archived.manifest
+    moment_ns = manifest.whole_at(manifest.last_ns)
+    ends = ends_beyond(archived.folder, manifest, {}, moment_ns)
+    assert torn(archived, ends) == []
+    assert min(ends.values()) >= moment_ns and max(ends.values()) > moment_ns
+    of_three = {chain.digest for chain in world.chains if len(chain.others) > 1}  # only the last one's time is known
+    for group in manifest.groups:
+        blocks = (one for one in read_blocks(archived.folder, group) if one[0].timestamp_ns > ends[group.group])
+        if (following := next(blocks, None)) is not None:
+            record = steps_of_block(decode_block(following[1]))
+            chains = set() if record is None else {one.tobytes() for one in record.steps["digest"]}
+            one_more = torn(archived, {**ends, group.group: following[0].timestamp_ns})
+            assert one_more or chains & of_three, "one more could have stayed"
+
+
+GROUPS_APART = (ArchivedGroup(0, ahead=((10, 20), (30, 35))), ArchivedGroup(1, ahead=((32, 40),)))
+
+
+@pytest.mark.parametrize(("asked", "whole"), [(5, 5), (10, 9), (19, 9), (20, 20), (31, 29), (39, 29), (50, 50)])
+def test_a_moment_within_a_span_is_moved_before_it(asked: int, whole: int) -> None:
+    assert Manifest(CLUSTER, GROUPS_APART).whole_at(asked) == whole
+
+
+@pytest.mark.parametrize(("last_ns", "reaches"), [(45, True), (39, False)])
+def test_a_backup_says_so_if_clocks_keep_its_last_moment_from_being_whole(last_ns: int, reaches: bool) -> None:
+    groups = tuple(msgspec.structs.replace(one, last_ns=last_ns) for one in GROUPS_APART)
+    told = shortfall(Copied(Manifest(CLUSTER, groups), {}))
+    assert ("clocks" in told) != reaches

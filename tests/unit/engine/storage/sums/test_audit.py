@@ -1,0 +1,88 @@
+"""The sums of an audit are those of the book's rows, added up one by one."""
+
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+
+from engine.core.ledger_state import Book
+from engine.core.records import evened
+from engine.core.reshard_history import ENGINES_OWN
+from engine.core.settings import Cut
+from engine.core.settings_change import CutSlots, RenameLedger
+from engine.storage.state_machine import StateMachine
+from engine.storage.sums.audit import TrialBalance, reserved_totals, trial_balances
+from tests.support.step_histories import world
+from tests.support.storage_histories import apply_all, change_record, make_records, opened
+
+LEDGER_MASK = (1 << 32) - 1
+NO_ACCOUNTS = (1 << 64) - 1
+
+
+def balances_of(book: Book) -> list[TrialBalance]:
+    sums, counts = defaultdict[int, list[int]](lambda: [0] * 4), defaultdict[int, int](int)
+    for row in book.account_rows()[book.rows_here()].tolist():
+        ledger = row[13] & LEDGER_MASK
+        counts[ledger] += row[0] != int(ENGINES_OWN)
+        for number in range(4):
+            sums[ledger][number] += row[2 + 2 * number] | row[3 + 2 * number] << 64
+    return [
+        TrialBalance(ledger, counts[ledger], *evened(*sums[ledger][:2]), *evened(*sums[ledger][2:]))
+        for ledger in sorted(sums)
+    ]
+
+
+def reserved_of(book: Book) -> dict[int, int]:
+    sums = defaultdict[int, int](int)
+    for row in book.open_reservations().tolist():
+        if row[13] != NO_ACCOUNTS:  # of those this group decides, and runs no side
+            sums[row[14] & LEDGER_MASK] += row[6] | row[7] << 64
+    return dict(sums)
+
+
+def require_same(machine: StateMachine) -> None:
+    assert trial_balances(machine.book) == balances_of(machine.book)
+    assert reserved_totals(machine.book) == reserved_of(machine.book)
+
+
+@pytest.mark.parametrize("splits", [False, True])
+def test_between_groups_with_holds_and_buckets(tmp_path: Path, *, splits: bool) -> None:
+    with world(tmp_path, 3, 60, splits=splits) as made:
+        for machine in made.machines:
+            require_same(machine)
+        assert any(reserved_totals(one.book) for one in made.machines)
+
+
+def test_once_accounts_have_gone_to_another_group(tmp_path: Path) -> None:
+    with opened(tmp_path / "data") as machine:
+        apply_all(machine, make_records(5, 40, accounts=60))
+        before = trial_balances(machine.book)
+        require_same(machine)
+        cut = CutSlots(Cut(0, 1, ((2048, 4095),)))
+        apply_all(machine, [change_record(cut, machine.book.last_timestamp_ns + 1)])
+        require_same(machine)
+        after = trial_balances(machine.book)
+        assert 0 < sum(one.accounts for one in after) < sum(one.accounts for one in before)
+
+
+def test_accounts_are_counted_again_only_once_some_have_moved(tmp_path: Path) -> None:
+    """There may be millions, and whoever describes a cluster asks how many."""
+    with opened(tmp_path / "data") as machine:
+        book = machine.book
+        apply_all(machine, make_records(5, 40, accounts=60))
+        assert book.has_counted
+        cut = CutSlots(Cut(0, 1, ((2048, 4095),)))
+        apply_all(machine, [change_record(cut, book.last_timestamp_ns + 1)])
+        assert not book.has_counted
+        assert 0 < book.accounts_here == len(book.rows_here()) < book.account_count
+        apply_all(machine, [change_record(RenameLedger(1, "EURO"), book.last_timestamp_ns + 1)])
+        assert book.has_counted
+        assert book.accounts_here == len(book.rows_here())
+
+
+def test_a_ledger_that_the_settings_lack_is_summed_too(tmp_path: Path) -> None:
+    with opened(tmp_path / "data") as machine:
+        apply_all(machine, make_records(5, 40))
+        machine.book.tables = machine.book.tables._replace(ledgers=machine.book.tables.ledgers[:1].copy())
+        assert len(trial_balances(machine.book)) == 2
+        require_same(machine)

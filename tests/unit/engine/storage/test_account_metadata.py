@@ -1,0 +1,155 @@
+"""Names of accounts: there once applied, after a kill, and wherever the journal is; the newest one holds."""
+
+import random
+from pathlib import Path
+
+import lmdb
+import msgspec
+import pytest
+
+from engine.core.account_metadata import Beside, SetBeside
+from engine.core.log_record import RecordKind, encode_log_record
+from engine.core.settings_change import encode_change
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.account_metadata import DATABASE, StoredBeside
+from engine.storage.archive.manifest import read_manifest
+from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.rebuild import rebuild
+from engine.storage.environment import DATABASES_MAX
+from engine.storage.folder import open_folder
+from engine.storage.snapshot import install_snapshot, write_snapshot
+from engine.storage.store import Store
+from engine.storage.verify.verify import verify
+from tests.support.archives import back_up
+from tests.support.storage_histories import (
+    GENESIS_NS,
+    IDENTITY,
+    ROOMY,
+    apply_all,
+    make_records,
+    number_id,
+    opened,
+    settings_record,
+)
+
+ALICE, BOB, CASH, NOTE = map(number_id, (1, 2, 3, 4))
+FIRST = [
+    (ALICE, Beside(1, "alice")),
+    (BOB, Beside(1, "bob")),
+    (CASH, Beside(1, "Assets:Cash")),
+    (NOTE, Beside(1, "", "match")),
+]
+LATER = [(BOB, Beside(3, "alice")), (ALICE, Beside(1, "too late")), (BOB, Beside(2, "robert"))]
+HELD = {
+    ALICE: Beside(1, "alice"),
+    BOB: Beside(3, "alice"),
+    CASH: Beside(1, "Assets:Cash"),
+    NOTE: Beside(1, "", "match"),
+}
+
+
+def beside_record(accounts: list[tuple[bytes, Beside]]) -> bytes:
+    extra = encode_change(SetBeside(tuple(accounts)))
+    return encode_log_record(RecordKind.CHANGE, b"", timestamp_ns=GENESIS_NS + 1, callers=[], extra=extra)
+
+
+def names(
+    beside: StoredBeside, name: str, *, begins: bool = False, count: int = 10, log_index: int = 1 << 62
+) -> list[bytes]:
+    found, behind = list[bytes](), b""
+    while True:
+        page, behind = beside.find(name, begins=begins, behind=behind, count=count, log_index=log_index)
+        found += page
+        if not behind:
+            return found
+
+
+def check(beside: StoredBeside) -> None:
+    assert beside.of([*HELD, number_id(99)]) == HELD
+    for count in (1, 10):
+        assert names(beside, "alice", count=count) == [ALICE, BOB]
+        assert names(beside, "a", begins=True, count=count) == [ALICE, BOB]
+        assert names(beside, "", begins=True, count=count) == [CASH, ALICE, BOB]
+        assert names(beside, "bob", count=count) == names(beside, "ali", count=count) == []
+
+
+def check_folder(folder: Path) -> None:
+    with opened(folder, ROOMY) as machine:
+        check(machine.store.beside)
+    verify(folder)
+
+
+def test_the_newest_name_holds_wherever_the_journal_is(tmp_path: Path) -> None:
+    with opened(tmp_path / "old", ROOMY) as machine:
+        apply_all(machine, [settings_record(), beside_record(FIRST)])
+        machine.save()
+        apply_all(machine, [settings_record(), beside_record(FIRST), beside_record(LATER)])
+        assert machine.store.beside.of(HELD) == HELD
+        machine.save()
+        check(machine.store.beside)
+        back_up(tmp_path / "archive", {0: machine})
+        write_snapshot(machine.store, IDENTITY, tmp_path / "snapshot")
+    check_folder(tmp_path / "old")
+    with open_folder(tmp_path / "new", IDENTITY) as folder:
+        install_snapshot(tmp_path / "snapshot", folder, IDENTITY)
+    check_folder(tmp_path / "new")
+    with open_folder(tmp_path / "restored", IDENTITY) as folder:
+        (archived,) = read_manifest(tmp_path / "archive").groups
+        rebuild(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
+    check_folder(tmp_path / "restored")
+
+
+def test_a_name_that_was_altered_is_found_and_a_store_without_any_is_read(tmp_path: Path) -> None:
+    with opened(tmp_path, ROOMY) as machine:
+        apply_all(machine, [*make_records(5, 20), beside_record(FIRST)])
+        machine.close()
+    with lmdb.open(str(tmp_path / "store"), max_dbs=DATABASES_MAX) as environment:
+        names_kept = environment.open_db(DATABASE)
+        with environment.begin(write=True) as transaction:
+            transaction.delete(b"i" + ALICE, db=names_kept)
+    with pytest.raises(EngineStopped, match="other names") as stopped:
+        verify(tmp_path)
+    assert stopped.value.code == ExitCode.CHECK_FAILED
+    with (
+        lmdb.open(str(tmp_path / "store"), max_dbs=DATABASES_MAX) as environment,
+        environment.begin(write=True) as transaction,
+    ):
+        transaction.drop(environment.open_db(DATABASE, txn=transaction))
+    with Store(tmp_path / "store", readonly=True) as store:
+        assert (store.beside.of(HELD), names(store.beside, "", begins=True)) == ({}, [])
+
+
+def test_what_stands_beside_accounts_looks_so_in_the_log_for_ever() -> None:
+    record = encode_change(SetBeside(((ALICE, Beside(1, "alice")), (NOTE, Beside(2, "", "match")))))
+    accounts = [[ALICE, {"version": 1, "name": "alice"}], [NOTE, {"version": 2, "kept_by": "match"}]]
+    assert msgspec.msgpack.decode(record) == {"type": "set beside accounts", "accounts": accounts}
+
+
+@pytest.mark.parametrize("keys_max", [1, 3, 1000])
+def test_a_search_sorts_by_the_names_as_of_any_log_index(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys_max: int
+) -> None:
+    monkeypatch.setattr("engine.storage.account_metadata.NAME_KEYS_PER_PAGE_MAX", keys_max)
+    generator, choices = random.Random(7), ["", "a", "ab", "b", "ba"]
+    current = {number_id(number): generator.choice(choices) for number in range(1, 7)}
+    with opened(tmp_path, ROOMY) as machine:
+        first_names = [(account, Beside(1, name)) for account, name in current.items()]
+        apply_all(machine, [settings_record(), beside_record(first_names)])
+        history = {machine.applied_index: dict(current)}
+        for record in range(1, 30):
+            renames = [
+                (generator.choice(list(current)), Beside(10 * record + number, generator.choice(choices)))
+                for number in range(8)
+            ]
+            apply_all(machine, [beside_record(renames)])
+            current |= {account: value.name for account, value in renames}
+            history[machine.applied_index] = dict(current)
+        machine.save()
+        for log_index, names_then in history.items():
+            by_name = sorted((name, account) for account, name in names_then.items() if name)
+            for prefix, count in (("", 1), ("", 4), ("a", 2)):
+                found = names(machine.store.beside, prefix, begins=True, count=count, log_index=log_index)
+                assert found == [account for name, account in by_name if name.startswith(prefix)]
+            found = names(machine.store.beside, "b", count=1, log_index=log_index)
+            assert found == [account for name, account in by_name if name == "b"]
+    verify(tmp_path)

@@ -1,0 +1,98 @@
+"""A checkpoint's copy, made while records are applied, is the book of one moment."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from engine.core.ledger_state import CHUNK_ROWS, Book
+from engine.core.records import Words
+from engine.storage import checkpoint as copied_book
+from engine.storage import state_machine
+from engine.storage.checkpoint import BookCopy
+from engine.storage.verify.verify import verify
+from tests.support.step_histories import world
+from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
+
+ACCOUNTS = 5 * CHUNK_ROWS
+
+
+def joined(parts: list[Words]) -> Words:
+    return np.concatenate([*parts, np.empty((0, 16), np.uint64)])
+
+
+class Checked:
+    """A copy that is brought up to date after each record, by the marks of what has changed alone."""
+
+    def __init__(self, book: Callable[[], Book]) -> None:
+        self._book, self._copy = book, BookCopy(book())
+        book().tables.dirty_accounts[:] = 1
+
+    def __call__(self, _: object = None) -> None:
+        book = self._book()
+        assert self._copy.step(book)
+        rows = self._copy.rows(book)
+        assert np.array_equal(joined(list(rows.accounts.values())), book.account_rows())
+        assert np.array_equal(joined(rows.reservations), book.open_reservations())
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_all_that_a_record_changes_is_marked(tmp_path: Path, seed: int) -> None:
+    with opened(tmp_path, ROOMY) as machine:
+        check = Checked(lambda: machine.book)
+        for record in make_records(seed, 200, rows_max=3):
+            apply_all(machine, [record])
+            check()
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_all_that_steps_between_groups_change_is_marked(tmp_path: Path, seed: int) -> None:
+    with world(tmp_path, seed, 0, splits=True) as made:
+        checks = [Checked(lambda machine=machine: machine.book) for machine in made.machines]  # type: ignore[misc]
+        for _ in range(100):
+            made.run(1)
+            for check in checks:
+                check()
+
+
+@pytest.mark.parametrize("patience", [0, 8])
+def test_a_checkpoint_that_is_copied_between_records_is_true_at_one_of_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, patience: int
+) -> None:
+    monkeypatch.setattr(copied_book, "AGAIN_PER_NEW", 1)
+    monkeypatch.setattr(copied_book, "PATIENCE", patience)
+    monkeypatch.setattr(state_machine, "COPIED_PER_SAVE", 1)
+    records = make_records(4, 40, accounts=ACCOUNTS)
+    copied = []
+    with opened(tmp_path, ROOMY) as machine:
+        apply_all(machine, records[:2])
+        machine._checkpoints.begin(machine.book)
+        for number, record in enumerate(records[2:]):
+            copied.append(machine._checkpoints._copy is None)
+            apply_all(machine, [record])
+            if number % 3 == 0:
+                machine.save()
+        assert 1 < copied.index(True) < len(copied) - 1
+        while machine._checkpoints.in_progress:
+            machine.save()
+        head, accounts = machine.head, machine.book.account_rows().copy()
+        assert 2 < machine._checkpoints.manifest.log_index < head.log_index
+    with opened(tmp_path, ROOMY) as machine:
+        assert machine.head == head
+        assert np.array_equal(machine.book.account_rows(), accounts)
+        machine.close()
+    verify(tmp_path, outcomes=False)
+
+
+def test_where_all_changes_all_the_time_the_rest_is_copied_at_once() -> None:
+    book = Book(0, accounts=ACCOUNTS)
+    book.tables.counters[0] = ACCOUNTS
+    copy, steps = BookCopy(book), 0
+    book.tables.dirty_accounts[:] = 1
+    while not copy.step(book, 1):
+        book.tables.dirty_accounts[:] = 1
+        book.tables.accounts[:ACCOUNTS, 2] += np.uint64(1)
+        steps += 1
+    assert 0 < steps < 100
+    assert np.array_equal(joined(list(copy.rows(book).accounts.values())), book.account_rows())

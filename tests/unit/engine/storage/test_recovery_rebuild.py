@@ -1,0 +1,89 @@
+"""What is made of the journal and damaged on the disk is made of it again, and no id is posted twice meanwhile."""
+
+import logging
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from engine.core.log_record import decode_log_record
+from engine.core.records import Kind
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.ids.entries import WIDTH, Family
+from engine.storage.ids.index import IdLimits
+from engine.storage.ids.runs import keys_in
+from engine.storage.verify.verify import verify
+from tests.support.id_index import Ids, flip_bit, rows_of
+from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
+from tests.support.storage_tampering import database
+
+
+@pytest.mark.parametrize("at", [0, 1, 8, 16, 30])
+def test_a_damaged_head_skips_no_record(tmp_path: Path, caplog: pytest.LogCaptureFixture, at: int) -> None:
+    """Its fields are log index, term, position and hash: what the log delivers again begins behind the first."""
+    records = make_records(4, 60)
+    with opened(tmp_path) as machine:
+        apply_all(machine, records[:-1])
+        machine.close()
+        head = machine.head
+    with database(tmp_path, b"state") as cursor:
+        assert cursor.set_key(b"head")
+        data = bytearray(cursor.value())
+        data[at] ^= 4
+        cursor.put(b"head", bytes(data))
+    with caplog.at_level(logging.WARNING), opened(tmp_path) as machine:
+        assert machine.head == head
+        assert "the head in" in caplog.text
+        apply_all(machine, records[-1:])
+        assert machine.applied_index == len(records)
+        machine.close()
+    verify(tmp_path)
+
+
+def test_a_head_of_another_block_is_damage(tmp_path: Path) -> None:
+    with opened(tmp_path) as machine:
+        apply_all(machine, make_records(4, 60))
+        machine.close()
+    with database(tmp_path, b"journal") as cursor:
+        cursor.last()
+        cursor.delete()
+    with pytest.raises(EngineStopped, match="ends at log index 61, the store says 62") as stopped, opened(tmp_path):
+        pass
+    assert stopped.value.code == ExitCode.DATA_DAMAGED
+
+
+@pytest.mark.parametrize("byte", [0, 8, 14])
+def test_an_id_that_the_disk_alters_while_it_is_asked_for_is_not_posted_again(tmp_path: Path, byte: int) -> None:
+    """The bytes are of its fingerprint, its position, and a position behind the end."""
+    limits = ROOMY._replace(recent_rows=8, ids=IdLimits(newest_entries=8192, part_bytes=1 << 18))
+    records = make_records(4, 20, rows_max=2000)
+    with opened(tmp_path, limits) as machine:
+        for record in records:
+            apply_all(machine, [record])
+            machine.save()
+        head = machine.head
+        part = machine._ids.stored.runs[Family.IDS][0].parts[0]
+        keys, wanted = keys_in(part), machine._ids._keys_of(decode_log_record(records[2]).rows[-1:, :2].copy())
+        flip_bit(tmp_path / "store", part.address + 16 * int(np.searchsorted(keys, wanted[0])) + byte)
+        with pytest.raises(EngineStopped, match="start again") as stopped:
+            apply_all(machine, records[2:3])
+        assert stopped.value.code == ExitCode.INDEX_DAMAGED
+    with opened(tmp_path, limits) as machine:
+        apply_all(machine, records[2:3])
+        assert machine.head.next_position == head.next_position
+
+
+def test_what_was_reversed_is_not_forgotten_as_the_disk_alters_it(tmp_path: Path) -> None:
+    ids = Ids(tmp_path, IdLimits(newest_entries=8192, part_bytes=1 << 18))
+    for first in (1, 8001):
+        names = np.arange(first, first + 8000, dtype=np.uint64)
+        ids.add(rows_of(names + np.uint64(1 << 20), Kind.REVERSE, names))
+    while ids.known.stored._waiting:
+        ids.save()
+    reversed_ids = rows_of(np.arange(1, 8001, dtype=np.uint64))[:, :2].copy()
+    assert ids.known.followed(reversed_ids).reversed[:, 0].all()
+    part = ids.known.stored.runs[Family.FOLLOWED][0].parts[0]
+    flip_bit(tmp_path, part.address + 8 * (WIDTH[Family.FOLLOWED] * 3000 + 3))
+    with pytest.raises(EngineStopped, match="start again"):
+        ids.known.followed(reversed_ids)
+    ids.close()

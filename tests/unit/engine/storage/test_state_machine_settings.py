@@ -1,0 +1,165 @@
+"""A ledger is added to a running group by the log: every replica has it, and knows how it came."""
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from engine.core.log_record import READS, LogRecordDamaged, RecordKind, decode_log_record, encode_log_record, kind_of
+from engine.core.settings import Ledger, Settings, decode_settings, encode_settings
+from engine.core.settings_change import (
+    AnnounceLedger,
+    Change,
+    OpenLedger,
+    RenameLedger,
+    changed,
+    decode_change,
+    described,
+)
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.folder import open_folder
+from engine.storage.snapshot import install_snapshot, write_snapshot
+from engine.storage.state_machine import StateMachine
+from engine.storage.verify.verify import verify
+from tests.support.storage_histories import IDENTITY, SETTINGS, TINY, History, apply_all, change_record, opened
+
+POUNDS = AnnounceLedger(3, "GBP", 2)
+BOTH = (POUNDS, OpenLedger(3))
+
+
+def behind(*changes: Change, settings: Settings = SETTINGS) -> Settings:
+    for change in changes:
+        settings = changed(settings, change) or settings
+    return settings
+
+
+def test_a_ledger_is_known_before_accounts_are_made_in_it() -> None:
+    announced, opened_ = behind(POUNDS), behind(*BOTH)
+    assert announced.ledgers == opened_.ledgers == (*SETTINGS.ledgers, Ledger(3, "GBP", 2))
+    assert (announced.announced, opened_.announced) == ((3,), ())
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        POUNDS,
+        OpenLedger(3),
+        OpenLedger(9),
+        AnnounceLedger(3, "CHF", 2),
+        AnnounceLedger(4, "GBP", 2),
+        AnnounceLedger(3, "GBP", 3),
+        AnnounceLedger(4, "XAU", 39),
+        AnnounceLedger(0, "XAU", 2),
+        RenameLedger(3, "EUR"),
+        RenameLedger(3, "GBP"),
+        RenameLedger(9, "XAU"),
+    ],
+    ids=str,
+)
+def test_what_is_so_already_or_cannot_be_changes_nothing(change: Change) -> None:
+    assert changed(behind(*BOTH), change) is None
+
+
+def test_a_code_is_corrected_and_nothing_else_of_the_ledger() -> None:
+    corrected = behind(AnnounceLedger(3, "GPB", 2), RenameLedger(3, "GBP"))
+    assert corrected == behind(POUNDS)
+
+
+def test_each_setting_is_told_by_its_name() -> None:
+    before, after = described(SETTINGS), described(behind(POUNDS))
+    assert after.items() - before.items() == {("ledger 3", "GBP:2, not in use yet")}
+    assert described(behind(*BOTH))["ledger 3"] == "GBP:2"
+    assert before["slots of group 0"] == "0-4095"
+
+
+def apply_with_changes(machine: StateMachine) -> None:
+    """Changes among other records, one of which comes twice."""
+    history = History(3)
+    apply_all(machine, history.first_records())
+    for change in (POUNDS, POUNDS, OpenLedger(3), RenameLedger(3, "STG")):
+        apply_all(machine, [history.record() for _ in range(5)])
+        apply_all(machine, [change_record(change, history.time_ns)])
+
+
+@pytest.mark.parametrize("checkpoint", [False, True], ids=["from the journal", "from a checkpoint"])
+def test_changes_survive_restarts_and_the_folder_is_verified(tmp_path: Path, checkpoint: bool) -> None:
+    with opened(tmp_path / "data", TINY) as machine:
+        apply_with_changes(machine)
+        machine.save()
+        settings, head = machine.book.settings, machine.head
+        if checkpoint:
+            machine.checkpoint()
+    assert settings is not None
+    assert settings.ledgers[-1] == Ledger(3, "STG", 2)
+    assert len(settings.changes) == 3, "what came twice is noted once"
+    with opened(tmp_path / "data", TINY) as machine:
+        assert (machine.book.settings, machine.head) == (settings, head)
+        told = [machine.store.journal.block_at(position) for position in settings.changes]
+        changes = [decode_change(block.extra) for block in told if block is not None]
+        assert changes == [POUNDS, OpenLedger(3), RenameLedger(3, "STG")]
+        machine.close()
+    verify(tmp_path / "data")
+
+
+def test_a_replaced_replica_gets_the_settings_and_their_history(tmp_path: Path) -> None:
+    with opened(tmp_path / "data", TINY) as machine:
+        apply_with_changes(machine)
+        machine.save()
+        settings = machine.book.settings
+        write_snapshot(machine.store, IDENTITY, tmp_path / "snapshot")
+    with open_folder(tmp_path / "other", IDENTITY) as folder:
+        install_snapshot(tmp_path / "snapshot", folder, IDENTITY)
+    with opened(tmp_path / "other", TINY) as machine:
+        assert machine.book.settings == settings
+        assert settings is not None
+        assert machine.store.journal.block_at(settings.changes[0]) is not None
+
+
+def test_settings_without_changes_are_stored_as_older_engines_read_them() -> None:
+    assert set(decoded_fields(encode_settings(SETTINGS))) <= {
+        "cluster_id",
+        "hash_seed",
+        "ledgers",
+        "slots",
+        "version",
+        "placement_epoch",
+    }
+    assert decode_settings(encode_settings(behind(*BOTH))) == behind(*BOTH)
+
+
+def decoded_fields(data: bytes) -> dict[str, object]:
+    found: dict[str, object] = msgspec.msgpack.decode(data)
+    return found
+
+
+def test_a_change_that_only_a_later_engine_knows_is_named() -> None:
+    later = msgspec.msgpack.encode({"type": "close ledger", "ledger": 3})
+    with pytest.raises(EngineStopped, match=r"does not know .*close ledger.*: upgrade it") as stopped:
+        decode_change(later)
+    assert stopped.value.code is ExitCode.DATA_DAMAGED
+
+
+def test_an_engine_stops_at_a_kind_of_record_that_it_does_not_know(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record = change_record(POUNDS)
+    with opened(tmp_path / "data", TINY) as machine:
+        apply_with_changes(machine)
+        machine.save()
+        machine.abandon()
+    monkeypatch.delitem(decode_log_record.__globals__["_KINDS"], int(RecordKind.CHANGE))
+    for read in (decode_log_record, kind_of):
+        with pytest.raises(LogRecordDamaged, match="kind 4 are unknown to this engine: upgrade it"):
+            read(record)
+    with (
+        pytest.raises(EngineStopped, match="kind 4 are unknown to this engine: upgrade it") as stopped,
+        opened(tmp_path / "data", TINY),
+    ):
+        pass
+    assert stopped.value.code is ExitCode.DATA_DAMAGED
+
+
+def test_a_stored_block_of_later_rules_is_not_replayed_by_these() -> None:
+    record = encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=1, callers=[], version=READS[-1] + 1)
+    with pytest.raises(LogRecordDamaged, match="is unknown to this engine"):
+        kind_of(record)

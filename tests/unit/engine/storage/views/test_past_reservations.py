@@ -1,0 +1,59 @@
+"""What reservations held at any moment of the past is what the book had then."""
+
+from contextlib import ExitStack
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from engine.storage.state_machine import StateMachine
+from engine.storage.views import views as held
+from engine.storage.views.views import words_of
+from tests.support.step_histories import GROUPS, World, group_of, opened_group
+from tests.support.step_views import finish, following
+from tests.support.storage_histories import ROOMY, History, apply_all, opened
+from tests.support.views import covering, views_of
+
+
+def reserved(machine: StateMachine, account: bytes) -> tuple[int, int]:
+    """What is reserved now of its debits and credits."""
+    words = machine.book.tables.accounts[machine.book.find_accounts(words_of(account))[0], 6:10].tolist()
+    return words[0] | words[1] << 64, words[2] | words[3] << 64
+
+
+@pytest.mark.parametrize("run_rows", [200, 1 << 18])
+def test_at_every_moment_it_is_what_the_book_had_then(tmp_path: Path, run_rows: int) -> None:
+    history, then = History(23, accounts=5), list[tuple[int, bytes, tuple[int, int]]]()
+    with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views", run_rows=run_rows) as views:
+        apply_all(machine, history.first_records())
+        for _ in range(60):
+            apply_all(machine, [history.record()])
+            now_ns = machine.book.last_timestamp_ns
+            then += [(now_ns, account, reserved(machine, account)) for account in history.accounts]
+        covering(views, machine)
+        assert [(at, one, views.held_at(one, at)) for at, one, _ in then] == then
+        assert len({amounts for *_, amounts in then}) > 20
+
+
+def test_between_groups_each_tells_what_it_holds(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        machines = [stack.enter_context(opened_group(tmp_path / f"w{at}", at, ROOMY)) for at in range(GROUPS)]
+        lived = World(machines, 9, splits=False)
+        lived.run(170)
+        finish(lived)
+        views = [stack.enter_context(following(one, tmp_path / f"v{at}")) for at, one in enumerate(machines)]
+        found = list[tuple[int, int]]()
+        for account in (account for accounts in lived.accounts.values() for account in accounts):
+            group = group_of(account)
+            found.append(reserved(machines[group], account))
+            assert views[group].held_at(account, machines[group].book.last_timestamp_ns) == found[-1]
+        assert np.count_nonzero(found) > 5
+
+
+def test_what_takes_too_long_to_say_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    history = History(23, accounts=5)
+    with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
+        apply_all(machine, [*history.first_records(), *(history.record() for _ in range(20))])
+        covering(views, machine)
+        monkeypatch.setattr(held, "ROWS_MAX", 3)
+        assert views.held_at(history.accounts[0], machine.book.last_timestamp_ns) is None

@@ -1,0 +1,151 @@
+"""The views fail by themselves, and come back by themselves: whatever they lost is in the journal."""
+
+import resource
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import lmdb
+import pytest
+
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.environment import DATA_FILE
+from engine.storage.state_machine import StateMachine
+from engine.storage.views import run_store
+from engine.storage.views import views as module
+from engine.storage.views.run_store import MANIFEST_KEY, ViewStore
+from engine.storage.views.statements import TIME_MAX, Basis
+from engine.storage.views.views import Views
+from tests.support.storage_histories import ROOMY, History, apply_all, opened
+from tests.support.storage_tampering import database
+from tests.support.views import RUN_ROWS, covering, lines_of, posted, views_of
+
+LMDB_CORRUPTED = -30796
+
+
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StateMachine]:
+    monkeypatch.setattr(module, "RETRY_S_MIN", 0.001)
+    history = History(5, accounts=6)
+    with opened(tmp_path, ROOMY) as made:
+        apply_all(made, [*history.first_records(), *(history.record() for _ in range(60))])
+        made.save()
+        yield made
+
+
+def require_whole(views: Views, machine: StateMachine) -> None:
+    """Every account has the balance that its lines in the journal give, once the views answer again."""
+    until_s = time.monotonic() + 20
+    while True:
+        try:
+            covering(views, machine)
+            break
+        except EngineStopped:
+            assert time.monotonic() < until_s
+            time.sleep(0.001)
+    for row in machine.book.account_rows():
+        account = row[:2].tobytes()
+        answer = views.balance_at(account, Basis.BOOKED, TIME_MAX - 1)
+        assert answer is not None
+        assert answer[0] == posted(lines_of(machine, account, Basis.BOOKED))
+
+
+@contextmanager
+def no_file_grows_beyond(size: int) -> Iterator[None]:
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    before = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+        signal.signal(signal.SIGXFSZ, before)
+
+
+def failure_of(views: Views) -> EngineStopped:
+    with pytest.raises(EngineStopped) as stopped:
+        views.wait(1 << 40, time.monotonic() + 20)
+    return stopped.value
+
+
+def test_once_the_disk_has_room_again(machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("engine.storage.environment.disk_bytes_free", lambda folder: 0)
+    folder = tmp_path / "views"
+    views = Views(folder, machine.store, machine.book, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
+    try:
+        with no_file_grows_beyond((folder / DATA_FILE).stat().st_size):
+            views.start()
+            failure = failure_of(views)
+            assert failure.code is ExitCode.DISK_FULL
+            assert str(failure) == (
+                f"no space is left for {folder}: free some; the read models are tried again within a minute"
+            )
+        require_whole(views, machine)
+        assert len(views._manifest.runs) > 1
+    finally:
+        views.stop()
+
+
+def test_after_an_error_that_nobody_foresaw_and_not_while_somebody_reads(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    close, reading, add = ViewStore.close, list[int](), ViewStore.add
+    views = Views(tmp_path / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
+
+    def fail_once(*_: object, **__: object) -> None:
+        monkeypatch.setattr(ViewStore, "add", add)
+        raise MemoryError("once")
+
+    def note(store: ViewStore) -> None:
+        reading.append(views._readers)
+        close(store)
+
+    monkeypatch.setattr(ViewStore, "add", fail_once)
+    monkeypatch.setattr(ViewStore, "close", note)
+    with views._reading():
+        views.start()
+        assert "MemoryError('once')" in str(failure_of(views))
+    try:
+        require_whole(views, machine)
+        assert reading == [0]
+    finally:
+        views.stop()
+
+
+@pytest.mark.parametrize("what", ["file", "manifest"])
+def test_what_is_damaged_at_a_start_is_made_anew(what: str, machine: StateMachine, tmp_path: Path) -> None:
+    folder = tmp_path / "views"
+    with views_of(machine, folder) as views:
+        require_whole(views, machine)
+        assert views._manifest.runs
+    if what == "file":
+        (folder / DATA_FILE).write_bytes(b"no LMDB file" * 10_000)
+    else:
+        with database(tmp_path, b"state", "views") as cursor:
+            cursor.put(MANIFEST_KEY, b"damaged" * 9)
+    with views_of(machine, folder) as views:
+        require_whole(views, machine)
+
+
+def test_what_a_write_finds_damaged_is_made_anew(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put, discarded = ViewStore._put, list[Path]()
+
+    def fail_once(*_: object) -> None:
+        monkeypatch.setattr(ViewStore, "_put", put)
+        damaged = lmdb.CorruptedError("a page")
+        damaged.code = LMDB_CORRUPTED
+        raise damaged
+
+    def discard(folder: Path) -> None:
+        discarded.append(folder)
+        run_store.discard(folder)
+
+    monkeypatch.setattr(ViewStore, "_put", fail_once)
+    monkeypatch.setattr(module, "discard", discard)
+    with views_of(machine, tmp_path / "views") as views:
+        require_whole(views, machine)
+        assert discarded == [tmp_path / "views"]

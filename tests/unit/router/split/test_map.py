@@ -1,0 +1,121 @@
+"""Where a batch runs that names accounts which were split."""
+
+import asyncio
+import random
+import struct
+from types import SimpleNamespace
+from typing import Any, TypeVar, cast
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from engine.core.cross_group.plan import sides_of
+from engine.core.records import as_words
+from engine.core.split.buckets import BUCKET_STATE, Presence, side_of
+from engine.rpc.faults import CallFailed, Reason, unavailable
+from router.cross_group.classify import internal_alone
+from router.cross_group.network import BackgroundCommits
+from router.split.buckets import Buckets
+from router.split.map import Split, SplitMap
+from tests.support.fake_groups import id_of
+from tests.support.fake_network import HASH_SEED, group_of_slot, names_in
+from tests.support.protocol_rows import linked, row
+
+T = TypeVar("T")
+NAMES = [name for group in range(3) for name in names_in(group, 3, 3, "account")]
+HOMES = {name: number // 3 for number, name in enumerate(NAMES)}
+SLOTS = group_of_slot(3)
+
+
+def routed(split: list[str], *rows: bytes) -> tuple[list[list[int]], list[bool]]:
+    words = as_words(bytearray(b"".join(rows)))
+    splits = SplitMap(Split(id_of(name), 100 + number) for number, name in enumerate(split))
+    found = splits.routed(words, sides_of(words, SLOTS, HASH_SEED))
+    return found.sides.tolist(), ([False] * len(words) if found.by_map is None else found.by_map.tolist())
+
+
+@given(st.lists(st.sampled_from(NAMES), unique=True), st.lists(st.permutations(NAMES), min_size=1, max_size=20))
+def test_every_transfer_by_itself_runs_where_the_rule_says(split: list[str], pairs: list[list[str]]) -> None:
+    sides, by_map = routed(split, *(row(debit=pair[0], credit=pair[1]) for pair in pairs))
+    splits = SplitMap(Split(id_of(name), 100 + number) for number, name in enumerate(split))
+    for side, placed, pair in zip(sides, by_map, pairs, strict=True):
+        accounts = [splits.placed(id_of(name), HOMES[name]) for name in pair[:2]]
+        assert side == list(side_of(*accounts))
+        assert placed == any(name in split for name in pair[:2])
+
+
+def test_chains_of_several_legs_run_at_the_homes_of_their_accounts() -> None:
+    a, b = NAMES[0], NAMES[3]
+    chain = linked(row("c1", debit=a, credit=b), row("c2", debit=b, credit=a))
+    assert routed([a], chain, row("t", debit=a, credit=b)) == ([[0, 1], [1, 0], [1, 1]], [False, False, True])
+
+
+def test_a_map_without_splits_looks_at_nothing() -> None:
+    homes = np.zeros((1, 2), np.uint16)
+    found = SplitMap().routed(np.zeros((1, 16), np.uint64), homes)
+    assert found.sides is homes and found.by_map is None
+
+
+@pytest.mark.parametrize("form", ["same first half", "same second half", "two numbers"])
+def test_ids_of_any_form_are_told_apart(form: str) -> None:
+    rng = random.Random(1)
+    ids = [rng.randbytes(8) for _ in range(300)]
+    accounts = [bytes(8) + one if form == "same first half" else one + bytes(8) for one in ids]
+    if form == "two numbers":
+        accounts = [struct.pack(">QQ", 1 + number // 10, 1 + number % 10) for number in range(300)]
+    splits = SplitMap(Split(account, number + 1) for number, account in enumerate(accounts[:200]))
+    rows = b"".join(bytes(16) + account + bytes(96) for account in accounts)
+    found = splits.routed(as_words(bytearray(rows)), np.ones((300, 2), np.uint16))
+    assert found.by_map is not None and found.by_map.tolist() == [True] * 200 + [False] * 100
+
+
+def test_a_row_that_names_an_account_of_the_engine_lies_on_one_group_with_its_chain() -> None:
+    a, b = NAMES[0], NAMES[3]
+    share = b"\xff" * 8 + b"\x02\x00" + bytes(6)
+    hostile = row("c2", debit=b, credit=a)
+    hostile = hostile[:32] + share + hostile[48:]
+    words = as_words(bytearray(linked(row("c1", debit=a, credit=b), hostile) + row("t", debit=a, credit=b)))
+    sides = internal_alone(words, np.array([[0, 1], [1, 2], [0, 1]], np.uint16))
+    assert sides.tolist() == [[2, 2], [2, 2], [0, 1]]
+
+
+async def test_a_router_that_ends_reads_the_directory_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would find its channels closed, and nobody would hear of that."""
+    directory, asked = SimpleNamespace(placement=SimpleNamespace(single=None)), asyncio.Future[None]()
+    buckets, is_asked = Buckets(cast(Any, directory), cast(Any, None), BackgroundCommits()), asyncio.Event()
+    monkeypatch.setattr(buckets, "_read", lambda *_: is_asked.set() or asked)
+    fresh = asyncio.create_task(buckets.keep_fresh())
+    await is_asked.wait()
+    fresh.cancel()
+    await asyncio.wait({fresh})
+    assert asked.cancelled()
+
+
+async def test_who_looks_for_a_split_account_gets_a_map_that_has_it_or_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
+    """By a map without it a COMMIT would be refused for good, as following nothing."""
+    account, directory = id_of("account"), SimpleNamespace(placement=SimpleNamespace(single=None))
+    buckets, told = Buckets(cast(Any, directory), cast(Any, None), BackgroundCommits()), list[bool]()
+    held = SimpleNamespace(presence=Presence.BUCKET)
+    monkeypatch.setattr(buckets, "home_of", lambda _: 1)
+    monkeypatch.setattr(buckets, "held", lambda *_: _soon(([held], 1)))
+    monkeypatch.setattr(buckets, "make", lambda *_: _soon(None))
+
+    async def read(*_: object) -> SimpleNamespace:
+        if not told.pop(0):
+            raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "a leader is being elected"))
+        state = np.zeros(1, BUCKET_STATE)
+        state["id"], state["epoch"] = np.void(account), 7
+        return SimpleNamespace(buckets=state.tobytes(), next_epoch=0)
+
+    monkeypatch.setattr(buckets, "_read", read)
+    told += [False] * 3
+    with pytest.raises(CallFailed, match="group 0 did not say"):
+        await buckets.find([account], 0.0)
+    told += [False, False, True]
+    assert account in await buckets.find([account], 0.0)
+
+
+async def _soon(found: T) -> T:
+    return found
