@@ -1,2 +1,64 @@
-"""Cross-group transactions (docs/concepts/groups.md): a *plan* lays a chain out over groups, *steps* are what each
-group logs of it, and one driver says which step comes next."""
+"""Cross-group commit: the protocol that posts transfers atomically when their accounts live in different groups.
+
+**The problem.** Each group has its own replicated log, so no single log record can debit an account in one group and
+credit an account in another. Messages can be lost, repeated or reordered, and any process can crash. The money must
+still move in every group or in none, and exactly once.
+
+**Terms.** A *transaction* is one transfer or one chain of linked transfers, and each transfer is a *leg*. Its *plan*
+assigns both sides of every leg to a group. The *coordinator* is the group that decides the outcome: the home group of
+the last leg's credit account. A COMMIT, RELEASE or REVERSE transfer instead inherits the coordinator of its original
+transfer. The other groups of the plan are *participants*. A *driver* sends the steps; it is a router or a group's
+recovery worker, and it stores nothing. Each group books the far side of a leg on a *transit account*, so that its own
+debits and credits always balance.
+
+**The steps.** The protocol is two-phase commit in which the coordinator's vote is also the decision.
+
+1. Prepare. The driver sends RESERVE to every participant. A participant validates its legs and reserves the amounts, or
+   refuses, and logs the result.
+2. Decide. If every participant has prepared, the driver sends DECIDE to the coordinator. The coordinator posts its own
+   legs, or refuses, in one log record. That record is the permanent outcome. If a participant refused, the driver sends
+   ABORT instead, and the coordinator logs the refusal.
+3. Apply. The driver reports the decision to each participant. COMMIT posts the prepared amounts and RELEASE returns
+   them. HOLD replaces COMMIT if the caller asked for a reservation. After a refusal, ABORT makes a participant that
+   never saw the transaction record its ids as refused.
+4. Respond. The caller receives POSTED after the money has arrived in every group that is credited. For a plain transfer
+   only the coordinator is credited, so the response does not wait for step 3. The caller receives a refusal after every
+   group of the plan has the ids on record.
+
+**The invariant (I9).** All legs take effect or none does. This holds because the coordinator's first logged decision is
+permanent, the coordinator posts only amounts that every participant has prepared, and a participant commits or releases
+only as the coordinator decided. A group ignores a step that does not fit its logged state and responds with that state,
+so any number of drivers can work on one transaction at once.
+
+**After a crash.** If a replica crashes, the group's next leader has the state, because every step is replicated before
+its response. If the router crashes, the caller can retry the same id through any router, which resumes from the groups'
+states. Without a retry, the recovery worker on each participant's leader drives the open transaction after a grace
+period. With two groups it always proceeds to DECIDE. With more groups it may ask the coordinator to abort after the
+transaction's deadline, if another participant has still not prepared. While the coordinator is unavailable, the
+prepared money stays reserved.
+
+**Example.** Alice has 100 in group 0 and pays 30 to Bob, who has 0 in group 1. Group 1 is the coordinator::
+
+    step                Alice              transit in 0    transit in 1    Bob
+    RESERVE to group 0  100, 30 reserved   0, 30 reserved    0               0
+    DECIDE to group 1   100, 30 reserved   0, 30 reserved  -30              30    the caller receives POSTED
+    COMMIT to group 0    70                30              -30              30
+
+If the router crashes after DECIDE, the recovery worker of group 0 sends DECIDE again. Group 1 logs nothing and responds
+POSTED, and the worker commits. If Bob's account is closed, group 1 refuses, and RELEASE frees Alice's 30.
+
+**The four posting paths.** The router (`router.cross_group`) takes the cheapest path that fits. The last three run the
+protocol above:
+
+- Local: every side is in one group. The group posts the transfers in one log record, without this protocol.
+- Single transfer: a batch has exactly one unlinked transfer from a given debit group to a given credit group. Any
+  unusual response, such as a refusal, hands the transfer to the vectorized path.
+- Vectorized: a batch has several unlinked transfers for such a pair of groups. They are driven together as arrays.
+- General: a chain of several legs spans groups, or a faster path met another plan, a reused id or an underfunded bucket
+  of a split account.
+
+**Modules.** Read `plan` (which group runs what), `states` (what a group logs) and `driver` (which step comes next)
+first. `batched_transactions` and `digests` serve the two fast paths. `step_record`, `step_summary` and `step_responses`
+define the encodings. `required_funds` computes what a chain must reserve, and `resolve_outcome` tells readers how a
+transfer ended. docs/internals/cross-group.md gives the reasons for the design.
+"""

@@ -1,9 +1,9 @@
-"""Batched chains, each of one leg over two groups, by the thousand without a Python object for each.
+"""Lookup tables and digests that drive thousands of single cross-group transfers without a Python object for each.
 
-What the driver does with a batched chain follows from two small states, so that a table does it for thousands at once.
-The table is derived from the driver itself, the digests are those of `engine.core.cross_group.plan`: batches and single
-chains cannot drift apart. Whatever has more legs, or meets another plan or body, goes through
-`engine.core.cross_group.driver`.
+A *batched* transaction is one transfer between two groups. Its next step depends only on the two groups' states, so a
+table lookup can drive a whole array of them. The table is computed by calling `driver`, and the digests equal those of
+`plan`, so the fast paths cannot diverge from the general path. A transaction with more legs, or one that meets another
+plan or a reused id, uses `driver` directly.
 """
 
 import hashlib
@@ -20,52 +20,64 @@ from engine.core.cross_group.states import ChainState, Hold, State, Step
 from engine.core.records import RECORD_BYTES, Kind, Words, kinds_of
 
 _FEW: Final = 8
-"""Fewer digests than this are quicker one by one."""
+"""Below this number of rows, hashing them one at a time is faster than the compiled loop."""
 _BLANK: Final = hashlib.blake2b(digest_size=DIGEST_BYTES, person=DIGEST_PERSON)
 _HEAD_PARTS: Final = 8
-"""Of an encoded chain of one leg, two bytes each: header, sides, padding. Its row follows."""
+"""The number of 16-bit fields (header, sides and padding) before the row of an encoded one-leg transaction."""
 _HEAD: Final = struct.Struct("<HHH2xHH4x")
-"""The same: version, coordinator, legs, the groups of both accounts."""
+"""The bytes before the row of an encoded one-leg transaction: version, coordinator, leg count and both groups."""
 _FAMILIES: Final = (Kind.POST, Kind.RESERVE, Kind.REVERSE, Kind.RELEASE)
 GIVES_BACK: Final = 3
-"""The family of what the coordinator found to give back some of a hold. Only its answer says so
-(`ChainState.given_back`); until then RELEASEs are of the family of POSTs, COMMITs of that of REVERSEs, and all are sent
-the same steps."""
+"""The table family of a transfer for which the coordinator returned part of a reservation.
+
+Only the coordinator's response reveals this (`TransactionState.given_back`). Until then a RELEASE is in the family of
+POST and a COMMIT is in the family of REVERSE, which is safe because all of them are sent the same steps.
+"""
 _KIND_AT: Final = 122
 
 
 class BatchedTable(NamedTuple):
-    """What the driver does with a chain of one leg over two groups; all of it follows from the two groups' states.
+    """The driver's behavior for a single transfer between two groups, as lookup tables.
 
-    Indexed [family, state of the other group, state of the coordinator], the family being that of the kind
-    (`batched_families`); both states of the chain's own plan. Amounts, reasons and states go from the one group to the
-    other as they were answered.
+    The tables are indexed by [family, participant's state, coordinator's state]. The family depends on the transfer's
+    kind (see `batched_families`), and both states must belong to the transfer's own plan. Amounts and reasons are
+    passed from one group to the other unchanged.
     """
 
     step: npt.NDArray[np.uint8]
-    """Shape (4, 9, 9): `Step`. DECIDE, ABORT and ASK go to the coordinator, all others to the other group."""
+    """The next `Step`, shape (4, 9, 9).
+
+    DECIDE, ABORT and ASK go to the coordinator, and all others to the participant.
+    """
     answered: npt.NDArray[np.bool_]
-    """Shape (4, 9, 9): the caller may be told the coordinator's decision."""
+    """Whether the coordinator's decision may be reported to the caller, shape (4, 9, 9)."""
 
 
 def batched_table() -> BatchedTable:
-    """Derive the table from `next_steps` and `answer`, so that batches and single chains cannot drift apart."""
+    """Build the tables by calling `next_steps` and `reportable_decision` for every combination of states."""
     step = np.zeros((len(_FAMILIES), len(State), len(State)), np.uint8)
-    answered = np.zeros(step.shape, np.bool_)
+    can_respond = np.zeros(step.shape, np.bool_)
     for family, kind in enumerate(_FAMILIES):
-        chain = _batched_chain(kind)
-        for other in State:
-            for decider in State:
-                words = {group: _batched_state(chain, state) for group, state in ((0, other), (1, decider)) if state}
-                orders = next_steps(chain, words)
-                step[family, other, decider] = orders[0].step if orders else Step.NONE
-                answered[family, other, decider] = answer(chain, words) is not None
-    return BatchedTable(step, answered)
+        transaction = _batched_chain(kind)
+        for participant_state in State:
+            for coordinator_state in State:
+                states = {
+                    group: _batched_state(transaction, state)
+                    for group, state in ((0, participant_state), (1, coordinator_state))
+                    if state
+                }
+                commands = next_steps(transaction, states)
+                step[family, participant_state, coordinator_state] = commands[0].step if commands else Step.NONE
+                can_respond[family, participant_state, coordinator_state] = answer(transaction, states) is not None
+    return BatchedTable(step, can_respond)
 
 
 def batched_families(words: Words) -> npt.NDArray[np.uint8]:
-    """Return for each record, shape (n, 16), the first index into the table, shape (n,): 1 for RESERVE, 2 for REVERSE
-    (its money arrives in the other group) and COMMIT (a hold ends there), 0 for all others."""
+    """Return the table family of each row, shape (n,), for rows of shape (n, 16).
+
+    RESERVE is family 1. REVERSE and COMMIT are family 2, because they deliver money or end a reservation at the
+    participant. All other kinds are family 0.
+    """
     kinds = kinds_of(words[:, 15])
     families: npt.NDArray[np.uint8] = np.zeros(len(words), np.uint8)
     families[kinds == np.uint64(Kind.RESERVE)] = 1
@@ -87,15 +99,15 @@ def _batched_state(chain: Chain, state: State) -> ChainState:
 def batched_digests(
     words: Words, sides: npt.NDArray[np.uint16], deciders: npt.NDArray[np.uint16] | None = None
 ) -> npt.NDArray[np.uint8]:
-    """Return the digest of each record as a chain of one leg, shape (n, 16).
+    """Return the digest of each row as a one-leg transaction, shape (n, 16).
 
-    words: shape (n, 16), C-contiguous. sides: shape (n, 2), the groups of its accounts. deciders: shape (n,); None: the
-    group of each credit account decides.
+    `rows` has shape (n, 16) and is C-contiguous. `sides` has shape (n, 2) and holds the groups of both accounts.
+    `coordinators` has shape (n,); if it is None, each credit account's group is the coordinator.
     """
     if len(words) < _FEW:
         plans = zip(sides.tolist(), (sides[:, 1] if deciders is None else deciders).tolist(), strict=True)
-        heads_of_few = (_HEAD.pack(PLAN_VERSION, decider, 1, *groups) for groups, decider in plans)
-        return np.frombuffer(b"".join(map(_digest, heads_of_few, words)), np.uint8).reshape(-1, DIGEST_BYTES)
+        packed_heads = (_HEAD.pack(PLAN_VERSION, coordinator, 1, *groups) for groups, coordinator in plans)
+        return np.frombuffer(b"".join(map(_digest, packed_heads, words)), np.uint8).reshape(-1, DIGEST_BYTES)
     heads = np.zeros((len(words), _HEAD_PARTS), "<u2")
     heads[:, 0], heads[:, 2], heads[:, 4:6] = PLAN_VERSION, 1, sides
     heads[:, 1] = sides[:, 1] if deciders is None else deciders
@@ -105,7 +117,7 @@ def batched_digests(
 
 
 def _digest(head: bytes, row: npt.NDArray[np.uint64]) -> bytes:
-    hashed = _BLANK.copy()  # a third quicker than to begin with size and person each time
+    hashed = _BLANK.copy()  # Copying is a third faster than initializing a new hash.
     hashed.update(head)
     hashed.update(row.data)
     return hashed.digest()

@@ -1,9 +1,8 @@
-"""BLAKE2b of many short messages at once: the digests of batched transactions, in a fifth of the time.
+"""Computes the BLAKE2b digests of many batched transactions at once, about five times faster than `hashlib`.
 
-As RFC 7693 says, for messages of 144 bytes, digests of 16 and no key, with the personalisation of
-`engine.core.cross_group.plan`. A message is a head and a row, which are read where they are. Messages go in lanes, one
-instruction for several of them. Numba's own cache will do: all of it stands in this file, and what it takes from
-elsewhere is pinned by tests.
+This follows RFC 7693 for 144-byte messages, 16-byte digests, no key and the personalization from `plan`. Each message
+is a head followed by a row, and both are read in place. Messages are processed in SIMD lanes. Numba's per-file cache is
+sufficient, because all the code is in this file and tests pin the imported constants.
 """
 
 from typing import Final
@@ -19,7 +18,7 @@ from engine.core.jit import kept
 HEAD_WORDS: Final = 2
 ROW_WORDS: Final = 16
 LANES: Final = 32
-"""Fewer, and LLVM does not find it worth while to use wide registers."""
+"""The number of messages hashed in parallel. With fewer, LLVM does not use wide registers."""
 
 _IV: Final = np.array(
     [
@@ -54,7 +53,7 @@ _SIGMA: Final = np.array(
 _ROUNDS: Final = 12
 _BLOCK_WORDS: Final = 16
 _BEHIND: Final = _BLOCK_WORDS - HEAD_WORDS
-"""Word of the row with which the second block begins."""
+"""The index of the row's word at which the second BLAKE2b block starts."""
 _READ_ONLY: Final = types.Array(types.uint64, 2, "C", readonly=True)
 _FIRST_BYTES: Final = np.uint64(128)
 _ALL_BYTES: Final = np.uint64(144)
@@ -70,7 +69,7 @@ _1: Final = np.uint64(1)
 
 
 def _begin() -> npt.NDArray[np.uint64]:
-    """Return the state before the first block: the parameters are 16 bytes of digest, no key, and the person."""
+    """Return the initial BLAKE2b state for a 16-byte digest, no key and the transaction personalization."""
     state = _IV.copy()
     state[0] ^= np.uint64(0x0101_0000 | DIGEST_BYTES)
     state[6:8] ^= np.frombuffer(DIGEST_PERSON.ljust(16, b"\0"), "<u8")
@@ -114,15 +113,18 @@ def _compress(v: npt.NDArray[np.uint64], m: npt.NDArray[np.uint64]) -> None:
 
 @kept(types.void(_READ_ONLY, _READ_ONLY, types.uint64[:, ::1]), error_model="numpy", nogil=True)
 def digest_all(heads: npt.NDArray[np.uint64], rows: npt.NDArray[np.uint64], digests: npt.NDArray[np.uint64]) -> None:
-    """Fill `digests`, shape (n, 2), with those of messages: `heads`, shape (n, 2), and `rows`, shape (n, 16), of
-    little-endian words, all C-contiguous."""
+    """Hash each head and row into `digests`, shape (n, 2).
+
+    `heads` has shape (n, 2) and `rows` has shape (n, 16). All arrays are C-contiguous and hold little-endian 64-bit
+    words.
+    """
     v = np.empty((16, LANES), np.uint64)
     m = np.empty((_BLOCK_WORDS, LANES), np.uint64)
     h = np.empty((8, LANES), np.uint64)
     count = len(rows)
     for first in range(0, count, LANES):
         for lane in range(LANES):
-            row = min(first + lane, count - 1)  # lanes behind the last message do its work again, for nobody
+            row = min(first + lane, count - 1)  # Spare lanes repeat the last message and are discarded.
             for word in range(HEAD_WORDS):
                 m[word, lane] = heads[row, word]
             for word in range(HEAD_WORDS, _BLOCK_WORDS):

@@ -1,34 +1,54 @@
-"""The one driver of cross-group transactions, of routers and recovery workers: known states in, next steps out.
+"""Chooses the next steps of a cross-group transaction from the states that the groups have reported.
 
-docs/concepts/groups.md outlines the protocol.
+Routers and recovery workers share these pure functions, and `batched_transactions` derives its table from them. A
+driver keeps the latest state that each group reported for the transaction's id. It sends the commands from
+`next_steps`, stores the states in the responses, and repeats until nothing changes. A stored state can be out of date
+but was once true, and groups ignore steps that no longer fit. Any number of drivers can therefore work on one
+transaction at once.
 
-Pure functions of one chain (for batches: `engine.core.cross_group.batched_transactions`). Whoever drives keeps, per
-group,
-the latest state that the group answered for the chain's id, sends what `next_steps` returns, puts the answered states
-in their place, and goes on until it returns nothing new. States only ever grow older, never false, so any number of
-routers and recovery workers may drive one chain at once, from what each of them happens to know: what is late or
-repeated meets a state that ignores it.
+Each rule below comes with the race that it prevents. The names in parentheses are switches of the model in
+`tests/model`, where `test_a_planted_fault_is_found` turns the rule off. "Different rows" means that callers used one id
+for two different transfers.
 
-The rules, each a switch of the model in `tests/model`:
-
-* decide only what every other group has reserved under the same plan, for the amounts that they secured, and only if
-  what they count on that it frees of holds is still there;
-* what follows an original is reserved first where an attempt that does not know the original would be refused;
-* the refusal that one group would come to first is carried to the coordinator, which makes it its own or has a state;
-* of two bodies under one id, the one that a group has on record is decided first, and the other refused for it;
-* a transfer that another body was refused for hears why a group has refused it itself;
-* a refused chain burns its ids in every group that it touches, before its caller is told;
-* a plan that needs a group which has refused another plan of the same body is refused for the same reason;
-* the coordinator's decision is obeyed as it is: a reservation under another plan, or for another body, is released;
-* a plan on record is driven rather than one's own of the same body;
-* only a recovery worker whose own log holds the reservation aborts by deadline, and only while another group's is
-  missing: with two groups there is no other, and forward always ends it;
-* what a bucket of a split account stays short for, a recovery worker aborts in the end; routers bring money, or prove
-  that there is none;
-* a caller is told a refusal from the coordinator's decision alone, and POSTED once the money has arrived wherever it
-  goes, be it moved or given back from a hold, and once the holds that it ends have ended everywhere;
-* where each of several plans of one body waits for a coordinator that has another of them on record, none can be
-  decided any more: that, too, is a refusal, and the same for everybody who asks.
+1. Decide only after every participant has prepared the same plan (`decided_after_all`, `plans_compared`). Otherwise the
+   coordinator credits 30, a second participant then refuses its debit, and money has been created.
+2. Decide the prepared amounts (`secured_amount_decided`). Otherwise a balancing transfer asks for 100, the participant
+   prepares the 40 that the payer has, and the coordinator credits 100. DECIDE also names the returned reservation
+   amounts that participants rely on, because a concurrent commit may have used them up.
+3. Prepare a dependent transfer first in the group that would refuse it for a missing original
+   (`followers_start_at_home`). Otherwise one router, which did not find the original, logs a refusal in that group
+   while another router posts the same id elsewhere.
+4. Report a participant's refusal to the coordinator, and give the caller only the coordinator's decision
+   (`refusals_carried`, `refusal_told_by_decider`). Otherwise a caller is told "refused" by one group although an
+   earlier attempt under another plan is already posted. Of several refusals, the driver reports the one that a single
+   group would have found first.
+5. If one id has different rows, let the version that can still be decided go first, and refuse the other as a conflict
+   (`conflicts_carried`). Otherwise a payment of 30 is prepared, a payment of 50 with the same id aborts at the
+   coordinator first, and both fail. If the versions block each other and the caller's version was refused by a
+   participant for its own reason, the caller receives that reason instead of a conflict.
+6. Record the ids of a refused transaction in all of its groups before responding (`ids_burned`). Otherwise the caller
+   is told "refused", reuses a leg's id in a group that never saw the transaction, and the id has two outcomes.
+7. If a participant has refused another plan of the same rows, refuse this plan for the same reason. That group ignores
+   this plan's RESERVE, so the participants that have prepared would otherwise wait without end.
+8. Apply the coordinator's decision exactly, and release money that was prepared under another plan or for different
+   rows (`workers_ask`). Otherwise a recovery worker commits its prepared debit of 30 although the coordinator refused
+   the credit.
+9. If a plan for the same rows is on record, drive that plan instead of a new one. Otherwise a retry after an account
+   split waits for groups that have prepared the first plan and ignore the second.
+10. Only the recovery worker of a prepared participant aborts at the deadline, and only while another participant has
+    not prepared (`aborts_by_holders_only`, `deadline_aborts`). Otherwise a router that times out aborts a valid payment
+    just before another router decides it. With two groups there is no other participant, so the worker always proceeds
+    to DECIDE.
+11. A recovery worker eventually aborts a transaction for which a split account's bucket stays underfunded. Only routers
+    fund buckets, so after a router's crash the prepared money would otherwise stay reserved.
+12. Respond POSTED only after the money has arrived in every credited group, including money returned from a
+    reservation, and after all groups have opened or ended the reservations concerned (`posted_told_after_credits`,
+    `holds_marked`). Otherwise the caller sees POSTED, spends the 30 at once, and is refused because COMMIT is still in
+    transit.
+13. If several plans of the same rows each wait for a coordinator that has another of them on record, report a refusal
+    (`standoffs_refused`). For example, plan A is prepared at plan B's coordinator, and plan B at plan A's. Neither can
+    ever be decided, so callers would otherwise retry without end. Every driver finds the same cycle and reports the
+    same refusal.
 """
 
 from collections.abc import Iterable, Mapping
@@ -40,54 +60,60 @@ from engine.core.outcomes import Outcome, is_conflict, ranks
 
 _RANKS: Final = ranks().tolist()
 _UNDECIDED: Final = (State.RESERVED, State.REFUSED)
-"""States in which a group does not know what the coordinator decided."""
+"""States in which a participant does not know the coordinator's decision."""
 
 
 class Facts(NamedTuple):
-    """Who drives, and what its clock says."""
+    """Identifies the driver and says which of its timeouts have passed."""
 
     holder: int | None = None
-    """A recovery worker's own group, whose state for the chain is among the known ones; None for a router."""
+    """The recovery worker's own group, whose state must be among the known states; None for a router."""
     overdue: bool = False
-    """The recovery worker's leader finds its group's reservation, or a hold of it, past its deadline."""
+    """Whether the worker's group has a prepared amount, or a caller's reservation, that is past its deadline."""
     short: bool = False
-    """For long another group has answered that its bucket of a split account is short: nobody brings money any more."""
+    """Whether another group has reported an underfunded bucket for so long that no router is still funding it."""
 
 
 ROUTER: Final = Facts()
 
 
 def next_steps(own: Chain, states: Mapping[int, ChainState], facts: Facts = ROUTER) -> tuple[Order, ...]:
-    """Return what to send next, in order; nothing while there is only to wait, or when all is done.
+    """Return the commands to send next, in order. The result is empty if the driver must wait or has finished.
 
-    own: the chain as its driver laid it out, or as its own group has it on record. states: by group, its latest known
-    state for the chain's id, whatever plan or body that names; groups that have not answered, or have no state, are
-    left out.
+    `own` is the transaction as the driver planned it, or as the worker's group has it on record. `states` maps each
+    group to its latest known state for the transaction's id, even if that state has another plan or different rows.
+    Groups without a known state are left out.
     """
-    return tuple(order for chain in _to_drive(own, states) for order in _drive(chain, states, facts))
+    return tuple(command for transaction in _to_drive(own, states) for command in _drive(transaction, states, facts))
 
 
 def _to_drive(own: Chain, states: Mapping[int, ChainState]) -> list[Chain]:
-    """Every plan on record for this id, and the own one unless another plan of its body is.
+    """Return every plan on record for this id, plus `own` unless a plan with the same rows is on record.
 
-    A chain that merely has this id among its legs is for its own drivers: these states are not the groups' states for
+    A transaction that has this id only in a later leg is left to its own drivers, because `states` does not describe
     it.
     """
-    chains = {states[group].chain.digest: states[group].chain for group in sorted(states)}
-    found = [chain for chain in chains.values() if chain.chain_id == own.chain_id]
-    return found if any(chain.rows == own.rows for chain in found) else [*found, own]
+    transactions = {states[group].chain.digest: states[group].chain for group in sorted(states)}
+    on_record = [transaction for transaction in transactions.values() if transaction.chain_id == own.chain_id]
+    return on_record if any(transaction.rows == own.rows for transaction in on_record) else [*on_record, own]
 
 
 def _drive(chain: Chain, states: Mapping[int, ChainState], facts: Facts) -> list[Order]:
     decided = states.get(chain.decider)
     if decided is None:
         return _before_decision(chain, states, facts)
-    others = [(group, states.get(group)) for group in chain.others]
+    participant_states = [(group, states.get(group)) for group in chain.others]
     if decided.chain.digest != chain.digest:
-        return [_after_other_plan(chain, decided, group) for group, logged in others if _reserves(logged, chain)]
+        return [
+            _after_other_plan(chain, decided, group) for group, logged in participant_states if _reserves(logged, chain)
+        ]
     if decided.state in REFUSALS:
-        return [order for group, logged in others for order in _after_refusal(chain, decided, group, logged)]
-    return [order for group, logged in others for order in _after_decision(chain, decided, group, logged)]
+        return [
+            command for group, logged in participant_states for command in _after_refusal(chain, decided, group, logged)
+        ]
+    return [
+        command for group, logged in participant_states for command in _after_decision(chain, decided, group, logged)
+    ]
 
 
 def _reserves(logged: ChainState | None, chain: Chain) -> bool:
@@ -95,14 +121,15 @@ def _reserves(logged: ChainState | None, chain: Chain) -> bool:
 
 
 def _after_other_plan(chain: Chain, decided: ChainState, group: int) -> Order:
-    """Release a reservation that its coordinator did not count; unless it must have.
+    """Return the command for a participant that has prepared a different plan than the coordinator decided.
 
-    A coordinator decides a plan once each group in it has reserved just that. If it has decided another plan than the
-    one that is reserved here, and this group is in that too, both are one: accounts have moved to a new group since,
-    where the coordinator looks for them by now, and this group does not yet (`engine.core.reshard_history`).
+    The command is normally RELEASE. The exception is a posted plan with the same rows and coordinator that includes
+    this participant. A coordinator decides only what every participant has prepared, so the two plans are the same
+    transaction. They differ because accounts moved to a new group, which the coordinator already knows and this
+    participant does not (see `engine.core.reshard_history`).
     """
-    is_same_body = decided.chain.rows == chain.rows and decided.chain.decider == chain.decider
-    if is_same_body and took_effect(decided) and group in decided.chain.others:
+    has_same_rows = decided.chain.rows == chain.rows and decided.chain.decider == chain.decider
+    if has_same_rows and took_effect(decided) and group in decided.chain.others:
         step = Step.HOLD if chain.holds else Step.COMMIT
         return Order(step, group, chain, decided.amounts, decided.given_back)
     return Order(Step.RELEASE, group, chain)
@@ -115,59 +142,64 @@ def _after_refusal(chain: Chain, decided: ChainState, group: int, logged: ChainS
 
 
 def _before_decision(chain: Chain, states: Mapping[int, ChainState], facts: Facts) -> list[Order]:
-    known = [states[group] for group in chain.others if group in states]
-    mine = [logged for logged in known if logged.chain.digest == chain.digest]
-    reserved = [logged for logged in mine if logged.state is State.RESERVED]
-    taken = next((logged for logged in known if logged.chain.rows != chain.rows), None)
-    if taken is not None:
-        return [] if _may_be_decided(chain.chain_id, states) else [_conflict(chain, taken)]
-    refused = [logged for logged in mine if logged.state is State.REFUSED]
-    if reserved:  # and a group that has refused another plan of this body will never reserve this one
-        refused += [logged for logged in known if logged.state in REFUSALS and logged.chain.digest != chain.digest]
+    participant_states = [states[group] for group in chain.others if group in states]
+    same_plan = [logged for logged in participant_states if logged.chain.digest == chain.digest]
+    prepared = [logged for logged in same_plan if logged.state is State.RESERVED]
+    conflicting = next((logged for logged in participant_states if logged.chain.rows != chain.rows), None)
+    if conflicting is not None:
+        return [] if _may_be_decided(chain.chain_id, states) else [_conflict(chain, conflicting)]
+    refused = [logged for logged in same_plan if logged.state is State.REFUSED]
+    if prepared:  # A group that refused another plan of the same rows will never prepare this plan.
+        refused += [
+            logged for logged in participant_states if logged.state in REFUSALS and logged.chain.digest != chain.digest
+        ]
     if refused:
-        failed, why = first_refusal((logged.leg, logged.reason) for logged in refused)
-        return [_abort(chain, why, failed)]
-    can_decide = len(reserved) == len(chain.others)
-    gives_up = facts.short or (facts.overdue and not can_decide)  # short: its router is gone, or has given up
+        failed_leg, reason = first_refusal((logged.leg, logged.reason) for logged in refused)
+        return [_abort(chain, reason, failed_leg)]
+    can_decide = len(prepared) == len(chain.others)
+    gives_up = facts.short or (facts.overdue and not can_decide)  # An underfunded bucket has lost its router.
     if gives_up and facts.holder in chain.others and _reserves(states.get(facts.holder), chain):
-        return [_abort(chain, Outcome.CHAIN_ABORTED, 0)]  # overdue: never with two groups, the holder being all others
+        return [_abort(chain, Outcome.CHAIN_ABORTED, 0)]  # A deadline never leads here with only two groups.
     if can_decide:
-        return [_decide(chain, reserved)]
-    if len(reserved) < len(known):
+        return [_decide(chain, prepared)]
+    if len(prepared) < len(participant_states):
         return [_ask(chain)] if _decider_knows_more(chain, states, facts) else []
-    asked = chain.others if mine else chain.first
-    return [Order(Step.RESERVE, group, chain) for group in asked if group not in states]
+    groups_to_prepare = chain.others if same_plan else chain.first
+    return [Order(Step.RESERVE, group, chain) for group in groups_to_prepare if group not in states]
 
 
 def _may_be_decided(chain_id: bytes, states: Mapping[int, ChainState]) -> bool:
-    """Whether some chain on record under this id is on its way to its coordinator: no group that it touches is known to
-    have another one. All others wait for it: what they tell its coordinator might come first."""
+    """Return whether a transaction on record under this id can still be decided by its coordinator.
+
+    That is the case if none of its groups is known to have a different transaction. Conflicting transactions wait for
+    it, because their ABORT could otherwise reach its coordinator first.
+    """
     waiting = [
         logged.chain for logged in states.values() if logged.state in _UNDECIDED and logged.chain.chain_id == chain_id
     ]
     return any(
-        chain.decider not in states
-        and all(states[group].chain.digest == chain.digest for group in chain.others if group in states)
-        for chain in waiting
+        transaction.decider not in states
+        and all(states[group].chain.digest == transaction.digest for group in transaction.others if group in states)
+        for transaction in waiting
     )
 
 
 def _conflict(chain: Chain, taken: ChainState) -> Order:
-    """Let the coordinator refuse it, as another body has taken an id of it."""
+    """Return the ABORT that refuses a transaction because a different transfer has taken one of its ids."""
     conflicts = enumerate(differences(chain, taken.chain))
-    leg, reason = next(both for both in conflicts if both[1] is not Outcome.CHAIN_FAILED)
+    leg, reason = next(pair for pair in conflicts if pair[1] is not Outcome.CHAIN_FAILED)
     return _abort(chain, reason, leg)
 
 
 def first_refusal(refusals: Iterable[tuple[int, int]]) -> tuple[int, int]:
-    """Return of some refusals, each (leg, `Outcome`), the one that a single group would come to first."""
-    return min(refusals, key=lambda one: (one[0], _RANKS[one[1]]))
+    """Return the refusal that a single group would have found first. Each refusal is a pair (leg, `Outcome`)."""
+    return min(refusals, key=lambda refusal: (refusal[0], _RANKS[refusal[1]]))
 
 
 def _decider_knows_more(chain: Chain, states: Mapping[int, ChainState], facts: Facts) -> bool:
-    """Somebody has obeyed the coordinator, or serves another plan: its state says how it ended.
+    """Return whether to query the coordinator after a participant was found to be finished or to have another plan.
 
-    A recovery worker with nothing but a hold that is not due has nothing to ask.
+    A recovery worker whose group only has a caller's reservation that is not yet due has no reason to query.
     """
     return facts.holder is None or facts.overdue or _reserves(states.get(facts.holder), chain)
 
@@ -187,7 +219,7 @@ def _ask(chain: Chain) -> Order:
 
 
 def _after_decision(chain: Chain, decided: ChainState, group: int, logged: ChainState | None) -> list[Order]:
-    """Tell one group what was decided, and then how the holds ended that met their deadline."""
+    """Return the commands that bring one participant up to date: first the decision, then any expired reservations."""
     if logged is None or _reserves(logged, chain):
         step = Step.HOLD if chain.holds else Step.COMMIT
         return [Order(step, group, chain, decided.amounts, decided.given_back)]
@@ -195,22 +227,27 @@ def _after_decision(chain: Chain, decided: ChainState, group: int, logged: Chain
         return []
     return [
         Order(Step.EXPIRE, group, chain, given_back=(ended.expired,), leg=leg)
-        for leg, ended, hold in zip(chain.holds, decided.holds, logged.holds, strict=True)
-        if ended.state is State.EXPIRED and hold.state is State.HELD
+        for leg, ended, reservation in zip(chain.holds, decided.holds, logged.holds, strict=True)
+        if ended.state is State.EXPIRED and reservation.state is State.HELD
     ]
 
 
 def answer(own: Chain, states: Mapping[int, ChainState]) -> ChainState | None:
-    """Return the coordinator's decision once the caller may be told it, and None before; `outcomes` spells it out by
-    leg. A plan that took effect is the answer, though an attempt that missed what it follows was refused elsewhere."""
-    chains = _to_drive(own, states)
-    posted = [chain for chain in chains if chain.rows == own.rows and _is_posted(chain, states)]
-    for chain in posted or chains:
-        decided = states.get(chain.decider)
-        if decided is not None and chain.rows == own.rows:
-            found = _answer_to(chain, decided, states)
-            if found is not None:
-                return found
+    """Return the state to report to the caller, or None if the caller must still wait.
+
+    `leg_outcomes` converts the state into one outcome per leg. A plan that took effect wins, even if another attempt
+    was refused elsewhere because it did not find the original transfer.
+    """
+    transactions = _to_drive(own, states)
+    posted = [
+        transaction for transaction in transactions if transaction.rows == own.rows and _is_posted(transaction, states)
+    ]
+    for transaction in posted or transactions:
+        decided = states.get(transaction.decider)
+        if decided is not None and transaction.rows == own.rows:
+            result = _answer_to(transaction, decided, states)
+            if result is not None:
+                return result
     return _answer_to_standoff(own, states)
 
 
@@ -220,53 +257,57 @@ def _is_posted(chain: Chain, states: Mapping[int, ChainState]) -> bool:
 
 
 def _answer_to_standoff(own: Chain, states: Mapping[int, ChainState]) -> ChainState | None:
-    """Refuse what no coordinator can decide any more, for the reason of a group that refused it, if one did.
+    """Return a refusal if the plans on record block each other permanently, and otherwise None.
 
-    A plan leads to the one that its coordinator has on record. States keep their plans for ever, so plans of one body
-    that lead around in a circle stay undecided; whoever asks, by whichever plan, comes to the same circle.
+    Each plan points to the plan that its coordinator has on record. A state never changes its plan, so plans of the
+    same rows that form a cycle can never be decided. Every driver reaches the same cycle, whichever plan it starts
+    from. The reason is that of a group in the cycle that refused, or else CHAIN_ABORTED.
     """
-    circle: list[ChainState] = []
-    chain = next((one for one in _to_drive(own, states) if one.rows == own.rows), own)
-    while (logged := states.get(chain.decider)) is not None and logged not in circle:
-        if logged.chain.rows != own.rows or logged.chain.decider == chain.decider:
-            return None  # it is another transfer's, or that coordinator can decide, or has decided, what it has
-        circle.append(logged)
-        chain = logged.chain
+    cycle: list[ChainState] = []
+    transaction = next((candidate for candidate in _to_drive(own, states) if candidate.rows == own.rows), own)
+    while (logged := states.get(transaction.decider)) is not None and logged not in cycle:
+        if logged.chain.rows != own.rows or logged.chain.decider == transaction.decider:
+            return None  # The state is another transfer's, or this coordinator can decide its own plan.
+        cycle.append(logged)
+        transaction = logged.chain
     if logged is None:
         return None
-    deciders = {one.chain.decider for one in circle[circle.index(logged) :]}
-    final = [states[group] for group in sorted(deciders)]
+    coordinators = {member.chain.decider for member in cycle[cycle.index(logged) :]}
+    final = [states[group] for group in sorted(coordinators)]
     aborted = final[0]._replace(state=State.TOMBSTONE, reason=Outcome.CHAIN_ABORTED, leg=0)
-    return next((one for one in final if one.state is State.REFUSED), aborted)
+    return next((candidate for candidate in final if candidate.state is State.REFUSED), aborted)
 
 
 def _answer_to(chain: Chain, decided: ChainState, states: Mapping[int, ChainState]) -> ChainState | None:
     if decided.chain.digest != chain.digest:
         return _owner(chain, decided, states) if decided.chain.rows != chain.rows else None
     if decided.state in REFUSALS:
-        others = [states.get(group) for group in chain.others]
-        if None in others:
+        participant_states = [states.get(group) for group in chain.others]
+        if None in participant_states:
             return None
-        taken_by = (logged for logged in others if logged and logged.chain.rows != chain.rows)
+        taken_by = (logged for logged in participant_states if logged and logged.chain.rows != chain.rows)
         return next(taken_by, decided)
-    obeyed = {group for group in chain.others if _obeys(states.get(group), chain)}
-    needed = set(chain.others) if chain.holds or any(decided.given_back) else chain.credited
-    return decided if needed <= obeyed else None
+    applied_groups = {group for group in chain.others if _obeys(states.get(group), chain)}
+    required_groups = set(chain.others) if chain.holds or any(decided.given_back) else chain.credited
+    return decided if required_groups <= applied_groups else None
 
 
 def _owner(chain: Chain, decided: ChainState, states: Mapping[int, ChainState]) -> ChainState:
-    """Return whose the id of `chain` is: of the other bodies on record, one that was not itself refused for another.
+    """Return the state of the transfer that owns a contested id.
 
-    If all were, it may be `chain` that they were refused for: then it came first where a group has refused it for a
-    reason of its own, and hears that.
+    The owner is a decided transfer with different rows that was not itself refused as a conflict. If there is none, the
+    others may have been refused because of `transaction`. If a participant refused `transaction` for a reason of its
+    own, that refusal is then returned.
     """
-    others = [states[group] for group in sorted(states) if states[group].chain.rows != chain.rows]
-    final = [logged for logged in others if states.get(logged.chain.decider) == logged]
+    conflicting = [states[group] for group in sorted(states) if states[group].chain.rows != chain.rows]
+    final = [logged for logged in conflicting if states.get(logged.chain.decider) == logged]
     owner = next((logged for logged in final if not _is_refused_for_another(logged)), None)
     if owner is not None or not _is_refused_for_another(decided):
         return owner or decided
-    own = (states[group] for group in chain.others if group in states)
-    refused = (logged for logged in own if logged.chain.rows == chain.rows and logged.state is State.REFUSED)
+    participant_states = (states[group] for group in chain.others if group in states)
+    refused = (
+        logged for logged in participant_states if logged.chain.rows == chain.rows and logged.state is State.REFUSED
+    )
     return next((logged for logged in refused if not is_conflict(logged.reason)), decided)
 
 
@@ -279,7 +320,7 @@ def _obeys(logged: ChainState | None, chain: Chain) -> bool:
 
 
 def outcomes(own: Chain, logged: ChainState) -> tuple[Outcome, ...]:
-    """Spell the coordinator's decision out: one outcome for each leg of the caller's chain."""
+    """Convert the coordinator's decision into one outcome for each leg of the caller's transaction."""
     if logged.chain.rows != own.rows:
         return differences(own, logged.chain)
     if took_effect(logged):

@@ -1,16 +1,16 @@
-"""A chain laid out over groups: which group runs each side of each leg, and which one decides.
+"""Plans a transaction: which group runs each side of each leg, and which group is the coordinator.
 
-A *plan* says for every leg the group of its debit side and the group of its credit side, in the order of the record's
-accounts, and names the *coordinator*: the home group of the last leg's credit account. COMMIT, RELEASE and REVERSE are
-laid out as what they follow was, and take its coordinator, so that one log orders the whole life of a reservation;
-today's map is not asked. A `Chain` is the bodies with their plan, and the digest that a group's state names.
+A *plan* lists the debit group and the credit group of every leg, in the order of the row's accounts. The coordinator is
+the home group of the last leg's credit account. A dependent transfer (COMMIT, RELEASE or REVERSE) ignores the current
+placement and takes the groups and coordinator of its original transfer, so that one log orders the whole life of a
+reservation. A `PlannedTransaction` holds the rows, their plan and the digest by which groups identify both.
 
-Encoded, little-endian, format version 1::
+The encoding is little-endian, format version 1::
 
     header   8 bytes   version u16, coordinator u16, legs u16, zero u16
-    sides    4 bytes a leg: group of the debit account u16, group of the credit account u16
+    sides    4 bytes per leg: group of the debit account u16, group of the credit account u16
     padding  zeros up to a multiple of 8, so that the rows are aligned
-    rows     128 bytes a leg, as the caller sent them (`engine.core.records`)
+    rows     128 bytes per leg, as the caller sent them (`engine.core.records`)
 """
 
 import hashlib
@@ -33,8 +33,11 @@ from engine.core.settings import FIRST_HASH
 PLAN_VERSION: Final = 1
 DIGEST_BYTES: Final = 16
 DIGEST_PERSON: Final = b"chain"
-"""Personalises BLAKE2b. Cryptographic: two bodies of one id with one digest would let a group post what its coordinator
-did not decide."""
+"""The BLAKE2b personalization string of transaction digests.
+
+The hash must be cryptographic, because two different transfers with the same id and digest would let a participant post
+amounts that the coordinator did not decide.
+"""
 
 _HEADER: Final = struct.Struct("<HHHH")
 _AMOUNT: Final = 48
@@ -63,43 +66,48 @@ _FLAGS_SHIFT: Final = np.uint64(24)
 
 
 class ChainFault(StrEnum):
-    """Why a chain cannot be laid out: a fault of the whole chain, nothing logged. Values are `ErrorInfo` reasons."""
+    """The reasons why a transaction cannot be planned.
+
+    The whole transaction fails and nothing is logged. The values are `ErrorInfo` reasons.
+    """
 
     CHAIN_TOO_LONG = "CHAIN_TOO_LONG"
-    """More legs than `CHAIN_LEGS_MAX`."""
+    """The chain has more than `CHAIN_LEGS_MAX` legs."""
     CHAIN_OVER_TOO_MANY_GROUPS = "CHAIN_OVER_TOO_MANY_GROUPS"
-    """More groups than `CHAIN_GROUPS_MAX`, the coordinator included."""
+    """The chain touches more than `CHAIN_GROUPS_MAX` groups, including the coordinator."""
     CHAIN_OF_SEVERAL_DECIDERS = "CHAIN_OF_SEVERAL_DECIDERS"
-    """It follows what different groups decided: no one log could order it with all of them."""
+    """The chain's original transfers have different coordinators, so no single log could order it with all of them."""
     BALANCING_IN_CHAIN = "BALANCING_IN_CHAIN"
-    """A balancing leg, or a COMMIT or REVERSE of all that is left, among others: the amounts of the other groups' legs
-    would depend on it."""
+    """A cross-group chain has a balancing leg, or a COMMIT or REVERSE of the whole remaining amount.
+
+    This is not allowed because the amounts to prepare in the other groups would depend on that leg.
+    """
     GROUP_UNKNOWN = "GROUP_UNKNOWN"
-    """An account's slot belongs to no group that this engine can number."""
+    """An account's slot maps to a group number of `GROUPS_MAX` or more."""
 
 
 class ChainDamaged(ValueError):
-    """The bytes are not an encoded chain of a known version."""
+    """Raised if bytes are not an encoded transaction of a known format version."""
 
 
 class Side(NamedTuple):
-    """The groups that run one leg."""
+    """The groups that run the debit side and the credit side of one leg."""
 
     debit: int
-    """Group of the record's debit account."""
+    """The group that runs the row's debit account."""
     credit: int
-    """Group of the record's credit account."""
+    """The group that runs the row's credit account."""
 
 
 class Original(NamedTuple):
-    """How a follower's original was laid out: the side of the leg that it names, and that chain's coordinator."""
+    """The groups and the coordinator of an original transfer, which its dependent transfers must use too."""
 
     side: Side
     decider: int
 
 
 class Plan(NamedTuple):
-    """A chain laid out over groups."""
+    """The groups of each leg of a transaction, and its coordinator."""
 
     sides: tuple[Side, ...]
     decider: int
@@ -110,40 +118,47 @@ NO_ORIGINALS: Final[Mapping[int, Original]] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Chain:
-    """Bodies with their plan; compare by `digest`, or by `rows` where only the bodies matter."""
+    """The rows of a transfer or chain together with their plan.
+
+    Compare two instances by `digest`, or by `rows` if the plan does not matter.
+    """
 
     rows: bytes
-    """n x 128 bytes as the caller sent them: timestamp, outcome and leg zero."""
+    """The legs as the caller sent them, 128 bytes each, with the timestamp, outcome and leg fields set to zero."""
     plan: Plan
     digest: bytes
-    """16 bytes: BLAKE2b of the encoded chain, its format version included."""
+    """The 16-byte BLAKE2b hash of the encoded transaction, including its format version."""
     groups: tuple[int, ...]
-    """Every group that takes part, the coordinator included, ascending."""
+    """All groups of the transaction in ascending order, including the coordinator."""
     others: tuple[int, ...]
-    """`groups` without the coordinator."""
+    """All groups of the transaction except the coordinator."""
     first: tuple[int, ...]
-    """Where it is reserved first, while no group has it on record; not part of the digest. For a chain that follows
-    something, only where `lay_out_alone` would have put it: so that this attempt and one that did not know the original
-    exclude each other. For all others, `others`."""
+    """The participants to prepare first, while no group has the transaction on record. Not part of the digest.
+
+    Normally these are all participants. A dependent transfer starts in the group that `plan_in_one_group` would choose,
+    if that group is a participant, so that it excludes an attempt that did not find the original transfer.
+    """
     credited: frozenset[int]
-    """The groups other than the coordinator where money of this chain arrives, or a hold of it ends: what is there may
-    suffice for more then."""
+    """The participants in which this transaction delivers money or ends a reservation.
+
+    The caller's response waits for these groups, because the caller may then spend the money.
+    """
     holds: tuple[int, ...]
-    """The legs that are a caller's RESERVE."""
+    """The indexes of the legs of kind RESERVE."""
 
     @property
     def decider(self) -> int:
-        """The group whose log decides this chain."""
+        """The group whose log decides this transaction."""
         return self.plan.decider
 
     @property
     def chain_id(self) -> bytes:
-        """The first leg's id, 16 bytes."""
+        """The 16-byte id of the first leg, which identifies the transaction."""
         return self.rows[:16]
 
     @property
     def legs(self) -> int:
-        """How many transfers it links."""
+        """The number of transfers in the transaction."""
         return len(self.plan.sides)
 
     @property
@@ -153,24 +168,26 @@ class Chain:
 
 
 def lay_out(rows: bytes, sides: Sequence[Side], originals: Mapping[int, Original] = NO_ORIGINALS) -> Chain | ChainFault:
-    """Lay out one chain, or say why it cannot be.
+    """Plan a transaction, or return the reason why that is impossible.
 
-    rows: n x 128 bytes as the caller sent them. sides: where today's map has each leg's accounts (`sides_of`).
-    originals: by leg number, for every follower whose original is known. One that is unknown
-    everywhere is taken to have been batched: the coordinator refuses what follows it.
+    `rows` holds 128 bytes per leg, as the caller sent them. `sides` holds each leg's groups under the current placement
+    (see `locate_accounts`). `originals` maps the index of each dependent leg to its original's placement, if that is
+    known. An unknown original is assumed to be a single transfer; if it does not exist, the coordinator refuses the
+    dependent leg.
     """
-    decider = _decider(sides, originals)
-    if isinstance(decider, ChainFault):
-        return decider
+    coordinator = _decider(sides, originals)
+    if isinstance(coordinator, ChainFault):
+        return coordinator
     placed = tuple(originals[leg].side if leg in originals else side for leg, side in enumerate(sides))
-    plan = Plan(placed, decider)
+    plan = Plan(placed, coordinator)
     return _fault(rows, plan) or chain_of(rows, plan, sides[-1].credit if originals else None)
 
 
 def lay_out_alone(rows: bytes, sides: Sequence[Side]) -> Chain | ChainFault:
-    """Lay out a chain whose original is unknown on one group, the home of its last leg's credit account.
+    """Plan a transaction entirely in the home group of its last credit account.
 
-    That group refuses it as missing, or knows the original after all and answers with its plan.
+    This is used if the original transfer is unknown. The group either refuses the transaction because the original is
+    missing, or responds with the original's plan.
     """
     group = sides[-1].credit
     plan = Plan((Side(group, group),) * len(sides), group)
@@ -178,17 +195,17 @@ def lay_out_alone(rows: bytes, sides: Sequence[Side]) -> Chain | ChainFault:
 
 
 def lay_out_refused(rows: bytes, sides: Sequence[Side]) -> Chain | ChainFault:
-    """Lay out a chain that is sure to be refused, whatever it asks for: by its last credit account's home."""
+    """Plan a transaction that is certain to be refused, with the home of its last credit account as coordinator."""
     plan = Plan(tuple(sides), sides[-1].credit)
     is_possible = _fault(rows, plan) in (None, ChainFault.BALANCING_IN_CHAIN)
     return chain_of(rows, plan) if is_possible else lay_out_alone(rows, sides)
 
 
 def _decider(sides: Sequence[Side], originals: Mapping[int, Original]) -> int | ChainFault:
-    deciders = {original.decider for original in originals.values()}
-    if len(deciders) > 1:
+    coordinators = {original.decider for original in originals.values()}
+    if len(coordinators) > 1:
         return ChainFault.CHAIN_OF_SEVERAL_DECIDERS
-    return deciders.pop() if deciders else sides[-1].credit
+    return coordinators.pop() if coordinators else sides[-1].credit
 
 
 def _fault(rows: bytes, plan: Plan) -> ChainFault | None:
@@ -205,12 +222,12 @@ def _fault(rows: bytes, plan: Plan) -> ChainFault | None:
 
 
 def depends_on_balances(rows: bytes) -> bool:
-    """Whether a leg moves what is there, and not what it asks for."""
+    """Return whether the amount of any leg depends on a balance or on a remaining amount."""
     if any(flags & _BALANCING for flags in rows[_FLAGS::RECORD_BYTES]):
         return True
-    amounts_at = range(_AMOUNT, len(rows), RECORD_BYTES)
-    kinds = zip(rows[_KIND::RECORD_BYTES], amounts_at, strict=True)
-    return any(kind in (Kind.COMMIT, Kind.REVERSE) and rows[at : at + 16] == _ALL for kind, at in kinds)
+    amount_offsets = range(_AMOUNT, len(rows), RECORD_BYTES)
+    kinds = zip(rows[_KIND::RECORD_BYTES], amount_offsets, strict=True)
+    return any(kind in (Kind.COMMIT, Kind.REVERSE) and rows[offset : offset + 16] == _ALL for kind, offset in kinds)
 
 
 def _groups(plan: Plan) -> tuple[int, ...]:
@@ -218,9 +235,12 @@ def _groups(plan: Plan) -> tuple[int, ...]:
 
 
 def chain_of(rows: bytes, plan: Plan, first: int | None = None) -> Chain:
-    """Bind bodies to a plan, whatever today's bounds are. first: the one group to reserve first, if it takes part."""
+    """Combine rows with a plan, without checking the current size limits.
+
+    `first` is the group to prepare first. It is ignored unless it is a participant.
+    """
     groups = _groups(plan)
-    others = tuple(group for group in groups if group != plan.decider)
+    participants = tuple(group for group in groups if group != plan.decider)
     kinds = rows[_KIND::RECORD_BYTES]
     credited = {group for kind, side in zip(kinds, plan.sides, strict=True) for group in _credited(kind, side)}
     return Chain(
@@ -228,8 +248,8 @@ def chain_of(rows: bytes, plan: Plan, first: int | None = None) -> Chain:
         plan,
         hashlib.blake2b(_encode(rows, plan), digest_size=DIGEST_BYTES, person=DIGEST_PERSON).digest(),
         groups,
-        others,
-        (first,) if first is not None and first in others else others,
+        participants,
+        (first,) if first is not None and first in participants else participants,
         frozenset(credited - {plan.decider}),
         tuple(leg for leg, kind in enumerate(kinds) if kind == Kind.RESERVE),
     )
@@ -240,11 +260,11 @@ def _credited(kind: int, side: Side) -> tuple[int, ...]:
         return side
     if kind == Kind.POST:
         return (side.credit,)
-    return (side.debit,) if kind == Kind.REVERSE else ()  # a REVERSE keeps its original's account order
+    return (side.debit,) if kind == Kind.REVERSE else ()  # A REVERSE keeps its original's account order.
 
 
 def encode_chain(chain: Chain) -> bytes:
-    """Return the bytes of a chain: how it travels between groups, and how an answer names another plan."""
+    """Encode a transaction for sending between groups, or for a response that reports another plan."""
     return _encode(chain.rows, chain.plan)
 
 
@@ -255,39 +275,40 @@ def _encode(rows: bytes, plan: Plan) -> bytes:
 
 
 def decode_chain(data: bytes) -> Chain:
-    """Inverse of `encode_chain`; raise `ChainDamaged` with one sentence if the bytes cannot be a chain."""
+    """Decode the result of `encode_transaction`. Raises `TransactionDecodeError` if the bytes are invalid."""
     if len(data) < _HEADER.size:
         raise ChainDamaged(f"a chain of {len(data)} bytes is shorter than its header of {_HEADER.size}")
-    version, decider, legs, _ = _HEADER.unpack_from(data)
+    version, coordinator, legs, _ = _HEADER.unpack_from(data)
     if version != PLAN_VERSION:
         raise ChainDamaged(f"chain format {version} is unknown to this engine, which reads {PLAN_VERSION}")
-    rows_at = _HEADER.size + legs * 4 + (-legs * 4) % 8
-    if not 1 <= legs <= CHAIN_LEGS_MAX or len(data) != rows_at + legs * RECORD_BYTES:
+    rows_offset = _HEADER.size + legs * 4 + (-legs * 4) % 8
+    if not 1 <= legs <= CHAIN_LEGS_MAX or len(data) != rows_offset + legs * RECORD_BYTES:
         raise ChainDamaged(f"a chain of {legs} legs cannot have {len(data)} bytes")
     sides = np.frombuffer(data, "<u2", 2 * legs, _HEADER.size).reshape(legs, 2).tolist()
-    plan = Plan(tuple(Side(debit, credit) for debit, credit in sides), decider)
+    plan = Plan(tuple(Side(debit, credit) for debit, credit in sides), coordinator)
     if _groups(plan)[-1] >= GROUPS_MAX:
         raise ChainDamaged(f"a chain names group {_groups(plan)[-1]}, and groups are below {GROUPS_MAX}")
-    return chain_of(data[rows_at:], plan)
+    return chain_of(data[rows_offset:], plan)
 
 
 def sides_of(
     words: Words, group_of_slot: npt.NDArray[np.uint16], seed: int, placement_hash: int = FIRST_HASH
 ) -> npt.NDArray[np.uint16]:
-    """Return the groups of a batch's accounts by today's map, shape (n, 2): debit account, credit account.
+    """Return the debit group and credit group of each row under the current placement, shape (n, 2).
 
-    words: shape (n, 16). group_of_slot: shape (4096,). seed, placement_hash: of the cluster's settings.
+    `rows` has shape (n, 16) and `group_of_slot` has shape (4096,). `seed` and `placement_hash` come from the cluster's
+    settings.
     """
-    writable = words if words.flags.writeable else words.copy()  # the compiled loop is typed for writable arrays
+    writable = words if words.flags.writeable else words.copy()  # The compiled loop accepts only writable arrays.
     debit, credit = (slots_of(writable, word, seed, placement_hash) for word in (2, 4))
     return np.stack((group_of_slot[debit], group_of_slot[credit]), axis=1)
 
 
 def differences(own: Chain, other: Chain) -> tuple[Outcome, ...]:
-    """Compare an own chain with another one that has taken ids of it: an outcome for each leg of `own`.
+    """Return an outcome for each leg of `own`, given that `other` has already taken some of its ids.
 
-    The first field that differs, in the order of the outcomes' numbers; ID_REUSED_WITH_DIFFERENT_CHAIN if none does;
-    CHAIN_FAILED for a leg that the other chain does not have.
+    A leg's outcome names the first field that differs, in the order of the outcome numbers. It is
+    ID_REUSED_WITH_DIFFERENT_CHAIN if no field differs, and CHAIN_FAILED if `other` does not have the leg's id.
     """
     theirs = {row["id"].tobytes(): row for row in _unlinked(other)}
     ours = ((row, theirs.get(row["id"].tobytes())) for row in _unlinked(own))
@@ -296,7 +317,7 @@ def differences(own: Chain, other: Chain) -> tuple[Outcome, ...]:
 
 def _unlinked(chain: Chain) -> npt.NDArray[np.void]:
     rows = as_records(as_words(chain.rows)).copy()
-    rows["flags"] &= np.uint8(0xFF ^ Flag.LINKED)  # a matter of the chain, not of the leg
+    rows["flags"] &= np.uint8(0xFF ^ Flag.LINKED)  # The flag describes the chain, not the leg.
     return rows
 
 
@@ -308,12 +329,12 @@ def _difference(one: np.void, other: np.void) -> Outcome:
 
 
 def ids_of(chain: Chain) -> tuple[bytes, ...]:
-    """Return the ids of a chain's legs, 16 bytes each."""
-    return tuple(chain.rows[at : at + 16] for at in range(0, len(chain.rows), RECORD_BYTES))
+    """Return the 16-byte id of each leg."""
+    return tuple(chain.rows[offset : offset + 16] for offset in range(0, len(chain.rows), RECORD_BYTES))
 
 
 def followed_by(rows: bytes) -> dict[int, bytes]:
-    """Return, by the number of each leg that follows something, the id that it follows. rows: n x 128 bytes."""
+    """Map the index of each dependent leg to the id of its original transfer. `rows` holds 128 bytes per leg."""
     return {
         leg: rows[leg * RECORD_BYTES + _FOLLOWED : leg * RECORD_BYTES + _FOLLOWED + 16]
         for leg, kind in enumerate(rows[_KIND::RECORD_BYTES])
@@ -322,44 +343,47 @@ def followed_by(rows: bytes) -> dict[int, bytes]:
 
 
 def inner_originals(rows: bytes) -> dict[int, int]:
-    """Return, by the number of each leg that follows an earlier one of its own chain, that one. rows: n x 128 bytes."""
-    followed, legs, found = followed_by(rows), dict[bytes, int](), dict[int, int]()
-    for leg in range(len(rows) // RECORD_BYTES) if followed else ():
-        original = legs.get(followed.get(leg, b""))
+    """Map the index of each leg whose original is in the same chain to that original's index.
+
+    `rows` holds 128 bytes per leg.
+    """
+    original_id_by_leg, leg_by_id, original_by_leg = followed_by(rows), dict[bytes, int](), dict[int, int]()
+    for leg in range(len(rows) // RECORD_BYTES) if original_id_by_leg else ():
+        original = leg_by_id.get(original_id_by_leg.get(leg, b""))
         if original is not None:
-            found[leg] = original
-        legs[rows[leg * RECORD_BYTES : leg * RECORD_BYTES + 16]] = leg
-    return found
+            original_by_leg[leg] = original
+        leg_by_id[rows[leg * RECORD_BYTES : leg * RECORD_BYTES + 16]] = leg
+    return original_by_leg
 
 
 def is_followed(other: Chain, own: Chain) -> bool:
-    """Whether `other` is merely the chain of what a leg of `own` follows, and has none of its ids.
+    """Return whether `other` contains the original of a leg of `own` and shares no id with `own`.
 
-    A group that knows it laid out otherwise than `own` takes it to be answers with it, and logs nothing: it has no
-    state for `own`.
+    A group responds with such a transaction if `own` assumed the wrong plan for the original. The group then logs
+    nothing and has no state for `own`.
     """
     theirs = set(ids_of(other))
     return theirs.isdisjoint(ids_of(own)) and not theirs.isdisjoint(followed_by(own.rows).values())
 
 
 def original_in(chain: Chain, followed: bytes) -> Original | None:
-    """Return how the leg of that id was laid out; None if the chain has no such leg."""
+    """Return the groups and coordinator of the leg with the given id, or None if the transaction has no such leg."""
     ids = ids_of(chain)
     return Original(chain.plan.sides[ids.index(followed)], chain.decider) if followed in ids else None
 
 
 def chain_starts(words: Words) -> npt.NDArray[np.int64]:
-    """Return the row at which each chain of a batch begins; a record that stands alone is a chain of one leg."""
+    """Return the index of the first row of each chain in a batch. An unlinked transfer counts as a chain of one leg."""
     linked = (words[:, 15] >> _FLAGS_SHIFT) & _LINKED
     return np.flatnonzero(np.concatenate(([True], linked[:-1] == 0))) if len(words) else np.empty(0, np.int64)
 
 
 def bodies(stored: Words) -> bytes:
-    """Return journal rows as the caller sent them: no timestamp, outcome or leg.
+    """Return journal rows as the caller sent them, with the timestamp, outcome and leg fields cleared.
 
-    stored: shape (n, 16), with the amounts that were asked for. Not touched.
+    `stored` has shape (n, 16), must hold the requested amounts, and is not modified.
     """
-    words = stored.copy()
-    words[:, 13] = 0
-    words[:, 15] &= _M32
-    return words.tobytes()
+    rows = stored.copy()
+    rows[:, 13] = 0
+    rows[:, 15] &= _M32
+    return rows.tobytes()

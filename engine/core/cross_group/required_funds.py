@@ -1,5 +1,7 @@
-"""What a transaction of several legs needs of each account, in plain Python (compiled: `engine.core.kernel.prepare`,
-which has an example)."""
+"""Computes the amounts that a transaction of several legs must reserve on each account.
+
+This is the plain Python version of `engine.core.kernel.prepare`, which has a worked example.
+"""
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator
@@ -14,83 +16,91 @@ _MOVES: Final = (Kind.POST, Kind.REVERSE)
 
 
 class Taken(NamedTuple):
-    """What one leg does to two accounts."""
+    """The kind and amounts of one leg, without its accounts."""
 
     kind: int
     amount: int
     given_back: int
-    """Of the hold that it follows."""
+    """The amount that the leg returns from the reservation that it commits or releases."""
 
 
 def needs(legs: Iterable[tuple[Taken, Place, Place]], *, each: bool) -> dict[Place, tuple[int, int]]:
-    """Return, by account, the debits and the credits to reserve for legs, each with the account that it debits and the
-    one that it credits.
+    """Return the debits and credits to reserve on each account. Each leg comes with its debited and credited account.
 
-    each: the most that is needed after any leg; else what is left after the last. What a COMMIT moves is reserved by
-    its hold. Sums of transit accounts may pass 2^127: then they wrap, as the kernel's do.
+    If `each` is true, the result is the peak requirement after any leg. Otherwise it is the net requirement after the
+    last leg. A COMMIT needs nothing new, because its reservation already covers it. Sums on transit accounts may exceed
+    2^127, and then wrap as they do in the kernel.
     """
-    takes, brings, most = dict[Place, int](), dict[Place, int](), dict[Place, tuple[int, int]]()
+    net_debits, net_credits, required = dict[Place, int](), dict[Place, int](), dict[Place, tuple[int, int]]()
 
-    def deepen(places: Iterable[Place]) -> None:
-        for place in places:
-            debits, credits = most.get(place, (0, 0))
-            most[place] = max(debits, signed(takes[place])), max(credits, signed(brings[place]))
+    def record_peak(places: Iterable[Place]) -> None:
+        for account in places:
+            debits, credits = required.get(account, (0, 0))
+            required[account] = max(debits, signed(net_debits[account])), max(credits, signed(net_credits[account]))
 
     for (kind, amount, given_back), debited, credited in legs:
         if amount == AMOUNT_ALL or (kind == Kind.RELEASE and not each):
             continue
-        for place in (debited, credited):
-            takes.setdefault(place, 0)
-            brings.setdefault(place, 0)
+        for account in (debited, credited):
+            net_debits.setdefault(account, 0)
+            net_credits.setdefault(account, 0)
         if kind in (*_MOVES, Kind.RESERVE):
-            takes[debited] += amount
-            brings[credited] += amount
+            net_debits[debited] += amount
+            net_credits[credited] += amount
         if kind in (*_MOVES, Kind.COMMIT):
-            takes[credited] -= amount
-            brings[debited] -= amount
+            net_debits[credited] -= amount
+            net_credits[debited] -= amount
         if each:
-            takes[debited] -= given_back
-            brings[credited] -= given_back
-            deepen((debited, credited))
+            net_debits[debited] -= given_back
+            net_credits[credited] -= given_back
+            record_peak((debited, credited))
     if not each:
-        deepen(takes)
-    return most
+        record_peak(net_debits)
+    return required
 
 
 class OwnLeg(NamedTuple):
-    """A leg as one group books it: which accounts, the far side's being the transit account."""
+    """A leg as one group books it, with a transit account in place of an account in another group."""
 
     kind: int
     ledger: int
     amount: int
     debited: bytes | int
-    """The account's id, or the other group."""
+    """The debited account's id, or the number of the other group if the transit account is debited."""
     credited: bytes | int
     given_back: int = 0
-    """Of the hold that it follows."""
+    """The amount that the leg returns from the reservation that it commits or releases."""
 
 
 def own_legs(chain: Chain, amounts: tuple[int, ...], group: int, given_back: tuple[int, ...] = ()) -> Iterator[OwnLeg]:
-    """Yield the legs of a chain that run in a group, as it books them. given_back: of holds, by leg; none: nothing."""
-    back = given_back or (0,) * chain.legs
-    for event, side, amount, rest in zip(unpack(chain.rows), chain.plan.sides, amounts, back, strict=True):
+    """Yield the legs of a transaction that run in `group`, as that group books them.
+
+    `given_back` holds the amount that each leg returns from a reservation, and is empty if nothing is returned.
+    """
+    returned_amounts = given_back or (0,) * chain.legs
+    for event, side, amount, returned in zip(
+        unpack(chain.rows), chain.plan.sides, amounts, returned_amounts, strict=True
+    ):
         if group in side:
             debited = event.debit if side.debit == group else side.debit
             credited = event.credit if side.credit == group else side.credit
             if event.kind == Kind.REVERSE:
                 debited, credited = credited, debited
-            yield OwnLeg(event.kind, event.ledger, amount, debited, credited, rest)
+            yield OwnLeg(event.kind, event.ledger, amount, debited, credited, returned)
 
 
 def secured_by_ledger(legs: Iterable[OwnLeg], *, each: bool) -> dict[int, int]:
-    """Return what a chain's own legs reserve on either side of each ledger's book: where accounts need unequal sums, a
-    transit account holds the rest. each: as for `needs`."""
-    taken = (
+    """Return the total that a group's legs reserve on each side of each ledger.
+
+    If the accounts need unequal debit and credit totals, a transit account reserves the difference. See
+    `required_reservations` for `each`.
+    """
+    leg_effects = (
         (Taken(leg.kind, leg.amount, leg.given_back), (leg.ledger, leg.debited), (leg.ledger, leg.credited))
         for leg in legs
     )
     debits, credits = defaultdict[int, int](int), defaultdict[int, int](int)
-    for (ledger, _), (takes, brings) in needs(taken, each=each).items():
-        debits[ledger] += takes
-        credits[ledger] += brings
+    for (ledger, _), (required_debits, required_credits) in needs(leg_effects, each=each).items():
+        debits[ledger] += required_debits
+        credits[ledger] += required_credits
     return {ledger: debits[ledger] + max(signed(credits[ledger] - debits[ledger]), 0) for ledger in debits}

@@ -1,7 +1,8 @@
-"""How a transfer ended, by what groups have on record of it: the only place that works that out.
+"""Determines a transfer's outcome from the records of several groups. All reads use this module for that purpose.
 
-Only the coordinator group says how a transfer or a reservation ended. Another one knows what it has done itself: if it
-moved money, the transfer took effect; if it has refused, none of it ever will, though the reason may be another one.
+Only the coordinator knows how a transfer or reservation ended. A participant knows only its own part. If it moved
+money, the transfer took effect. If it refused, the transfer will never take effect, but the coordinator may record a
+different reason.
 """
 
 from collections.abc import Collection, Sequence
@@ -15,38 +16,41 @@ UNDECIDED: Final = frozenset({Outcome.UNSPECIFIED, Outcome.SECURED})
 
 
 class Word(NamedTuple):
-    """What one group has on record under an id."""
+    """One group's record of a transfer id."""
 
     group: int
     decider: int | None
-    """The coordinator group; None if a group of an engine before version 1 does not name it."""
+    """The coordinator group, or None if a release before version 1 did not report it."""
     outcome: int
     hold: State | None = None
-    """How far a reservation is there: HELD, or how it ended; NONE if it never took effect; None for other transfers."""
+    """The reservation's state in this group: HELD, an end state, or NONE if it never opened.
+
+    None for other transfers.
+    """
     timestamp: int = 0
     body: bytes = b""
-    """The transfer as it was asked for: an id may have two."""
+    """The transfer's fields as requested, which distinguish two different transfers that used the same id."""
     homes: tuple[int, ...] = ()
-    """The groups of its accounts; needed of what has expired."""
+    """The home groups of the transfer's accounts. They are needed only for an expired reservation."""
 
     @property
     def is_posted(self) -> bool:
-        """Whether the group says that it took effect: what is only secured has not."""
+        """Whether the group reports that the transfer took effect. A transfer that is only prepared has not."""
         return took_effect(self.outcome) and self.outcome != Outcome.SECURED
 
     @property
     def is_refusal(self) -> bool:
-        """Whether the group says that it has not, and never will."""
+        """Whether the group reports that the transfer did not take effect and never will."""
         return not self.is_posted and self.outcome not in UNDECIDED
 
     @property
     def is_final(self) -> bool:
-        """Whether the group that says so decides."""
+        """Whether this record is the coordinator's, and therefore authoritative."""
         return self.outcome != Outcome.SECURED if self.decider is None else self.group == self.decider
 
 
 class Ending(Enum):
-    """What is known of a transfer's end."""
+    """How much is known about a transfer's outcome."""
 
     AS_SAID = "its outcome"
     REFUSED = "that it was refused, not why"
@@ -54,46 +58,57 @@ class Ending(Enum):
 
 
 class Told(NamedTuple):
-    """What is told of a transfer. Words are named by their numbers."""
+    """The combined result for a transfer id. Group records are identified by their index in the input."""
 
     best: int
-    """Whose word tells all the rest."""
+    """The index of the most authoritative record, which supplies the transfer's fields."""
     ending: Ending
     holder: int | None
-    """Who says how much of a reservation still holds money though its time is over; `best`: what it had given back."""
+    """For an expired reservation that may still hold money in some group, the index of the record with that amount.
+
+    If it equals `best`, the amount is the one that the expiry returned. None if no money can still be held.
+    """
     others: tuple[int, ...]
-    """What else took effect under the same id."""
+    """The indexes of the records of different transfers that took effect under the same id."""
     waits_for: int | None
-    """The silent group without which that is not certain."""
+    """An unresponsive group whose record is needed to be certain of the result, or None."""
 
 
 def told(words: Sequence[Word], silent: Collection[int] = ()) -> Told:
-    """Join the words, at least one, of all groups that have the id on record.
+    """Combine the records of all groups that know a transfer id. `records` must not be empty.
 
-    silent: the groups that may have it on record, too.
+    `unresponsive` lists the groups that did not respond and may also have a record.
     """
-    best = min(range(len(words)), key=lambda at: _order(words[at]))
-    word = words[best]
-    has_expired, ending = word.hold is State.EXPIRED, Ending.AS_SAID
-    if not word.is_posted and (word.outcome == Outcome.SECURED or not word.is_final):
-        ending = Ending.OPEN if word.outcome in UNDECIDED else Ending.REFUSED
-    is_second = is_conflict(word.outcome) and bool(silent)  # another group has the first one, which may be posted
-    if is_second:
+    best = min(range(len(words)), key=lambda index: _order(words[index]))
+    record = words[best]
+    has_expired, ending = record.hold is State.EXPIRED, Ending.AS_SAID
+    if not record.is_posted and (record.outcome == Outcome.SECURED or not record.is_final):
+        ending = Ending.OPEN if record.outcome in UNDECIDED else Ending.REFUSED
+    # An unresponsive group may have posted the first transfer.
+    may_be_duplicate = is_conflict(record.outcome) and bool(silent)
+    if may_be_duplicate:
         ending = Ending.OPEN
     holder = None
-    if has_expired:  # a group that has not heard of it still holds the money, and a silent one may
-        holder = None if set(word.homes).isdisjoint(silent) else best
-        of_it = (at for at, one in enumerate(words) if one.body == word.body and one.group in word.homes)
-        holder = next((at for at in of_it if words[at].hold is State.HELD), holder)
-    needed = set(word.homes) if has_expired else set(silent if is_second else ())
-    if word.decider is not None and (word.hold is not None or not word.is_posted):
-        needed.add(word.decider)
-    others = (at for at, one in enumerate(words) if one.is_final and one.is_posted and one.body != word.body)
-    return Told(best, ending, holder, tuple(others), min(needed.intersection(silent), default=None))
+    if has_expired:  # A group that has not applied the expiry, or is unresponsive, may still hold the money.
+        holder = None if set(record.homes).isdisjoint(silent) else best
+        home_records = (
+            index for index, other in enumerate(words) if other.body == record.body and other.group in record.homes
+        )
+        holder = next((index for index in home_records if words[index].hold is State.HELD), holder)
+    required_groups = set(record.homes) if has_expired else set(silent if may_be_duplicate else ())
+    if record.decider is not None and (record.hold is not None or not record.is_posted):
+        required_groups.add(record.decider)
+    others = (
+        index for index, other in enumerate(words) if other.is_final and other.is_posted and other.body != record.body
+    )
+    return Told(best, ending, holder, tuple(others), min(required_groups.intersection(silent), default=None))
 
 
 def _order(word: Word) -> tuple[bool, bool, bool, int, int, int]:
-    """Order words, the best first: what took effect, what is final, a leg's own reason; last what came too late for
-    its id."""
-    vague = 2 if is_conflict(word.outcome) else word.outcome == Outcome.CHAIN_FAILED
-    return not word.is_posted, not word.is_final, word.outcome in UNDECIDED, vague, word.timestamp, word.group
+    """Return a sort key that puts the most authoritative record first.
+
+    The key prefers posted records, then the coordinator's, then a leg's own refusal reason. Id conflicts rank last
+    among refusals.
+    """
+    vagueness = 2 if is_conflict(word.outcome) else word.outcome == Outcome.CHAIN_FAILED
+    return not word.is_posted, not word.is_final, word.outcome in UNDECIDED, vagueness, word.timestamp, word.group

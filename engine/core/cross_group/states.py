@@ -1,24 +1,42 @@
-"""The state of a cross-group transaction, as one group has logged it (a `ChainState`), and what each step does to it.
+"""The state that one group logs for a cross-group transaction, and the effect of each protocol step on that state.
 
-A group has one `ChainState` per chain, for ever: it names the chain's digest, which never changes, and walks through
-`NEXT_STATE`. The chain's RESERVE legs, once decided, are a caller's holds; each walks through `NEXT_HOLD` by itself. A
-step that a table does not have is ignored: the group logs nothing and answers with the state on record, so that late,
-repeated and reordered messages are harmless.
+A group keeps one permanent `TransactionState` per transaction, which advances through `NEXT_STATE`. After the decision,
+each leg of kind RESERVE becomes a caller's reservation, which advances separately through `NEXT_RESERVATION_STATE`.
 
-=========  =============================================================================  ==========================
-state      at a group that does not decide                                                at the coordinator
-=========  =============================================================================  ==========================
-NONE       nothing on record                                                              the same
-RESERVED   secured; waits for the coordinator's decision (its recovery worker drives it)  never
-HELD       the coordinator's decision is known; holds stay reserved                       decided, with holds
-POSTED     never                                                                          decided, final
-COMMITTED  posted as decided, final                                                       never
-RELEASED   given back: the coordinator refused, or decided another plan; final            never
-REFUSED    judged and refused, carried to the coordinator; final                          judged and refused, final
-TOMBSTONE  unknown here when the coordinator refused: its ids are burned; final           refused unjudged, final
-=========  =============================================================================  ==========================
+=========  ===========================================================  =========================================
+state      at a participant                                             at the coordinator
+=========  ===========================================================  =========================================
+NONE       nothing is on record                                         nothing is on record
+RESERVED   prepared; waits for the decision                             never
+HELD       decision applied; the caller's reservations were opened      decided, with the caller's reservations
+POSTED     never                                                        decided and posted; final
+COMMITTED  posted as decided; final                                     never
+RELEASED   freed after a refusal or a decision for another plan; final  never
+REFUSED    failed validation; a driver tells the coordinator; final     failed validation; final
+TOMBSTONE  not known here before the refusal; ids are refused; final    aborted without validation; final
+=========  ===========================================================  =========================================
 
-A hold ends COMMITTED, RELEASED or EXPIRED. RELEASED by a caller is a hold's end, never a chain's.
+A caller's reservation ends as COMMITTED, RELEASED or EXPIRED. That changes the reservation's own state, and the
+transaction that opened it stays HELD.
+
+If the tables have no entry for a step, the group logs nothing and responds with its state on record. That makes late,
+repeated and reordered messages harmless. The rules below follow, each with the race that it prevents. The names in
+parentheses are the switches of the model in `tests/model`, where `test_a_planted_fault_is_found` turns each rule off.
+
+1. The coordinator's first state is final (`first_state_final`). A router and a recovery worker both send DECIDE for 30.
+   Without the rule, the payee would receive 60.
+2. A participant commits once (`committed_once`). The response to COMMIT is lost and the driver repeats the step.
+   Without the rule, the payer would be debited twice.
+3. ABORT leaves a tombstone (`tombstone_logged`). A recovery worker aborts and releases 30 while a router's DECIDE is
+   delayed. Without the tombstone, that DECIDE would credit 30 that no account pays.
+4. RESERVE is accepted only if there is no state (`late_reserve_ignored`). A delayed copy of RESERVE arrives after
+   RELEASE. Without the rule, it would reserve money again for a transfer that is already refused.
+5. A state is bound to the digest of its rows and plan, and steps with another digest are ignored (`plan_checked`). Two
+   routers post one id under different plans, and one of them releases the plan that lost. Without the rule, that
+   RELEASE could free money that the winning plan has already credited elsewhere.
+6. A participant reduces a caller's reservation by the coordinator's amounts (`rest_by_decider`). Of 100 reserved, the
+   coordinator commits 30 and keeps the rest, then commits 50 and returns 20. If the second COMMIT arrived first and the
+   participant returned all of its remaining 50, the payer could spend the 30 that the first COMMIT still needs.
 """
 
 from collections.abc import Mapping
@@ -31,12 +49,15 @@ import numpy.typing as npt
 
 from engine.core.outcomes import Outcome
 
-if TYPE_CHECKING:  # who only asks for states needs no compiled code
+if TYPE_CHECKING:  # Importing the states must not load compiled code.
     from engine.core.cross_group.plan import Chain
 
 
 class State(IntEnum):
-    """How far a chain is in one group, or a hold. Replicated: append members, never renumber."""
+    """The state of a transaction or of a caller's reservation in one group.
+
+    The values are replicated, so append new members and never renumber.
+    """
 
     NONE = 0
     RESERVED = 1
@@ -50,52 +71,67 @@ class State(IntEnum):
 
 
 class Step(IntEnum):
-    """What a log record does for a chain in one group. Replicated format: append members, never renumber."""
+    """A protocol step, which a group logs for one transaction.
+
+    The values are replicated, so append new members and never renumber.
+    """
 
     NONE = 0
     RESERVE = 1
-    """Judge the group's legs, secure what they need; every leg's id is registered."""
+    """Prepare: the participant validates its legs, reserves the amounts that they need and registers every leg's id."""
     DECIDE = 2
-    """The coordinator posts its own legs and records the decided amounts, or refuses."""
+    """The coordinator posts its own legs and records the decided amounts, or refuses the transaction."""
     COMMIT = 3
-    """Post the secured legs for the decided amounts."""
+    """The participant posts its prepared legs with the decided amounts."""
     RELEASE = 4
-    """Give the secured amounts back."""
+    """The participant frees the amounts that it prepared."""
     ABORT = 5
-    """Let the coordinator refuse, unjudged, what it has no state for; or another group burn the ids of what that
-    refused."""
+    """A group that has no state for the transaction records it as refused, without validating it.
+
+    At the coordinator this step is the decision. At a participant it keeps the ids of a refused transaction from being
+    used.
+    """
     HOLD = 6
-    """COMMIT of a chain with RESERVE legs: those become holds, the others are posted."""
+    """Replaces COMMIT if the transaction has RESERVE legs: those legs become reservations, and the others are
+    posted.
+    """
     EXPIRE = 7
-    """End one hold that met its deadline: the coordinator at its record's time, the others when told what it gave
-    back."""
+    """Ends one reservation that has timed out.
+
+    The coordinator uses the time of its own log record. A participant waits to be told the amount that the coordinator
+    returned.
+    """
     ASK = 8
-    """Logs nothing: the group answers with its state on record."""
+    """The group responds with its state on record and logs nothing."""
 
 
 NEXT_STATE: Final[Mapping[tuple[State, Step], State]] = MappingProxyType(
     {
         (State.NONE, Step.RESERVE): State.RESERVED,
-        (State.NONE, Step.DECIDE): State.POSTED,  # HELD, if the chain has RESERVE legs
+        (State.NONE, Step.DECIDE): State.POSTED,  # HELD instead if the transaction has RESERVE legs.
         (State.NONE, Step.ABORT): State.TOMBSTONE,
         (State.RESERVED, Step.COMMIT): State.COMMITTED,
         (State.RESERVED, Step.HOLD): State.HELD,
         (State.RESERVED, Step.RELEASE): State.RELEASED,
-        (State.HELD, Step.EXPIRE): State.HELD,  # one hold of it ends
+        (State.HELD, Step.EXPIRE): State.HELD,  # Only one of its reservations ends.
     }
 )
-"""The life of a state where its group accepts. A RESERVE or DECIDE that is judged and refused leaves REFUSED
-instead."""
+"""The transitions of a transaction's state.
+
+A RESERVE or DECIDE that fails validation leads to REFUSED instead.
+"""
 
 NEXT_HOLD: Final[Mapping[tuple[State, Step], State]] = MappingProxyType(
     {
-        (State.HELD, Step.COMMIT): State.COMMITTED,  # HELD, if it keeps the rest and there is one
+        (State.HELD, Step.COMMIT): State.COMMITTED,  # Stays HELD after a partial commit that keeps the rest.
         (State.HELD, Step.RELEASE): State.RELEASED,
         (State.HELD, Step.EXPIRE): State.EXPIRED,
     }
 )
-"""The life of a caller's hold, ordered by its coordinator's log. COMMIT and RELEASE are those of the follower's
-chain."""
+"""The transitions of a caller's reservation, which the coordinator's log puts in order.
+
+COMMIT and RELEASE here stand for the dependent transfer that commits or releases the reservation.
+"""
 
 WHY_ENDED: Final[Mapping[State, Outcome]] = MappingProxyType(
     {
@@ -104,67 +140,82 @@ WHY_ENDED: Final[Mapping[State, Outcome]] = MappingProxyType(
         State.EXPIRED: Outcome.RESERVATION_EXPIRED,
     }
 )
-"""What following an ended hold is refused with."""
+"""The outcome that refuses a commit or release of a reservation that has already ended, by the reservation's state."""
 
 REFUSALS: Final = frozenset({State.REFUSED, State.TOMBSTONE})
 JUDGED: Final = frozenset({Step.RESERVE, Step.DECIDE})
 WHOLE: Final = frozenset({Step.RESERVE, Step.DECIDE, Step.ABORT, Step.ASK})
-"""Steps that carry the whole chain: they may be the first that a group hears of it."""
+"""Steps that carry all legs, because they may be the first message that a group receives about the transaction."""
 
 
 class Hold(NamedTuple):
-    """One RESERVE leg of a chain that took effect, as one group has it."""
+    """One group's record of a reservation that a RESERVE leg opened."""
 
     state: State
-    """NONE: not a leg of this group. Else HELD, COMMITTED, RELEASED or EXPIRED."""
+    """HELD, COMMITTED, RELEASED or EXPIRED; NONE if the leg does not run in this group."""
     rest: int
-    """What is still reserved. Where the group does not decide it may outlast the state: a follower's COMMIT that was
-    decided earlier is still on its way."""
+    """The amount that is still reserved.
+
+    At a participant it can stay above zero after the reservation has ended, because a commit that was decided earlier
+    may still be in transit.
+    """
     expired: int = 0
-    """What its expiry gave back."""
+    """The amount that was returned when the reservation expired."""
 
 
 class ChainState(NamedTuple):
-    """What a group's log says of a chain."""
+    """The state of one transaction as one group has logged it."""
 
     chain: "Chain"
     state: State
     amounts: tuple[int, ...] = ()
-    """Per leg, what is secured or, once decided, what moves; empty for refusals."""
+    """The amount of each leg: as prepared before the decision, and as moved after it. Empty for a refusal."""
     given_back: tuple[int, ...] = ()
-    """Per leg, what a COMMIT or RELEASE gives back of its hold; while RESERVED or once RELEASED, what the chain counted
-    on for later legs. Empty if there is none."""
+    """For each leg, the amount that a commit or release returns from its reservation; empty if nothing is returned.
+
+    In the states RESERVED and RELEASED, these are the returned amounts that the participant relied on to fund later
+    legs.
+    """
     reason: int = 0
-    """Refusals: the `Outcome` of the leg that failed."""
+    """For a refusal, the `Outcome` of the leg that failed."""
     leg: int = 0
-    """Refusals: the leg that failed."""
+    """For a refusal, the index of the leg that failed."""
     holds: tuple[Hold, ...] = ()
-    """HELD: one for each of `chain.holds`."""
+    """In the state HELD, one entry for each of `transaction.reservation_legs`."""
     position: int = 0
-    """Journal position of the record that made this state final for the caller; 0 where it does not matter."""
+    """Journal position of the record that made this state final for the caller; 0 if it is not needed."""
     timestamp_ns: int = 0
 
 
 class Order(NamedTuple):
-    """One step for one group: what router and recovery worker send, and what is logged."""
+    """One protocol step addressed to one group, as a router or recovery worker sends it."""
 
     step: Step
     group: int
     chain: "Chain"
     amounts: tuple[int, ...] = ()
-    """DECIDE: what the others secured, per leg (empty if there are no others). COMMIT, HOLD: what was decided. RESERVE:
-    what a router has measured, if it has."""
+    """The amount of each leg.
+
+    DECIDE carries the amounts that the participants prepared (empty without participants). COMMIT and HOLD carry the
+    decided amounts. RESERVE carries an amount only if the router has measured it across the buckets of a split account.
+    """
     given_back: tuple[int, ...] = ()
-    """DECIDE: what the others count on that is given back of holds. COMMIT: what the coordinator gave back. EXPIRE: one
-    amount, for `leg`."""
+    """For each leg, the amount that is returned from a reservation.
+
+    DECIDE carries the amounts that the participants rely on. COMMIT carries the amounts that the coordinator returned.
+    EXPIRE carries a single amount, for `leg`.
+    """
     reason: int = 0
-    """ABORT: what the coordinator is to answer, or has answered. A measured step: what it may be short of."""
+    """For ABORT, the `Outcome` of the refusal.
+
+    For a measured step, the `Outcome` to report if the bucket is underfunded.
+    """
     leg: int = 0
-    """ABORT: the leg that failed. EXPIRE: the leg whose hold it is."""
+    """For ABORT, the index of the leg that failed. For EXPIRE, the index of the leg whose reservation expired."""
 
 
 class Judged(NamedTuple):
-    """A group's judgement of its legs: a refusal, or the amounts."""
+    """The result of validating a group's legs: either a refusal (`reason` and `leg`) or the accepted amounts."""
 
     reason: int = 0
     leg: int = 0
@@ -173,7 +224,7 @@ class Judged(NamedTuple):
 
 
 def is_accepted(logged: ChainState | None, order: Order) -> bool:
-    """Whether the order changes the state on record; if not, it is answered with the state, and nothing is logged."""
+    """Return whether the command changes the state on record. If it does not, the group logs nothing."""
     if logged is None:
         return (State.NONE, order.step) in NEXT_STATE
     if (logged.state, order.step) not in NEXT_STATE or logged.chain.digest != order.chain.digest:
@@ -182,7 +233,10 @@ def is_accepted(logged: ChainState | None, order: Order) -> bool:
 
 
 def next_state(logged: ChainState | None, order: Order, judged: Judged) -> ChainState:
-    """Return the state after an order that `is_accepted`. judged: for RESERVE and DECIDE; ignored for the rest."""
+    """Return the state after a command for which `is_accepted` is true.
+
+    `validation` is used only for RESERVE and DECIDE.
+    """
     if order.step in JUDGED and judged.reason:
         return ChainState(order.chain, State.REFUSED, reason=judged.reason, leg=judged.leg)
     state = NEXT_STATE[State.NONE if logged is None else logged.state, order.step]
@@ -192,32 +246,34 @@ def next_state(logged: ChainState | None, order: Order, judged: Judged) -> Chain
         return end_hold(logged, order.leg, Step.EXPIRE, given_back=order.given_back[0])
     if order.step is Step.RELEASE:
         return logged._replace(state=state)
-    holds = fresh_holds(order.chain, order.amounts, order.group) if state is State.HELD else ()
-    return logged._replace(state=state, amounts=order.amounts, given_back=order.given_back, holds=holds)
+    reservations = fresh_holds(order.chain, order.amounts, order.group) if state is State.HELD else ()
+    return logged._replace(state=state, amounts=order.amounts, given_back=order.given_back, holds=reservations)
 
 
 def _first_state(order: Order, state: State, judged: Judged) -> ChainState:
-    chain = order.chain
+    transaction = order.chain
     if state is State.TOMBSTONE:
-        return ChainState(chain, state, reason=order.reason, leg=order.leg)
-    if state is State.POSTED and chain.holds:
-        holds = fresh_holds(chain, judged.amounts, None)
-        return ChainState(chain, State.HELD, judged.amounts, judged.given_back, holds=holds)
-    return ChainState(chain, state, judged.amounts, judged.given_back)
+        return ChainState(transaction, state, reason=order.reason, leg=order.leg)
+    if state is State.POSTED and transaction.holds:
+        reservations = fresh_holds(transaction, judged.amounts, None)
+        return ChainState(transaction, State.HELD, judged.amounts, judged.given_back, holds=reservations)
+    return ChainState(transaction, state, judged.amounts, judged.given_back)
 
 
 def fresh_holds(chain: "Chain", amounts: tuple[int, ...], group: int | None) -> tuple[Hold, ...]:
-    """Return the holds of a chain right after DECIDE or HOLD: all at the coordinator (None), elsewhere its own
-    legs'."""
-    mine = (group is None or group in chain.plan.sides[leg] for leg in chain.holds)
+    """Return a transaction's reservations as they are right after DECIDE or HOLD.
+
+    The coordinator (`group` is None) tracks all of them. A participant tracks only those of its own legs.
+    """
+    is_tracked = (group is None or group in chain.plan.sides[leg] for leg in chain.holds)
     return tuple(
-        Hold(State.HELD, amounts[leg]) if here else Hold(State.NONE, 0)
-        for leg, here in zip(chain.holds, mine, strict=True)
+        Hold(State.HELD, amounts[leg]) if tracked else Hold(State.NONE, 0)
+        for leg, tracked in zip(chain.holds, is_tracked, strict=True)
     )
 
 
 def hold_of(logged: ChainState, leg: int) -> Hold:
-    """Return the hold that a leg of a HELD state made; NONE if that leg made none."""
+    """Return the reservation that a leg opened, or a reservation in the state NONE if the leg opened none."""
     if logged.state is not State.HELD or leg not in logged.chain.holds:
         return Hold(State.NONE, 0)
     return logged.holds[logged.chain.holds.index(leg)]
@@ -226,32 +282,34 @@ def hold_of(logged: ChainState, leg: int) -> Hold:
 def end_hold(
     logged: ChainState, leg: int, step: Step, *, moved: int = 0, given_back: int = 0, keeps_rest: bool = False
 ) -> ChainState:
-    """Return the state after a COMMIT, RELEASE or EXPIRE took `moved + given_back` from one of its holds.
+    """Return the state after a COMMIT, RELEASE or EXPIRE took `moved + given_back` from one reservation.
 
-    The amounts are the coordinator's, so that at the other groups they may arrive in any order: the hold is empty when
-    the last of them has.
+    The amounts come from the coordinator, so they may reach a participant in any order. The reservation is empty after
+    the last of them has arrived.
     """
-    hold = hold_of(logged, leg)
-    rest = hold.rest - moved - given_back
-    ends = hold.state is State.HELD and not (keeps_rest and rest)
-    state = NEXT_HOLD[hold.state, step] if ends else hold.state
-    ended = Hold(state, rest, hold.expired + (given_back if step is Step.EXPIRE else 0))
-    at = logged.chain.holds.index(leg)
-    return logged._replace(holds=(*logged.holds[:at], ended, *logged.holds[at + 1 :]))
+    reservation = hold_of(logged, leg)
+    remaining = reservation.rest - moved - given_back
+    ends = reservation.state is State.HELD and not (keeps_rest and remaining)
+    state = NEXT_HOLD[reservation.state, step] if ends else reservation.state
+    updated = Hold(state, remaining, reservation.expired + (given_back if step is Step.EXPIRE else 0))
+    index = logged.chain.holds.index(leg)
+    return logged._replace(holds=(*logged.holds[:index], updated, *logged.holds[index + 1 :]))
 
 
 def is_open(logged: ChainState) -> bool:
-    """Whether this group waits for a coordinator's decision for the chain, or still reserves one of its holds."""
-    return logged.state is State.RESERVED or any(hold.rest for hold in logged.holds)
+    """Return whether the group still waits for the decision, or still holds money for one of the caller's
+    reservations.
+    """
+    return logged.state is State.RESERVED or any(reservation.rest for reservation in logged.holds)
 
 
 def took_effect(logged: ChainState) -> bool:
-    """Whether a coordinator's decision says that the chain's money moved, or is held."""
+    """Return whether the coordinator's state says that the transaction was posted or its reservations were opened."""
     return logged.state in (State.POSTED, State.HELD)
 
 
 def lifecycle() -> npt.NDArray[np.uint8]:
-    """Return `NEXT_STATE` for a compiled loop, shape (states, steps): the next state, 0 where the step is ignored."""
+    """Return `NEXT_STATE` as an array for compiled code, shape (states, steps), with 0 where a step is ignored."""
     table = np.zeros((len(State), len(Step)), np.uint8)
     for (state, step), after in NEXT_STATE.items():
         table[state, step] = after

@@ -1,35 +1,38 @@
-"""The payload of a STEPS record: what is to be done for many cross-group transactions, as arrays.
+"""Encodes and decodes the payload of a STEPS log record, which holds protocol steps for many transactions.
 
-The rows are the log record's own (or travel beside the payload between groups): legs as the caller sent them, without
-timestamp and outcome. The payload says what to do with them; little-endian, format version 1::
+The rows are stored in the log record itself, or sent next to the payload between groups. They are the legs as the
+caller sent them, without timestamp and outcome. The payload says what to do with them. It is little-endian. Format
+version 1::
 
-    header   16 bytes   version u16, zero u16, steps u32, rows u32, amounts u32
-    steps    64 bytes each, `STEP`, in the order in which they are applied; their rows follow one another without gaps
-    sides    4 bytes a row: group of the debit account u16, group of the credit account u16
+    header   16 bytes: version u16, zero u16, steps u32, rows u32, amounts u32
+    steps    64 bytes each, `STEP`, in the order in which they are applied; their rows are contiguous
+    sides    4 bytes per row: group of the debit account u16, group of the credit account u16
     padding  zeros up to a multiple of 8
-    amounts  40 bytes each, `STEP_AMOUNT`, by row ascending: where an amount is not the one that the row asks for, or
-             something of a hold is given back
+    amounts  40 bytes each, `STEP_AMOUNT`, in ascending row order. Present only for rows whose amount differs from
+             the request, or that return part of a reservation.
 
-Format version 2 is for *batched* steps alone: each has one row, of a chain of one leg that is named after it. What they
-share is said once for a run of them::
+Format version 2 holds only *batched* steps, each of which has the single row of a one-leg transaction. Consecutive
+steps with equal fields are stored once, as a *run*::
 
-    header   16 bytes   version u16, zero u16, runs u32, rows u32, amounts u32
-    runs     24 bytes each: steps u32, step u8, zero u8, coordinator u16, group of the debit account u16, of the credit
-             account u16, reason u16, zero u16, time u64; as of `STEP`, in the order of the rows
-    digests  16 bytes a row
-    amounts  as above
+    header   16 bytes: version u16, zero u16, runs u32, rows u32, amounts u32
+    runs     24 bytes each: steps u32, step u8, zero u8, coordinator u16, debit group u16, credit group u16,
+             reason u16, zero u16, time u64. The fields are those of `STEP`, and runs are in the order of the rows.
+    digests  16 bytes per row
+    amounts  as in version 1
 
-Format version 3 reads a run's last zero u16, too: by how much each step's time is later than that of the step before,
-ns, 0 or 1. So one run tells what one record decided, though each transfer has a time of its own. It is written where
-some run needs it.
+Format version 3 uses a run's last zero u16 as the time increment between its steps, which is 0 or 1 ns. One run can
+then describe all decisions of one log record, although each transfer has its own timestamp. Version 3 is written only
+if a run needs it.
 
-Leaders log version 2 or 3 wherever they can, and what a record leaves in the journal is of the record's own version, so
-that all replicas write the same bytes. Between groups steps travel as version 1.
+Leaders log version 2 or 3 whenever they can. A journal block uses the version of its log record, so that all replicas
+write the same bytes. Steps travel between groups as version 1.
 
-RESERVE, DECIDE, ABORT and ASK carry the whole chain. COMMIT, HOLD and RELEASE carry the legs of the group that they are
-sent to, EXPIRE carries the leg whose hold it is; their rows bear the number of the leg, because not all legs are there.
-The payload of a journal block is the same, but of the steps alone that changed something, with the amounts as they
-became: what the group secured, decided, or was told.
+RESERVE, DECIDE, ABORT and ASK carry all legs. COMMIT, HOLD and RELEASE carry only the receiving group's legs, and
+EXPIRE carries only the leg whose reservation expired. The rows of these four steps include the leg's index, because
+some legs may be absent.
+
+A journal block has the same payload format. It lists only the steps that changed something, with the amounts that the
+group prepared, decided or was sent.
 """
 
 import struct
@@ -64,15 +67,24 @@ STEP: Final = np.dtype(
         ("reserved", "<u8"),
     ]
 )
-"""One step, 64 bytes. `time`, ns, see `time_carried`. RESERVE: when this group's recovery worker may abort (0: never).
-DECIDE: the latest time at which another group has reserved; the coordinator's record is no earlier, unless that is too
-far ahead.
-COMMIT, HOLD: when it was decided, 0 if that is not said, as by older routers: the first leg is booked at that time in
-every group, each later one a nanosecond after it, and holds' timeouts count from it. `reason`: of an ABORT; or of a
-*measured* RESERVE or DECIDE, which takes so much of a balancing transfer as a router has found in all buckets of a
-split account: what the bucket is short of, unless it also has what others owe, which stands in place of what is given
-back. Earlier engines refuse to log that. `leg`: of an ABORT, the leg that failed; of an EXPIRE, the one whose hold it
-is. `legs`: of the whole chain. `step`: a `Step`."""
+"""The dtype of one 64-byte step.
+
+`step` is a `Step`, and `legs` is the leg count of the whole transaction. `leg` is the failed leg of an ABORT or the
+expired leg of an EXPIRE.
+
+`time` is in nanoseconds and depends on the step (see `step_time_ns`):
+
+- RESERVE: the time after which this group's recovery worker may abort, or 0 for never.
+- DECIDE: the latest time at which a participant prepared. The coordinator's record is not stamped earlier, unless that
+  time is too far in the future.
+- COMMIT and HOLD: the time of the decision, or 0 from older routers. Every group books the first leg at that time and
+  each later leg one nanosecond after the previous leg. Reservation timeouts start at that time.
+
+`reason` is the refusal of an ABORT. A nonzero `reason` on RESERVE or DECIDE marks a *measured* step: a balancing
+transfer whose amount the router determined from all buckets of a split account. The bucket must cover that amount plus
+the other buckets' debts, which are sent in the `given_back` fields, and otherwise reports `reason`. Earlier releases
+refuse to log measured steps.
+"""
 
 STEP_AMOUNT: Final = np.dtype(
     [
@@ -84,10 +96,13 @@ STEP_AMOUNT: Final = np.dtype(
         ("given_back_high", "<u8"),
     ]
 )
-"""What one row moves and gives back, 40 bytes. In answers, `row` is the number of the leg."""
+"""The dtype of a 40-byte entry with the amount that a row moves and the amount that it returns from a reservation.
+
+In responses, `row` is the index of the leg.
+"""
 
 Sides = npt.NDArray[np.uint16]
-"""Shape (n, 2): the groups of each row's debit and credit account."""
+"""The debit group and credit group of each row, shape (n, 2)."""
 
 PAYLOAD_HEADER: Final = struct.Struct("<HHIII")
 _APART: Final = np.uint64(APART_SHIFT)
@@ -98,26 +113,26 @@ _LOW: Final = (1 << 64) - 1
 
 
 class StepsDamaged(ValueError):
-    """The bytes are not a payload of a known version, or do not fit their rows."""
+    """Raised if a steps payload has an unknown format version or does not match its rows."""
 
 
 class StepRecord(NamedTuple):
-    """Steps with their rows, as arrays; nothing here is copied unless it must be."""
+    """Protocol steps together with their rows, as arrays. The arrays are views wherever possible."""
 
     rows: Words
-    """Shape (n, 16)."""
+    """The legs of all steps, shape (n, 16)."""
     steps: npt.NDArray[np.void]
-    """Shape (s,), dtype `STEP`."""
+    """The steps in the order in which they are applied, shape (s,), dtype `STEP`."""
     sides: Sides
-    """Shape (n, 2)."""
+    """The debit group and credit group of each row, shape (n, 2)."""
     amounts: npt.NDArray[np.void]
-    """Shape (a,), dtype `STEP_AMOUNT`, by row ascending."""
+    """The amounts that differ from the request, in ascending row order, shape (a,), dtype `STEP_AMOUNT`."""
     compact: bool = False
-    """The payload is of version 2 or 3 wherever all steps are batched."""
+    """Whether to encode the payload as version 2 or 3 if all steps are batched."""
 
 
 def encode_steps(record: StepRecord) -> bytes:
-    """Return the payload: everything but the rows."""
+    """Encode a record's payload, which is everything except the rows."""
     if record.compact and len(record.steps) == len(record.rows) > 0:
         payload = _encode_runs(record)
         if payload:
@@ -135,87 +150,91 @@ def encode_steps(record: StepRecord) -> bytes:
 
 
 def _encode_runs(record: StepRecord) -> bytes:
-    """Return the payload of version 2 or 3; b"" if not all steps are batched."""
+    """Encode the payload as version 2 or 3, or return b"" if any step is not batched."""
     count = len(record.steps)
     runs, digests = np.empty((count, RUN_WORDS), np.uint64), np.empty((count, 2), np.uint64)
     rows, sides = np.ascontiguousarray(record.rows), np.ascontiguousarray(record.sides)
-    found = fill_runs(step_words(record.steps), rows, sides, runs, digests)
-    if found < 0:
+    run_count = fill_runs(step_words(record.steps), rows, sides, runs, digests)
+    if run_count < 0:
         return b""
-    version = COUNTING_VERSION if (runs[:found, 1] >> _APART).any() else COMPACT_VERSION
-    header = PAYLOAD_HEADER.pack(version, 0, found, count, len(record.amounts))
-    return b"".join((header, runs[:found].data, digests.data, record.amounts.tobytes()))
+    version = COUNTING_VERSION if (runs[:run_count, 1] >> _APART).any() else COMPACT_VERSION
+    header = PAYLOAD_HEADER.pack(version, 0, run_count, count, len(record.amounts))
+    return b"".join((header, runs[:run_count].data, digests.data, record.amounts.tobytes()))
 
 
 def measured(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
-    """Return which steps, shape (s,), dtype `STEP`, are a measured RESERVE or DECIDE."""
-    found: npt.NDArray[np.bool_] = (steps["step"] <= Step.DECIDE) & (steps["reason"] != 0)
-    return found
+    """Return a mask of the measured RESERVE and DECIDE steps (see `STEP`). `steps` has shape (s,)."""
+    mask: npt.NDArray[np.bool_] = (steps["step"] <= Step.DECIDE) & (steps["reason"] != 0)
+    return mask
 
 
 def step_words(steps: npt.NDArray[np.void]) -> Words:
-    """View steps, shape (s,), dtype `STEP`, as words, shape (s, 8)."""
+    """Return a view of steps, shape (s,) with dtype `STEP`, as 64-bit words, shape (s, 8)."""
     words: Words = np.ascontiguousarray(steps).view(np.uint64).reshape(-1, STEP.itemsize // 8)
     return words
 
 
 def decode_steps(rows: Words | bytes | memoryview, payload: bytes | memoryview) -> StepRecord:
-    """Inverse of `encode_steps`, as views (read-only if the bytes are); raise `StepsDamaged` if they do not fit.
+    """Decode a steps payload into views, which are read-only if the input is.
 
-    Only the layout is checked here; who logs steps says what one has wrong by itself.
+    Only the layout is checked, because the service validates each step before logging it. Raises `StepsDecodeError` if
+    the payload is invalid or does not match the rows.
     """
-    words = rows if isinstance(rows, np.ndarray) else as_words(_whole_rows(rows))
+    row_array = rows if isinstance(rows, np.ndarray) else as_words(_whole_rows(rows))
     if len(payload) < PAYLOAD_HEADER.size:
         raise StepsDamaged(f"a payload of {len(payload)} bytes is shorter than its header of {PAYLOAD_HEADER.size}")
     version, _, steps, count, amounts = PAYLOAD_HEADER.unpack_from(payload)
     if version in (COMPACT_VERSION, COUNTING_VERSION):
-        return _decode_runs(words, payload, steps, amounts)
+        return _decode_runs(row_array, payload, steps, amounts)
     if version != STEPS_VERSION:
         raise StepsDamaged(f"steps of format {version} are unknown to this engine: upgrade it")
-    sides_at = PAYLOAD_HEADER.size + steps * STEP.itemsize
-    amounts_at = sides_at + 4 * count + -4 * count % 8
-    if count != len(words) or len(payload) != amounts_at + amounts * STEP_AMOUNT.itemsize:
-        raise StepsDamaged(f"{steps} steps of {count} rows cannot have {len(payload)} bytes and {len(words)} rows")
+    sides_offset = PAYLOAD_HEADER.size + steps * STEP.itemsize
+    amounts_offset = sides_offset + 4 * count + -4 * count % 8
+    if count != len(row_array) or len(payload) != amounts_offset + amounts * STEP_AMOUNT.itemsize:
+        raise StepsDamaged(f"{steps} steps of {count} rows cannot have {len(payload)} bytes and {len(row_array)} rows")
     record = StepRecord(
-        words,
+        row_array,
         np.frombuffer(payload, STEP, steps, PAYLOAD_HEADER.size),
-        np.frombuffer(payload, "<u2", 2 * count, sides_at).reshape(count, 2),
-        np.frombuffer(payload, STEP_AMOUNT, amounts, amounts_at),
+        np.frombuffer(payload, "<u2", 2 * count, sides_offset).reshape(count, 2),
+        np.frombuffer(payload, STEP_AMOUNT, amounts, amounts_offset),
     )
     _check_places(record)
     return record
 
 
 def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: int) -> StepRecord:
-    """Read version 2 or 3; steps and sides are arrays of their own, and may be written to."""
+    """Decode a payload of version 2 or 3. The returned steps and sides are new, writable arrays."""
     count, run_bytes = len(rows), 8 * RUN_WORDS * runs
-    digests_at = PAYLOAD_HEADER.size + run_bytes
-    amounts_at = digests_at + 16 * count
-    if PAYLOAD_HEADER.unpack_from(payload)[3] != count or len(payload) != amounts_at + amounts * STEP_AMOUNT.itemsize:
+    digests_offset = PAYLOAD_HEADER.size + run_bytes
+    amounts_offset = digests_offset + 16 * count
+    if (
+        PAYLOAD_HEADER.unpack_from(payload)[3] != count
+        or len(payload) != amounts_offset + amounts * STEP_AMOUNT.itemsize
+    ):
         raise StepsDamaged(f"{runs} runs of batched steps cannot have {len(payload)} bytes and {count} rows")
     steps, sides = np.empty((count, STEP.itemsize // 8), np.uint64), np.empty((count, 2), np.uint16)
     if not fill_steps(
         runs_of(payload, runs),
         np.ascontiguousarray(rows),
-        _words_at(payload, 2, count, digests_at),
+        _words_at(payload, 2, count, digests_offset),
         steps,
         sides,
     ):
         raise StepsDamaged(f"the runs of batched steps do not have one step for each of {count} rows")
-    found = np.frombuffer(payload, STEP_AMOUNT, amounts, amounts_at)
-    record = StepRecord(rows, steps.reshape(-1).view(STEP), sides, found, compact=True)
+    amount_entries = np.frombuffer(payload, STEP_AMOUNT, amounts, amounts_offset)
+    record = StepRecord(rows, steps.reshape(-1).view(STEP), sides, amount_entries, compact=True)
     _check_amounts(record)
     return record
 
 
 def runs_of(payload: bytes | memoryview, runs: int) -> Words:
-    """Return the runs of a payload of version 2 or 3, shape (runs, 3)."""
-    found = _words_at(payload, RUN_WORDS, runs, PAYLOAD_HEADER.size)
-    if runs == 1 and payload[_FIRST_APART_AT : _FIRST_APART_AT + 2] == b"\0\0":  # as nearly always
-        return found
-    if payload[0] == COMPACT_VERSION and (found[:, 1] >> _APART).any():
-        found = found & _WITHOUT_APART
-    return found
+    """Return the runs of a version 2 or 3 payload, shape (runs, 3)."""
+    run_words = _words_at(payload, RUN_WORDS, runs, PAYLOAD_HEADER.size)
+    if runs == 1 and payload[_FIRST_APART_AT : _FIRST_APART_AT + 2] == b"\0\0":  # The usual case.
+        return run_words
+    if payload[0] == COMPACT_VERSION and (run_words[:, 1] >> _APART).any():
+        run_words = run_words & _WITHOUT_APART
+    return run_words
 
 
 def _words_at(payload: bytes | memoryview, width: int, count: int, offset: int) -> Words:
@@ -230,7 +249,7 @@ def _whole_rows(rows: bytes | memoryview) -> bytes | memoryview:
 
 
 def _check_places(record: StepRecord) -> None:
-    if len(record.steps) == 1:  # a post by itself: a tenth of the time
+    if len(record.steps) == 1:  # This shortcut for a single step takes a tenth of the time.
         if record.steps["first_row"][0] or record.steps["rows"][0] != len(record.rows) or not len(record.rows):
             raise StepsDamaged("the rows of the steps do not follow one another")
         _check_amounts(record)
@@ -247,8 +266,8 @@ def _check_places(record: StepRecord) -> None:
 def _check_amounts(record: StepRecord) -> None:
     if not len(record.amounts):
         return
-    places = record.amounts["row"].astype(np.int64)
-    if places[-1] >= len(record.rows) or (np.diff(places) <= 0).any():
+    row_indexes = record.amounts["row"].astype(np.int64)
+    if row_indexes[-1] >= len(record.rows) or (np.diff(row_indexes) <= 0).any():
         raise StepsDamaged("an amount is for a row that is not there, or out of order")
 
 
@@ -263,13 +282,11 @@ def batched_steps(
     amounts: Words | None = None,
     given_back: Words | None = None,
 ) -> StepRecord:
-    """Make one step for each record of a batch, as a chain of one leg that its credit account's group decides.
+    """Build one step per row, treating each row as a one-leg transaction that its credit group coordinates.
 
-    rows: shape (n, 16), as callers sent them. sides: shape (n, 2). digests: shape (n, 16), of
-    `engine.core.cross_group.batched_transactions.batched_digests`. step, time_ns, reasons: one for all, or shape
-    (n,). amounts: shape
-    (n, 2), what the other group secured or the coordinator decided; given_back likewise. No Python object is made for
-    each.
+    `rows` has shape (n, 16) and holds the transfers as callers sent them. `sides` has shape (n, 2). `digests` has shape
+    (n, 16) and comes from `batched_digests`. `step`, `time_ns` and `reasons` are scalars or have shape (n,). `amounts`
+    and `given_back` have shape (n, 2) and hold the prepared or decided values. No Python object is created per row.
     """
     steps = np.zeros(len(rows), STEP)
     steps["chain_id"] = np.ascontiguousarray(rows[:, :2]).view("V16").reshape(-1)
@@ -282,62 +299,65 @@ def batched_steps(
 
 
 def sparse_amounts(asked: Words, amounts: Words | None, given_back: Words | None = None) -> npt.NDArray[np.void]:
-    """Return, dtype `STEP_AMOUNT`, the rows whose amount is not the one asked for, or that give something back."""
+    """Return `STEP_AMOUNT` entries for the rows whose amount differs from the request or that return reserved money."""
     if amounts is None and given_back is None:
         return np.empty(0, STEP_AMOUNT)
     moved = asked if amounts is None else amounts
-    back = np.zeros_like(moved) if given_back is None else given_back
-    which = np.flatnonzero((moved != asked).any(axis=1) | back.any(axis=1))
-    found = np.zeros(len(which), STEP_AMOUNT)
-    found["row"] = which
-    found["amount_low"], found["amount_high"] = moved[which, 0], moved[which, 1]
-    found["given_back_low"], found["given_back_high"] = back[which, 0], back[which, 1]
-    return found
+    returned = np.zeros_like(moved) if given_back is None else given_back
+    row_indexes = np.flatnonzero((moved != asked).any(axis=1) | returned.any(axis=1))
+    entries = np.zeros(len(row_indexes), STEP_AMOUNT)
+    entries["row"] = row_indexes
+    entries["amount_low"], entries["amount_high"] = moved[row_indexes, 0], moved[row_indexes, 1]
+    entries["given_back_low"], entries["given_back_high"] = returned[row_indexes, 0], returned[row_indexes, 1]
+    return entries
 
 
 def dense_amounts(asked: Words, amounts: npt.NDArray[np.void]) -> tuple[Words, Words]:
-    """Inverse of `sparse_amounts`: (amount, given back) of each row, shape (n, 2) both."""
-    moved, back = np.array(asked, np.uint64, order="C"), np.zeros((len(asked), 2), np.uint64)
+    """Expand `STEP_AMOUNT` entries into each row's moved and returned amount, both of shape (n, 2)."""
+    moved, returned = np.array(asked, np.uint64, order="C"), np.zeros((len(asked), 2), np.uint64)
     if len(amounts):
-        which = amounts["row"]
-        moved[which, 0], moved[which, 1] = amounts["amount_low"], amounts["amount_high"]
-        back[which, 0], back[which, 1] = amounts["given_back_low"], amounts["given_back_high"]
-    return moved, back
+        row_indexes = amounts["row"]
+        moved[row_indexes, 0], moved[row_indexes, 1] = amounts["amount_low"], amounts["amount_high"]
+        returned[row_indexes, 0], returned[row_indexes, 1] = amounts["given_back_low"], amounts["given_back_high"]
+    return moved, returned
 
 
 def steps_of(orders: Sequence[Order], times_ns: Sequence[int] = ()) -> StepRecord:
-    """Make the steps of any orders, one by one. times_ns: for each order what `STEP` says of `time`; none: all 0."""
-    parts = [_step_of(order, time_ns) for order, time_ns in zip(orders, times_ns or [0] * len(orders), strict=True)]
+    """Build a step record from individual commands. `times_ns` holds each step's `time` field, which defaults to 0."""
+    parts = [_step_of(command, time_ns) for command, time_ns in zip(orders, times_ns or [0] * len(orders), strict=True)]
     return join_steps(parts)
 
 
 def time_carried(order: Order, words: Mapping[int, ChainState], deadline_ns: int) -> int:
-    """Return what `STEP` says of `time` for an order. words: the latest known of each group, as for the driver;
-    deadline_ns: when recovery workers may abort a chain that is reserved."""
+    """Return the `time` field for a command's step (see `STEP`).
+
+    `states` holds each group's latest known state. `deadline_ns` is the time after which recovery workers may abort the
+    prepared transaction.
+    """
     if order.step is Step.RESERVE:
         return deadline_ns
     if order.step is Step.DECIDE:
         return max((words[group].timestamp_ns for group in order.chain.others if group in words), default=0)
     if order.step in (Step.COMMIT, Step.HOLD) and order.chain.decider in words:
-        known = (words[group].timestamp_ns for group in (order.chain.decider, order.group) if group in words)
-        return max(known)  # never before it was reserved, whatever the clocks say
+        timestamps = (words[group].timestamp_ns for group in (order.chain.decider, order.group) if group in words)
+        return max(timestamps)  # Never before the prepare, even if the groups' clocks differ.
     return 0
 
 
 def _step_of(order: Order, time_ns: int) -> StepRecord:
-    chain, legs = order.chain, legs_carried(order)
+    transaction, legs = order.chain, legs_carried(order)
     step = np.zeros(1, STEP)
-    step["chain_id"], step["digest"] = np.void(chain.chain_id), np.void(chain.digest)
-    step["time"], step["rows"], step["legs"] = time_ns, len(legs), chain.legs
-    step["decider"], step["step"] = chain.decider, order.step
+    step["chain_id"], step["digest"] = np.void(transaction.chain_id), np.void(transaction.digest)
+    step["time"], step["rows"], step["legs"] = time_ns, len(legs), transaction.legs
+    step["decider"], step["step"] = transaction.decider, order.step
     step["reason"], step["leg"] = order.reason, order.leg
-    sides = np.array([chain.plan.sides[leg] for leg in legs], np.uint16)
-    rows = as_words(b"".join(_leg_row(chain, leg, order.step not in WHOLE) for leg in legs))
+    sides = np.array([transaction.plan.sides[leg] for leg in legs], np.uint16)
+    rows = as_words(b"".join(_leg_row(transaction, leg, order.step not in WHOLE) for leg in legs))
     return StepRecord(rows, step, sides, _amounts_of(order, legs, rows))
 
 
 def legs_carried(order: Order) -> list[int]:
-    """Return the legs whose rows a step carries."""
+    """Return the indexes of the legs whose rows are sent with a command."""
     if order.step in WHOLE:
         return list(range(order.chain.legs))
     if order.step is Step.EXPIRE:
@@ -351,21 +371,25 @@ def _leg_row(chain: Chain, leg: int, numbered: bool) -> bytes:
 
 
 def _amounts_of(order: Order, legs: list[int], rows: Words) -> npt.NDArray[np.void]:
-    """An EXPIRE has one amount given back, for its leg; other orders have them for every leg of the chain, or none."""
-    back = order.given_back
+    """Return the amount entries of a command.
+
+    EXPIRE has a single returned amount, for its leg. Other commands have amounts for every leg of the transaction or
+    for none.
+    """
+    returned = order.given_back
     if order.step is Step.EXPIRE:
-        return sparse_amounts(rows[:, 6:8], None, pairs(back))
+        return sparse_amounts(rows[:, 6:8], None, pairs(returned))
     amounts = pairs([order.amounts[leg] for leg in legs]) if order.amounts else None
-    return sparse_amounts(rows[:, 6:8], amounts, pairs([back[leg] for leg in legs]) if back else None)
+    return sparse_amounts(rows[:, 6:8], amounts, pairs([returned[leg] for leg in legs]) if returned else None)
 
 
 def pairs(numbers: Sequence[int]) -> Words:
-    """Return 128-bit numbers as words, shape (n, 2): low, high."""
+    """Split 128-bit integers into their low and high 64-bit words, shape (n, 2)."""
     return np.array([(number & _LOW, number >> 64) for number in numbers], np.uint64).reshape(-1, 2)
 
 
 def join_steps(records: Sequence[StepRecord]) -> StepRecord:
-    """Put several payloads behind one another: the steps of many callers make one log record."""
+    """Concatenate step records, so that the steps of many callers can share one request or log record."""
     if not records:
         empty = np.empty((0, RECORD_WORDS), np.uint64)
         return StepRecord(empty, np.empty(0, STEP), np.empty((0, 2), np.uint16), np.empty(0, STEP_AMOUNT))
@@ -383,22 +407,28 @@ def join_steps(records: Sequence[StepRecord]) -> StepRecord:
 
 
 def join_tables(parts: Sequence[npt.NDArray[np.void]]) -> npt.NDArray[np.void]:
-    """Put tables of one structured type behind one another. NumPy's own way compares the types field by field, for each
-    part anew: as much as a hundred times slower, where the parts are one entry long."""
+    """Concatenate arrays of the same structured dtype.
+
+    `np.concatenate` compares the dtypes field by field for each part, which is up to a hundred times slower if the
+    parts have one entry each.
+    """
     return np.frombuffer(bytearray().join(part.tobytes() for part in parts), parts[0].dtype)
 
 
 def take_steps(record: StepRecord, wanted: npt.NDArray[np.bool_]) -> StepRecord:
-    """Return the steps for which `wanted`, shape (s,), is set, with their rows; the very same record if all are."""
+    """Return the steps that the mask `wanted`, shape (s,), selects, with their rows.
+
+    Returns `record` if it selects all.
+    """
     if wanted.all():
         return record
-    kept = np.repeat(wanted, record.steps["rows"])
-    new_row = np.cumsum(kept) - 1
+    row_mask = np.repeat(wanted, record.steps["rows"])
+    new_row = np.cumsum(row_mask) - 1
     steps = record.steps[wanted]
     steps["first_row"] = new_row[steps["first_row"]]
-    amounts = record.amounts[kept[record.amounts["row"]]]
+    amounts = record.amounts[row_mask[record.amounts["row"]]]
     amounts["row"] = new_row[amounts["row"]]
-    return StepRecord(record.rows[kept], steps, record.sides[kept], amounts, record.compact)
+    return StepRecord(record.rows[row_mask], steps, record.sides[row_mask], amounts, record.compact)
 
 
 def _shifted(table: npt.NDArray[np.void], field: str, by: int) -> npt.NDArray[np.void]:

@@ -1,8 +1,7 @@
-"""What the payload of a record says of batched steps without a look at each of them
-(`engine.core.cross_group.step_record`).
+"""Summarizes a STEPS payload without visiting each step. `step_record` describes the format.
 
-A record of thousands of batched steps has a few runs, mostly one. What is asked of all of them (which steps there are,
-which groups run them, whether the journal may keep the payload as it is) is answered from the runs.
+A record with thousands of batched steps has only a few runs of similar steps, and usually one. The runs are enough to
+tell which steps occur, which groups run them and whether the journal can store the payload unchanged.
 """
 
 import struct
@@ -33,32 +32,39 @@ _APART: Final = np.uint64(APART_SHIFT)
 _BELOW_APART: Final = np.uint64((1 << APART_SHIFT) - 1)
 _ONE: Final = np.uint64(1)
 _RUN: Final = struct.Struct("<IBBHHHHHQ")
-"""A run: its steps, their sort, zero, coordinator, both groups, reason, how far apart their times are, the first."""
+"""The layout of a run: step count, step, zero, coordinator, both groups, reason, time increment and first time."""
 _ONE_KIND: Final = tuple(frozenset((kind,)) for kind in range(256))
 _COMPACT: Final = (COMPACT_VERSION, COUNTING_VERSION)
 _TELLS: Final = np.zeros(256, np.bool_)
 _TELLS[[Step.COMMIT, Step.HOLD]] = True
-"""Steps that tell a group when its chain was decided."""
+"""Indexed by `Step`: whether the step carries the time of the decision."""
 
 
 class Outline(NamedTuple):
-    """What is told of all steps of a record at once."""
+    """A summary of all steps in one record."""
 
     kinds: frozenset[int]
-    """The steps that occur."""
+    """The `Step` values that occur in the record."""
     payload: bytes
-    """The record's own payload, if that has batched steps alone, which move what their rows ask for, and is just what
-    `encode_steps` would make of them; else b""."""
+    """The record's payload if the journal can store it unchanged, and otherwise b"".
+
+    That requires that all steps are batched, that they move the requested amounts, and that `encode_steps` would
+    produce the same bytes.
+    """
 
 
 def outline_of(record: StepRecord, payload: bytes) -> Outline:
-    """Return the outline of a record that was decoded from `payload`."""
+    """Return the summary of a record that was decoded from `payload`."""
     if len(payload) >= PAYLOAD_HEADER.size:
         version, zero, count, _, amounts = PAYLOAD_HEADER.unpack_from(payload)
-        if count == 1 and version in _COMPACT:  # as nearly always: no array is needed
-            length, kind, free, *_, apart, _ = _RUN.unpack_from(payload, PAYLOAD_HEADER.size)
-            is_as_encoded = not (zero or free or amounts) and apart == (version == COUNTING_VERSION) and length > apart
-            return Outline(_ONE_KIND[kind], payload if is_as_encoded else b"")
+        if count == 1 and version in _COMPACT:  # The usual case needs no array.
+            length, kind, unused, *_, time_increment, _ = _RUN.unpack_from(payload, PAYLOAD_HEADER.size)
+            is_canonical = (
+                not (zero or unused or amounts)
+                and time_increment == (version == COUNTING_VERSION)
+                and length > time_increment
+            )
+            return Outline(_ONE_KIND[kind], payload if is_canonical else b"")
     runs = _runs_of(payload)
     if runs is None:
         return Outline(frozenset(np.unique(record.steps["step"]).tolist()), b"")
@@ -67,8 +73,10 @@ def outline_of(record: StepRecord, payload: bytes) -> Outline:
 
 
 def sides_of_payload(rows: Words, payload: bytes) -> Sides:
-    """Return the sides of the rows, shape (n, 16), of a payload, shape (n, 2); raise `StepsDamaged` if they do not
-    fit."""
+    """Return each row's debit group and credit group from a payload, shape (n, 2).
+
+    `rows` has shape (n, 16). Raises `StepsDecodeError` if the payload does not match the rows.
+    """
     runs = _runs_of(payload)
     if runs is None:
         return np.array(decode_steps(rows, payload).sides)
@@ -79,29 +87,34 @@ def sides_of_payload(rows: Words, payload: bytes) -> Sides:
 
 
 def decided_times(rows: Words, payload: bytes) -> npt.NDArray[np.uint64] | None:
-    """Return when the chain of each row, shape (n, 16), of a payload was decided, as a COMMIT or HOLD was told, shape
-    (n,), 0 where it was not; None if none was. Raise `StepsDamaged` if they do not fit."""
+    """Return the decision time that a COMMIT or HOLD carries for each row, shape (n,), with 0 for other steps.
+
+    `rows` has shape (n, 16). Returns None if the payload has no COMMIT or HOLD. Raises `StepsDecodeError` if the
+    payload does not match the rows.
+    """
     runs = _runs_of(payload)
     if runs is None:
         steps = decode_steps(rows, payload).steps
         if not _TELLS[steps["step"]].any():
             return None
-        of_steps: npt.NDArray[np.uint64] = np.where(_TELLS[steps["step"]], steps["time"], np.uint64(0))
-        return np.repeat(of_steps, steps["rows"])
-    tells = _TELLS[((runs[:, 0] >> _SHIFT_32) & _BYTE).astype(np.int64)]
-    if not tells.any():
+        step_times: npt.NDArray[np.uint64] = np.where(_TELLS[steps["step"]], steps["time"], np.uint64(0))
+        return np.repeat(step_times, steps["rows"])
+    has_decision_time = _TELLS[((runs[:, 0] >> _SHIFT_32) & _BYTE).astype(np.int64)]
+    if not has_decision_time.any():
         return None
     lengths = (runs[:, 0] & _STEPS_MASK).astype(np.int64)
     if int(lengths.sum()) != len(rows):
         raise StepsDamaged(f"the runs of batched steps do not have one step for each of {len(rows)} rows")
-    later = np.arange(len(rows)) - np.repeat(np.cumsum(lengths) - lengths, lengths)
-    times: npt.NDArray[np.uint64] = np.repeat(np.where(tells, runs[:, 2], np.uint64(0)), lengths)
-    times += later.astype(np.uint64) * np.repeat(np.where(tells, runs[:, 1] >> _APART, np.uint64(0)), lengths)
+    index_in_run = np.arange(len(rows)) - np.repeat(np.cumsum(lengths) - lengths, lengths)
+    times: npt.NDArray[np.uint64] = np.repeat(np.where(has_decision_time, runs[:, 2], np.uint64(0)), lengths)
+    times += index_in_run.astype(np.uint64) * np.repeat(
+        np.where(has_decision_time, runs[:, 1] >> _APART, np.uint64(0)), lengths
+    )
     return times
 
 
 def _runs_of(payload: bytes) -> Words | None:
-    """Return the runs, shape (r, 3); None of a payload of version 1."""
+    """Return a payload's runs, shape (r, 3), or None if the payload has format version 1 or is truncated."""
     if len(payload) < PAYLOAD_HEADER.size:
         return None
     version, _, runs, _, _ = PAYLOAD_HEADER.unpack_from(payload)
@@ -111,22 +124,24 @@ def _runs_of(payload: bytes) -> Words | None:
 
 
 def _is_as_encoded(payload: bytes, runs: Words) -> bool:
-    """Whether what must be zero is, and no run could be one with the run before."""
+    """Return whether the runs are in canonical form: reserved fields are zero, and no adjacent runs could be merged."""
     version, zero, *_ = PAYLOAD_HEADER.unpack_from(payload)
-    apart, length = runs[:, 1] >> _APART, runs[:, 0] & _STEPS_MASK
-    counts = bool(apart.any())
-    if zero or (runs[:, 0] & _ZERO_OF_FIRST).any() or counts != (version == COUNTING_VERSION):
+    time_increment, length = runs[:, 1] >> _APART, runs[:, 0] & _STEPS_MASK
+    has_increments = bool(time_increment.any())
+    if zero or (runs[:, 0] & _ZERO_OF_FIRST).any() or has_increments != (version == COUNTING_VERSION):
         return False
-    if (apart > np.where(length > _ONE, _ONE, np.uint64(0))).any() or _says_apart(payload, runs):
+    if (time_increment > np.where(length > _ONE, _ONE, np.uint64(0))).any() or _says_apart(payload, runs):
         return False
     differs = (runs[1:, 0] ^ runs[:-1, 0]) >> _SHIFT_32 | (runs[1:, 1] ^ runs[:-1, 1]) & _BELOW_APART
-    after = runs[1:, 2] - runs[:-1, 2]
-    goes_on = np.where(length[:-1] == _ONE, after <= _ONE, after == apart[:-1] * length[:-1])
-    return bool((differs.astype(np.bool_) | ~goes_on).all())
+    time_gap = runs[1:, 2] - runs[:-1, 2]
+    continues_run = np.where(length[:-1] == _ONE, time_gap <= _ONE, time_gap == time_increment[:-1] * length[:-1])
+    return bool((differs.astype(np.bool_) | ~continues_run).all())
 
 
 def _says_apart(payload: bytes, runs: Words) -> bool:
-    """Whether a payload of version 2 has something where version 3 says how far apart its times are."""
+    """Return whether a version 2 payload has a nonzero value in the field that version 3 uses for the time
+    increment.
+    """
     return PAYLOAD_HEADER.unpack_from(payload)[0] == COMPACT_VERSION and runs.tobytes() != bytes(
         payload[PAYLOAD_HEADER.size : PAYLOAD_HEADER.size + runs.nbytes]
     )

@@ -1,8 +1,9 @@
-"""Where a transfer runs whose accounts were ever split into buckets. Pure; the directory is the caller's.
+"""Record formats for the buckets of split accounts, and the rule that routes a transfer to a bucket.
 
-A split is for ever as far as routes go: the directory keeps, in log order, the accounts ever split, and merging changes
-no route. So a pair of accounts has at most two routes in its life: over the two homes until one of the two is split,
-and then, for ever, in one group that the first route touches too. Any later attempt under one id meets the first there.
+The functions are pure, and the caller supplies the directory of split accounts. The directory lists every account that
+was ever split, in log order, and a merge removes nothing from it. A pair of accounts therefore has at most two routes
+in its life. Before either account is split, a transfer runs in their two home groups. Afterwards it always runs in one
+of those two groups, where a retry meets any earlier attempt with the same id.
 """
 
 import hashlib
@@ -17,27 +18,27 @@ from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Kind
 
 INTERNAL_PREFIX: Final = b"\xff" * 8
-"""The first eight bytes of the ids of the engine's own accounts."""
+"""The first eight bytes of the id of every system-owned account."""
 SHARE_KIND: Final = 2
-"""The next two of share accounts; transit accounts have 1."""
+"""The value in bytes 8 and 9 of a share account's id. Transit accounts have the value 1."""
 CARRIED_FLAGS: Final = (
     AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
     | AccountFlag.FROZEN
     | AccountFlag.CLOSED
 )
-"""What a BUCKET record says of the account's flags."""
+"""The account flags that a BUCKET record copies from the home group to the other buckets."""
 
 
 class Presence(IntEnum):
-    """What a group has of an account."""
+    """The form in which an account exists in one group."""
 
     ABSENT = 0
     ACCOUNT = 1
-    """An account like others, not split."""
+    """An ordinary account that is not split."""
     BUCKET = 2
     INTERNAL = 3
-    """One of the engine's own accounts."""
+    """A system-owned account, such as a transit account or share account."""
 
 
 BUCKET_STATE: Final = np.dtype(
@@ -73,10 +74,15 @@ BUCKET_STATE: Final = np.dtype(
         ("share_credits_reserved_high", "<u8"),
     ]
 )
-"""What a group says of one account in answer to ReadBuckets, 216 bytes. `presence`: `Presence`. `flags`, `overdraft`
-and the first four counters: of the account's own row, the head; zero if it is ABSENT. `share_id`, `given_back` (what
-reservations on the head ever gave back, on both sides together), the share account's counters and `epoch` (journal
-position of the BUCKET that made it) are zero unless it is a BUCKET."""
+"""The dtype of one account's 216-byte entry in a ReadBuckets response.
+
+`presence` is an `AccountPresence`. `flags`, `overdraft` and the first four counters describe the *head*, which is the
+row under the account's own id, and are zero if the account is ABSENT.
+
+The remaining fields are zero unless the account is a BUCKET. `share_id` and the `share_` counters describe the share
+account, which books moves between buckets. `given_back` is the total that ended reservations on the head have returned,
+on both sides together. `epoch` is the journal position of the BUCKET record that created the bucket.
+"""
 
 
 def share_id(group: int, row: int) -> bytes:
@@ -85,30 +91,31 @@ def share_id(group: int, row: int) -> bytes:
 
 
 def is_internal_id(account_id: bytes) -> bool:
-    """Whether this is the id of one of the engine's own accounts; callers cannot name them."""
+    """Return whether the id belongs to a system-owned account, which callers cannot use in transfers."""
     return account_id[:8] == INTERNAL_PREFIX
 
 
 def is_share_id(account_id: bytes) -> bool:
-    """Whether this is the id of a share account."""
+    """Return whether the id belongs to a share account."""
     return is_internal_id(account_id) and int.from_bytes(account_id[8:10], "little") == SHARE_KIND
 
 
 def group_of_share(account_id: bytes) -> int:
-    """Return the group of a share account: its id says so, not the hash."""
+    """Return the group of a share account, which is encoded in its id instead of being derived from a hash."""
     return int.from_bytes(account_id[10:12], "little")
 
 
 def bucket_request_id(account: bytes, version: int) -> bytes:
-    """Return the id of the BUCKET record that brings an account's bucket up to this version of the home's row.
+    """Return the id of the BUCKET record that updates a bucket to the given version of the account.
 
-    It marks the row in journals; what makes a retry harmless is the bucket itself, not its id.
+    The id only labels the row in the journal. A retry is harmless because of the bucket's own state, not because of
+    this id.
     """
     return hashlib.blake2b(account + version.to_bytes(4, "little"), digest_size=16, person=b"bucket").digest()
 
 
 def bucket_row(account: bytes, *, ledger: int, code: int, flags: int, version: int) -> bytes:
-    """Return the BUCKET record, 128 bytes, that carries what the home's row says of an account."""
+    """Build the 128-byte BUCKET record that copies an account's settings from its home group to a bucket."""
     return pack(
         Event(
             id=bucket_request_id(account, version),
@@ -123,24 +130,24 @@ def bucket_row(account: bytes, *, ledger: int, code: int, flags: int, version: i
 
 
 def bucket_states(data: bytes) -> npt.NDArray[np.void]:
-    """View the `buckets` of a ReadBuckets answer, shape (n,), dtype `BUCKET_STATE`."""
+    """Return a view of the `buckets` field of a ReadBuckets response, shape (n,), dtype `BUCKET_STATE`."""
     return np.frombuffer(data, BUCKET_STATE)
 
 
 class Placed(NamedTuple):
-    """One account as a router's map has it."""
+    """An account's home group and split epoch, according to a router's map."""
 
     home: int
-    """The group of its slot."""
+    """The group that owns the account's slot."""
     split_epoch: int | None = None
-    """When it was first split, in the directory's log order; None: never."""
+    """The position of the account's split in the directory, or None if it was never split."""
 
 
 def side_of(debit: Placed, credit: Placed) -> Side:
-    """Return the groups that run a transfer's two sides.
+    """Return the groups that run the debit side and the credit side of a transfer.
 
-    With an account that was ever split, all of it runs in the home of whichever of the two was split later (never split
-    counts as latest), on the other's bucket there.
+    If neither account is split, each side runs in its home group. Otherwise the whole transfer runs in the home group
+    of the account that is not split, or that was split later, and uses the other account's bucket there.
     """
     if debit.split_epoch is None and credit.split_epoch is None:
         return Side(debit.home, credit.home)
@@ -149,7 +156,11 @@ def side_of(debit: Placed, credit: Placed) -> Side:
 
 
 def anchor_of(debit: Placed, credit: Placed) -> int:
-    """Return which of the two was split later: 0 the debit account, 1 the credit account."""
+    """Return which account's home runs a transfer with a split account: 0 for the debit account, 1 for the credit
+    account.
+
+    That is the account that is not split, or the one that was split later.
+    """
     if debit.split_epoch is None or credit.split_epoch is None:
         return int(debit.split_epoch is not None)
     return int(debit.split_epoch <= credit.split_epoch)

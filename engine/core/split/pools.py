@@ -1,8 +1,8 @@
-"""What the buckets of one split account hold together, what is to be pulled, and what proves that it is not enough.
+"""Arithmetic over the buckets of a split account: what they can spend, which moves fund a bucket, and refusal proofs.
 
-Pure functions of collections. A *collection* is what every group says of its bucket; groups
-are asked at the same time, but answer at different ones, while money moves. What a bucket *gave*, and what it *got*,
-only ever grows: so a sum over a collection is bounded by the sums at the moments around it.
+The functions are pure and work on *readings*. A reading holds every group's report of its bucket. The groups respond at
+different moments while money moves, so a reading is not a snapshot. However, each bucket's total inflow and total
+outflow only grow. Two consecutive readings therefore give a bound on what the account could spend between them.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,11 +12,11 @@ from typing import Final, NamedTuple
 from engine.core.records import AccountFlag
 
 PULLED_ONE_IN: Final = 2
-"""A pull brings what is missing, and up to one in so many of what its giver can spare: so the next ones are few."""
+"""A move that funds a bucket adds up to 1/N of the source's surplus to the missing amount, so that moves are rare."""
 
 
 class Counters(NamedTuple):
-    """Posted and reserved sums of one account row, minor units."""
+    """The posted and reserved totals of one account row, in minor units."""
 
     debits_posted: int = 0
     credits_posted: int = 0
@@ -25,194 +25,212 @@ class Counters(NamedTuple):
 
 
 class Bucket(NamedTuple):
-    """One bucket of a split account as its group told it."""
+    """One bucket of a split account, as its group reported it."""
 
     group: int
     flags: int
-    """`AccountFlag`s of the head."""
+    """The `AccountFlag` bits of the bucket's head."""
     head: Counters
-    """Of external entries only: moves are not among them."""
+    """The totals of callers' transfers. Moves between buckets are not included."""
     share: Counters = Counters()
-    """Of moves only."""
+    """The totals of moves between buckets."""
     overdraft: int = 0
     given_back: int = 0
-    """What reservations on the head ever gave back when they ended, on both sides together."""
+    """The total that ended reservations on the head have returned, on both sides together."""
 
 
 Collection = Sequence[Bucket]
-"""One account's buckets, each group once."""
+"""One reading of a split account: its buckets, with each group at most once."""
 
 
 class Side(Enum):
-    """Which side of an account is drawn on."""
+    """The side of an account that a transfer draws on."""
 
     DEBIT = "debit"
     CREDIT = "credit"
 
 
 def limited_side(flags: int) -> Side | None:
-    """Return the side of an account that has a limit."""
+    """Return the side of an account that has a balance limit, or None if neither side has one."""
     if flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
         return Side.DEBIT
     return Side.CREDIT if flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS else None
 
 
 def pool_of(bucket: Bucket, side: Side) -> int:
-    """Return what that side may spend there, minor units; of a limited one below 0 only where FORCE took it there."""
-    return sum(_got(one, side) - _out(one, side) for one in (bucket.head, bucket.share)) + _overdraft(bucket, side)
+    """Return the amount that a bucket can spend on one side, in minor units.
+
+    On a limited side the amount is negative only after a FORCE transfer.
+    """
+    return sum(_got(counters, side) - _out(counters, side) for counters in (bucket.head, bucket.share)) + _overdraft(
+        bucket, side
+    )
 
 
 def held_of(bucket: Bucket, side: Side) -> int:
-    """Return what open reservations, and moves on their way, hold on that side there."""
-    return sum(_held(one, side) for one in (bucket.head, bucket.share))
+    """Return the amount that open reservations and unfinished moves reserve on one side of a bucket."""
+    return sum(_held(counters, side) for counters in (bucket.head, bucket.share))
 
 
 def sum_of(collection: Collection, side: Side) -> int:
-    """Return what the buckets can spend together, money on its way between them left out."""
-    return sum(pool_of(one, side) for one in collection)
+    """Return the amount that all buckets can spend together, excluding money in transit between them."""
+    return sum(pool_of(bucket, side) for bucket in collection)
 
 
 def can_gather(collection: Collection, side: Side, group: int, amount: int) -> bool:
-    """Whether moves can leave no bucket below zero on that side, and one with so much. What an account with a limit has
-    on its other side is a debt, which needs an overdraft: only its home has one."""
+    """Return whether moves can give the bucket in `group` the `amount` on one side and leave no bucket negative there.
 
-    def most(one: Bucket) -> int:
+    If the account has its limit on the opposite side, an amount on this side is a debt. A debt needs an overdraft,
+    which only the home bucket has.
+    """
+
+    def spendable_max(one: Bucket) -> int:
         return max(pool_of(one, side), one.overdraft - one.head.debits_reserved - one.head.credits_reserved)
 
-    bounded = (one for one in collection if limited_side(one.flags) not in (None, side))
-    return all(most(one) >= (amount if one.group == group else 0) for one in bounded)
+    bounded = (bucket for bucket in collection if limited_side(bucket.flags) not in (None, side))
+    return all(spendable_max(bucket) >= (amount if bucket.group == group else 0) for bucket in bounded)
 
 
 def bound_of(first: Collection, second: Collection, side: Side) -> int:
-    """Return at least what the whole account could spend at one moment between two collections.
+    """Return an upper bound on what the whole account could spend at some moment between two readings.
 
-    `second` was begun after `first` had ended. What was got until the second is at least what was got at any moment
-    between them; what was given until the first is at most what was given by then; and heads leave moves out.
+    `second` must have started after `first` ended. The inflow in `second` is at least the inflow at any moment in
+    between, and the outflow in `first` is at most the outflow at that moment. Only heads are counted, so moves between
+    buckets do not affect the bound.
     """
-    overdraft = max(sum(_overdraft(one, side) for one in collection) for collection in (first, second))
-    got = sum(_got(one.head, side) + one.given_back for one in second)
-    return got + overdraft - sum(given_of(one, side) for one in first)
+    overdraft = max(sum(_overdraft(bucket, side) for bucket in reading) for reading in (first, second))
+    inflow = sum(_got(bucket.head, side) + bucket.given_back for bucket in second)
+    return inflow + overdraft - sum(given_of(bucket, side) for bucket in first)
 
 
 def given_of(bucket: Bucket, side: Side) -> int:
-    """Return what callers ever spent or held on that side there: it only grows."""
+    """Return the total that callers have ever spent or reserved on one side of a bucket. The total never decreases."""
     return _out(bucket.head, side) + bucket.given_back
 
 
 def agree(first: Collection, second: Collection) -> bool:
-    """Whether nothing external happened between two collections: then what they say held at one moment."""
+    """Return whether no caller's transfer changed any bucket between two readings, which makes them a true snapshot."""
     return _external(first) == _external(second)
 
 
 def only_got(first: Collection, second: Collection, side: Side) -> bool:
-    """Whether callers spent, held and gave back nothing on that side between two collections."""
+    """Return whether, between two readings, nothing was spent, reserved or returned on one side and no overdraft
+    changed.
+    """
     before, after = (
-        sorted((one.group, _out(one.head, side), one.given_back, one.overdraft) for one in collection)
-        for collection in (first, second)
+        sorted((bucket.group, _out(bucket.head, side), bucket.given_back, bucket.overdraft) for bucket in reading)
+        for reading in (first, second)
     )
     return before == after
 
 
 class Pull(NamedTuple):
-    """One move between two buckets."""
+    """One move of money between two buckets."""
 
     giver: int
     taker: int
     amount: int
-    """Minor units, above 0."""
+    """The amount to move in minor units, greater than 0."""
 
 
 def next_pulls(pools: Mapping[int, int], wanted: Mapping[int, int]) -> list[Pull]:
-    """Return the moves after which each group can spend what is wanted there, as far as the others can spare it.
+    """Return the moves that let each group spend its required amount, as far as the other buckets can spare it.
 
-    pools: by group, what it can spend. wanted: by group, what its callers wait for. First what is missing, from the
-    fullest; then half of what these givers still have to spare, so that a group that keeps asking asks seldom.
+    `spendable` maps each group to the amount that its bucket can spend, and `required` to the amount that its callers
+    are waiting for. The missing amounts come from the fullest buckets. Those buckets then add half of their remaining
+    surplus, so that a busy group rarely needs another move.
     """
     spare = {group: pool - wanted.get(group, 0) for group, pool in pools.items()}
-    pulls: dict[tuple[int, int], int] = {}
-    for taker in sorted(wanted):
-        _serve(spare, taker, pulls)
-    _round_up(spare, pulls)
-    return [Pull(giver, taker, amount) for (giver, taker), amount in sorted(pulls.items()) if amount > 0]
+    moves: dict[tuple[int, int], int] = {}
+    for destination in sorted(wanted):
+        _serve(spare, destination, moves)
+    _round_up(spare, moves)
+    return [Pull(source, destination, amount) for (source, destination), amount in sorted(moves.items()) if amount > 0]
 
 
 def debts_paid(pools: Mapping[int, int]) -> list[Pull]:
-    """Return the moves that bring buckets up to zero which FORCE took below it, as far as the others have it."""
-    spare, pulls = dict(pools), dict[tuple[int, int], int]()
-    for taker in sorted(pools):
-        _serve(spare, taker, pulls)
-    return [Pull(giver, taker, amount) for (giver, taker), amount in sorted(pulls.items())]
+    """Return the moves that bring buckets back to zero after FORCE made them negative, as far as the others can pay."""
+    spare, moves = dict(pools), dict[tuple[int, int], int]()
+    for destination in sorted(pools):
+        _serve(spare, destination, moves)
+    return [Pull(source, destination, amount) for (source, destination), amount in sorted(moves.items())]
 
 
 def united(pulls: Iterable[Pull]) -> list[Pull]:
-    """Return one move between each two buckets: a second one of the same round would be taken for the first."""
+    """Merge moves that have the same source and destination.
+
+    Two such moves in one round would get the same id, and the second would be treated as a retry.
+    """
     amounts = dict[tuple[int, int], int]()
-    for one in pulls:
-        amounts[one.giver, one.taker] = amounts.get((one.giver, one.taker), 0) + one.amount
-    return [Pull(giver, taker, amount) for (giver, taker), amount in sorted(amounts.items())]
+    for move in pulls:
+        amounts[move.giver, move.taker] = amounts.get((move.giver, move.taker), 0) + move.amount
+    return [Pull(source, destination, amount) for (source, destination), amount in sorted(amounts.items())]
 
 
 def _serve(spare: dict[int, int], taker: int, pulls: dict[tuple[int, int], int]) -> None:
-    """Take what is missing from the fullest, one after another."""
+    """Add moves to `moves` that cover one bucket's deficit, drawing on the fullest buckets first. Updates `spare`."""
     while spare.get(taker, 0) < 0:
-        giver = max(spare, key=lambda group: (spare[group], -group))
-        amount = min(spare[giver], -spare[taker])
+        source = max(spare, key=lambda group: (spare[group], -group))
+        amount = min(spare[source], -spare[taker])
         if amount <= 0:
             return
-        spare[giver] -= amount
+        spare[source] -= amount
         spare[taker] += amount
-        pulls[giver, taker] = pulls.get((giver, taker), 0) + amount
+        pulls[source, taker] = pulls.get((source, taker), 0) + amount
 
 
 def _round_up(spare: dict[int, int], pulls: dict[tuple[int, int], int]) -> None:
-    takers_of: dict[int, int] = {}
-    for giver, _ in pulls:
-        takers_of[giver] = takers_of.get(giver, 0) + 1
-    for giver, taker in pulls:
-        pulls[giver, taker] += max(0, spare[giver]) // (PULLED_ONE_IN * takers_of[giver])
+    moves_per_source: dict[int, int] = {}
+    for source, _ in pulls:
+        moves_per_source[source] = moves_per_source.get(source, 0) + 1
+    for source, destination in pulls:
+        pulls[source, destination] += max(0, spare[source]) // (PULLED_ONE_IN * moves_per_source[source])
 
 
 def drains_to(home: int, collection: Collection) -> list[Pull]:
-    """Return the moves that bring home what the other buckets have.
+    """Return the moves that transfer the other buckets' money to the home bucket.
 
-    A bucket may owe, of an account without a limit or by FORCE: then home pays its debt, as far as it may.
+    A bucket can be negative if the account has no limit or FORCE was used. The home bucket then pays that debt as far
+    as its own limit allows.
     """
-    found = []
+    moves = []
     spare = sum(
-        max(0, pool_of(one, side)) for one in collection if one.group == home and (side := limited_side(one.flags))
+        max(0, pool_of(bucket, side))
+        for bucket in collection
+        if bucket.group == home and (side := limited_side(bucket.flags))
     )
-    for one in collection:
-        side = limited_side(one.flags)
-        left = _posted(one) if side is None else pool_of(one, side)
-        owed = max(0, -left) if side is None else min(max(0, -left), spare)
-        if one.group != home and left > 0:
-            found.append(Pull(one.group, home, left))
-        elif one.group != home and owed:
-            found.append(Pull(home, one.group, owed))
+    for bucket in collection:
+        side = limited_side(bucket.flags)
+        remaining = _posted(bucket) if side is None else pool_of(bucket, side)
+        owed = max(0, -remaining) if side is None else min(max(0, -remaining), spare)
+        if bucket.group != home and remaining > 0:
+            moves.append(Pull(bucket.group, home, remaining))
+        elif bucket.group != home and owed:
+            moves.append(Pull(home, bucket.group, owed))
             spare -= owed
-    return found
+    return moves
 
 
 def balance_of(bucket: Bucket) -> int:
-    """Return credits less debits, moves among them: what a bucket has in its group's book."""
+    """Return a bucket's posted credits minus its posted debits, including moves between buckets."""
     return _posted(bucket)
 
 
 def _posted(bucket: Bucket) -> int:
-    return sum(one.credits_posted - one.debits_posted for one in (bucket.head, bucket.share))
+    return sum(counters.credits_posted - counters.debits_posted for counters in (bucket.head, bucket.share))
 
 
 def _external(collection: Collection) -> list[tuple[int, Counters, int]]:
-    return sorted((one.group, one.head, one.given_back) for one in collection)
+    return sorted((bucket.group, bucket.head, bucket.given_back) for bucket in collection)
 
 
 def _overdraft(bucket: Bucket, side: Side) -> int:
-    """An overdraft limit counts on the side that is limited, as the rules have it."""
+    """Return the bucket's overdraft if `side` is the limited side, and otherwise 0."""
     return bucket.overdraft if limited_side(bucket.flags) is side else 0
 
 
 def _got(counters: Counters, side: Side) -> int:
-    """What came in opposite to that side."""
+    """Return the posted total that adds to what `side` can spend, which is the total of the opposite side."""
     return counters.credits_posted if side is Side.DEBIT else counters.debits_posted
 
 

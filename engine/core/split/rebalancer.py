@@ -1,10 +1,10 @@
-"""Which moves keep the buckets of a split account near the demand of their groups. Pure.
+"""Chooses the background moves that keep each bucket of a split account in proportion to its group's demand.
 
-Each bucket should hold the part of the money that its group asks for of the demand. Moves are few and never undo one
-another: a bucket takes part in at most one a minute; only a bucket with less than half of its part is given anything,
-and only by those with more than theirs; and a move ends at the part of either side, never past it. So under a steady
-load every bucket drifts one way only, and a second group's money never comes back to the first. What a minute cannot
-wait for is the router's to pull.
+A bucket's *target* is its share of the total demand, applied to the total funds. Three rules keep moves rare and stop
+them from undoing each other. A bucket takes part in at most one move per minute. Only a bucket below half of its target
+receives money, and only from buckets above their targets. A move never takes either bucket past its target. Under a
+steady load, money therefore flows in one direction only. The router funds urgent shortfalls separately. The functions
+are pure.
 """
 
 from collections.abc import Sequence
@@ -13,48 +13,48 @@ from typing import Final, NamedTuple
 from engine.core.bounds import CHAIN_GROUPS_MAX
 
 MOVE_EVERY_NS: Final = 60 * 10**9
-"""A bucket that took part in a move rests for so long."""
+"""The minimum time between two moves that involve the same bucket."""
 SHORT_ONE_IN: Final = 2
-"""A bucket is short with less than one in so many of its part."""
+"""A bucket receives money only if it has less than 1/N of its target."""
 AMOUNT_ONE_IN_MAX: Final = 8
-"""A move brings at least one in so many of the receiver's part: less is not worth its minute."""
+"""A move must bring at least 1/N of the receiver's target, because a smaller move is not worth the minute's pause."""
 SHARES_MAX: Final = CHAIN_GROUPS_MAX - 1
-"""Receivers of one move, which is one chain."""
+"""The maximum number of buckets that receive money from one source, so that the move fits in one chain."""
 DEMAND_KEPT_OF_4: Final = 3
-"""How much of the old demand stays in the smoothed one with each round."""
+"""The weight of the previous value, in quarters, when the demand is smoothed after a round."""
 RUNWAY_BITS: Final = 64
 
 
 class Bucket(NamedTuple):
-    """One slice of a split account, as its group's leader tells it."""
+    """The funds and demand of one bucket, as input to the rebalancer."""
 
     group: int
     funds: int
-    """What a limit check may spend there, minor units, at least 0."""
+    """The amount that the bucket can spend within its limit, in minor units and at least 0."""
     demand: int
-    """What its limited side was asked for, granted or not, minor units a round, smoothed; at least 0."""
+    """The smoothed demand on the bucket's limited side, in minor units per round and at least 0."""
     moved_at_ns: int | None = None
-    """When it last took part in a move; None: never."""
+    """The time of the last move that involved this bucket, or None if there was none."""
 
 
 class Share(NamedTuple):
-    """What one bucket receives."""
+    """The amount that one bucket receives in a rebalancing move."""
 
     group: int
     amount: int
-    """Minor units, above 0."""
+    """The amount in minor units, greater than 0."""
 
 
 class Move(NamedTuple):
-    """One chain of engine-made transfers out of one bucket: all of it, or nothing."""
+    """The amounts that one bucket sends to other buckets in a rebalancing round."""
 
     source: int
-    """The group whose bucket gives."""
+    """The group whose bucket sends the money."""
     shares: tuple[Share, ...]
 
 
 class _Giver(NamedTuple):
-    """A bucket with more than its part."""
+    """A bucket that has more than its target, with the amounts that it is already planned to send."""
 
     group: int
     surplus: int
@@ -62,40 +62,49 @@ class _Giver(NamedTuple):
 
 
 def smoothed(before: int, latest: int) -> int:
-    """Return the demand to go by after a round: three parts what it was, one part what was asked for in that round."""
+    """Return the new smoothed demand: three quarters of the previous value plus one quarter of the latest round's."""
     return (DEMAND_KEPT_OF_4 * before + (4 - DEMAND_KEPT_OF_4) * latest) // 4
 
 
 def next_moves(buckets: Sequence[Bucket], now_ns: int) -> tuple[Move, ...]:
-    """Return the moves to begin now, by ascending source; buckets are one account's, each group once.
+    """Return the moves to start now, ordered by source group. `buckets` lists each group of one account once.
 
-    Equal buckets give equal moves, in whatever order they are listed. Nothing is asked for, or nothing is there: none.
+    The result does not depend on the order of `buckets`. It is empty if there is no demand or no money.
     """
-    funds, demand = sum(one.funds for one in buckets), sum(one.demand for one in buckets)
+    funds, demand = sum(bucket.funds for bucket in buckets), sum(bucket.demand for bucket in buckets)
     if not funds or not demand:
         return ()
-    parts = {one.group: funds * one.demand // demand for one in buckets}
-    rested = [one for one in buckets if one.moved_at_ns is None or now_ns - one.moved_at_ns >= MOVE_EVERY_NS]
-    givers = [_Giver(one.group, one.funds - parts[one.group]) for one in rested if one.funds > parts[one.group]]
-    short = [one for one in rested if one.funds * SHORT_ONE_IN < parts[one.group]]
-    for taker in sorted(short, key=_runway):
-        givers = _served(givers, taker, parts[taker.group])
-    return tuple(Move(one.group, one.shares) for one in sorted(givers) if one.shares)
+    targets = {bucket.group: funds * bucket.demand // demand for bucket in buckets}
+    eligible = [
+        bucket for bucket in buckets if bucket.moved_at_ns is None or now_ns - bucket.moved_at_ns >= MOVE_EVERY_NS
+    ]
+    donors = [
+        _Giver(bucket.group, bucket.funds - targets[bucket.group])
+        for bucket in eligible
+        if bucket.funds > targets[bucket.group]
+    ]
+    underfunded = [bucket for bucket in eligible if bucket.funds * SHORT_ONE_IN < targets[bucket.group]]
+    for receiver in sorted(underfunded, key=_runway):
+        donors = _served(donors, receiver, targets[receiver.group])
+    return tuple(Move(donor.group, donor.shares) for donor in sorted(donors) if donor.shares)
 
 
 def _runway(bucket: Bucket) -> tuple[int, int]:
-    """Order short buckets by how long their money lasts; a short bucket has a part, so its demand is above 0."""
+    """Return a sort key for how long a bucket's funds will last.
+
+    An underfunded bucket has a positive target, so its demand is never zero.
+    """
     return (bucket.funds << RUNWAY_BITS) // bucket.demand, bucket.group
 
 
 def _served(givers: list[_Giver], taker: Bucket, part: int) -> list[_Giver]:
-    """Let the giver with the most to spare give what the taker lacks, as far as it has it."""
-    able = [one for one in givers if len(one.shares) < SHARES_MAX]
-    if not able:
+    """Let the donor with the largest surplus fill `receiver` up to its target, and return the updated donors."""
+    available = [candidate for candidate in givers if len(candidate.shares) < SHARES_MAX]
+    if not available:
         return givers
-    giver = max(able, key=lambda one: (one.surplus, -one.group))
-    amount = min(part - taker.funds, giver.surplus)
+    donor = max(available, key=lambda candidate: (candidate.surplus, -candidate.group))
+    amount = min(part - taker.funds, donor.surplus)
     if amount * AMOUNT_ONE_IN_MAX < part:
         return givers
-    gave = _Giver(giver.group, giver.surplus - amount, (*giver.shares, Share(taker.group, amount)))
-    return [gave if one is giver else one for one in givers]
+    updated_donor = _Giver(donor.group, donor.surplus - amount, (*donor.shares, Share(taker.group, amount)))
+    return [updated_donor if candidate is donor else candidate for candidate in givers]
