@@ -1,1 +1,4 @@
-"""The router: places transfers on groups and forwards them. Stateless: kill it at any time."""
+"""The router, which forwards requests to the groups that own their accounts and drives cross-group transactions.
+
+A router stores nothing on disk, so a cluster can run any number of routers and can lose any of them at any time.
+"""

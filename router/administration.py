@@ -1,4 +1,4 @@
-"""AdminService through the router: what it is asked of the whole cluster, and the handing over of a group."""
+"""The router's AdminService: cluster-wide status and settings, and leadership and membership changes of a group."""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -23,34 +23,34 @@ from router.settings import LoggedSettings
 
 M = TypeVar("M", bound=Message)
 VERSION: Final = installed_version()
-"""Read once: an upgrade changes what is installed, not what runs."""
+"""The running version. It is read once, because an upgrade changes the installed version while this process runs."""
 
 
 class Administration:
-    """All of AdminService but the splitting of accounts."""
+    """Serves every AdminService method except SplitAccount and MergeAccount."""
 
     def __init__(self, directory: Directory, limits: LimitsConfig) -> None:
-        """Ask the groups of `directory`."""
+        """Create the handlers for the groups in `directory`."""
         self._directory, self._limits = directory, limits
         self._survey = Survey(directory.clients, directory.replicas, self._client_of, directory.source_of)
 
     def handlers(self) -> dict[str, Handler]:
-        """Return the handlers by rpc name."""
-        survey, directory = self._survey, self._directory
-        settings = LoggedSettings(survey, directory.config, lambda: directory.replicas.placed)
+        """Return the request handlers by RPC name."""
+        status_reader, directory = self._survey, self._directory
+        settings = LoggedSettings(status_reader, directory.config, lambda: directory.replicas.placed)
         return {
             "DescribeCluster": self._handler(messages.DescribeClusterRequest, self._describe),
-            "ListOpen": self._handler(messages.ListOpenRequest, survey.list_open),
-            "Audit": self._handler(messages.AuditRequest, survey.audit),
-            "ReportHeat": self._handler(messages.ReportHeatRequest, survey.report_heat),
+            "ListOpen": self._handler(messages.ListOpenRequest, status_reader.list_open),
+            "Audit": self._handler(messages.AuditRequest, status_reader.audit),
+            "ReportHeat": self._handler(messages.ReportHeatRequest, status_reader.report_heat),
             "TransferLeadership": self.transfer_leadership,
             "ChangeReplicas": self.change_replicas,
             "AddLedger": self._handler(messages.AddLedgerRequest, settings.add_ledger),
             "RenameLedger": self._handler(messages.RenameLedgerRequest, settings.rename_ledger),
             "ReadDays": self._handler(messages.ReadDaysRequest, settings.read_days),
             "CloseDay": self._handler(messages.CloseDayRequest, settings.close_day),
-            "ReportDay": self._handler(ReportDayRequest, survey.report_day),
-            "SumEntries": self._handler(SumEntriesRequest, survey.sum_entries),
+            "ReportDay": self._handler(ReportDayRequest, status_reader.report_day),
+            "SumEntries": self._handler(SumEntriesRequest, status_reader.sum_entries),
             "ChangeCalendar": self._handler(messages.ChangeCalendarRequest, settings.change_calendar),
             "ReadSettings": self._handler(messages.ReadSettingsRequest, settings.read),
             "ChangeRoles": partial(self._change_roles, settings),
@@ -64,27 +64,29 @@ class Administration:
         return described
 
     async def _change_roles(self, settings: LoggedSettings, request: bytes, context: ServerContext) -> bytes:
-        """Change roles, and go by them from now on."""
-        asked = parsed(messages.ChangeRolesRequest, request)
-        changed = await settings.change_roles(asked, self._caller(context), asker_of(context))
+        """Change the roles in all groups, and refresh this router's copy so that the change applies immediately."""
+        parsed_request = parsed(messages.ChangeRolesRequest, request)
+        changed = await settings.change_roles(parsed_request, self._caller(context), asker_of(context))
         await self._directory.refresh()
         return changed.SerializeToString()
 
     async def transfer_leadership(self, request: bytes, context: ServerContext) -> bytes:
-        """Ask the group's leader to hand over."""
+        """Forward a TransferLeadership request to the group's leader."""
         group = parsed(messages.TransferLeadershipRequest, request).group
         client, caller = self._client_of(group), self._caller(context)
         return await client.call(ADMIN + "TransferLeadership", request, caller.deadline_s, caller.metadata)
 
     async def change_replicas(self, request: bytes, context: ServerContext) -> bytes:
-        """Ask the group's leader for the next step."""
+        """Forward a ChangeReplicas request to the group's leader, which takes the next step of the membership
+        change.
+        """
         client, caller = self._client_of(parsed(messages.ChangeReplicasRequest, request).group), self._caller(context)
         return await client.call(ADMIN + "ChangeReplicas", request, caller.deadline_s, caller.metadata)
 
     def _handler(self, kind: type[M], answer: Callable[[M, Caller], Awaitable[Any]]) -> Handler:
         async def handle(request: bytes, context: ServerContext) -> bytes:
-            answered: Message = await answer(parsed(kind, request), self._caller(context))
-            return answered.SerializeToString()
+            response: Message = await answer(parsed(kind, request), self._caller(context))
+            return response.SerializeToString()
 
         return handle
 
@@ -93,7 +95,7 @@ class Administration:
 
     def _client_of(self, group: int) -> GroupClient:
         groups = sorted({*self._directory.clients, *self._directory.placement.groups})
-        if group not in groups:  # else the router's file may be too old, and asking again later may help
+        if group not in groups:  # A group that is only missing from cluster.yml gets a retryable error below.
             message = f"there is no group {group}: the cluster's groups are {', '.join(map(str, groups))}"
             raise CallFailed(faults.invalid(Reason.GROUP_UNKNOWN, message, field="group"))
         return self._directory.client(group)

@@ -1,6 +1,7 @@
-"""The one reader behind what operators ask: every group by itself, all at once, and none waits for another.
+"""Reads cluster-wide status and reports for operators, querying all groups concurrently.
 
-Who takes a partial answer need not wait for the dead (`A_PART_WILL_DO`). What is missing then is named.
+A request that allows partial results does not wait for unavailable groups (`ALLOW_PARTIAL`), and its response lists the
+groups that are missing.
 """
 
 import asyncio
@@ -45,11 +46,16 @@ from router.merge_responses import (
 from router.replicas import SILENCE_S_MAX, Replicas, leads, now_s
 
 IDS_A_CALL: Final = 1000
-_NOT_OURS: Final = faults.invalid(Reason.PAGE_TOKEN_INVALID, "the page token is not one of this call's")
+_NOT_OURS: Final = faults.invalid(
+    Reason.PAGE_TOKEN_INVALID, "the page token was not issued for this request; start again without page_token"
+)
 
 
 class Survey:
-    """DescribeCluster, ListOpen, Audit and ReportHeat of a whole cluster; in routers, and where no router answers."""
+    """Serves DescribeCluster, ListOpen, Audit, ReportHeat, ReportDay and SumEntries for the whole cluster.
+
+    Routers use this class, and so does the command line if no router responds.
+    """
 
     def __init__(
         self,
@@ -58,14 +64,17 @@ class Survey:
         client_of: Callable[[int], GroupClient] | None = None,
         source_of: Callable[[int], int | None] = lambda _: None,
     ) -> None:
-        """Ask these groups. replicas: remembers their answers; client_of: raises `CallFailed` for an unknown group;
-        source_of: tells which group one came out of, or raises it."""
+        """Create a reader for the groups in `clients`. `replicas` caches the replicas' status.
+
+        `client_of` returns a group's client, and `source_of` returns the source group of an added group. Both raise
+        `CallFailed` for an unknown group.
+        """
         self._clients, self._replicas, self._source_of = clients, replicas, source_of
         self.groups = AskGroups(client_of or self._client_in_file, replicas)
 
     @property
     def _groups(self) -> list[int]:
-        """The groups that have accounts, ascending, or all of the file while nothing is known of them."""
+        """The groups that own accounts in ascending order, or all configured groups until a placement is known."""
         return sorted(self._replicas.placed.groups or self._clients)
 
     def _client_in_file(self, group: int) -> GroupClient:
@@ -76,126 +85,141 @@ class Survey:
     async def describe(
         self, request: messages.DescribeClusterRequest, caller: Caller
     ) -> messages.DescribeClusterResponse:
-        """Ask every replica about itself; one that does not answer is in the description with a fault.
+        """Query every replica and merge their reports. A replica that does not respond is listed with a fault.
 
-        Raises `CallFailed` if none answers, unless a partial answer will do and one ever answered. Until then they get
-        more time with each look: all may be slow. A group that shows no leader has the request's patience.
+        If no replica responds, the query is repeated with a doubled timeout, because all of them may be slow. A group
+        without a visible leader gets the request's `patience_ms`. Raises `CallFailed` if no replica responds in time,
+        unless partial results are allowed and an earlier report is cached.
         """
-        groups, look_s, until_s = sorted(self._clients), SILENCE_S_MAX, caller.answer_by_s
-        patient_s = min(until_s, now_s() + request.patience_ms / 1000)
+        groups, timeout_s, until_s = sorted(self._clients), SILENCE_S_MAX, caller.answer_by_s
+        leader_wait_until_s = min(until_s, now_s() + request.patience_ms / 1000)
 
-        async def look(group: int, least_s: float) -> dict[str, messages.DescribeClusterResponse | None]:
-            said = await self._replicas.of_group(self._clients[group], least_s, until_s - now_s())
-            if patient_s - now_s() <= least_s or any(leads(one, group, at) for at, one in said.items()):
-                return said
-            return await self._replicas.of_group(self._clients[group], patient_s - now_s())
+        async def query_group(group: int, least_s: float) -> dict[str, messages.DescribeClusterResponse | None]:
+            description = await self._replicas.of_group(self._clients[group], least_s, until_s - now_s())
+            if leader_wait_until_s - now_s() <= least_s or any(
+                leads(replica_description, group, replica_address)
+                for replica_address, replica_description in description.items()
+            ):
+                return description
+            return await self._replicas.of_group(self._clients[group], leader_wait_until_s - now_s())
 
         while True:
-            began_s = now_s()
-            look_s = min(look_s, max(0.0, until_s - began_s))
-            found = await asyncio.gather(*(look(group, look_s) for group in groups))
-            answers = [
-                Answered(group, address, said, self._replicas.last(address))
-                for group, of_group in zip(groups, found, strict=True)
-                for address, said in of_group.items()
+            started_s = now_s()
+            timeout_s = min(timeout_s, max(0.0, until_s - started_s))
+            results = await asyncio.gather(*(query_group(group, timeout_s) for group in groups))
+            statuses = [
+                Answered(group, address, description, self._replicas.last(address))
+                for group, group_descriptions in zip(groups, results, strict=True)
+                for address, description in group_descriptions.items()
             ]
-            if any(one.said or (request.return_partial_success and one.last) for one in answers):
-                return joined_description(answers)
-            is_nobody_there = look_s > SILENCE_S_MAX > now_s() - began_s
-            if is_nobody_there or until_s - now_s() <= look_s:
+            if any(status.said or (request.return_partial_success and status.last) for status in statuses):
+                return joined_description(statuses)
+            all_refused = timeout_s > SILENCE_S_MAX > now_s() - started_s
+            if all_refused or until_s - now_s() <= timeout_s:
                 raise CallFailed(faults.unavailable(Reason.GROUP_UNREACHABLE, "no replica of any group can be reached"))
-            look_s *= 2
+            timeout_s *= 2
 
     async def list_open(self, request: messages.ListOpenRequest, caller: Caller) -> messages.ListOpenResponse:
-        """List group after group; the page token says which group comes next, and which were added behind it: the next
-        router may not have heard of them."""
-        chosen, (*heard, place) = list(dict.fromkeys(request.groups)), request.page_token.split(":")
-        if not all(one.isdecimal() for one in heard):
+        """List open cross-group transactions, one group after another.
+
+        The page token names the next group and any added groups after it, because the router that serves the next page
+        may not know them yet.
+        """
+        chosen, (*added_in_token, position) = list(dict.fromkeys(request.groups)), request.page_token.split(":")
+        if not all(number.isdecimal() for number in added_in_token):
             raise CallFailed(_NOT_OURS)
-        group, token = await self._place_of(place, chosen, caller)
+        group, token = await self._place_of(position, chosen, caller)
 
-        def part(_: int) -> bytes:
-            asked = messages.ListOpenRequest(groups=[group], page_size=request.page_size, page_token=token)
-            return asked.SerializeToString()
+        def build_request(_: int) -> bytes:
+            group_request = messages.ListOpenRequest(groups=[group], page_size=request.page_size, page_token=token)
+            return group_request.SerializeToString()
 
-        found = (await self._each("ListOpen", [group], part, caller, _patience(request)))[group]
-        if isinstance(found, bytes):
-            answer = messages.ListOpenResponse.FromString(found)
-        elif request.return_partial_success and found.code != faults.INVALID_ARGUMENT:
-            answer = messages.ListOpenResponse(unreachable=self._unreachable({group: found}))
+        result = (await self._each("ListOpen", [group], build_request, caller, _patience(request)))[group]
+        if isinstance(result, bytes):
+            response = messages.ListOpenResponse.FromString(result)
+        elif request.return_partial_success and result.code != faults.INVALID_ARGUMENT:
+            response = messages.ListOpenResponse(unreachable=self._unreachable({group: result}))
         else:
-            raise CallFailed(found)
+            raise CallFailed(result)
         if request.return_partial_success:
-            await self._add_states(answer.chains, caller)
-        groups = chosen or sorted({group, *self._groups, *map(int, heard)})
-        if place := self._next_token(group, groups, answer.next_page_token):
-            behind = () if chosen else (one for one in groups if one > int(place.partition("/")[0]))
-            added = (one for one in behind if one not in self._clients or self._source_of(one) is not None)
-            answer.next_page_token = ":".join((*map(str, added), place))
-        return answer
+            await self._add_states(response.chains, caller)
+        groups = chosen or sorted({group, *self._groups, *map(int, added_in_token)})
+        if position := self._next_token(group, groups, response.next_page_token):
+            later_groups = () if chosen else (number for number in groups if number > int(position.partition("/")[0]))
+            added = (
+                number for number in later_groups if number not in self._clients or self._source_of(number) is not None
+            )
+            response.next_page_token = ":".join((*map(str, added), position))
+        return response
 
     async def audit(self, request: messages.AuditRequest, caller: Caller) -> messages.AuditResponse:
-        """Ask each group's leader."""
+        """Collect an audit from each group's leader."""
 
-        def part(group: int) -> bytes:
+        def build_request(group: int) -> bytes:
             return messages.AuditRequest(groups=[group]).SerializeToString()
 
-        found = await self._each("Audit", request.groups, part, caller, _patience(request))
-        return joined_audits(found, self._unreachable(found))
+        results = await self._each("Audit", request.groups, build_request, caller, _patience(request))
+        return joined_audits(results, self._unreachable(results))
 
     async def report_heat(self, request: messages.ReportHeatRequest, caller: Caller) -> messages.ReportHeatResponse:
-        """Ask each group's leader."""
+        """Collect the hot-account statistics from each group's leader."""
         count = request.accounts_per_group
 
-        def part(group: int) -> bytes:
+        def build_request(group: int) -> bytes:
             return messages.ReportHeatRequest(groups=[group], accounts_per_group=count).SerializeToString()
 
-        found = await self._each("ReportHeat", request.groups, part, caller, _patience(request))
-        return joined_heat(found, self._unreachable(found))
+        results = await self._each("ReportHeat", request.groups, build_request, caller, _patience(request))
+        return joined_heat(results, self._unreachable(results))
 
     async def report_day(self, request: ReportDayRequest, caller: Caller) -> ReportDayResponse:
-        """Ask each group's leader; raises `CallFailed` if one does not answer: half a report is none."""
+        """Collect a business day's report from each group's leader.
 
-        def part(group: int) -> bytes:
-            asked = ReportDayRequest(date=request.date, known_at=request.known_at, groups=[group])
-            return asked.SerializeToString()
+        Raises `CallFailed` if any group fails, because a partial report would be misleading.
+        """
 
-        found = await self._each("ReportDay", request.groups, part, caller, WHILE_LED, with_heirs=True)
-        failed = {group: one for group, one in found.items() if isinstance(one, Fault)}
-        if failed:  # who is silent, rather than who waits for that one
-            raise CallFailed(min(failed.items(), key=lambda one: one[1].group != one[0])[1])
-        parts = [one for _, one in sorted(found.items()) if isinstance(one, bytes)]
-        days = [day for one in parts for day in ReportDayResponse.FromString(one).groups]
+        def build_request(group: int) -> bytes:
+            group_request = ReportDayRequest(date=request.date, known_at=request.known_at, groups=[group])
+            return group_request.SerializeToString()
+
+        results = await self._each("ReportDay", request.groups, build_request, caller, WHILE_LED, with_heirs=True)
+        failed = {group: result for group, result in results.items() if isinstance(result, Fault)}
+        if failed:  # Prefer the fault of the unavailable group to that of a group waiting for it.
+            raise CallFailed(min(failed.items(), key=lambda failure: failure[1].group != failure[0])[1])
+        parts = [result for _, result in sorted(results.items()) if isinstance(result, bytes)]
+        days = [day for data in parts for day in ReportDayResponse.FromString(data).groups]
         as_closed(days, self._source_of)
-        return ReportDayResponse(groups=[one for one in days if not request.groups or one.group in request.groups])
+        return ReportDayResponse(groups=[day for day in days if not request.groups or day.group in request.groups])
 
     async def sum_entries(self, request: SumEntriesRequest, caller: Caller) -> SumEntriesResponse:
-        """Ask group after group, as `list_open` does; raises `CallFailed` if one does not answer, or if accounts have
-        moved since the first page: then sums would have them twice."""
-        epoch, _, place = request.page_token.rpartition(":")
+        """Return one page of entry sums, going through the groups one after another.
+
+        Raises `CallFailed` if a group does not respond. It also does so if accounts have moved since the first page,
+        because they could be counted twice.
+        """
+        epoch, _, position = request.page_token.rpartition(":")
         chosen = sorted(set(request.groups))
-        group, token = await self._place_of(place, chosen, caller)
+        group, token = await self._place_of(position, chosen, caller)
 
-        def part(_: int) -> bytes:
-            asked = SumEntriesRequest()
-            asked.CopyFrom(request)
-            asked.groups[:], asked.page_token = [group], token
-            return asked.SerializeToString()
+        def build_request(_: int) -> bytes:
+            group_request = SumEntriesRequest()
+            group_request.CopyFrom(request)
+            group_request.groups[:], group_request.page_token = [group], token
+            return group_request.SerializeToString()
 
-        found = all_of(await self._each("SumEntries", [group], part, caller, WHILE_LED))[group]
-        now = self._replicas.placed.epoch
-        if epoch not in ("", str(now)):  # asked again as it is, it would be refused for ever
+        data = all_of(await self._each("SumEntries", [group], build_request, caller, WHILE_LED))[group]
+        current_epoch = self._replicas.placed.epoch
+        if epoch not in ("", str(current_epoch)):  # Not retryable, because this token can never become valid.
             message = "accounts have moved since the first page: begin again without page_token"
             raise CallFailed(faults.invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token"))
-        answer = SumEntriesResponse.FromString(found)
-        following = self._next_token(group, chosen, answer.next_page_token)
-        answer.next_page_token = f"{now}:{following}" if following else ""
-        return answer
+        response = SumEntriesResponse.FromString(data)
+        next_token = self._next_token(group, chosen, response.next_page_token)
+        response.next_page_token = f"{current_epoch}:{next_token}" if next_token else ""
+        return response
 
     async def ask(
         self, group: int, method: str, request: bytes, caller: Caller, patience: Patience = WHILE_LED
     ) -> bytes | Fault:
-        """Return what a group's leader answers, or why it does not."""
+        """Return the response of a group's leader, or the fault if the call fails."""
         try:
             return await self.groups.ask(group, method, request, caller, patience)
         except CallFailed as failed:
@@ -211,77 +235,99 @@ class Survey:
         *,
         with_heirs: bool = False,
     ) -> dict[int, bytes | Fault]:
-        """Ask groups by one placement, or their parts would not add up. Return each one's answer, or why none came.
-        with_heirs: also those that came out of them by that placement."""
+        """Call the groups under one placement, so that their results add up, and return each group's response or fault.
 
-        async def ask() -> dict[int, bytes | Fault]:
+        If `include_added` is true, groups that were split off from the requested groups are called too.
+        """
+
+        async def call_groups() -> dict[int, bytes | Fault]:
             groups, epoch = list(dict.fromkeys(asked)) or self._groups, self._replicas.placed.epoch
-            for group in self._groups if with_heirs else ():  # ascending, as they came
+            for group in self._groups if with_heirs else ():  # Ascending order is the order of creation.
                 groups += [group] * (group not in groups and self._source_of(group) in groups)
-            placed = caller.by_placement(epoch)
-            found = await answers_of(
-                {group: self.groups.ask(group, ADMIN + rpc, part(group), placed, patience) for group in groups}
+            caller_with_epoch = caller.by_placement(epoch)
+            results = await answers_of(
+                {
+                    group: self.groups.ask(group, ADMIN + rpc, part(group), caller_with_epoch, patience)
+                    for group in groups
+                }
             )
             if epoch != self._replicas.placed.epoch:
-                raise CallFailed(faults.stale_placement("accounts have moved while groups were asked: ask again"))
-            return found
+                raise CallFailed(
+                    faults.stale_placement(
+                        "accounts moved to another group while the groups were being read; retry the request"
+                    )
+                )
+            return results
 
-        learn = partial(self._learn, caller)
-        return await by_one_placement(ask, lambda: self._replicas.placed.epoch, learn, caller.answer_by_s)
+        refresh = partial(self._learn, caller)
+        return await by_one_placement(call_groups, lambda: self._replicas.placed.epoch, refresh, caller.answer_by_s)
 
     async def _learn(self, caller: Caller, group: int | None) -> None:
-        """Have a group tell of its placement; it has just answered, however slowly."""
+        """Fetch the current placement from a group that has just responded, allowing it half of the remaining time."""
         client = self.groups.client_of(self._groups[0] if group is None else group)
         with contextlib.suppress(grpc.aio.AioRpcError):
             await self._replicas.ask(client, client.leader, max(0.0, caller.answer_by_s - now_s()) / 2)
 
     async def _place_of(self, token: str, chosen: Sequence[int], caller: Caller) -> tuple[int, str]:
-        """Return the group that a page token names, and its own token; raises `CallFailed`. Without chosen groups it
-        may be one that only another router has heard of."""
-        at, _, rest = token.partition("/")
-        if at.isdecimal() and not chosen and int(at) in self._clients.keys() - self._groups:
-            await self._learn(caller, int(at))
+        """Return the group that a page token names, and that group's own token. Raises `CallFailed` for an invalid
+        token.
+
+        Unless the request selects groups, the token may name a new group that only another router knew.
+        """
+        group_text, _, group_token = token.partition("/")
+        if group_text.isdecimal() and not chosen and int(group_text) in self._clients.keys() - self._groups:
+            await self._learn(caller, int(group_text))
         groups = chosen or self._groups
-        if at and (not at.isdecimal() or int(at) not in groups):
+        if group_text and (not group_text.isdecimal() or int(group_text) not in groups):
             raise CallFailed(_NOT_OURS)
-        return int(at) if at else groups[0], rest
+        return int(group_text) if group_text else groups[0], group_token
 
     def _next_token(self, group: int, chosen: Sequence[int], token: str) -> str:
-        """Return where to go on, by the groups as they are now: one may have come while this was asked."""
+        """Return the token for the next page, using the current groups because a group may have been added
+        meanwhile.
+        """
         if token:
             return f"{group}/{token}"
         groups = chosen or sorted({group, *self._groups})
-        rest = groups[groups.index(group) + 1 :]
-        return f"{rest[0]}/" if rest else ""
+        later_groups = groups[groups.index(group) + 1 :]
+        return f"{later_groups[0]}/" if later_groups else ""
 
     async def _add_states(self, chains: Iterable[messages.OpenChain], caller: Caller) -> None:
-        """Ask the coordinators of open chains what became of them; a coordinator that is silent leaves that open."""
-        by_decider: dict[int, list[messages.OpenChain]] = {}
-        for chain in chains:
-            by_decider.setdefault(chain.decider, []).append(chain)
-        await asyncio.gather(*(self._add_states_of(decider, own, caller) for decider, own in by_decider.items()))
+        """Fill in each open transaction's decision from its coordinator.
+
+        Those of unresponsive coordinators stay unchanged.
+        """
+        by_coordinator: dict[int, list[messages.OpenChain]] = {}
+        for transaction in chains:
+            by_coordinator.setdefault(transaction.decider, []).append(transaction)
+        await asyncio.gather(
+            *(
+                self._add_states_of(coordinator, coordinated, caller)
+                for coordinator, coordinated in by_coordinator.items()
+            )
+        )
 
     async def _add_states_of(self, decider: int, chains: Sequence[messages.OpenChain], caller: Caller) -> None:
-        ids = [one for chain in chains for one in ids_to_ask(chain)]
-        answers: dict[bytes, TransferAnswer] = {}
+        ids = [transfer_id for transaction in chains for transfer_id in ids_to_ask(transaction)]
+        responses: dict[bytes, TransferAnswer] = {}
         for first in range(0, len(ids), IDS_A_CALL):
-            asked = ids[first : first + IDS_A_CALL]
-            request = GetTransfersRequest(ids=asked).SerializeToString()
-            found = await self.ask(decider, POSTING + "GetTransfers", request, caller, A_PART_WILL_DO)
-            if isinstance(found, Fault):
+            chunk = ids[first : first + IDS_A_CALL]
+            request = GetTransfersRequest(ids=chunk).SerializeToString()
+            result = await self.ask(decider, POSTING + "GetTransfers", request, caller, A_PART_WILL_DO)
+            if isinstance(result, Fault):
                 return
-            answers |= dict(zip(asked, GetTransfersResponse.FromString(found).transfers, strict=True))
-        for chain in chains:
-            add_decision(chain, answers)
+            responses |= dict(zip(chunk, GetTransfersResponse.FromString(result).transfers, strict=True))
+        for transaction in chains:
+            add_decision(transaction, responses)
 
     def _unreachable(self, found: Mapping[int, bytes | Fault]) -> list[messages.UnreachableGroup]:
-        """Name the groups that gave no answer, but for those that there are not."""
-        known = {group: client.addresses for group, client in self._clients.items()}
-        known = dict.fromkeys(self._replicas.placed.groups, ()) | known
+        """Describe the groups that failed to respond, omitting group numbers that do not exist."""
+        addresses = {group: client.addresses for group, client in self._clients.items()}
+        addresses = dict.fromkeys(self._replicas.placed.groups, ()) | addresses
         return [
-            unreachable_group(group, fault, {one: self._replicas.last(one) for one in known[group]})
+            unreachable_group(group, fault, {address: self._replicas.last(address) for address in addresses[group]})
             for group, fault in found.items()
-            if isinstance(fault, Fault) and group in known
+            if isinstance(fault, Fault) and group in addresses
         ]
 
 

@@ -1,6 +1,6 @@
-"""Posts that callers bring to a leader itself: counted there as a router counts its own.
+"""Counts posts that clients send directly to a leader, under the same metric names that a router uses.
 
-What a leader leaves without an outcome is asked again through a router, which counts it, and tells of it.
+Failed requests are not counted here, because the client retries them through a router, which counts and logs them.
 """
 
 from collections.abc import Iterator
@@ -15,22 +15,22 @@ from router.request_context import Failures, Requests
 
 
 class LeadersFigures:
-    """Of one replica."""
+    """One replica's request and transfer counters for posts that bypass the routers."""
 
     def __init__(self) -> None:
-        """Nothing is counted yet."""
+        """Start all counters at zero."""
         self._requests, self._posted = Requests(Failures()), Posted()
         self._answered = self._requests.of("StreamTransfers")
 
     def watch(self, began_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
-        """Count a batch that was answered."""
+        """Count a batch request and its duration, unless it failed."""
         if fault is None:
             self._answered(began_s, fault, batch, context)
 
     def transfers(self, results: Results, faults: list[Fault]) -> None:
-        """Count its transfers."""
+        """Count the outcomes and faults of a batch's transfers."""
         self._posted.answered(results, faults)
 
     def metrics(self) -> Iterator[Metric]:
-        """Return what was counted."""
+        """Yield the request and transfer metrics."""
         yield from (*self._requests.metrics(), *self._posted.metrics())

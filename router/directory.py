@@ -1,4 +1,6 @@
-"""What the router looks things up in: the groups' clients, and the placement as the cluster itself has logged it."""
+"""The router's view of the cluster: a client for each group, and the placement and roles that the groups have
+logged.
+"""
 
 import asyncio
 import contextlib
@@ -24,35 +26,40 @@ from postingengine.v1.admin_service_pb2 import DescribeClusterResponse as Descri
 from router.fan_out import by_one_placement
 from router.replicas import SILENCE_S_MAX, Replicas, now_s, roles_in
 
-# Which group an account belongs to, for whole batches at once (account -> slot -> group).
+# Maps accounts to slots and slots to groups, for whole batches at once.
 
 
 class Placement:
-    """The slots as one epoch of the settings shares them among groups."""
+    """The assignment of slots to groups in one placement epoch."""
 
     def __init__(self, settings: Settings) -> None:
-        """Raises ValueError unless every slot has exactly one group."""
+        """Build the slot table from the settings. Raises ValueError unless every slot has exactly one group."""
         self.epoch = settings.placement_epoch
         self.hash_seed = settings.hash_seed
         self.placement_hash = settings.placement_hash
         self.group_of_slot: npt.NDArray[np.uint16] = np.array(group_of_slots(settings), np.uint16)
-        """Shape (4096,)."""
+        """The group that owns each slot, shape (4096,)."""
         self.groups = sorted(set(self.group_of_slot.tolist()))
         self.single: int | None = self.groups[0] if len(self.groups) == 1 else None
-        """The group that owns every slot, if one does: then nothing needs to be placed."""
+        """The group that owns every slot, or None if there are several groups.
+
+        With a single group no routing is needed.
+        """
 
     def groups_of_ids(self, ids: Sequence[bytes]) -> npt.NDArray[np.uint16]:
-        """Return the group of each 16-byte account id, shape (n,); an id of another length goes to the first group,
-        which refuses it."""
-        joined = b"".join(one if len(one) == 16 else bytes(16) for one in ids)
-        words = np.frombuffer(joined, "<u8").reshape(-1, 2).copy()
-        slots = slots_of(words, 0, self.hash_seed, self.placement_hash)
+        """Return the home group of each account id, shape (n,).
+
+        An id that is not 16 bytes long is assigned to the first group, which refuses it.
+        """
+        joined = b"".join(account if len(account) == 16 else bytes(16) for account in ids)
+        id_words = np.frombuffer(joined, "<u8").reshape(-1, 2).copy()
+        slots = slots_of(id_words, 0, self.hash_seed, self.placement_hash)
         groups: npt.NDArray[np.uint16] = self.group_of_slot[slots]
-        groups[[len(one) != 16 for one in ids]] = self.groups[0]
+        groups[[len(account) != 16 for account in ids]] = self.groups[0]
         return groups
 
     def home_of(self, account: bytes) -> int:
-        """Return the group of one account."""
+        """Return the home group of one account."""
         return int(self.groups_of_ids([account])[0])
 
 
@@ -63,8 +70,11 @@ logger = logging.getLogger(__name__)
 
 
 class Directory:
-    """Groups and placement. Until a node has sent the logged settings there are the file's, by which accounts of an
-    older cluster would go astray: so whoever places accounts waits for a node (`heard`)."""
+    """Holds the group clients, the current placement and the roles, and refreshes them from the nodes.
+
+    The placement comes from cluster.yml until a node has sent the logged settings. That placement can be wrong for an
+    existing cluster, so call `wait_until_loaded` before routing accounts.
+    """
 
     def __init__(
         self,
@@ -72,7 +82,7 @@ class Directory:
         security: Security | None = None,
         client_to: Callable[..., GroupClient] | None = None,
     ) -> None:
-        """Open the channels of every group, by `client_of` or what is given instead; nothing is sent yet."""
+        """Create a client for every group, using `client_to` if it is given. No request is sent yet."""
         self._client_to, self._security = client_to or client_of, security
         self.config = config
         self.placement = Placement(initial_settings(config))
@@ -80,17 +90,17 @@ class Directory:
         self.know_groups(config)
         self.replicas = Replicas()
         self.roles: Roles | None = None
-        """The newest that any node has told; None before one did."""
+        """The newest roles that any node has reported, or None before the first report."""
         self._is_too_old = False
-        """Whether it was said that nodes tell of roles that are not known here."""
+        """Whether the warning about roles from a newer release has been logged."""
         self.answered = asyncio.Event()
-        """Set once a node has answered."""
+        """Set after a node has sent the logged placement."""
         self._refreshing: asyncio.Task[None] | None = None
         self._patient = dict[str, asyncio.Task[Description | None]]()
-        """By replica, the one question that stays open when its asker has gone on."""
+        """The one long-running status request per replica, which continues after its caller stops waiting."""
 
     def know_groups(self, config: ClusterConfig) -> None:
-        """Go by a file that names more groups than before."""
+        """Adopt a reloaded cluster.yml, and create clients for its new groups."""
         self.config = config
         for section in config.groups:
             if section.group not in self.clients:
@@ -98,90 +108,103 @@ class Directory:
 
     @property
     def groups(self) -> list[int]:
-        """The groups that serve, ascending: one that is added does once it has accounts, also where this router's file
-        does not name it (`client` says so)."""
+        """The groups that serve accounts, in ascending order.
+
+        An added group is included after it owns accounts. That holds even if this router's cluster.yml does not list
+        it, in which case `client` raises an error.
+        """
         return sorted((self.clients.keys() - self.added) | set(self.placement.groups))
 
     async def up_to_now(self, deadline_s: float) -> None:
-        """As `heard`; where a group is about to get accounts, it may have them since the last look."""
+        """Wait for the logged placement, and refresh it if an added group may have received its accounts since."""
         await self.heard(deadline_s)
         if self.added - set(self.groups):
             await self.refresh()
 
     @property
     def added(self) -> set[int]:
-        """The groups that were not there from the beginning, as far as the cluster's file says so, or lacks them."""
-        return {one.group for one in self.config.groups if one.splits is not None} | (
+        """The groups that were added by resharding: those that cluster.yml marks with `splits`, and those that it does
+        not list.
+        """
+        return {section.group for section in self.config.groups if section.splits is not None} | (
             set(self.placement.groups) - self.clients.keys()
         )
 
     def source_of(self, group: int) -> int | None:
-        """Return the group half of whose accounts a group took over; None if it was there from the beginning. Raises
-        as `client` does."""
+        """Return the source group from which `group` took over half of the accounts, or None for an initial group.
+
+        Raises `CallFailed` if cluster.yml does not list the group.
+        """
         self.client(group)
-        return next((one.splits for one in self.config.groups if one.group == group), None)
+        return next((section.splits for section in self.config.groups if section.group == group), None)
 
     @property
     def leaders_at(self) -> list[str]:
-        """Where replicas take callers' posts while they lead. Only one that leads the whole cluster has the accounts of
-        every post."""
+        """The addresses at which clients may post directly to a leader.
+
+        The list is empty if there are several groups, because no leader then owns the accounts of every transfer.
+        """
         clients = list(self.clients.values())
         return clients[0].callers if len(clients) == 1 else []
 
     async def close(self) -> None:
-        """Close every channel."""
+        """Cancel pending status requests and close all group clients."""
         for task in self._patient.values():
             task.cancel()
         await asyncio.gather(*(client.close() for client in self.clients.values()))
 
     def client(self, group: int) -> GroupClient:
-        """Return a group's client; raises `CallFailed` for a group that this router's file does not name."""
+        """Return a group's client. Raises `CallFailed` if this router's cluster.yml does not list the group."""
         if group not in self.clients:
             message = f"the router's cluster.yml names no group {group}; bring the file up to date, and reload it"
             raise CallFailed(faults.unavailable(Reason.GROUP_UNKNOWN, message))
         return self.clients[group]
 
     async def heard(self, deadline_s: float) -> None:
-        """Return once a node has sent the logged placement, or at a deadline on the monotonic clock: where no node
-        answers, nothing can be sent either."""
+        """Wait until a node has sent the logged placement, or until a deadline on the monotonic clock.
+
+        A timeout is not an error, because no request can be misrouted while no node responds.
+        """
         if not self.answered.is_set():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.answered.wait(), deadline_s - now_s())
 
     async def placed(self, work: Callable[[], Awaitable[T]], deadline_s: float) -> T:
-        """Do what asks groups, and again by a newer placement where accounts have moved; raises `CallFailed`."""
+        """Run `work`, and retry it under a refreshed placement if accounts have moved. Raises `CallFailed`."""
         await self.heard(deadline_s)
         return await by_one_placement(work, lambda: self.placement.epoch, lambda _: self.refresh(), deadline_s)
 
     async def keep_fresh(self) -> None:
-        """Ask for the logged settings, now and again, until cancelled."""
+        """Refresh the placement and the roles periodically until cancelled."""
         while True:
             try:
                 await self.refresh()
-            except Exception:  # the next answer may be another one, and nobody else would ask
-                logger.exception("what nodes say of the cluster could not be taken over")
+            except Exception:  # Keep the loop alive, because the next response may be valid.
+                logger.exception("could not refresh the cluster's placement and roles from the nodes")
             await asyncio.sleep(REFRESH_S if self.answered.is_set() else 0.1)
 
     async def refresh_together(self) -> None:
-        """As `refresh`; callers at the same time share one."""
+        """Refresh the placement and the roles, sharing one refresh among concurrent callers."""
         if self._refreshing is None or self._refreshing.done():
             self._refreshing = asyncio.create_task(self.refresh())
         await asyncio.shield(self._refreshing)
 
     async def refresh(self) -> None:
-        """Take over a newer placement if any node has one: all groups are asked at once, and none is waited for once
-        one had it."""
+        """Query all groups concurrently and adopt any newer placement or roles.
+
+        Return as soon as the placement changes.
+        """
         epoch = self.placement.epoch
-        asked = [asyncio.create_task(self._described(client)) for client in self.clients.values()]
+        tasks = [asyncio.create_task(self._described(client)) for client in self.clients.values()]
         try:
-            for one in asyncio.as_completed(asked):
-                answer = await one
-                if answer is not None:
-                    self._adopt(answer)
+            for next_done in asyncio.as_completed(tasks):
+                description = await next_done
+                if description is not None:
+                    self._adopt(description)
                 if self.placement.epoch != epoch:
                     break
         finally:
-            for task in asked:
+            for task in tasks:
                 task.cancel()
 
     def _adopt(self, answer: Description) -> None:
@@ -191,7 +214,7 @@ class Directory:
             try:
                 self.placement = Placement(settings_of(answer))
             except ValueError as error:
-                logger.warning("a node described slots that do not fit: %s; the old placement stays", error)
+                logger.warning("a node reported an invalid slot assignment: %s; keeping the previous placement", error)
                 return
             self.answered.set()
 
@@ -202,7 +225,10 @@ class Directory:
         return not self.answered.is_set() or answer.placement_epoch > self.placement.epoch
 
     def _has_new_roles(self, answer: Description) -> bool:
-        """Those of a later release are none: callers may do what they might before."""
+        """Return whether a description has newer roles.
+
+        Unreadable roles from a later release leave the old roles in force.
+        """
         roles = roles_in(answer)
         if roles is None and not self._is_too_old:
             self._is_too_old = True
@@ -210,57 +236,68 @@ class Directory:
         return roles is not None and (self.roles is None or roles.version > self.roles.version)
 
     async def _described(self, client: GroupClient) -> Description | None:
-        """Return what is news of what a group's replicas say. All are asked at once, and none is waited for once one
-        had news: a machine that is gone answers late, and a replica that is behind tells old things."""
-        asked_s = now_s()
-        asked = [asyncio.create_task(self._ask(client, address)) for address in client.addresses]
-        waiting, news = set(asked), None
+        """Query all replicas of a group, and return the first description with a newer placement or newer roles, or
+        None.
+
+        All replicas are queried because any one of them may be down or lagging.
+        """
+        sent_s = now_s()
+        tasks = [asyncio.create_task(self._ask(client, address)) for address in client.addresses]
+        waiting, newer = set(tasks), None
         try:
-            while waiting and news is None:
+            while waiting and newer is None:
                 _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-                answers = [answer for one in asked if one.done() and (answer := one.result()) is not None]
-                news = next(filter(self._is_news, answers), None)
+                descriptions = [
+                    description for task in tasks if task.done() and (description := task.result()) is not None
+                ]
+                newer = next(filter(self._is_news, descriptions), None)
         finally:
-            for one in waiting:
-                one.cancel()
-        if any(one.done() and not one.cancelled() and one.result() is not None for one in asked):
+            for task in waiting:
+                task.cancel()
+        if any(task.done() and not task.cancelled() and task.result() is not None for task in tasks):
             client.silence.answered(is_call=False)
-        elif self.answered.is_set():  # else the cluster is only starting
-            client.silence.unanswered(asked_s, is_call=False)
-        return news
+        elif self.answered.is_set():  # Before the first response, the cluster may still be starting.
+            client.silence.unanswered(sent_s, is_call=False)
+        return newer
 
     async def _ask(self, client: GroupClient, address: str) -> Description | None:
-        """Ask one replica, and wait for a while: what a slow one says is taken over when it comes."""
+        """Query one replica and wait briefly. A response that arrives later is adopted in the background."""
         if address in self._patient and not self._patient[address].done():
             return await self._said(client, address, SILENCE_S_MAX)
-        asked = self._patient[address] = asyncio.create_task(self._said(client, address, PATIENCE_S_MAX))
-        await asyncio.wait({asked}, timeout=SILENCE_S_MAX)
-        if asked.done():
-            return None if asked.cancelled() else asked.result()
-        asked.add_done_callback(partial(self._came_late, client))
+        task = self._patient[address] = asyncio.create_task(self._said(client, address, PATIENCE_S_MAX))
+        await asyncio.wait({task}, timeout=SILENCE_S_MAX)
+        if task.done():
+            return None if task.cancelled() else task.result()
+        task.add_done_callback(partial(self._came_late, client))
         return None
 
     def _came_late(self, client: GroupClient, asked: "asyncio.Task[Description | None]") -> None:
-        if not asked.cancelled() and (answer := asked.result()) is not None:
+        if not asked.cancelled() and (description := asked.result()) is not None:
             client.silence.answered(is_call=False)
-            self._adopt(answer)
+            self._adopt(description)
 
     async def _said(self, client: GroupClient, address: str, timeout_s: float) -> Description | None:
-        """Return what a replica says; it has nothing to say before the group's first record."""
+        """Return a replica's description of the cluster, or None if it is unreachable or has not logged any settings
+        yet.
+        """
         try:
-            answer = await self.replicas.ask(client, address, timeout_s)
+            description = await self.replicas.ask(client, address, timeout_s)
         except grpc.aio.AioRpcError:
             return None
-        return answer if any(group.slots for group in answer.groups) else None
+        return description if any(group.slots for group in description.groups) else None
 
 
 def settings_of(answer: Description) -> Settings:
-    """Read the replicated settings out of a description."""
+    """Extract the replicated settings from a cluster description."""
     return Settings(
         cluster_id=answer.cluster_id,
         hash_seed=answer.hash_seed,
-        ledgers=tuple(Ledger(one.ledger, one.code, one.scale) for one in answer.ledgers),
-        slots=tuple(SlotRange(group.group, one.first, one.last) for group in answer.groups for one in group.slots),
+        ledgers=tuple(Ledger(ledger.ledger, ledger.code, ledger.scale) for ledger in answer.ledgers),
+        slots=tuple(
+            SlotRange(group.group, slot_range.first, slot_range.last)
+            for group in answer.groups
+            for slot_range in group.slots
+        ),
         placement_epoch=answer.placement_epoch,
         placement_hash=answer.placement_hash or FIRST_HASH,
     )

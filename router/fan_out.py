@@ -1,8 +1,7 @@
-"""The one way in which routers ask groups for what only reads: all at once, and all by one placement.
+"""Sends read requests to several groups concurrently, all under one placement. Every router read uses this module.
 
-Patience may decide who is answered first. It never discards a question whose answer is needed later: who can be
-answered without a group is, soon; who cannot waits for the answer to the question that was asked, as long as its caller
-does.
+A caller that can be served without a slow group gets its response early. A caller that needs the group keeps waiting
+for the original request until its own deadline, because cancelling and resending would starve a slow group.
 """
 
 import asyncio
@@ -25,204 +24,232 @@ from router.replicas import SILENCE_S_MAX, Replicas, leads, now_s, own_words, wi
 ADMIN: Final = "/postingengine.v1.AdminService/"
 POSTING: Final = "/postingengine.v1.PostingService/"
 SILENT_S: Final = 0.5
-"""Who can be answered without a group waits for it so long."""
+"""How long a read waits for a group whose response it can do without."""
 LOOK_AFTER_S: Final = 0.1
-"""An answer that takes longer is a reason to look whether anybody leads the group,"""
+"""How long to wait for a response before checking whether the group has a leader."""
 LOOK_EVERY_S: Final = 0.25
-"""and to look again."""
+"""The interval between leader checks while a response is outstanding."""
 ELECTION_S_MAX: Final = 3.0
-"""How long a group may be without a leader, if enough of its replicas answer to elect one."""
+"""How long a group may be without a leader while enough of its replicas respond to elect one."""
 ANSWER_S: Final = 0.5
-"""Kept back of the caller's time, for joining and sending the answer; of a short time, a quarter."""
+"""The time reserved before the caller's deadline to merge and send the response, at most a quarter of the time left."""
 AWAY: Final = frozenset({faults.UNAVAILABLE, faults.DEADLINE_EXCEEDED})
-"""Codes of a group that gave no answer."""
+"""The status codes that mean a group did not respond."""
 MOVED: Final = frozenset({Reason.PLACEMENT_STALE, Reason.PLACED_ELSEWHERE})
-"""What a group says of accounts that have gone to another one: the placement is asked for again,"""
+"""The fault reasons that mean accounts have moved to another group, so that the placement must be refreshed."""
 MOVING_PAUSE_S: Final = 0.05
-"""as often as this."""
+"""The pause between retries while the router waits for a newer placement."""
 AHEAD_NS_MAX: Final = 1_000_000_000
-"""A time that a caller takes for past may be so far ahead of this machine's clock."""
+"""How far a requested time may be ahead of this machine's clock and still count as being in the past."""
 CRAMPED_TIMES: Final = 10
-"""A group that had so many times less of a caller's time than another one is not why that is over."""
+"""A timeout is attributed to an earlier group if that group took more than this multiple of the last group's time."""
 _SPENT_S: Final = ContextVar[defaultdict[int, float] | None]("spent", default=None)
-"""How long the current call has waited for each group."""
+"""The time that the current request has spent waiting for each group, in seconds."""
 
 A = TypeVar("A")
 T = TypeVar("T")
 
 
 class Ask(Protocol):
-    """Asks one group."""
+    """A function that sends one PostingService request to one group."""
 
     def __call__(
         self, rpc: str, group: int, request: Message, kind: type[Any], moment_ns: int = 0, /
     ) -> Coroutine[Any, Any, Any]:
-        """Return an answer of that kind, with the balances of a moment if one is named; raises `CallFailed`."""
+        """Return the group's response as a message of the given type. Raises `CallFailed`.
+
+        If `snapshot_ns` is not 0, the group reports its state as of that time.
+        """
 
 
 class Caller(NamedTuple):
-    """The caller, and how long it waits."""
+    """The deadline and the metadata of the request on whose behalf groups are called."""
 
     deadline_s: float
-    """On the monotonic clock."""
+    """The request's deadline on the monotonic clock."""
     metadata: Metadata = ()
 
     @property
     def answer_by_s(self) -> float:
-        """Until when a group may answer for the caller to get anything."""
+        """The time by which a group must respond, so that the router can still respond to the caller."""
         return self.deadline_s - min(ANSWER_S, max(0.0, self.deadline_s - now_s()) / 4)
 
     def by_placement(self, epoch: int) -> "Caller":
-        """Return the same, who asks by an epoch of the placement."""
+        """Return a copy whose metadata makes groups reject the request if placement `epoch` is outdated."""
         return self._replace(metadata=(*self.metadata, *by_epoch(epoch)))
 
 
 class Patience(NamedTuple):
-    """With one group."""
+    """The policy for how long to wait for a group that does not respond."""
 
     looks_s: float | None
-    """The group is given up once nobody was found to lead it by a look that took so long; None: when the caller is."""
+    """Give up after a leader check with this timeout finds no leader. If None, wait until the caller's deadline."""
 
 
 TO_THE_END: Final = Patience(None)
-"""For what the caller cannot do without: the group has all of its time."""
+"""The wait policy for a response that the caller cannot do without: the group gets all of the caller's time."""
 WHILE_LED: Final = Patience(8.0)
-"""The same, but nobody waits for minutes for a group that is down:"""
+"""The wait policy that waits while the group has a leader, so that a group that is down does not block for minutes."""
 RESTART_S_MAX: Final = 20.0
-"""who reads does for so long, if the deadline has that to spare."""
+"""How long a read under `WAIT_WHILE_LED` waits for a leaderless group to restart, if its deadline allows."""
 A_PART_WILL_DO: Final = Patience(SILENCE_S_MAX)
-"""The group is left out if it does not show soon that somebody leads it."""
+"""The wait policy for partial results: a group is left out unless it quickly proves to have a leader."""
 
 
 class AskGroups:
-    """Asks groups on behalf of callers."""
+    """Calls group leaders on behalf of a caller, and explains the cause if a group does not respond."""
 
     def __init__(self, client_of: Callable[[int], GroupClient], replicas: Replicas) -> None:
-        """client_of: raises `CallFailed` for an unknown group; replicas: remembers their answers."""
+        """Create the fan-out helper.
+
+        `client_of` returns a group's client, and raises `CallFailed` for an unknown group. `replicas` caches the
+        replicas' status.
+        """
         self.client_of, self._replicas = client_of, replicas
 
     def asker(self, caller: Caller, patience: Patience = TO_THE_END) -> Ask:
-        """Return what asks groups with messages."""
+        """Return a function that sends protobuf requests to groups for this caller, under the given wait policy."""
 
-        async def ask(rpc: str, group: int, request: Message, kind: type[Any], moment_ns: int = 0, /) -> Any:
-            then = caller._replace(metadata=(*caller.metadata, (MOMENT_KEY, str(moment_ns)))) if moment_ns else caller
-            return kind.FromString(await self.ask(group, POSTING + rpc, request.SerializeToString(), then, patience))
+        async def call_group(rpc: str, group: int, request: Message, kind: type[Any], moment_ns: int = 0, /) -> Any:
+            request_caller = (
+                caller._replace(metadata=(*caller.metadata, (MOMENT_KEY, str(moment_ns)))) if moment_ns else caller
+            )
+            return kind.FromString(
+                await self.ask(group, POSTING + rpc, request.SerializeToString(), request_caller, patience)
+            )
 
-        return ask
+        return call_group
 
     async def ask(
         self, group: int, method: str, request: bytes, caller: Caller, patience: Patience = TO_THE_END
     ) -> bytes:
-        """Return what a group's leader answers; raises `CallFailed`."""
+        """Send a serialized request to a group's leader and return its response. Raises `CallFailed`."""
         client = self.client_of(group)
         until_s = caller.deadline_s if patience is TO_THE_END else caller.answer_by_s
         calling = client.call(method, request, until_s, caller.metadata)
-        spent_s, began_s = _SPENT_S.get(), now_s()
+        spent_s, started_s = _SPENT_S.get(), now_s()
         spent_s = defaultdict(float) if spent_s is None else spent_s
         try:
             if patience.looks_s is not None:
-                waits_s = spare_s(until_s - began_s) if patience is WHILE_LED and only_reads(method) else 0.0
+                waits_s = spare_s(until_s - started_s) if patience is WHILE_LED and only_reads(method) else 0.0
                 calling = self._while_led(client, calling, patience.looks_s, until_s, min(waits_s, RESTART_S_MAX))
-            answer = await calling
+            response = await calling
         except CallFailed as failed:
             fault = failed.fault
-            spent_s[group if fault.group is None else fault.group] += now_s() - began_s
+            spent_s[group if fault.group is None else fault.group] += now_s() - started_s
             slowest = max(spent_s, key=spent_s.__getitem__)
             is_over = fault.group == group and now_s() + LAST_S_MIN >= until_s
             if is_over and spent_s[slowest] > CRAMPED_TIMES * spent_s[group]:
-                message = f"group {slowest} took nearly all of the time: allow more, or ask again when it is well"
+                message = (
+                    f"group {slowest} took nearly all of the time; allow a longer deadline, or retry after it "
+                    "has recovered"
+                )
                 raise CallFailed(
                     faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=slowest)
                 ) from None
-            raise CallFailed(await self._why(client, fault, caller, patience, began_s)) from None
-        spent_s[group] += now_s() - began_s
-        return answer
+            raise CallFailed(await self._why(client, fault, caller, patience, started_s)) from None
+        spent_s[group] += now_s() - started_s
+        return response
 
     async def ask_any(
         self, groups: Sequence[int], method: str, request: bytes, caller: Caller, patience: Patience = TO_THE_END
     ) -> bytes:
-        """Return what the first group answers, or another one while that has no answer: for what all of them know.
-        Raises `CallFailed`, as the first one does."""
-        asked, waiting = list[asyncio.Task[bytes]](), set[asyncio.Task[bytes]]()
+        """Return the first response from any of `groups`, for data that every group has.
+
+        The next group is tried if the earlier ones are slow or fail. If all fail, this raises the first group's
+        `CallFailed`.
+        """
+        tasks, waiting = list[asyncio.Task[bytes]](), set[asyncio.Task[bytes]]()
         try:
-            while waiting or len(asked) < len(groups):
-                if len(asked) < len(groups):
-                    asked.append(asyncio.create_task(self.ask(groups[len(asked)], method, request, caller, patience)))
-                    waiting.add(asked[-1])
-                wait_s = SILENT_S if len(asked) < len(groups) else None
+            while waiting or len(tasks) < len(groups):
+                if len(tasks) < len(groups):
+                    tasks.append(asyncio.create_task(self.ask(groups[len(tasks)], method, request, caller, patience)))
+                    waiting.add(tasks[-1])
+                wait_s = SILENT_S if len(tasks) < len(groups) else None
                 done, waiting = await asyncio.wait(waiting, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
-                for one in done:
-                    failed = one.exception()
+                for finished in done:
+                    failed = finished.exception()
                     if not isinstance(failed, CallFailed) or failed.fault.code == faults.INVALID_ARGUMENT:
-                        return one.result()
-            return asked[0].result()
+                        return finished.result()
+            return tasks[0].result()
         finally:
-            for task in asked:
+            for task in tasks:
                 task.cancel()
 
     async def is_led(self, group: int) -> bool:
-        """Whether a replica says that it leads the group: else what one replica knows may lack what was answered."""
-        said = await self._replicas.of_group(self.client_of(group), SILENCE_S_MAX)
-        return any(leads(one, group, address) for address, one in said.items())
+        """Return whether a replica reports that it leads the group.
+
+        Without a leader, a replica may lack acknowledged writes.
+        """
+        descriptions = await self._replicas.of_group(self.client_of(group), SILENCE_S_MAX)
+        return any(leads(description, group, address) for address, description in descriptions.items())
 
     async def _why(
         self, client: GroupClient, fault: Fault, caller: Caller, patience: Patience, began_s: float
     ) -> Fault:
-        """Say why there is no answer: what only reads has no unknown fate."""
+        """Return a fault that explains why a group did not respond. A read never has an unknown outcome."""
         if patience is TO_THE_END:
             if fault.reason != Reason.FATE_UNKNOWN:
                 return fault
-            message = f"group {client.group} did not answer within the deadline; ask again when it is back"
+            message = f"group {client.group} did not answer within the deadline; retry when it is back"
             return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=client.group)
         if fault.reason == Reason.DEADLINE_PASSED and fault.group not in (None, client.group):
             return faults.unavailable(Reason.GROUP_UNREACHABLE, fault.message)._replace(group=fault.group)
         if fault.reason not in (Reason.FATE_UNKNOWN, Reason.DEADLINE_PASSED):
             return fault
-        said = await self._replicas.of_group(client, max(0.0, caller.deadline_s - now_s()) / 2)
-        for address, one in said.items():  # so short a look misses who is late or busy
-            if one is None and (heard := self._replicas.last(address)) is not None and heard.at_s > began_s:
-                said[address] = heard.said
-        if not any(leads(one, client.group, address) for address, one in said.items()):
-            return _leaderless(client, said)
+        descriptions = await self._replicas.of_group(client, max(0.0, caller.deadline_s - now_s()) / 2)
+        for address, description in descriptions.items():  # This short check can miss a slow or busy replica.
+            if (
+                description is None
+                and (last_report := self._replicas.last(address)) is not None
+                and last_report.at_s > began_s
+            ):
+                descriptions[address] = last_report.said
+        if not any(leads(description, client.group, address) for address, description in descriptions.items()):
+            return _leaderless(client, descriptions)
         message = f"group {client.group} has a leader, which did not answer in time: allow a longer deadline"
         return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=client.group)
 
     async def _while_led(
         self, client: GroupClient, calling: Coroutine[None, None, bytes], looks_s: float, until_s: float, down_s: float
     ) -> bytes:
-        """Wait for an answer as long as somebody leads the group, or may soon; raises `CallFailed`. Replicas that seem
-        to be silent get more time with each look: one of them may lead. down_s: how long nobody may, at least."""
-        answer, look_s = asyncio.create_task(calling), SILENCE_S_MAX
-        half_s = (until_s - now_s()) / 2  # who does without a late group needs time for the others
+        """Wait for a response for as long as the group has a leader or may soon elect one. Raises `CallFailed`.
+
+        The timeout of the leader check doubles while replicas do not respond, because one of them may be the leader.
+        The group may be leaderless for at least `leaderless_s`.
+        """
+        response, check_timeout_s = asyncio.create_task(calling), SILENCE_S_MAX
+        half_s = (until_s - now_s()) / 2  # Leave time for the other groups if this one is left out.
         try:
-            await asyncio.wait({answer}, timeout=LOOK_AFTER_S)
-            led_s = now_s()
-            while not answer.done():
-                said = await _unless(answer, self._replicas.of_group(client, look_s, half_s))
-                if said is None:
+            await asyncio.wait({response}, timeout=LOOK_AFTER_S)
+            leader_seen_s = now_s()
+            while not response.done():
+                descriptions = await _unless(response, self._replicas.of_group(client, check_timeout_s, half_s))
+                if descriptions is None:
                     break
-                alive = sum(one is not None for one in said.values())
-                if any(leads(one, client.group, address) for address, one in said.items()):
-                    led_s = now_s()
-                elif alive < len(said) and look_s < looks_s:
-                    look_s *= 2
-                elif now_s() - led_s >= max(down_s, ELECTION_S_MAX if 2 * alive > len(said) else 0.0):
-                    raise CallFailed(_leaderless(client, said))
-                await asyncio.wait({answer}, timeout=LOOK_EVERY_S)
-            return await answer
+                alive = sum(description is not None for description in descriptions.values())
+                if any(leads(description, client.group, address) for address, description in descriptions.items()):
+                    leader_seen_s = now_s()
+                elif alive < len(descriptions) and check_timeout_s < looks_s:
+                    check_timeout_s *= 2
+                elif now_s() - leader_seen_s >= max(down_s, ELECTION_S_MAX if 2 * alive > len(descriptions) else 0.0):
+                    raise CallFailed(_leaderless(client, descriptions))
+                await asyncio.wait({response}, timeout=LOOK_EVERY_S)
+            return await response
         finally:
-            answer.cancel()
+            response.cancel()
 
 
 async def answers_of(
     asked: Mapping[int, Awaitable[A]], is_enough: Callable[[dict[int, A | Fault]], bool] | None = None
 ) -> dict[int, A | Fault]:
-    """Return each group's answer, or why there is none; raises `CallFailed` as soon as one says that accounts have
-    moved: some group may have been left out.
+    """Wait for concurrent requests, and return each group's response or fault.
 
-    is_enough: whether the answers that there are will do, of all groups but those that are silent, which have a fault.
+    After `SLOW_GROUP_WAIT_S`, `is_enough` is called with the results so far, in which pending groups have a fault. If
+    it returns true, the wait ends. Raises `CallFailed` if a group reports a stale placement, because a group may then
+    be missing from the requests.
     """
-    tasks = {group: asyncio.ensure_future(_or_why_not(group, one)) for group, one in asked.items()}
+    tasks = {group: asyncio.ensure_future(_or_why_not(group, request)) for group, request in asked.items()}
     try:
         waiting, wait_s = set(tasks.values()), None if is_enough is None else SILENT_S
         if waiting:
@@ -236,13 +263,13 @@ async def answers_of(
 
 
 def all_of(found: Mapping[int, A | Fault]) -> dict[int, A]:
-    """Return the answers of all groups; raises `CallFailed` for the first one that has none."""
-    told = dict[int, A]()
-    for group, one in found.items():
-        if isinstance(one, Fault):
-            raise CallFailed(one)
-        told[group] = one
-    return told
+    """Return the responses of all groups, or raise `CallFailed` with the first group's fault."""
+    responses = dict[int, A]()
+    for group, result in found.items():
+        if isinstance(result, Fault):
+            raise CallFailed(result)
+        responses[group] = result
+    return responses
 
 
 async def by_one_placement(
@@ -251,8 +278,10 @@ async def by_one_placement(
     learn: Callable[[int | None], Awaitable[None]],
     until_s: float,
 ) -> T:
-    """Do what asks groups; again by a newer placement where accounts have moved, once the group that said so has told
-    that one. Raises `CallFailed`."""
+    """Run `work`, and retry it under the new placement whenever a group reports that accounts have moved.
+
+    `refresh` is called with that group to fetch the new placement. Raises `CallFailed`.
+    """
     _SPENT_S.set(defaultdict(float))
     while True:
         before = epoch()
@@ -268,8 +297,11 @@ async def by_one_placement(
 
 
 def has_passed(time_ns: int) -> bool:
-    """Whether a time is a moment as it is: each group that is asked for it lets its own time get there first. Asked for
-    an earlier one, that of the newest record, a group whose clock is behind could still book before it."""
+    """Return whether a time is in the past and can be used directly as a snapshot time.
+
+    Each group advances its own time to the snapshot time before it responds. The time of the newest record would not be
+    a safe substitute, because a group with a slow clock could still book entries before the requested time.
+    """
     return 0 < time_ns <= time.time_ns() + AHEAD_NS_MAX
 
 
@@ -283,25 +315,28 @@ async def _or_why_not(group: int, asked: Awaitable[A]) -> A | Fault:
 
 
 def _told(tasks: "Mapping[int, asyncio.Future[A | Fault]]") -> dict[int, A | Fault]:
-    """Return what there is by now; raises what one of them has raised."""
-    return {group: one.result() if one.done() else _silent(group) for group, one in tasks.items()}
+    """Return each group's result so far, with a fault for each pending group.
+
+    Re-raises the exception of a failed task.
+    """
+    return {group: task.result() if task.done() else _silent(group) for group, task in tasks.items()}
 
 
 def _silent(group: int) -> Fault:
-    message = f"group {group} does not answer; ask again when it is back"
+    message = f"group {group} does not answer; retry when it is back"
     return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group)
 
 
 def _leaderless(client: GroupClient, said: Mapping[str, DescribeClusterResponse | None]) -> Fault:
-    answers = {address: one is not None for address, one in said.items()}
-    return without_leader(client.group, answers, own_words(client.group, said))._replace(group=client.group)
+    responded = {address: description is not None for address, description in said.items()}
+    return without_leader(client.group, responded, own_words(client.group, said))._replace(group=client.group)
 
 
 async def _unless(answer: "asyncio.Task[bytes]", looking: Coroutine[None, None, T]) -> T | None:
-    """Return what a look finds; None once the answer is there before it."""
-    look = asyncio.create_task(looking)
+    """Return the result of `check`, or None if `response` completes first."""
+    check_task = asyncio.create_task(looking)
     try:
-        await asyncio.wait({answer, look}, return_when=asyncio.FIRST_COMPLETED)
-        return None if answer.done() else look.result()
+        await asyncio.wait({answer, check_task}, return_when=asyncio.FIRST_COMPLETED)
+        return None if answer.done() else check_task.result()
     finally:
-        look.cancel()
+        check_task.cancel()

@@ -1,7 +1,8 @@
-"""A router in the place of a running one: for a moment both listen at its ports, so that no caller finds nobody there.
+"""Replaces a running router without closing its ports, so that no client's connection attempt is refused.
 
-The running one lets the new one in, which ends it as soon as it serves itself. Linux resets the connections that wait
-at a socket when that closes: so none is to come to a socket that is about to.
+The old router first allows the new router to bind the same ports. The new router starts serving, steers all new
+connections to itself, and then stops the old router. The steering is needed because Linux resets the connections that
+are still queued at a socket when it closes.
 """
 
 import asyncio
@@ -21,32 +22,36 @@ from engine.exit_codes import ExitCode, require
 from engine.rpc.security.tls_listener import bound
 
 LET_IN: Final = signal.SIGUSR2
-"""Asks a router to let its successor listen at its ports."""
+"""The signal that asks a router to share its ports with its successor."""
 LET_IN_S_MAX: Final = 2.0
 LOOK_S: Final = 0.01
 ACCEPTS_S: Final = 0.25
-"""For the connections that were on their way to the one that ends: a round trip, and its turn at a processor."""
+"""The time for the old router to accept connections already in transit, allowing for a round trip and scheduling."""
 _PROCESSES: Final = Path("/proc")
 _SO_ATTACH_REUSEPORT_CBPF: Final = 51
 _BPF_RETURN: Final = 6
 
 
 class Predecessor:
-    """The router whose place another one takes."""
+    """The running router process that this router replaces."""
 
     def __init__(self, process: int) -> None:
-        """Raises `EngineStopped` (USAGE) for a process that is no router; one that has ended needs nothing."""
+        """Open a handle to the process. Raises `EngineStopped` (USAGE) if it is running but is not a router."""
         self._folder, self._file = _PROCESSES / str(process), -1
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
             self._file = os.pidfd_open(process)
-            words = (self._folder / "cmdline").read_bytes().replace(b"\0", b" ").split()
-            is_router = not words or b"router" in words  # one that is just ending has none
-            require(is_router, ExitCode.USAGE, f"process {process} is no router: name the one to take over from")
+            arguments = (self._folder / "cmdline").read_bytes().replace(b"\0", b" ").split()
+            is_router = not arguments or b"router" in arguments  # An exiting process has an empty command line.
+            require(
+                is_router,
+                ExitCode.USAGE,
+                f"process {process} is not a router; give the process id of the router to replace",
+            )
 
     async def lets_in(self, section: RouterConfig, end_s_max: float) -> bool:
-        """Have it share its ports, which `section` names; return whether it serves on there.
+        """Ask the old router to share the ports in `section`, and return whether it is now sharing them.
 
-        One that cannot is ended first, within `end_s_max`.
+        A router that cannot share its ports is stopped, and is given `end_s_max` to exit.
         """
         if self._file < 0:
             return False
@@ -63,8 +68,7 @@ class Predecessor:
         return False
 
     async def end(self, files: Iterable[int]) -> None:
-        """Take all new connections, by the files at which this process listens; then have it answer what it was asked,
-        and end."""
+        """Steer new connections to this process's listening sockets, and then tell the old router to drain and exit."""
         _steer(files, place=1)
         await asyncio.sleep(ACCEPTS_S)
         self._send(signal.SIGTERM)
@@ -75,59 +79,73 @@ class Predecessor:
                 signal.pidfd_send_signal(self._file, number)
 
     def _takes(self, number: signal.Signals) -> bool:
-        """Whether it handles a signal, which ends a router of an earlier release, or one that is only starting."""
+        """Return whether the process handles a signal.
+
+        The signal would kill an older router or one that is still starting.
+        """
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            said = dict(line.split(":", 1) for line in (self._folder / "status").read_text().splitlines())
-            return bool(int(said["SigCgt"], 16) >> (number - 1) & 1)
+            status = dict(line.split(":", 1) for line in (self._folder / "status").read_text().splitlines())
+            return bool(int(status["SigCgt"], 16) >> (number - 1) & 1)
         return False
 
 
 def listening() -> list[int]:
-    """Return the files by which this process listens at ports: gRPC shows nobody its own."""
-    found = []
-    for file in [int(one.name) for one in (_PROCESSES / "self" / "fd").iterdir()]:
-        with contextlib.suppress(OSError), _socket(file) as one:
-            is_port = one.family in {socket.AF_INET, socket.AF_INET6}
-            if is_port and one.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-                found.append(file)
-    return found
+    """Return the descriptors of this process's listening TCP sockets.
+
+    They come from /proc, because gRPC hides its own.
+    """
+    descriptors = []
+    for descriptor in [int(entry.name) for entry in (_PROCESSES / "self" / "fd").iterdir()]:
+        with contextlib.suppress(OSError), _socket(descriptor) as sock:
+            is_port = sock.family in {socket.AF_INET, socket.AF_INET6}
+            if is_port and sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                descriptors.append(descriptor)
+    return descriptors
 
 
 def let_in(files: Sequence[int]) -> None:
-    """Let other processes of this user listen at the same ports from now on."""
-    _steer(files, place=0)  # it may have followed another one itself
-    for file in files:
-        with contextlib.suppress(OSError), _socket(file) as one:
-            one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    """Allow other processes of this user to listen on the same ports."""
+    _steer(files, place=0)  # Reset any steering from this router's own takeover.
+    for descriptor in files:
+        with contextlib.suppress(OSError), _socket(descriptor) as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
 
 
 def _steer(files: Iterable[int], place: int) -> None:
-    """Have all connections to shared ports go to one listener, by the order in which they came. Where there is none at
-    that place, or the system cannot do this, it chooses by itself."""
+    """Direct all new connections on shared ports to the listener at `listener_index`, in the order of binding.
+
+    The kernel chooses a listener itself if that index does not exist or steering is unsupported.
+    """
     program = ctypes.create_string_buffer(struct.pack("HBBI", _BPF_RETURN, 0, 0, place))
-    for file in files:
-        with contextlib.suppress(OSError), _socket(file) as one:
-            one.setsockopt(
+    for descriptor in files:
+        with contextlib.suppress(OSError), _socket(descriptor) as sock:
+            sock.setsockopt(
                 socket.SOL_SOCKET, _SO_ATTACH_REUSEPORT_CBPF, struct.pack("HP", 1, ctypes.addressof(program))
             )
 
 
 @contextlib.contextmanager
 def _socket(file: int) -> Iterator[socket.socket]:
-    """Use the socket of a file that belongs to somebody else; raises OSError if it is none."""
-    one = socket.socket(fileno=file)
+    """Wrap a borrowed file descriptor as a socket without closing it afterwards.
+
+    Raises OSError if it is not a socket.
+    """
+    sock = socket.socket(fileno=file)
     try:
-        yield one
+        yield sock
     finally:
-        one.detach()
+        sock.detach()
 
 
 async def _is_open(address: str) -> bool:
-    """Whether one can listen at an address, beside who does. It is not tried out: callers would come."""
+    """Return whether `address` can be bound next to its current listener.
+
+    The probe does not listen, so it gets no clients.
+    """
     try:
         sockets = await bound(*split_address(address), joins=True, listens=False)
     except OSError:
         return False
-    for one in sockets:
-        one.close()
+    for sock in sockets:
+        sock.close()
     return True

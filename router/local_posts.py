@@ -1,4 +1,4 @@
-"""Rows that lie in one group whole: sent there as a packed batch, until no item's fate is open."""
+"""Sends rows that run entirely in one group as a packed batch, and retries until every item's outcome is known."""
 
 import asyncio
 import time
@@ -23,30 +23,30 @@ from router.cross_group.network import LocalAnswers
 AGAIN: Final = ELSEWHERE | {Reason.FATE_UNKNOWN}
 RETRY_PAUSE_S: Final = 0.02
 RETRY_RESERVE_S: Final = 0.05
-"""An answer with faults is better than none: no further try in the last moments before the deadline."""
+"""No retry starts this close to the deadline, because a response with faults is better than no response."""
 WAITED_S_MIN: Final = 1.0
-"""A group that waited so long for another one is asked again if so much is left: only the attempt's time was over."""
+"""A post is retried if the group waited at least this long for another group and at least this much time remains."""
 _PACKED_TAG: Final = b"\x12"
 _ATTEMPT_TAG: Final = b"\x18"
 _SHARED: Final = b"\x20\x01"
 
 
 class Closed(NamedTuple):
-    """A group's answer in which no item's fate is open, unless the deadline was near."""
+    """A group's response in which every item's outcome is known, unless the deadline ended the retries."""
 
     data: bytes
     message: PostTransfersResponse
-    """The same, read."""
+    """The parsed form of `data`."""
     follows_lost: bool = False
-    """An earlier attempt was not answered, and may still arrive."""
+    """Whether an earlier attempt got no response and may still reach the group."""
 
 
 class Epochs(NamedTuple):
-    """What rows were placed by."""
+    """The versions of the placement and of the split map that routed a batch."""
 
     placement: int
     splits: int
-    """The newest epoch of the map of split accounts, if that placed some of them; else 0."""
+    """The split map's epoch if the map routed any of the rows, and otherwise 0."""
 
 
 async def post_local(
@@ -60,7 +60,7 @@ async def post_local(
     is_shared: bool = False,
     texts: Texts = NO_TEXTS,
 ) -> LocalAnswers:
-    """Post rows, shape (n, 16), placed by these epochs, with their part of `texts`; raises `CallFailed`."""
+    """Post rows, shape (n, 16), to one group, together with the texts that they refer to. Raises `CallFailed`."""
     rows = words.tobytes()
     tail = encode_varint(max(attempt, 1)) + (_SHARED if is_shared else b"")
     request = b"".join((_PACKED_TAG, encode_varint(len(rows)), rows, _ATTEMPT_TAG, tail))
@@ -70,54 +70,61 @@ async def post_local(
     if epochs.splits:
         metadata = (*metadata, (SPLIT_EPOCH_KEY, str(epochs.splits)))
     with client.answers_soon() if is_shared else nullcontext():
-        _, response, follows_lost = await post_until_closed(client, request, deadline_s, metadata)
-    found = [_fault_of(one.index, faults.fault_of(one.status)) for one in response.faults]
-    log_index = max((one.log_index for one in response.log_indexes), default=0)
-    return LocalAnswers(np.frombuffer(response.packed_results, RESULT), found, log_index, follows_lost)
+        _, response, follows_lost_attempt = await post_until_closed(client, request, deadline_s, metadata)
+    item_faults = [_fault_of(item_fault.index, faults.fault_of(item_fault.status)) for item_fault in response.faults]
+    log_index = max((entry.log_index for entry in response.log_indexes), default=0)
+    return LocalAnswers(np.frombuffer(response.packed_results, RESULT), item_faults, log_index, follows_lost_attempt)
 
 
 async def post_until_closed(client: GroupClient, request: bytes, deadline_s: float, metadata: Metadata) -> Closed:
-    """Send until no item's fate is open, or the deadline is near; what was posted meanwhile comes back REPLAYED.
+    """Send a request until every item's outcome is known or the deadline is near.
 
-    deadline_s: on the monotonic clock. Raises `CallFailed`.
+    Items that an earlier attempt posted come back as REPLAYED. `deadline_s` is on the monotonic clock. Raises
+    `CallFailed`.
     """
-    closed: Closed | None = None
-    denied: set[int] | None = None
-    """Items of which all that was sent so far was answered, and said to be not logged; None: nothing was sent."""
+    last_response: Closed | None = None
+    not_logged: set[int] | None = None
+    """The items that every attempt so far reported as not logged. None before the first response."""
     while True:
         sent_s = time.monotonic()
         try:
-            answer, follows_lost = await client.ask(POST_TRANSFERS, request, deadline_s, metadata)
+            data, follows_lost_attempt = await client.ask(POST_TRANSFERS, request, deadline_s, metadata)
         except CallFailed as failed:
             if failed.fault.logged is Logged.NO and _waits_on(failed.fault, sent_s, deadline_s):
                 continue
-            if closed is None:
+            if last_response is None:
                 raise
-            if failed.fault.logged is not Logged.NO:  # what was denied before may be logged by now
-                _doubt(_faults_of(closed.message), ())
-                return Closed(closed.message.SerializeToString(), closed.message, follows_lost=True)
-            return closed  # it says of each item what is known
-        message = PostTransfersResponse.FromString(answer)
-        found = _faults_of(message)
-        told = {one.item for one in found if one.fault.logged is Logged.NO}
-        if follows_lost:
-            denied = set()
-        denied = told if denied is None else told & denied
-        if _doubt(found, denied):
-            answer = message.SerializeToString()
-        closed = Closed(answer, message, follows_lost or (closed is not None and closed.follows_lost))
-        again = [one.fault for one in found if one.fault.reason in AGAIN or _waits_on(one.fault, sent_s, deadline_s)]
-        if not again:
-            return closed
-        client.heed(again[0])
+            if failed.fault.logged is not Logged.NO:  # This attempt may have logged the items.
+                _doubt(_faults_of(last_response.message), ())
+                return Closed(last_response.message.SerializeToString(), last_response.message, follows_lost=True)
+            return last_response  # The previous response is still accurate.
+        message = PostTransfersResponse.FromString(data)
+        item_faults = _faults_of(message)
+        not_logged_now = {item_fault.item for item_fault in item_faults if item_fault.fault.logged is Logged.NO}
+        if follows_lost_attempt:
+            not_logged = set()
+        not_logged = not_logged_now if not_logged is None else not_logged_now & not_logged
+        if _doubt(item_faults, not_logged):
+            data = message.SerializeToString()
+        last_response = Closed(
+            data, message, follows_lost_attempt or (last_response is not None and last_response.follows_lost)
+        )
+        retryable = [
+            item_fault.fault
+            for item_fault in item_faults
+            if item_fault.fault.reason in AGAIN or _waits_on(item_fault.fault, sent_s, deadline_s)
+        ]
+        if not retryable:
+            return last_response
+        client.heed(retryable[0])
         if time.monotonic() + RETRY_PAUSE_S + RETRY_RESERVE_S >= deadline_s:
-            return closed
+            return last_response
         await asyncio.sleep(RETRY_PAUSE_S)
         request = _next_attempt(request)
 
 
 def _waits_on(fault: Fault, sent_s: float, deadline_s: float) -> bool:
-    """Whether a group has given up waiting for another one sooner than the caller does."""
+    """Return whether the group gave up waiting for another group while the caller still has time for a retry."""
     return (
         fault.reason == Reason.GROUP_UNREACHABLE
         and sent_s + WAITED_S_MIN <= time.monotonic() <= deadline_s - WAITED_S_MIN
@@ -125,33 +132,41 @@ def _waits_on(fault: Fault, sent_s: float, deadline_s: float) -> bool:
 
 
 class _ItemFault(NamedTuple):
+    """The fault of one item in a PostTransfers response."""
+
     item: int
     fault: Fault
     status: Status
-    """As it stands in the answer."""
+    """The status message inside the response, which can be modified in place."""
 
 
 def _faults_of(answer: PostTransfersResponse) -> list[_ItemFault]:
-    """Return the engine's faults in an answer."""
+    """Return the engine's per-item faults from a response."""
     if not answer.faults and not answer.results:
         return []
-    statuses = [(one.index, one.status) for one in answer.faults]
-    statuses += [(item, one.fault) for item, one in enumerate(answer.results) if one.WhichOneof("answer") == "fault"]
-    found = ((item, faults.fault_of(status), status) for item, status in statuses)
-    return [_ItemFault(item, fault, status) for item, fault, status in found if fault is not None]
+    statuses = [(entry.index, entry.status) for entry in answer.faults]
+    statuses += [
+        (item, entry.fault) for item, entry in enumerate(answer.results) if entry.WhichOneof("answer") == "fault"
+    ]
+    parsed = ((item, faults.fault_of(status), status) for item, status in statuses)
+    return [_ItemFault(item, fault, status) for item, fault, status in parsed if fault is not None]
 
 
 def _doubt(found: list[_ItemFault], denied: Container[int]) -> bool:
-    """Let an answer deny no other items than these; return whether that changed it."""
-    return bool([one for one in found if one.item not in denied and faults.doubt(one.status)])
+    """Change "not logged" to "outcome unknown" for all items outside `not_logged`, and return whether any changed."""
+    return bool(
+        [item_fault for item_fault in found if item_fault.item not in denied and faults.doubt(item_fault.status)]
+    )
 
 
 def _next_attempt(request: bytes) -> bytes:
-    again = PostTransfersRequest.FromString(request)
-    again.attempt = max(again.attempt, 1) + 1
-    return again.SerializeToString()
+    retry = PostTransfersRequest.FromString(request)
+    retry.attempt = max(retry.attempt, 1) + 1
+    return retry.SerializeToString()
 
 
 def _fault_of(item: int, fault: Fault | None) -> Fault:
-    """A status that is not ours says nothing of the item's fate."""
-    return faults.at_item(fault or faults.fate_unknown("a group gave no outcome; ask again with the same ids"), item)
+    """Return an item's fault. A status that the engine did not produce becomes "outcome unknown"."""
+    return faults.at_item(
+        fault or faults.fate_unknown("a group gave no outcome for this transfer; retry with the same ids"), item
+    )

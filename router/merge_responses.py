@@ -1,4 +1,7 @@
-"""The answers of groups and replicas joined to one of the cluster; what is missing is named, with its last figures."""
+"""Merges the responses of groups and replicas into one response for the cluster.
+
+A group or replica that did not respond is listed in the result with its last known status.
+"""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -34,11 +37,11 @@ from postingengine.v1.transfer_pb2 import (
 from postingengine.v1.types_pb2 import Uint128
 from router.replicas import SILENCE_S_MAX, Heard, group_in, leads, own_words, replica_in, roles_in, without_leader
 
-if TYPE_CHECKING:  # the console joins answers, too, and needs no compiled code
+if TYPE_CHECKING:  # The console imports this module and must not load compiled code.
     from router.directory import Placement
 
 _ALL: Final = Uint128(low=(1 << 64) - 1, high=(1 << 64) - 1)
-"""The amount of a COMMIT that takes all that is left."""
+"""The special amount with which a COMMIT takes the whole remaining reservation."""
 
 _HOLDS: Final = {
     ReservationState.RESERVATION_STATE_UNSPECIFIED: State.NONE,
@@ -54,213 +57,243 @@ _ENDING: Final = frozenset(
 
 
 class Answered(NamedTuple):
-    """A replica that was asked about itself."""
+    """The result of asking one replica for its status."""
 
     group: int
     address: str
     said: DescribeClusterResponse | None
-    """None: it is silent."""
+    """The replica's description of the cluster, or None if it did not respond."""
     last: Heard | None = None
-    """What it said last, this time or before; None if it never answered."""
+    """The replica's most recent description, from this request or an earlier one. None if it never responded."""
 
 
 def joined_description(answers: Sequence[Answered]) -> DescribeClusterResponse:
-    """One description: settings of the newest epoch; each group's replicas as each says of itself. At least one replica
-    must have answered, now or before."""
-    described = [one.said for one in answers if one.said is not None]
-    known = described or [one.last.said for one in answers if one.last is not None]
-    newest = max(known, key=lambda one: one.placement_epoch)
-    joined = DescribeClusterResponse(
+    """Merge the replicas' descriptions, using the newest epoch's settings and each replica's report of itself.
+
+    At least one replica must have responded, now or earlier.
+    """
+    current = [status.said for status in answers if status.said is not None]
+    descriptions = current or [status.last.said for status in answers if status.last is not None]
+    newest = max(descriptions, key=lambda description: description.placement_epoch)
+    merged = DescribeClusterResponse(
         cluster_id=newest.cluster_id,
         placement_epoch=newest.placement_epoch,
         hash_seed=newest.hash_seed,
         placement_hash=newest.placement_hash,
         ledgers=newest.ledgers,
-        differences=sorted({difference for one in described for difference in one.differences}),
-        has_certificates=any(one.has_certificates for one in described),
+        differences=sorted({difference for description in current for difference in description.differences}),
+        has_certificates=any(description.has_certificates for description in current),
     )
-    joined.differences.extend((*_lacking(answers), *_with_older_roles(answers)))
-    # A replica that is just starting may know of no group but its own.
-    groups = {one.group: GroupDescription(group=one.group) for one in answers} | {
-        one.group: one for one in newest.groups
+    merged.differences.extend((*_lacking(answers), *_with_older_roles(answers)))
+    # A replica that is still starting may know only its own group.
+    groups = {status.group: GroupDescription(group=status.group) for status in answers} | {
+        group_description.group: group_description for group_description in newest.groups
     }
     for number, group in sorted(groups.items()):
-        own = [one for one in answers if one.group == number]
-        joined.groups.append(_joined_group(group, own))
-        if not own and group.slots:
-            joined.unreachable.append(unreachable_group(number, not_in_file(number), {}))
-        if own and not any(leads(one.said, number, one.address) or _follows(one) for one in own):
-            words = own_words(number, {one.address: one.said for one in own})
-            fault = without_leader(number, {one.address: one.said is not None for one in own}, words)
-            joined.unreachable.append(unreachable_group(number, fault, {one.address: one.last for one in own}))
-    return joined
+        group_statuses = [status for status in answers if status.group == number]
+        merged.groups.append(_joined_group(group, group_statuses))
+        if not group_statuses and group.slots:
+            merged.unreachable.append(unreachable_group(number, not_in_file(number), {}))
+        if group_statuses and not any(
+            leads(status.said, number, status.address) or _follows(status) for status in group_statuses
+        ):
+            self_reports = own_words(number, {status.address: status.said for status in group_statuses})
+            fault = without_leader(
+                number, {status.address: status.said is not None for status in group_statuses}, self_reports
+            )
+            merged.unreachable.append(
+                unreachable_group(number, fault, {status.address: status.last for status in group_statuses})
+            )
+    return merged
 
 
 def _follows(answer: Answered) -> bool:
-    """Whether a replica is a standby's, whose group needs no leader."""
-    own = None if answer.said is None else replica_in(answer.said, answer.group, answer.address)
-    return own is not None and own.HasField("standby")
+    """Return whether the replica belongs to a standby cluster, whose groups need no leader."""
+    replica = None if answer.said is None else replica_in(answer.said, answer.group, answer.address)
+    return replica is not None and replica.HasField("standby")
 
 
 def _settles(answer: Answered) -> bool:
-    """Whether a replica leads a group whose settings are its own: one that is being added copies another one's."""
-    own = None if answer.said is None else replica_in(answer.said, answer.group, answer.address)
-    return own is not None and not own.copying and leads(answer.said, answer.group, answer.address)
+    """Return whether the replica leads a group that has its own settings, and is not still copying its source group."""
+    replica = None if answer.said is None else replica_in(answer.said, answer.group, answer.address)
+    return replica is not None and not replica.copying and leads(answer.said, answer.group, answer.address)
 
 
 def _lacking(answers: Sequence[Answered]) -> Iterator[str]:
-    """Name ledgers that some groups have in use and others, by their leaders' word, have not: where adding one was
-    interrupted, or an older backup of one group was put back. A group that has none at all is only starting."""
-    told = (one for one in answers if one.said and one.said.ledgers and _settles(one))
-    in_use = {one.group: one.said.ledgers for one in told if one.said}
+    """Yield a warning for each ledger that some groups' leaders report and others do not.
+
+    This happens if adding a ledger was interrupted or one group was restored from an older backup. A group without any
+    ledger is still starting and is ignored.
+    """
+    leaders = (status for status in answers if status.said and status.said.ledgers and _settles(status))
+    in_use = {status.group: status.said.ledgers for status in leaders if status.said}
     known = {ledger.ledger: ledger for ledgers in in_use.values() for ledger in ledgers}
     for number, ledger in sorted(known.items()):
-        without = [group for group, ledgers in sorted(in_use.items()) if all(one.ledger != number for one in ledgers)]
-        if without:
-            whose = f"group {', '.join(map(str, without))} lacks ledger {number} ({ledger.code}), which others use"
-            yield f"{whose}: repeat `posting-engine ledgers add {ledger.code}:{ledger.scale}`"
+        groups_without = [
+            group for group, ledgers in sorted(in_use.items()) if all(other.ledger != number for other in ledgers)
+        ]
+        if groups_without:
+            problem = (
+                f"group {', '.join(map(str, groups_without))} lacks ledger {number} ({ledger.code}), which others use"
+            )
+            yield f"{problem}: repeat `posting-engine ledgers add {ledger.code}:{ledger.scale}`"
 
 
 def _with_older_roles(answers: Sequence[Answered]) -> Iterator[str]:
-    """Name groups that a change of roles did not reach, by their leaders' word."""
-    told = {one.group: roles_in(one.said) for one in answers if one.said and _settles(one)}
-    own = {group: roles for group, roles in told.items() if roles is not None}
-    newest = max(own.values(), key=lambda one: one.version, default=Roles())
-    older = [group for group, roles in sorted(own.items()) if roles.version < newest.version]
+    """Yield a warning that lists the groups whose leaders report older roles than the other groups."""
+    reported = {status.group: roles_in(status.said) for status in answers if status.said and _settles(status)}
+    roles_by_group = {group: roles for group, roles in reported.items() if roles is not None}
+    newest = max(roles_by_group.values(), key=lambda group_roles: group_roles.version, default=Roles())
+    older = [group for group, roles in sorted(roles_by_group.items()) if roles.version < newest.version]
     if older:
-        whose = f"group {', '.join(map(str, older))} goes by older roles than others"
-        yield f"{whose}: repeat `posting-engine roles policy {newest.policy}`"
+        problem = f"group {', '.join(map(str, older))} has older roles than the other groups"
+        yield f"{problem}: repeat `posting-engine roles policy {newest.policy}`"
 
 
 def _joined_group(group: GroupDescription, own: Sequence[Answered]) -> GroupDescription:
-    joined = GroupDescription(group=group.group, slots=group.slots)
-    # One that was taken out of the others' files has itself in its own for ever.
-    asked = [answer for answer in own if answer.said is not None] or own
-    files = {one.address: one for answer in asked for one in _replicas_of_file(answer)}
-    for answer in own:
-        if answer.said is None:
-            joined.replicas.append(_silent(answer, files.get(answer.address)))
-        elif (replica := replica_in(answer.said, answer.group, answer.address)) is not None:
-            joined.replicas.append(replica)
-    said = [(found, one) for one in own if one.said is not None and (found := group_in(one.said, one.group))]
-    # The leader knows best; where nobody leads, whoever has applied most.
-    said.sort(key=lambda each: (leads(each[1].said, *each[1][:2]), _applied(each[1])), reverse=True)
-    if said:
-        joined.accounts, joined.open_reservations = said[0][0].accounts, said[0][0].open_reservations
-        joined.subscriptions.extend(said[0][0].subscriptions)
-        joined.leader = next((found.leader for found, _ in said if found.leader), "")
-    committed = max((one.commit_index for one in joined.replicas), default=0)  # who is cut off knows of less
-    for replica in (one for one in joined.replicas if one.version and not one.HasField("standby")):
+    merged = GroupDescription(group=group.group, slots=group.slots)
+    # Prefer live replicas' files, because a removed replica still lists itself.
+    preferred = [status for status in own if status.said is not None] or own
+    configured = {member.address: member for status in preferred for member in _replicas_of_file(status)}
+    for status in own:
+        if status.said is None:
+            merged.replicas.append(_silent(status, configured.get(status.address)))
+        elif (replica := replica_in(status.said, status.group, status.address)) is not None:
+            merged.replicas.append(replica)
+    reports = [
+        (report, status)
+        for status in own
+        if status.said is not None and (report := group_in(status.said, status.group))
+    ]
+    # Prefer the leader's report, and otherwise the replica that has applied the most.
+    reports.sort(key=lambda pair: (leads(pair[1].said, *pair[1][:2]), _applied(pair[1])), reverse=True)
+    if reports:
+        merged.accounts, merged.open_reservations = reports[0][0].accounts, reports[0][0].open_reservations
+        merged.subscriptions.extend(reports[0][0].subscriptions)
+        merged.leader = next((report.leader for report, _ in reports if report.leader), "")
+    # An isolated replica underestimates its lag.
+    committed = max((member.commit_index for member in merged.replicas), default=0)
+    for replica in (member for member in merged.replicas if member.version and not member.HasField("standby")):
         replica.lag_records = max(replica.lag_records, committed - replica.applied_index)
-    return joined
+    return merged
 
 
 def _applied(answer: Answered) -> int:
-    own = None if answer.last is None else replica_in(answer.last.said, answer.group, answer.address)
-    return 0 if own is None else own.applied_index
+    replica = None if answer.last is None else replica_in(answer.last.said, answer.group, answer.address)
+    return 0 if replica is None else replica.applied_index
 
 
 def _replicas_of_file(answer: Answered) -> Iterator[ReplicaDescription]:
-    """Yield the replicas of its group that a replica's own cluster.yml names."""
-    said = answer.said or (answer.last.said if answer.last is not None else None)
-    found = None if said is None else group_in(said, answer.group)
-    yield from () if found is None else found.replicas
+    """Yield the members of a replica's group according to that replica's cluster.yml."""
+    description = answer.said or (answer.last.said if answer.last is not None else None)
+    group = None if description is None else group_in(description, answer.group)
+    yield from () if group is None else group.replicas
 
 
 def _silent(answer: Answered, in_file: ReplicaDescription | None) -> ReplicaDescription:
-    """Describe a replica that does not answer: by what its peers' files say of it, why there is no more, and what it
-    said last."""
+    """Describe an unresponsive replica from its peers' cluster.yml and its own last report, and attach a fault."""
     fault = faults.unavailable(Reason.GROUP_UNREACHABLE, silence(answer.address))
-    silent = ReplicaDescription(address=answer.address, fault=faults.status_of(fault))
+    replica = ReplicaDescription(address=answer.address, fault=faults.status_of(fault))
     if in_file is not None:
-        silent.replica, silent.metrics_address = in_file.replica, in_file.metrics_address
+        replica.replica, replica.metrics_address = in_file.replica, in_file.metrics_address
     last = None if answer.last is None else replica_in(answer.last.said, answer.group, answer.address)
     if last is not None and answer.last is not None:
-        silent.last.CopyFrom(last)
-        silent.last_heard_ms = answer.last.age_ms
-    return silent
+        replica.last.CopyFrom(last)
+        replica.last_heard_ms = answer.last.age_ms
+    return replica
 
 
 def not_in_file(group: int) -> Fault:
-    """Say that a group has accounts, and cannot be asked."""
+    """Return the fault for a group that owns accounts but is missing from cluster.yml."""
     message = f"cluster.yml names no group {group}, which has accounts: bring the file up to date, and restart routers"
     return faults.unavailable(Reason.GROUP_UNKNOWN, message)
 
 
 def silence(address: str) -> str:
-    """Say that a replica does not answer."""
+    """Return the error message for a replica that did not respond."""
     return f"the replica at {address} gave no answer within {SILENCE_S_MAX:g} s; is it running?"
 
 
 def unreachable_group(group: int, fault: Fault, heard: Mapping[str, Heard | None]) -> UnreachableGroup:
-    """Name a group whose part is missing. heard: by address, what each replica said last."""
-    named = UnreachableGroup(group=group, fault=faults.status_of(fault))
-    known = [
-        (own.applied_index, last.at_s, last, found)
+    """Describe an unavailable group by its fault and last known status. `last_reports` is keyed by replica address."""
+    unreachable = UnreachableGroup(group=group, fault=faults.status_of(fault))
+    candidates = [
+        (replica.applied_index, last.at_s, last, group_report)
         for address, last in heard.items()
         if last is not None
-        and (own := replica_in(last.said, group, address)) is not None
-        and (found := group_in(last.said, group)) is not None
+        and (replica := replica_in(last.said, group, address)) is not None
+        and (group_report := group_in(last.said, group)) is not None
     ]
-    if known:
-        applied_index, _, last, found = max(known, key=lambda one: one[:2])
-        named.last_heard_ms = last.age_ms
-        named.last_accounts, named.last_open_reservations = found.accounts, found.open_reservations
-        named.last_applied_index = applied_index
-    return named
+    if candidates:
+        applied_index, _, last, group_report = max(candidates, key=lambda candidate: candidate[:2])
+        unreachable.last_heard_ms = last.age_ms
+        unreachable.last_accounts, unreachable.last_open_reservations = (
+            group_report.accounts,
+            group_report.open_reservations,
+        )
+        unreachable.last_applied_index = applied_index
+    return unreachable
 
 
 def joined_audits(found: Mapping[int, bytes | Fault], unreachable: Iterable[UnreachableGroup]) -> AuditResponse:
-    """Join the groups' audits; a group without one is there with its fault."""
-    joined = AuditResponse(unreachable=unreachable)
-    for group, one in found.items():
-        if isinstance(one, bytes):
-            joined.groups.extend(AuditResponse.FromString(one).groups)
+    """Merge the groups' audit responses. A group that failed is included with its fault."""
+    merged = AuditResponse(unreachable=unreachable)
+    for group, result in found.items():
+        if isinstance(result, bytes):
+            merged.groups.extend(AuditResponse.FromString(result).groups)
         else:
-            joined.groups.add(fault=faults.status_of(one)).read_at.group = group
-    return joined
+            merged.groups.add(fault=faults.status_of(result)).read_at.group = group
+    return merged
 
 
 def joined_heat(found: Mapping[int, bytes | Fault], unreachable: Iterable[UnreachableGroup]) -> ReportHeatResponse:
-    """Join the groups' hot accounts; a group without any is there with its fault."""
-    joined = ReportHeatResponse(unreachable=unreachable)
-    for group, one in found.items():
-        if isinstance(one, bytes):
-            joined.groups.extend(ReportHeatResponse.FromString(one).groups)
+    """Merge the groups' hot-account reports. A group that failed is included with its fault."""
+    merged = ReportHeatResponse(unreachable=unreachable)
+    for group, result in found.items():
+        if isinstance(result, bytes):
+            merged.groups.extend(ReportHeatResponse.FromString(result).groups)
         else:
-            joined.groups.add(group=group, fault=faults.status_of(one))
-    return joined
+            merged.groups.add(group=group, fault=faults.status_of(result))
+    return merged
 
 
 def still_awaited(found: Sequence[GetTransferHistoryResponse]) -> list[int]:
-    """Return the groups whose decision others wait for, by what each group tells of a transfer's life: what is decided
-    in the same answer is waited for no more, though a group has yet to book it."""
-    asked = {group for one in found for group in one.waits_for}
-    events = [event for one in found for event in one.events]
-    decided = {event.transfer_id for event in events if event.step in _DECIDING and event.group in asked}
+    """Return the coordinators whose decisions participants are still waiting for, given each group's transfer history.
+
+    A decision that appears in these histories counts as made, even if a participant has not applied it yet.
+    """
+    coordinators = {group for history in found for group in history.waits_for}
+    events = [event for history in found for event in history.events]
+    decided = {event.transfer_id for event in events if event.step in _DECIDING and event.group in coordinators}
     awaited = set[int]()
-    for one in found:
-        reserved = {event.transfer_id for event in one.events if event.step == TransferStep.TRANSFER_STEP_RESERVED}
-        booked = {event.transfer_id for event in one.events if event.step in _ENDING}
+    for history in found:
+        reserved = {event.transfer_id for event in history.events if event.step == TransferStep.TRANSFER_STEP_RESERVED}
+        booked = {event.transfer_id for event in history.events if event.step in _ENDING}
         if reserved - booked - decided:
-            awaited.update(one.waits_for)
+            awaited.update(history.waits_for)
     return sorted(awaited)
 
 
 def overtaken(found: Mapping[int, GetTransfersResponse | GetTransferHistoryResponse | Fault]) -> set[int]:
-    """Return the coordinator groups that answered before they decided what another group tells as done. They are to be
-    asked again: else a reservation would be open beside its commit."""
+    """Return the coordinators that responded before making a decision that another group already reports as applied.
+
+    These groups must be read again. Otherwise a response could show a reservation as open next to its commit.
+    """
     known, done = set[tuple[int, bytes]](), set[tuple[int, bytes]]()
-    for group, one in found.items():
-        if isinstance(one, GetTransfersResponse):
-            stored = [answer.stored for answer in one.transfers if answer.HasField("stored")]
-            known |= {(group, each.transfer.id) for each in stored}
-            done |= {(each.coordinator, each.transfer.id) for each in stored if _is_obeyed(each)}
-        elif isinstance(one, GetTransferHistoryResponse) and one.transfer.HasField("coordinator"):
-            known |= {(group, event.transfer_id) for event in one.events}
-            done |= {(one.transfer.coordinator, event.transfer_id) for event in one.events if event.step in _ENDING}
-    silent = {group for group, one in found.items() if isinstance(one, Fault) and one.code != faults.NOT_FOUND}
-    return {group for group, _ in done - known if group in found and group not in silent}
+    for group, result in found.items():
+        if isinstance(result, GetTransfersResponse):
+            stored = [item.stored for item in result.transfers if item.HasField("stored")]
+            known |= {(group, transfer.transfer.id) for transfer in stored}
+            done |= {(transfer.coordinator, transfer.transfer.id) for transfer in stored if _is_obeyed(transfer)}
+        elif isinstance(result, GetTransferHistoryResponse) and result.transfer.HasField("coordinator"):
+            known |= {(group, event.transfer_id) for event in result.events}
+            done |= {
+                (result.transfer.coordinator, event.transfer_id) for event in result.events if event.step in _ENDING
+            }
+    unresponsive = {
+        group for group, result in found.items() if isinstance(result, Fault) and result.code != faults.NOT_FOUND
+    }
+    return {group for group, _ in done - known if group in found and group not in unresponsive}
 
 
 def _is_obeyed(one: StoredTransfer) -> bool:
@@ -268,13 +301,15 @@ def _is_obeyed(one: StoredTransfer) -> bool:
 
 
 def ids_to_ask(chain: OpenChain) -> list[bytes]:
-    """Return the ids by which a coordinator tells what became of a chain: of the first leg, and of those whose amounts
-    only the coordinator knows."""
+    """Return the ids to look up at the coordinator of an open transaction.
+
+    These are the first leg's id and the ids of the legs whose amounts only the coordinator knows.
+    """
     return [leg.id for number, leg in enumerate(chain.legs) if not number or _is_counted_later(leg)]
 
 
 def add_decision(chain: OpenChain, answers: Mapping[bytes, TransferAnswer]) -> None:
-    """Add what the coordinator says of a chain, by its answers for `ids_to_ask`."""
+    """Set an open transaction's state and final amounts from the coordinator's responses for `ids_to_look_up`."""
     chain.state = _state_by_decider(chain, answers[chain.id])
     if chain.state == ChainState.CHAIN_STATE_POSTED:
         for leg in chain.legs:
@@ -289,31 +324,43 @@ def _is_counted_later(leg: OpenLeg) -> bool:
 def _state_by_decider(chain: OpenChain, answer: TransferAnswer) -> ChainState:
     if answer.WhichOneof("answer") != "stored":
         return ChainState.CHAIN_STATE_OPEN
-    word, known, first = word_of(answer.stored), answer.stored.transfer, chain.legs[0]
-    if told([word]).ending is Ending.OPEN:
+    record, stored_transfer, first = word_of(answer.stored), answer.stored.transfer, chain.legs[0]
+    if told([record]).ending is Ending.OPEN:
         return ChainState.CHAIN_STATE_OPEN
-    own = first.debit_account, first.credit_account, len(chain.legs) > 1
-    is_same = own == (known.debit_account, known.credit_account, TransferFlag.TRANSFER_FLAG_LINKED in known.flags)
-    return ChainState.CHAIN_STATE_POSTED if is_same and word.is_posted else ChainState.CHAIN_STATE_REFUSED
+    identity = first.debit_account, first.credit_account, len(chain.legs) > 1
+    is_same = identity == (
+        stored_transfer.debit_account,
+        stored_transfer.credit_account,
+        TransferFlag.TRANSFER_FLAG_LINKED in stored_transfer.flags,
+    )
+    return ChainState.CHAIN_STATE_POSTED if is_same and record.is_posted else ChainState.CHAIN_STATE_REFUSED
 
 
 def as_closed(days: Sequence[GroupDay], source_of: Callable[[int], int | None]) -> None:
-    """Give the lines of groups that were added after a day was closed back to those that they came out of. Each works
-    its lines out from today's balances, and those of accounts that moved went with them. days: ascending by group."""
-    by_group = {one.group: one for one in days}
+    """Fold the report lines of groups that were added after a day was closed back into their source groups.
+
+    Each group computes its lines from current balances, so the lines of moved accounts appear in the new group. `days`
+    must be in ascending group order and is modified in place.
+    """
+    by_group = {group_day.group: group_day for group_day in days}
     for day in reversed(days):
         source = source_of(day.group)
         if day.log_index or source is None:
             continue
         lines, sums = by_group.get(source, GroupDay()).lines, dict[tuple[int, bool, int], list[int]]()
         for line in (*lines, *day.lines):
-            key, own = (line.ledger, line.in_transit, line.code), [unsigned(getattr(line, one)) for one in _SUMS]
-            sums[key] = [(one + other) % TURN for one, other in zip(sums.get(key, [0] * len(own)), own, strict=True)]
+            key, amounts = (
+                (line.ledger, line.in_transit, line.code),
+                [unsigned(getattr(line, column)) for column in _SUMS],
+            )
+            sums[key] = [
+                (total + other) % TURN for total, other in zip(sums.get(key, [0] * len(amounts)), amounts, strict=True)
+            ]
         del lines[:], day.lines[:]
-        for (ledger, in_transit, code), own in sorted(sums.items()):
-            if any(own):
+        for (ledger, in_transit, code), amounts in sorted(sums.items()):
+            if any(amounts):
                 line = lines.add(ledger=ledger, in_transit=in_transit, code=code)
-                for name, number in zip(_SUMS, own, strict=True):
+                for name, number in zip(_SUMS, amounts, strict=True):
                     getattr(line, name).high, getattr(line, name).low = divmod(number, 1 << 64)
 
 
@@ -323,42 +370,46 @@ _SUMS: Final = ("opening", "debits", "credits", "closing", "later")
 def told_transfer(
     stored: Sequence[StoredTransfer], placement: "Placement", silent: Collection[int] = ()
 ) -> tuple[TransferAnswer, int | None]:
-    """Join what groups, at least one, have on record under an id; return also the silent one that may know better."""
-    words = [word_of(one) for one in stored]
-    if len(words) > 1:
-        words = [word._replace(body=body_of(one)) for word, one in zip(words, stored, strict=True)]
-    for at, word in enumerate(words):
-        if word.hold is State.EXPIRED and not stored[at].expired_everywhere:  # as on a bucket, far from its home
-            accounts = stored[at].transfer.debit_account, stored[at].transfer.credit_account
-            words[at] = word._replace(homes=tuple(placement.groups_of_ids(accounts).tolist()))
-    found = told(words, silent)
-    answer = TransferAnswer(stored=stored[found.best], duplicates=[stored[at] for at in found.others])
-    best = answer.stored
-    if found.ending is not Ending.AS_SAID:
+    """Merge the groups' records of one transfer id into one response. `stored` must not be empty.
+
+    Also returns an unresponsive group whose record could change the result, or None.
+    """
+    records = [word_of(transfer) for transfer in stored]
+    if len(records) > 1:
+        records = [record._replace(body=body_of(transfer)) for record, transfer in zip(records, stored, strict=True)]
+    for index, record in enumerate(records):
+        # The flag covers buckets outside the homes.
+        if record.hold is State.EXPIRED and not stored[index].expired_everywhere:
+            accounts = stored[index].transfer.debit_account, stored[index].transfer.credit_account
+            records[index] = record._replace(homes=tuple(placement.groups_of_ids(accounts).tolist()))
+    resolved = told(records, silent)
+    response = TransferAnswer(stored=stored[resolved.best], duplicates=[stored[index] for index in resolved.others])
+    best = response.stored
+    if resolved.ending is not Ending.AS_SAID:
         best.ClearField("outcome")
         best.ClearField("moved")
-        is_refused = found.ending is Ending.REFUSED
+        is_refused = resolved.ending is Ending.REFUSED
         best.chain_state = ChainState.CHAIN_STATE_REFUSED if is_refused else ChainState.CHAIN_STATE_OPEN
-    if found.holder is not None:
-        holder = stored[found.holder]
-        best.remaining.CopyFrom(holder.given_back if found.holder == found.best else holder.remaining)
+    if resolved.holder is not None:
+        holder = stored[resolved.holder]
+        best.remaining.CopyFrom(holder.given_back if resolved.holder == resolved.best else holder.remaining)
         best.reservation_state = ReservationState.RESERVATION_STATE_OPEN
         best.ClearField("given_back")
-    return answer, found.waits_for
+    return response, resolved.waits_for
 
 
 def word_of(one: StoredTransfer) -> Word:
-    """Return what a group has on record of a transfer, as `told` reads it."""
-    decider = one.coordinator if one.HasField("coordinator") else None
-    is_hold = one.transfer.kind == TransferKind.TRANSFER_KIND_RESERVE or bool(one.reservation_state)
-    hold = _HOLDS[one.reservation_state] if is_hold else None
-    return Word(one.group, decider, int(one.outcome), hold, one.timestamp)
+    """Convert a group's stored transfer into the `GroupRecord` that `resolve_outcome` takes."""
+    coordinator = one.coordinator if one.HasField("coordinator") else None
+    is_reservation = one.transfer.kind == TransferKind.TRANSFER_KIND_RESERVE or bool(one.reservation_state)
+    reservation_state = _HOLDS[one.reservation_state] if is_reservation else None
+    return Word(one.group, coordinator, int(one.outcome), reservation_state, one.timestamp)
 
 
 def body_of(one: StoredTransfer) -> bytes:
-    """Return a transfer as it was asked for, but for LINKED, which belongs to its chain."""
-    body = Transfer()
-    body.CopyFrom(one.transfer)
-    del body.flags[:]
-    body.flags.extend(flag for flag in one.transfer.flags if flag != TransferFlag.TRANSFER_FLAG_LINKED)
-    return body.SerializeToString(deterministic=True)
+    """Serialize a transfer's requested fields for comparison, without the LINKED flag, which describes its chain."""
+    fields = Transfer()
+    fields.CopyFrom(one.transfer)
+    del fields.flags[:]
+    fields.flags.extend(flag for flag in one.transfer.flags if flag != TransferFlag.TRANSFER_FLAG_LINKED)
+    return fields.SerializeToString(deterministic=True)

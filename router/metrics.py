@@ -1,4 +1,4 @@
-"""The metrics of one router: what callers asked and got, what it drives, and what it does for split accounts."""
+"""A router's Prometheus metrics: requests, transfer outcomes, background commits and split-account activity."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,7 +19,7 @@ from router.request_context import Requests
 from router.split.buckets import Buckets
 from router.split.rebalancing import Rebalancing
 
-# What callers were told of their transfers, by outcome: put aside batch by batch, and added up many at a time.
+# Transfer outcomes are buffered per batch and counted in bulk, which keeps the cost per request low.
 
 ASIDE_ROWS_MAX: Final = 1 << 14
 ASIDE_BATCHES_MAX: Final = 512
@@ -29,18 +29,18 @@ _OUTCOME_AND_FLAGS: Final = np.uint64(0xFFFF_FFFF)
 
 
 class Posted:
-    """Counts since the process started."""
+    """Counts transfers by outcome since the process started."""
 
     def __init__(self) -> None:
         self._outcomes: Counter[int] = Counter()
         self._missing: Counter[str] = Counter()
-        """Transfers without an outcome, by the reason of their fault."""
+        """The number of transfers that got no outcome, by fault reason."""
         self._duplicates = 0
         self._aside: list[Results] = []
         self._aside_rows = 0
 
     def answered(self, results: Results, faults: Sequence[Fault]) -> None:
-        """Put the answers of a batch aside, of dtype `RESULT`; who has a fault has outcome 0 there."""
+        """Count a batch's faults and buffer its results, dtype `RESULT`. A row with a fault has outcome 0."""
         for fault in faults:
             self._missing[fault.reason] += 1
         self._aside.append(results)
@@ -49,42 +49,44 @@ class Posted:
             self._add_up()
 
     def unanswered(self, fault: Fault, transfers: int) -> None:
-        """Count a batch that failed as a whole."""
+        """Count the transfers of a batch that failed as a whole."""
         self._missing[fault.reason] += transfers
 
     def passed_on(self, answer: PostTransfersResponse) -> None:
-        """Put the answer of a group aside, which its caller gets as it is."""
+        """Count the transfers in a group's response that is forwarded to the caller unchanged."""
         if answer.packed_results:
-            statuses, results = [one.status for one in answer.faults], np.frombuffer(answer.packed_results, RESULT)
-        else:  # of a caller who sent messages, and gets as many
-            statuses = [one.fault for one in answer.results if one.HasField("fault")]
+            statuses, results = [item.status for item in answer.faults], np.frombuffer(answer.packed_results, RESULT)
+        else:  # The caller sent protobuf messages instead of packed rows.
+            statuses = [item.fault for item in answer.results if item.HasField("fault")]
             results = no_results(len(answer.results))
-            results["outcome"] = [one.outcome for one in answer.results]
-            results["flags"] = [ResultFlag.REPLAYED if one.replayed else 0 for one in answer.results]
+            results["outcome"] = [item.outcome for item in answer.results]
+            results["flags"] = [ResultFlag.REPLAYED if item.replayed else 0 for item in answer.results]
         self.answered(results, [fault_of(status) or BUG for status in statuses])
 
     def metrics(self) -> Iterator[Metric]:
-        """Return them."""
+        """Yield the counters of outcomes, of transfers without an outcome and of duplicates."""
         self._add_up()
-        told = CounterMetricFamily(
+        by_outcome = CounterMetricFamily(
             PREFIX + "router_transfers", "Transfers by outcome, each counted once.", labels=("outcome",)
         )
         for outcome, count in sorted(self._outcomes.items()):
-            told.add_metric((Outcome(outcome).name.lower(),), count)
+            by_outcome.add_metric((Outcome(outcome).name.lower(),), count)
         missing = CounterMetricFamily(
             PREFIX + "router_transfers_unanswered", "Transfers that got no outcome, by reason.", labels=("reason",)
         )
         for reason, count in sorted(self._missing.items()):
             missing.add_metric((reason.lower(),), count)
-        yield from (told, missing)
-        yield counter("router_duplicates", "Transfers sent again, and answered from the record.", self._duplicates)
+        yield from (by_outcome, missing)
+        yield counter("router_duplicates", "Retried transfers that received their stored outcome.", self._duplicates)
 
     def _add_up(self) -> None:
-        aside, self._aside, self._aside_rows = self._aside, [], 0
-        if not aside:
+        buffered, self._aside, self._aside_rows = self._aside, [], 0
+        if not buffered:
             return
-        words = np.concatenate([one.view(np.uint64).reshape(-1, _WORDS)[:, _OUTCOME_WORD] for one in aside])
-        for word, count in word_counts(words & _OUTCOME_AND_FLAGS):
+        outcome_words = np.concatenate(
+            [results.view(np.uint64).reshape(-1, _WORDS)[:, _OUTCOME_WORD] for results in buffered]
+        )
+        for word, count in word_counts(outcome_words & _OUTCOME_AND_FLAGS):
             outcome, flags = word & 0xFFFF, word >> 16
             if flags & ResultFlag.REPLAYED:
                 self._duplicates += count
@@ -97,7 +99,7 @@ _LEFT: Final = "Transfers whose last steps were left to recovery workers."
 
 
 class CallerFigures(NamedTuple):
-    """What callers asked, and got."""
+    """The sources of the metrics about callers' requests and transfers."""
 
     calls: Calls
     requests: Requests
@@ -105,14 +107,14 @@ class CallerFigures(NamedTuple):
     rules: CallerRules
 
     def metrics(self) -> Iterator[Metric]:
-        """Return all of it."""
+        """Yield the metrics for calls, requests, transfers and caller rules."""
         yield gauge("router_calls", "Calls being served.", self.calls.running)
         yield counter("router_calls_refused", "Calls refused because too many were being served.", self.calls.refused)
         yield from (*self.requests.metrics(), *self.posted.metrics(), *self.rules.metrics())
 
 
 class RouterMetrics:
-    """Collects them."""
+    """Collects all metrics of one router for the metrics endpoint."""
 
     def __init__(self, callers: CallerFigures, buckets: Buckets, rebalancing: Rebalancing) -> None:
         self._callers, self._background = callers, buckets.background
@@ -128,10 +130,14 @@ class RouterMetrics:
             gauge("router_split_accounts", "Accounts ever split that this router knows.", len(self._buckets.map)),
             counter(
                 "router_relief_rounds",
-                "Reads of buckets for transfers that found one short.",
+                "Reads of all buckets of a split account, made to fund an underfunded bucket.",
                 funds.rounds,
             ),
-            counter("router_pulls", "Moves between buckets for transfers that waited.", funds.pulls),
-            counter("router_rebalancing_moves", "Moves that keep buckets near the demand.", self._rebalancing.moves),
+            counter("router_pulls", "Moves between buckets that funded waiting transfers.", funds.pulls),
+            counter(
+                "router_rebalancing_moves",
+                "Background moves that keep buckets in proportion to demand.",
+                self._rebalancing.moves,
+            ),
             counter("router_splits", "Accounts split by policy.", self._rebalancing.splits),
         ]

@@ -1,4 +1,4 @@
-"""Posting through the router: read the batch, post it over its groups, answer in order."""
+"""Serves PostTransfers and StreamTransfers: validates a batch, posts it to its groups and responds in item order."""
 
 import asyncio
 import time
@@ -38,21 +38,21 @@ from router.texts import CarriedTexts
 
 STALE_PAUSE_S: Final = 0.02
 AFTER_REPLY_S: Final = 0.005
-"""When a failpoint takes an answer for sent."""
+"""The delay after which the ROUTER_AFTER_REPLY failpoint assumes that the response has been sent."""
 DRAIN_S_MAX: Final = 2.0
-"""How long a router that stops waits for COMMITs behind its answers; the rest is the recovery workers'."""
+"""How long a stopping router waits for its background COMMIT steps. Recovery workers finish the rest."""
 
 
 class Posting:
-    """PostTransfers and StreamTransfers."""
+    """Serves the PostTransfers and StreamTransfers RPCs."""
 
     def __init__(
         self, directory: Directory, limits: LimitsConfig, buckets: Buckets, failures: Failures | None = None
     ) -> None:
-        """Send through the groups of `directory`; tell `failures` of transfers that get no outcome."""
+        """Create the handlers for the groups in `directory`. Transfers that get no outcome are logged to `failures`."""
         self.posted, self._failures = Posted(), failures or Failures()
         self.wrap: Callable[[PostBatch], PostBatch] | None = None
-        """Around what posts the batches of a stream."""
+        """An optional wrapper around the function that posts each batch of a stream, used for tracing."""
         self._directory, self._limits, self._buckets = directory, limits, buckets
         self._recent, self._claims = RecentIds(), Claims()
         self._senders, self._background = buckets.senders, buckets.background
@@ -63,16 +63,16 @@ class Posting:
         return GroupTexts(self._directory.config.cluster_id, self._directory.client)
 
     async def drain(self) -> None:
-        """Let what is sent behind answers arrive, within a bound."""
+        """Wait up to `DRAIN_S_MAX` for the steps that are still being sent in the background."""
         await asyncio.wait({asyncio.create_task(self._background.drain())}, timeout=DRAIN_S_MAX)
 
     async def post_transfers(self, request: bytes, context: ServerContext) -> bytes:
-        """Serve PostTransfers on the wire's own bytes."""
+        """Serve one PostTransfers call, taking and returning serialized messages."""
         deadline_s = deadline_of(context, self._limits.post_deadline_ms_default)
         return await self._post(request, deadline_s, context)
 
     async def stream_transfers(self, streams: Streams, context: ServerContext) -> None:
-        """Serve StreamTransfers; raises `CallFailed`."""
+        """Serve one StreamTransfers call. Raises `CallFailed`."""
         default_ms = self._limits.post_deadline_ms_default
 
         def post_one(numbered: NumberedBatch) -> Awaitable[bytes]:
@@ -90,56 +90,66 @@ class Posting:
         return self._post_over_groups(request, deadline_s, context, tell)
 
     async def _pass_on(self, client: GroupClient, request: bytes, deadline_s: float, context: ServerContext) -> bytes:
-        """Let the only group answer a batch as it is."""
-        placed = (*caller_of(context), *by_epoch(self._directory.placement.epoch))
+        """Forward a batch unchanged to the cluster's only group, and return that group's response."""
+        metadata = (*caller_of(context), *by_epoch(self._directory.placement.epoch))
         try:
-            closed = await post_until_closed(client, request, deadline_s, placed)
+            response = await post_until_closed(client, request, deadline_s, metadata)
         except CallFailed as failed:
-            if failed.fault.reason == Reason.PLACEMENT_STALE:  # it has given accounts to a new group, or is about to
+            if failed.fault.reason == Reason.PLACEMENT_STALE:  # The group is handing accounts to a new group.
                 return await self._post_over_groups(request, deadline_s, context)
             self.posted.unanswered(failed.fault, len(read_batch(request).words))
             raise
-        self.posted.passed_on(closed.message)
-        return closed.data
+        self.posted.passed_on(response.message)
+        return response.data
 
     async def _post_over_groups(
         self, request: bytes, deadline_s: float, context: ServerContext, tell: TellPart | None = None
     ) -> bytes:
-        """Post a batch. tell: sends what is there before the rest, which takes several groups."""
+        """Validate a batch, post it to its groups and return the serialized response.
+
+        If `send_partial` is given, it may be called with the outcomes that are ready before the slower rows finish.
+        """
         batch = read_batch(request)
         refuse_commands(batch.words)
-        found = faults_in(batch.words, batch.faults)
+        invalid = faults_in(batch.words, batch.faults)
         if denied := denied_transfers(context, batch.words):
-            found = sorted({one.item: one for one in denied + found}.values(), key=lambda fault: fault.item or 0)
+            invalid = sorted(
+                {item_fault.item: item_fault for item_fault in denied + invalid}.values(),
+                key=lambda fault: fault.item or 0,
+            )
         await self._directory.heard(deadline_s)
-        tell_rows = None if tell is None or found or not batch.is_packed else _telling(tell)
-        answered = await self._post_valid(batch, found, deadline_s, caller_of(context), tell_rows)
-        failed = [fault for fault in answered.faults if fault._replace(item=None) not in (HELD_UP, MOVING)]
-        self.posted.answered(answered.results, failed)
+        on_partial = None if tell is None or invalid or not batch.is_packed else _telling(tell)
+        response = await self._post_valid(batch, invalid, deadline_s, caller_of(context), on_partial)
+        failed = [fault for fault in response.faults if fault._replace(item=None) not in (HELD_UP, MOVING)]
+        self.posted.answered(response.results, failed)
         if failed:
             self._failures.transfers(batch.words, failed, context)
         reach(Failpoint.ROUTER_BEFORE_REPLY)
         if is_armed():
             asyncio.get_running_loop().call_later(AFTER_REPLY_S, reach, Failpoint.ROUTER_AFTER_REPLY)
-        return post_response(answered, is_packed=batch.is_packed)
+        return post_response(response, is_packed=batch.is_packed)
 
     async def _post_valid(
         self, batch: Batch, found: list[Fault], deadline_s: float, caller: Metadata, tell: TellRows | None
     ) -> Answered:
-        """Post the items that have no fault yet; raises `CallFailed` where nothing at all came back."""
-        words, items = batch.words, None
+        """Post the items that passed validation. Raises `CallFailed` if the whole batch failed for one reason."""
+        transfers, items = batch.words, None
         if found:
-            valid = np.ones(len(words), np.bool_)
+            valid = np.ones(len(transfers), np.bool_)
             valid[[fault.item or 0 for fault in found]] = False
             items = np.flatnonzero(valid)
-            words = words[items]
-        posted = await self._post_rows(words, batch, deadline_s, caller, tell)
-        if items is None and not posted.faults:  # as nearly always
+            transfers = transfers[items]
+        posted = await self._post_rows(transfers, batch, deadline_s, caller, tell)
+        if items is None and not posted.faults:  # The usual case.
             return Answered(posted.results, found, sorted(posted.log_indexes.items()))
-        return self._sorted_out(batch, found, np.arange(len(words)) if items is None else items, posted)
+        return self._sorted_out(batch, found, np.arange(len(transfers)) if items is None else items, posted)
 
     def _sorted_out(self, batch: Batch, found: list[Fault], items: Rows, posted: BatchAnswers) -> Answered:
-        """Put outcomes and faults in order; `items`, shape (m,): which each row posted is. Raises `CallFailed`."""
+        """Put outcomes and faults into the request's item order. `items`, shape (m,), holds each posted row's item
+        index.
+
+        Raises `CallFailed` if all items of an unshared batch have the same fault.
+        """
         count = len(batch.words)
         failed = [at_item(fault, int(items[row])) for row, fault in posted.faults.items()]
         if len(failed) == count and not batch.is_shared and len({fault._replace(item=None) for fault in failed}) == 1:
@@ -153,31 +163,33 @@ class Posting:
     async def _post_rows(
         self, words: Words, batch: Batch, deadline_s: float, caller: Metadata, tell: TellRows | None
     ) -> BatchAnswers:
-        """Post rows under today's placement; those that it was too old for, again under a newer one."""
-        epochs, began_s = self._epochs(), time.monotonic()
+        """Post rows under the current placement, and post any stale rows again after refreshing the placement and split
+        map.
+        """
+        epochs, started_s = self._epochs(), time.monotonic()
         run = self._run(words, batch, deadline_s, caller)
-        answers = await (run.run_shared(self._unfinished, tell) if batch.is_shared else run.run())
-        until_s, given_up = deadline_s - STALE_PAUSE_S, _STALE
-        if batch.is_shared and len(answers.stale) < len(words):  # others wait for this who have their answers
+        results = await (run.run_shared(self._unfinished, tell) if batch.is_shared else run.run())
+        until_s, stale_fault = deadline_s - STALE_PAUSE_S, _STALE
+        if batch.is_shared and len(results.stale) < len(words):  # Do not delay callers whose rows are finished.
             now_s = time.monotonic()
-            until_s, given_up = min(until_s, now_s + max(GRACE_S, GRACE_TIMES * (now_s - began_s))), MOVING
-        sides = run.sides.copy() if answers.stale else run.sides
-        while answers.stale:
-            rows = np.array(answers.stale)
+            until_s, stale_fault = min(until_s, now_s + max(GRACE_S, GRACE_TIMES * (now_s - started_s))), MOVING
+        sides = run.sides.copy() if results.stale else run.sides
+        while results.stale:
+            rows = np.array(results.stale)
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(until_s):
                     await asyncio.gather(self._directory.refresh_together(), self._buckets.refresh())
             if self._epochs() == epochs:
                 if time.monotonic() >= until_s:
-                    answers.give_up(rows, given_up)
+                    results.give_up(rows, stale_fault)
                     break
                 await asyncio.sleep(STALE_PAUSE_S)
             epochs = self._epochs()
-            again = self._run(words[rows], batch, deadline_s, caller)
-            again.go_on_from(sides[rows])
-            sides[rows] = again.sides
-            answers.take_over(rows, await (again.run_shared(self._unfinished) if batch.is_shared else again.run()))
-        return answers
+            retry = self._run(words[rows], batch, deadline_s, caller)
+            retry.go_on_from(sides[rows])
+            sides[rows] = retry.sides
+            results.take_over(rows, await (retry.run_shared(self._unfinished) if batch.is_shared else retry.run()))
+        return results
 
     def _epochs(self) -> tuple[int, int]:
         return self._directory.placement.epoch, self._buckets.map.epoch
@@ -185,7 +197,7 @@ class Posting:
     def _run(self, words: Words, batch: Batch, deadline_s: float, caller: Metadata) -> BatchRun:
         placement = self._directory.placement
 
-        async def local(group: int, rows: Words, until_s: float, split_epoch: int) -> LocalAnswers:
+        async def post_to_group(group: int, rows: Words, until_s: float, split_epoch: int) -> LocalAnswers:
             client = self._directory.client(group)
             epochs = Epochs(placement.epoch, split_epoch)
             is_shared, texts = batch.is_shared, batch.texts
@@ -194,26 +206,34 @@ class Posting:
             )
 
         sender_of, splits = self._senders.sender, self._buckets.splits()
-        hashed = placement.hash_seed, placement.placement_hash
-        network = Network(sender_of, local, placement.group_of_slot, hashed[0], self._background, splits, hashed[1])
+        hash_settings = placement.hash_seed, placement.placement_hash
+        network = Network(
+            sender_of,
+            post_to_group,
+            placement.group_of_slot,
+            hash_settings[0],
+            self._background,
+            splits,
+            hash_settings[1],
+        )
         if batch.texts:
-            carried = CarriedTexts(self._texts, batch.texts)
-            carried.begin(words, network.homes_of(words), deadline_s)
-            network = network._replace(sender_of=carried.senders(sender_of))
+            text_sender = CarriedTexts(self._texts, batch.texts)
+            text_sender.begin(words, network.homes_of(words), deadline_s)
+            network = network._replace(sender_of=text_sender.senders(sender_of))
         sent_as = SentAs(caller, placement.epoch, batch.attempt)
         return BatchRun(words, network, sent_as, deadline_s, self._recent, self._claims, self._unfinished)
 
 
 def _telling(tell: TellPart) -> TellRows:
-    """Return what sends the outcomes of rows that are done with."""
+    """Return a callback that sends a partial response for the finished rows."""
     return lambda answers, rows: tell(post_response(answers.so_far(rows), is_packed=True))
 
 
 _STALE: Final = unavailable(
     Reason.PLACEMENT_STALE,
-    "the router's placement is older than the groups', and no node has told it the new one; try again shortly",
+    "the router's placement is older than the groups', and no node has sent it the new one yet; try again shortly",
 )
 MOVING: Final = unavailable(
-    Reason.PLACEMENT_STALE, "accounts of this are just moving to another group; ask again with the same ids"
+    Reason.PLACEMENT_STALE, "an account of this transfer is moving to another group; retry with the same ids"
 )
-"""Told sooner, where others wait for the same answer."""
+"""The fault for the stale rows of a shared batch, which is returned early so that other callers do not wait."""

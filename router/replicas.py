@@ -1,4 +1,4 @@
-"""Every replica of every group, asked about itself; the last word of each is kept, for when it falls silent."""
+"""Queries replicas for their status, and caches each replica's last report for when it stops responding."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -19,63 +19,72 @@ from postingengine.v1.admin_service_pb2 import (
 )
 
 SILENCE_S_MAX: Final = 1.0
-"""A replica that has not described itself within this is silent, unless it is known to be late. For as long again,
-callers get that answer at once."""
+"""The time after which a replica counts as unresponsive, unless it is known to be slow.
+
+That result is then cached for the same length of time.
+"""
 
 STARTS_S_MAX: Final = 0.3
-"""So long a replica is asked again where nobody listens; its connection may still be to be made anew."""
+"""How long a refused connection to a replica is retried, because the replica may be starting or reconnecting."""
 AGAIN_S: Final = 0.05
 
 
 def now_s() -> float:
-    """Return the running loop's time: the monotonic clock, but in tests."""
+    """Return the event loop's time in seconds, which is the monotonic clock except in tests."""
     return asyncio.get_running_loop().time()
 
 
 class Heard(NamedTuple):
-    """What a replica said of its cluster."""
+    """A replica's description of the cluster, with the time at which it was received."""
 
     at_s: float
-    """When, on the monotonic clock."""
+    """The time of receipt on the monotonic clock."""
     said: DescribeClusterResponse
 
     @property
     def age_ms(self) -> int:
-        """How long ago that was."""
+        """The time since the report was received, in milliseconds."""
         return int((now_s() - self.at_s) * 1000)
 
 
 class Placed(NamedTuple):
-    """Which groups have accounts."""
+    """The groups that own accounts in one placement epoch."""
 
     epoch: int
-    """Of the placement that says so; 0: none is known, nor the groups."""
+    """The placement epoch, or 0 if no placement is known yet."""
     groups: frozenset[int]
 
 
 class Replicas:
-    """Asks replicas, and remembers. One for all who ask: what one finds silent, the next need not wait for."""
+    """Queries replicas and caches their reports and timeouts.
+
+    All requests share one instance, so that only one of them has to wait for an unresponsive replica.
+    """
 
     def __init__(self) -> None:
         self._heard: dict[str, Heard] = {}
         self._silent_until_s: dict[str, float] = {}
 
     async def ask(self, client: GroupClient, address: str, timeout_s: float) -> DescribeClusterResponse:
-        """Ask one replica how it sees the cluster; raises `grpc.aio.AioRpcError`."""
+        """Fetch and cache one replica's description of the cluster. Raises `grpc.aio.AioRpcError`."""
         try:
-            said = await client.describe(address, timeout_s)
+            description = await client.describe(address, timeout_s)
         except grpc.aio.AioRpcError as error:
-            # Who waits for less than a second has not learned that it is silent, nor who finds nobody there: a process
-            # that is just starting is there a moment later.
+            # Only a full timeout marks a replica as unresponsive. A short timeout proves nothing, and a refused
+            # connection may come from a process that is about to start.
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and timeout_s >= SILENCE_S_MAX:
                 self._silent_until_s[address] = now_s() + SILENCE_S_MAX
             raise
         self._silent_until_s.pop(address, None)
-        self._heard[address] = Heard(now_s(), said)
-        return said
+        self._heard[address] = Heard(now_s(), description)
+        return description
 
     async def _describe(self, client: GroupClient, address: str, timeout_s: float) -> DescribeClusterResponse | None:
-        """Ask one replica; None if it is silent, and at once if it was so a moment ago, to who waits no longer."""
+        """Return a replica's description, or None if it does not respond.
+
+        A replica that timed out recently yields None immediately, unless `timeout_s` is longer than the standard
+        timeout.
+        """
         if timeout_s <= SILENCE_S_MAX and now_s() < self._silent_until_s.get(address, 0.0):
             return None
         until_s = now_s() + min(timeout_s, STARTS_S_MAX)
@@ -90,32 +99,42 @@ class Replicas:
     async def of_group(
         self, client: GroupClient, least_s: float, most_s: float = 0.0
     ) -> dict[str, DescribeClusterResponse | None]:
-        """Ask all replicas of a group at once; by address, None for those that are silent. One that is late has more
-        than `least_s`, where `most_s` is enough for it."""
+        """Query all replicas of a group concurrently, and return their descriptions by address, with None for no
+        response.
 
-        def within_s(address: str) -> float:
-            patience_s = client.patience_s(address, least_s)
-            return patience_s if patience_s <= most_s else least_s
+        A replica that is known to be slow gets more than `timeout_s_min`, if the time that it needs is within
+        `timeout_s_max`.
+        """
 
-        addresses = client.addresses  # they may be others by the time that all have answered
-        found = await asyncio.gather(*(self._describe(client, address, within_s(address)) for address in addresses))
-        return dict(zip(addresses, found, strict=True))
+        def timeout_for(address: str) -> float:
+            needed_s = client.patience_s(address, least_s)
+            return needed_s if needed_s <= most_s else least_s
+
+        addresses = client.addresses  # The list can change during the requests.
+        descriptions = await asyncio.gather(
+            *(self._describe(client, address, timeout_for(address)) for address in addresses)
+        )
+        return dict(zip(addresses, descriptions, strict=True))
 
     def last(self, address: str) -> Heard | None:
-        """What a replica said last; None if it never answered."""
+        """Return a replica's most recent report, or None if it never responded."""
         return self._heard.get(address)
 
     @property
     def placed(self) -> Placed:
-        """The newest placement that any replica told of."""
-        said = max((one.said for one in self._heard.values()), key=lambda one: one.placement_epoch, default=None)
-        if said is None:
+        """The newest placement that any replica has reported."""
+        description = max(
+            (report.said for report in self._heard.values()), key=lambda report: report.placement_epoch, default=None
+        )
+        if description is None:
             return Placed(0, frozenset())
-        return Placed(said.placement_epoch, frozenset(one.group for one in said.groups if one.slots))
+        return Placed(
+            description.placement_epoch, frozenset(group.group for group in description.groups if group.slots)
+        )
 
 
 def roles_in(said: DescribeClusterResponse) -> Roles | None:
-    """Return the roles that a description has; None for those of a later release, which this one cannot read."""
+    """Return the roles in a description, or None if they come from a later release and cannot be decoded."""
     try:
         return decode_roles(said.roles)
     except msgspec.DecodeError:
@@ -123,65 +142,87 @@ def roles_in(said: DescribeClusterResponse) -> Roles | None:
 
 
 def group_in(said: DescribeClusterResponse, group: int) -> GroupDescription | None:
-    """Return what a description says of a group."""
-    return next((one for one in said.groups if one.group == group), None)
+    """Return a group's entry in a cluster description, or None."""
+    return next((entry for entry in said.groups if entry.group == group), None)
 
 
 def replica_in(said: DescribeClusterResponse, group: int, address: str) -> ReplicaDescription | None:
-    """Return what a description says of the replica at an address."""
-    found = group_in(said, group)
-    return None if found is None else next((one for one in found.replicas if one.address == address), None)
+    """Return the entry of the replica at `address` in a cluster description, or None."""
+    group_entry = group_in(said, group)
+    return (
+        None
+        if group_entry is None
+        else next((replica for replica in group_entry.replicas if replica.address == address), None)
+    )
 
 
 def leads(said: DescribeClusterResponse | None, group: int, address: str) -> bool:
-    """Whether the replica at an address says of itself that it leads."""
-    own = None if said is None else replica_in(said, group, address)
-    return own is not None and own.role == ReplicaRole.REPLICA_ROLE_LEADER
+    """Return whether the replica at `address` reports itself as the leader of `group`."""
+    replica = None if said is None else replica_in(said, group, address)
+    return replica is not None and replica.role == ReplicaRole.REPLICA_ROLE_LEADER
 
 
 def own_words(group: int, said: Mapping[str, DescribeClusterResponse | None]) -> list[ReplicaDescription]:
-    """Return what the replicas that answered, by address, say of themselves."""
-    found = (replica_in(one, group, address) for address, one in said.items() if one is not None)
-    return [one for one in found if one is not None]
+    """Return each responding replica's entry for itself. `descriptions` is keyed by address."""
+    replicas = (
+        replica_in(description, group, address) for address, description in said.items() if description is not None
+    )
+    return [replica for replica in replicas if replica is not None]
 
 
 class Electors(NamedTuple):
-    """Who could elect a leader."""
+    """The voting replicas of a group, and those among them that have lost their data."""
 
     voters: tuple[str, ...]
-    """By the word of who has the newest log; none where that is not known."""
+    """The voters according to the replica with the newest log. Empty if they are not known."""
     empty: tuple[str, ...]
-    """Those of them that answer, and have no record, though others have: only a leader could give them any."""
+    """The voters that respond but have an empty log although others have records. Only a leader could refill them."""
 
 
 def electors(own: Sequence[ReplicaDescription]) -> Electors:
-    """Judge by what replicas say of themselves. One whose log is not open yet names no voters."""
-    best = max((one for one in own if one.last_log_index), key=lambda one: (one.term, one.last_log_index), default=None)
+    """Determine a group's voters from the replicas' own reports.
+
+    A replica whose log is not open yet lists no voters.
+    """
+    best = max(
+        (replica for replica in own if replica.last_log_index),
+        key=lambda replica: (replica.term, replica.last_log_index),
+        default=None,
+    )
     voters = () if best is None else tuple(best.voters)
-    empty = {one.replica for one in own if one.voters and not one.last_log_index}
-    return Electors(voters, tuple(one for one in voters if one in empty))
+    empty = {replica.replica for replica in own if replica.voters and not replica.last_log_index}
+    return Electors(voters, tuple(voter for voter in voters if voter in empty))
 
 
 def without_leader(group: int, answers: Mapping[str, bool], own: Sequence[ReplicaDescription] = ()) -> Fault:
-    """Say why a group cannot answer. answers: by address, whether the replica does; own: what those say."""
+    """Return a fault that explains why a group has no leader and what the operator should do.
+
+    `responded` maps each replica's address to whether it responded, and `self_reports` holds those replicas' own
+    entries.
+    """
     voters, empty = electors(own)
-    down = [one for one in voters if all(each.replica != one for each in own)]
+    down = [voter for voter in voters if all(replica.replica != voter for replica in own)]
     count, alive = len(answers), sum(answers.values())
-    silent = ", ".join(address for address, answered in answers.items() if not answered)
+    unresponsive = ", ".join(address for address, answered in answers.items() if not answered)
     if not alive:
-        where = ", ".join(answers)
-        whom = f"its replica at {where} is" if count == 1 else f"its replicas at {where} are"
-        message = f"group {group} does not answer: {whom} silent; start what is down, and end what hangs"
+        addresses = ", ".join(answers)
+        subject = f"its replica at {addresses} is" if count == 1 else f"its replicas at {addresses} are"
+        message = (
+            f"group {group} does not answer: {subject} unresponsive; start any replica that is down, and restart "
+            "any that hangs"
+        )
     elif voters and 2 * (len(down) + len(empty)) >= len(voters) and (empty or len(voters) != count):
-        needed = f"of {', '.join(voters)}, which vote, {len(voters) // 2 + 1} are needed with their data"
-        lacking = ", ".join((*(f"{one} is silent" for one in down), *(f"{one} has none" for one in empty)))
-        mend = "start what is down; if " if down else "as "
-        message = f"group {group} has no leader: {needed}, and {lacking}; {mend}too many are lost, `restore` a backup"
+        needed = f"{len(voters) // 2 + 1} of the voters {', '.join(voters)} must be running with their data"
+        problems = ", ".join((*(f"{voter} is silent" for voter in down), *(f"{voter} has none" for voter in empty)))
+        remedy = "start the replicas that are down; if " if down else "as "
+        message = (
+            f"group {group} has no leader: {needed}, and {problems}; {remedy}too many are lost, `restore` a backup"
+        )
     elif 2 * alive <= count:
         needed = f"of its {count} replicas {alive} can be reached, and {count // 2 + 1} are needed"
-        message = f"group {group} has no leader: {needed}; start what is down at {silent}"
+        message = f"group {group} has no leader: {needed}; start the replicas that are down at {unresponsive}"
     else:
-        message = f"group {group} has no leader yet, though enough of its replicas answer; ask again shortly"
-        if silent:
-            message += f"; if this lasts, look at the one at {silent}, which does not"
+        message = f"group {group} has no leader yet, although enough of its replicas answer; retry shortly"
+        if unresponsive:
+            message += f"; if this persists, check {unresponsive}, which does not answer"
     return faults.unavailable(Reason.GROUP_UNREACHABLE, message)

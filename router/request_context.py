@@ -1,4 +1,4 @@
-"""What every call of the router has: a request, a deadline, and a caller whom the nodes are told of."""
+"""Helpers for every request that a router serves: parsing, deadlines, caller identity, failure logs and metrics."""
 
 import logging
 import time
@@ -34,7 +34,7 @@ from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 
 CALLER_KEY: Final = "postingengine-caller"
-"""Metadata by which a router names its caller to a node; a node believes it from peers only."""
+"""The metadata key with which a router identifies its caller to a node. Nodes trust it only from peers."""
 
 M = TypeVar("M", bound=Message)
 ServerContext = grpc.aio.ServicerContext[Any, Any]
@@ -42,40 +42,43 @@ Handler = Callable[[bytes, ServerContext], Awaitable[bytes]]
 
 
 def deadline_of(context: ServerContext, default_ms: int) -> float:
-    """Return until when to answer, on the monotonic clock, seconds: a little before the caller stops waiting."""
-    left_s = context.time_remaining()
-    return time.monotonic() + (default_ms / 1000 if left_s is None else time_to_answer_s(min(left_s, 3600.0)))
+    """Return the time by which to respond, in seconds on the monotonic clock, shortly before the caller's own
+    deadline.
+    """
+    remaining_s = context.time_remaining()
+    return time.monotonic() + (default_ms / 1000 if remaining_s is None else time_to_answer_s(min(remaining_s, 3600.0)))
 
 
 def caller_of(context: ServerContext) -> Metadata:
-    """Return the metadata that names the caller to a node: what an upstream router said, else the peer's address. With
-    the trace of the request, where there is one."""
+    """Return the metadata that identifies the caller to a node, including the request's trace context if there is one.
+
+    The identity is the one that an upstream router sent, or else the peer's address.
+    """
     caller: str | bytes = ""
     for key, value in context.invocation_metadata() or ():
         if key == CALLER_KEY:
             caller = value
             break
-    named, span = (CALLER_KEY, caller or context.peer()), CURRENT.get()
-    return (named,) if span is None else (named, (TRACEPARENT, span.traceparent))
+    identity, span = (CALLER_KEY, caller or context.peer()), CURRENT.get()
+    return (identity,) if span is None else (identity, (TRACEPARENT, span.traceparent))
 
 
 def parsed(kind: type[M], request: bytes) -> M:
-    """Read a request; raises `CallFailed` if it is none of that kind."""
+    """Parse a serialized request. Raises `CallFailed` if it is not a valid message of that type."""
     try:
         return kind.FromString(request)
     except DecodeError as error:
         raise CallFailed(unreadable(kind.DESCRIPTOR.name)) from error
 
 
-# One line in the log for each request that the cluster failed to answer: whose it was, which transfer, why.
-#
-# What is wrong with a request itself is told to its caller alone. In an outage thousands fail a second: some are
-# logged, and the next line says how many were not.
+# Logging of requests that the cluster failed to serve, with the caller, the transfer id and the reason. Invalid
+# requests are reported only to their callers. The log is rate-limited because thousands of requests fail per second in
+# an outage, and each line says how many lines were suppressed.
 
 LOG: Final = logging.getLogger(__name__)
 
 OURS: Final = frozenset({UNAVAILABLE, DEADLINE_EXCEEDED, ABORTED, RESOURCE_EXHAUSTED, GIVEN_UP.code, BUG.code})
-"""Codes of faults that are the cluster's, or its callers' patience."""
+"""The status codes of faults that come from the cluster or from a timeout, as opposed to an invalid request."""
 POSTS: Final = frozenset({"PostTransfers", "StreamTransfers"})
 _METHODS: Final = {
     method.name: method.input_type
@@ -87,41 +90,43 @@ _ID_FIELDS: Final = ("ids", "id", "account", "account_id")
 
 
 class Failures:
-    """Writes them."""
+    """Writes rate-limited log lines for requests and transfers that the cluster failed to serve."""
 
     def __init__(self) -> None:
         self._ration = Ration()
 
     def request(self, method: str, fault: Fault, request: bytes, context: Context) -> None:
-        """Log a request without an answer, unless that is its own fault."""
+        """Log a failed request, unless the request itself was invalid."""
         if fault.code in OURS and self._ration.allows():
             self._write(f"{method} failed: {fault.message}", fault, first_id(method, request), context)
 
     def transfers(self, words: Words, faults: Sequence[Fault], context: Context) -> None:
-        """Log a batch, rows of shape (n, 16), that was answered with these faults of its items."""
-        ours = [fault for fault in faults if fault.code in OURS]
-        if ours and self._ration.allows():
-            first = words[ours[0].item or 0, :2].tobytes()
-            message = f"{len(ours)} of {len(words)} transfers have no outcome: {ours[0].message}"
-            self._write(message, ours[0], first, context)
+        """Log one line for a batch, shape (n, 16), in which some transfers got a cluster-side fault instead of an
+        outcome.
+        """
+        cluster_faults = [fault for fault in faults if fault.code in OURS]
+        if cluster_faults and self._ration.allows():
+            first = words[cluster_faults[0].item or 0, :2].tobytes()
+            message = f"{len(cluster_faults)} of {len(words)} transfers have no outcome: {cluster_faults[0].message}"
+            self._write(message, cluster_faults[0], first, context)
 
     def _write(self, message: str, fault: Fault, transfer_id: bytes, context: Context) -> None:
         (_, caller), *_ = caller_of(context)
-        told: dict[str, object] = {"reason": fault.reason, "caller": caller}
+        log_fields: dict[str, object] = {"reason": fault.reason, "caller": caller}
         if transfer_id:
-            told["transfer_id"] = transfer_id.hex()
+            log_fields["transfer_id"] = transfer_id.hex()
         if fault.group is not None:
-            told["silent_group"] = fault.group
+            log_fields["silent_group"] = fault.group
         span = CURRENT.get()
         if trace_id := fault.trace_id or (span.trace_id if span else ""):
-            told["trace_id"] = trace_id
+            log_fields["trace_id"] = trace_id
         if withheld := self._ration.take_withheld():
-            told["withheld"] = withheld
-        LOG.warning("%s", message, extra=told)
+            log_fields["withheld"] = withheld
+        LOG.warning("%s", message, extra=log_fields)
 
 
 def first_id(method: str, request: bytes) -> bytes:
-    """Return the first id that a request names; nothing where it names none, or cannot be read."""
+    """Return the first id in a request, or b"" if it has none or cannot be parsed."""
     try:
         if method in POSTS:
             return read_batch(request).words[0, :2].tobytes()
@@ -129,50 +134,48 @@ def first_id(method: str, request: bytes) -> bytes:
     except (CallFailed, DecodeError):
         return b""
     for name in _ID_FIELDS:
-        found = getattr(message, name, b"")
-        if not isinstance(found, bytes):
-            found = next(iter(found), b"")
-        if isinstance(found, bytes) and found:
-            return found
+        value = getattr(message, name, b"")
+        if not isinstance(value, bytes):
+            value = next(iter(value), b"")
+        if isinstance(value, bytes) and value:
+            return value
     return b""
 
 
-# What became of the requests that callers sent to one router: counted by method and outcome, with how long they took.
-#
-# A batch is one request, however many transfers it brings; what became of these is in `router.metrics`.
+# Request metrics by method and outcome. A batch counts as one request, and `router.metrics` counts its transfers.
 
 ANSWERED: Final = "answered"
 
 
 class Requests:
-    """Counts since the process started."""
+    """Counts requests by method and outcome since the process started, and records their durations."""
 
     def __init__(self, failures: Failures) -> None:
-        """Tell `failures` of what failed."""
+        """Start all counters at zero. Failed requests are also passed to `failures`."""
         self._failures = failures
         self._times: dict[str, Histogram] = {}
         self._outcomes: Counter[tuple[str, str]] = Counter()
 
     def of(self, method: str) -> Watch:
-        """Return what hears of each request of a method."""
-        times, answered = self._times.setdefault(method, Histogram()), (method, ANSWERED)
-        return partial(self._ended, times, answered)
+        """Return the callback to invoke when a request of `method` ends."""
+        times, success_labels = self._times.setdefault(method, Histogram()), (method, ANSWERED)
+        return partial(self._ended, times, success_labels)
 
     def note_trace(self, method: str, seconds: float, trace_id: str) -> None:
-        """Keep the trace of a request as an example of how long some take."""
+        """Attach a trace id to the method's latency histogram as an exemplar."""
         self._times.setdefault(method, Histogram()).exemplify(seconds, trace_id)
 
     def metrics(self) -> Iterator[Metric]:
-        """Return both: nothing of methods that nobody called."""
+        """Yield the request counter and the latency histogram, omitting methods that were never called."""
         counted = CounterMetricFamily(
-            PREFIX + "router_requests", "Requests by what became of them.", labels=("method", "outcome")
+            PREFIX + "router_requests", "Requests by method and outcome.", labels=("method", "outcome")
         )
         for labels, count in self._outcomes.items():
             counted.add_metric(labels, count)
         yield counted
         called = {method for method, _ in self._outcomes}
-        times = {method: one for method, one in self._times.items() if method in called}
-        yield histogram_metric(PREFIX + "router_request_seconds", "How long they took.", times, label="method")
+        times = {method: histogram for method, histogram in self._times.items() if method in called}
+        yield histogram_metric(PREFIX + "router_request_seconds", "Request duration by method.", times, label="method")
 
     def _ended(
         self,

@@ -1,7 +1,9 @@
-"""ListTransfers, ListAccounts and GetTransferHistory through the router.
+"""Serves ListTransfers, ListAccounts and GetTransferHistory by combining the groups' results.
 
-An account's group lists its transfers; what has a reference, or names a split account, is listed by all groups, and
-merged by time. A transfer that another group decided is then told as that group tells it."""
+An account's transfers are listed by its home group. A search by reference, or for a split account, goes to all groups,
+and their pages are merged by time. A transfer that another group coordinated is then reported with that coordinator's
+outcome.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -33,31 +35,36 @@ Q = TypeVar(
 )
 
 _Behind = Annotated[list[list[tuple[int, str]]], msgspec.Meta(max_length=1)]
-"""Groups whose accounts are listed later, each from which of its pages on."""
+"""The part of a ListAccounts page token that lists the remaining groups, each with its own page token."""
 IsLed = Callable[[int], Awaitable[bool]]
-"""Tells whether anybody leads a group."""
+"""A function that returns whether a group has a leader."""
 
 FRESH_S: Final = 1.2
-"""Who takes a partial answer waits so long for a group that waits for another one, and longer than it takes to find a
-group silent; then it is also asked for what it knows."""
+"""How long a request that allows partial results waits for a fresh read before it also tries a stale read.
+
+This is longer than the time needed to detect an unresponsive group.
+"""
 AS_IT_IS: Final = Consistency(at_least=Consistency.AtLeast())
 _OPEN: Final = transfer_pb2.RESERVATION_STATE_OPEN
 
 
 class _Cursor(NamedTuple):
-    """How far one group's list has been sent."""
+    """The position reached in one group's list of transfers."""
 
     token: str = ""
-    """Of the group's page that the next transfer is on,"""
+    """The group's page token for the page that contains the next transfer."""
     from_ns: int = 0
-    """of the list that begins with what was booked then; 0: with what was asked for."""
+    """The booking time at which the group's list restarts, or 0 to use the request's own time range."""
     is_at_end: bool = False
     last: bytes = b""
-    """What was sent last, if the page may begin with it: others may have come or ended since, so it is no use to count
-    what was sent. At the end: `_MISSED`, or nothing."""
+    """The id of the last returned transfer, if the page may repeat it.
+
+    An id is used instead of a count, because transfers may have been added to or removed from the list since. In a
+    cursor at the end, the value is `_MISSED` or empty.
+    """
 
     def part_of(self, whole: finding_pb2.ListTransfersRequest) -> finding_pb2.ListTransfersRequest:
-        """Return what to ask the group for."""
+        """Return the request for this group's next page."""
         part = finding_pb2.ListTransfersRequest()
         part.CopyFrom(whole)
         part.page_token = self.token
@@ -68,107 +75,126 @@ class _Cursor(NamedTuple):
         return part
 
     def ending_at(self, until_ns: int, whole: finding_pb2.ListTransfersRequest) -> "_Cursor":
-        """Return the same place in the list that ends at a moment: a group binds its tokens to what it is asked."""
+        """Return the same position in the list that ends at `until_ns`.
+
+        The token must be rebuilt, because a group binds its tokens to the request's arguments.
+        """
         if not self.token:
             return self
-        before, behind = self.part_of(whole), self.part_of(_bounded(whole, until_ns))
+        before, after = self.part_of(whole), self.part_of(_bounded(whole, until_ns))
         settle_reference(before)
-        settle_reference(behind)
-        return self._replace(token=make_token(arguments_of(behind), (*read_token(self.token, arguments_of(before)),)))
+        settle_reference(after)
+        return self._replace(token=make_token(arguments_of(after), (*read_token(self.token, arguments_of(before)),)))
 
 
 _END: Final = _Cursor(is_at_end=True)
 _MISSED: Final = b"?"
-"""The list of a group has ended as that was away: its part lacks on all pages that follow."""
+"""Marks the cursor of a group that was unavailable. Its transfers are missing from all later pages."""
 _UNTIL: Final = -1
-"""No group: its cursor has the moment that a list is of, where it is not another one with each page."""
+"""A pseudo group number whose cursor stores the list's snapshot time, if all pages share one."""
 
 
 class Finding:
-    """What is found in several groups, as one list."""
+    """Serves the searches that can span groups, and presents their results as one list."""
 
     def __init__(self, directory: Directory, limits: LimitsConfig, reading: Reading) -> None:
-        """Ask the groups of `directory`."""
+        """Create the handlers for the groups in `directory`."""
         self._directory, self._limits, self._reading = directory, limits, reading
 
     def handlers(self) -> dict[str, Handler]:
-        """Return the handlers by rpc name."""
-        found = {
+        """Return the request handlers by RPC name."""
+        by_name = {
             "ListTransfers": self.list_transfers,
             "ListAccounts": self.list_accounts,
             "GetTransferHistory": self.get_history,
         }
-        return {name: self._reading.placed(handler) for name, handler in found.items()}
+        return {name: self._reading.placed(handler) for name, handler in by_name.items()}
 
-    # ---- transfers ----
+    # ---- Transfers ----
 
     async def list_transfers(self, request: bytes, context: ServerContext, *, is_split: bool = False) -> bytes:
-        """Merge the lists of the groups concerned into a page of one. is_split: though this router's map lacks it."""
-        whole = parsed(finding_pb2.ListTransfersRequest, request)
-        text = whole.reference_text
-        settle_reference(whole)
-        del whole.in_place_of[:]  # who is away is found out here
-        size, arguments = page_size_of(whole.page_size), arguments_of(whole)
-        whole.reference_text = text  # groups look for its other Unicode forms, too
-        ask, span = self._asker(whole, context), None
-        if whole.open_holds and (whole.from_time or whole.to_time):  # a group has them by when it learned of them
-            span, whole.from_time, whole.to_time = range(whole.from_time, whole.to_time or 1 << 64), 0, 0
-        cursors = _cursors_of(whole.page_token, arguments)
+        """Merge the pages of all relevant groups into one page of transfers.
+
+        `is_split` treats the account as split although this router's split map does not list it yet.
+        """
+        query = parsed(finding_pb2.ListTransfersRequest, request)
+        text = query.reference_text
+        settle_reference(query)
+        del query.in_place_of[:]  # The router sets this field for unavailable groups.
+        size, arguments = page_size_of(query.page_size), arguments_of(query)
+        query.reference_text = text  # Groups also search for the text's other Unicode forms.
+        call_group, span = self._asker(query, context), None
+        if query.open_holds and (query.from_time or query.to_time):  # Groups index these by local time.
+            span, query.from_time, query.to_time = range(query.from_time, query.to_time or 1 << 64), 0, 0
+        cursors = _cursors_of(query.page_token, arguments)
         until = cursors.pop(_UNTIL, _END)
-        is_at_home = _is_of_account(whole) and not (is_split or self._reading.is_in_map(whole.account))
-        may_grow = not (cursors and whole.newest_first)  # else what other groups have to tell is newer than this list
-        if len(cursors) <= 1 and _is_of_account(whole):  # with a moved account went its list
-            cursors = {self._directory.placement.home_of(whole.account): next(iter(cursors.values()), _Cursor())}
+        is_at_home = _is_of_account(query) and not (is_split or self._reading.is_in_map(query.account))
+        may_grow = not (cursors and query.newest_first)  # Otherwise other groups have only newer transfers.
+        if len(cursors) <= 1 and _is_of_account(query):  # The list moves with the account.
+            cursors = {self._directory.placement.home_of(query.account): next(iter(cursors.values()), _Cursor())}
         if may_grow and not (is_at_home and len(cursors) == 1):
             cursors = dict.fromkeys(self._directory.groups, _Cursor()) | cursors
-        wanted = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
-        is_now = not until.from_ns and not has_passed(whole.to_time - 1)  # else transfers are told as they stand today
+        open_cursors = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
+        is_now = not until.from_ns and not has_passed(query.to_time - 1)  # A past range shows current states.
         if not until.from_ns and len(cursors) > 1:
-            until = _END._replace(from_ns=await _moment(dict(wanted), whole, ask))
-            wanted = [(group, cursor.ending_at(until.from_ns, whole)) for group, cursor in wanted]
-        whole = _bounded(whole, until.from_ns)
+            until = _END._replace(from_ns=await _moment(dict(open_cursors), query, call_group))
+            open_cursors = [(group, cursor.ending_at(until.from_ns, query)) for group, cursor in open_cursors]
+        query = _bounded(query, until.from_ns)
         missed = [group for group, cursor in sorted(cursors.items()) if cursor.last == _MISSED]
-        ask_then = _at_moment(ask, until.from_ns * is_now)
-        pages = await _pages(wanted, whole, size, ask_then, self._reading.groups.is_led, missed)
-        if may_grow and is_at_home and len(cursors) == 1 and await self._is_split_by_now(whole, ask):
+        call_at_snapshot = _at_moment(call_group, until.from_ns * is_now)
+        pages = await _pages(open_cursors, query, size, call_at_snapshot, self._reading.groups.is_led, missed)
+        if may_grow and is_at_home and len(cursors) == 1 and await self._is_split_by_now(query, call_group):
             return await self.list_transfers(request, context, is_split=True)
-        if len(cursors) == len(wanted) == 1 and span is None and _is_whole(wanted[0][1], pages[0]):
-            return _passed_on(pages[0], *wanted[0], arguments)
-        answer = finding_pb2.ListTransfersResponse(
+        if len(cursors) == len(open_cursors) == 1 and span is None and _is_whole(open_cursors[0][1], pages[0]):
+            return _passed_on(pages[0], *open_cursors[0], arguments)
+        response = finding_pb2.ListTransfersResponse(
             read_at=[point for page in pages for point in page.read_at],
             missing=[*missed, *(group for page in pages for group in page.missing)],
             undecided=[group for page in pages for group in page.undecided],
         )
-        lists = {group: _Rest(cursor, page) for (group, cursor), page in zip(wanted, pages, strict=True)}
-        found = list(_merged(lists.values(), size, newest_first=whole.newest_first))
-        if answer.missing and not _is_of_account(whole):  # several may tell a transfer in place of its coordinator
-            found = list({body_of(one): one for one in found if not _was_sent(one, cursors, whole)}.values())
-        moment_ns = max((point.as_of for point in answer.read_at), default=0) * (is_now and _is_exact(whole))
-        decided, silent = await self._as_decided(found, whole, context, moment_ns)
-        answer.transfers.extend(one for one in decided if span is None or one.timestamp in span)
-        if whole.return_partial_success:
-            answer.missing.extend(sorted(silent - set(answer.missing)))
-        after = cursors | {group: one.cursor() for group, one in lists.items()}
+        pending_by_group = {
+            group: _Rest(cursor, page) for (group, cursor), page in zip(open_cursors, pages, strict=True)
+        }
+        transfers = list(_merged(pending_by_group.values(), size, newest_first=query.newest_first))
+        if response.missing and not _is_of_account(query):  # Several groups may stand in for a coordinator.
+            transfers = list(
+                {
+                    body_of(transfer): transfer for transfer in transfers if not _was_sent(transfer, cursors, query)
+                }.values()
+            )
+        snapshot_ns = max((point.as_of for point in response.read_at), default=0) * (is_now and _is_exact(query))
+        decided, unresponsive = await self._as_decided(transfers, query, context, snapshot_ns)
+        response.transfers.extend(transfer for transfer in decided if span is None or transfer.timestamp in span)
+        if query.return_partial_success:
+            response.missing.extend(sorted(unresponsive - set(response.missing)))
+        after = cursors | {group: pending.cursor() for group, pending in pending_by_group.items()}
         if not all(cursor.is_at_end for cursor in after.values()):
-            for group in (group for group in answer.missing if group in lists and after[group].is_at_end):
-                after[group] = _END._replace(from_ns=lists[group].goes_on_at.from_ns, last=_MISSED)
-            if not whole.newest_first:  # by the next page, more may have come to a group that has told all
-                after |= {group: one.goes_on_at for group, one in lists.items() if group not in answer.missing}
-            if whole.newest_first or any(cursor.token for cursor in after.values()):  # tokens are of one list
+            for group in (group for group in response.missing if group in pending_by_group and after[group].is_at_end):
+                after[group] = _END._replace(from_ns=pending_by_group[group].goes_on_at.from_ns, last=_MISSED)
+            if not query.newest_first:  # A group at its end may have more transfers by the next page.
+                after |= {
+                    group: pending.goes_on_at
+                    for group, pending in pending_by_group.items()
+                    if group not in response.missing
+                }
+            # Tokens are bound to the snapshot.
+            if query.newest_first or any(cursor.token for cursor in after.values()):
                 after[_UNTIL] = until
-            answer.next_page_token = make_token(arguments, _packed(after))
-        return answer.SerializeToString()
+            response.next_page_token = make_token(arguments, _packed(after))
+        return response.SerializeToString()
 
     def _asker(
         self, whole: finding_pb2.ListTransfersRequest | finding_pb2.ListAccountsRequest, context: ServerContext
     ) -> Ask:
-        """Return what asks one group on behalf of this caller."""
+        """Return the function that calls groups for this request, with a short wait if partial results are allowed."""
         return self._reading.asker(context, A_PART_WILL_DO if whole.return_partial_success else TO_THE_END)
 
     async def _is_split_by_now(self, whole: finding_pb2.ListTransfersRequest, ask: Ask) -> bool:
-        """Whether the page that an account's home has just given may lack what other groups have."""
-        asked = self._reading.is_split(whole.account, ask)
-        return bool(await (_unless_away(asked) if whole.return_partial_success else asked))
+        """Return whether the account has been split, so that its home group's page may be missing other groups'
+        transfers.
+        """
+        split_check = self._reading.is_split(whole.account, ask)
+        return bool(await (_unless_away(split_check) if whole.return_partial_success else split_check))
 
     async def _as_decided(
         self,
@@ -177,102 +203,129 @@ class Finding:
         context: ServerContext,
         moment_ns: int,
     ) -> tuple[list[transfer_pb2.StoredTransfer], set[int]]:
-        """Return transfers with what the groups that decide say of them, and which of these are silent where nobody
-        else knows that; without refusals of what had taken effect before, and was sent again. When a refusal was booked
-        is not theirs to say: each group notes that by itself, lists it by its own time, and whoever goes on from the
-        last one told must miss none. moment_ns: if there is one, what has followed them since is not told."""
-        elsewhere, again = [at for at, one in enumerate(found) if one.coordinator != one.group], set[int]()
+        """Replace each transfer with its coordinator's record, and also return the coordinators that could not be read.
+
+        A refusal that only records the retry of a transfer that had taken effect is dropped. Other refusals keep the
+        listing group's timestamp, because each group lists them by its own time and paging must not skip any. If
+        `snapshot_ns` is not 0, later commits, releases and reversals are hidden.
+        """
+        elsewhere, retry_refusals = (
+            [index for index, transfer in enumerate(found) if transfer.coordinator != transfer.group],
+            set[int](),
+        )
         if not elsewhere:
             return found, set()
-        ids = [found[at].transfer.id for at in elsewhere]
+        ids = [found[index].transfer.id for index in elsewhere]
         is_stale = whole.consistency.WhichOneof("level") == "stale"
         partial = whole.return_partial_success or is_stale
-        # Else any replica would answer, and one that is behind may call open what the list knows to have ended.
+        # A stale read could reach a lagging replica, which might report a finished transfer as open.
         request = posting_service_pb2.GetTransfersRequest(
             ids=ids, consistency=AS_IT_IS if partial and not is_stale else whole.consistency
         )
-        told = await self._reading.transfers(request, self._asker(whole, context), partial=partial)
+        coordinator_response = await self._reading.transfers(request, self._asker(whole, context), partial=partial)
         if moment_ns and _is_of_account(whole):
-            await _as_they_were([found[at] for at in elsewhere], told, whole, moment_ns, self._asker(whole, context))
-        for at, answer in zip(elsewhere, told.transfers, strict=True):
-            fault = faults.fault_of(answer.fault) if answer.HasField("fault") else None
+            await _as_they_were(
+                [found[index] for index in elsewhere],
+                coordinator_response,
+                whole,
+                moment_ns,
+                self._asker(whole, context),
+            )
+        for index, response in zip(elsewhere, coordinator_response.transfers, strict=True):
+            fault = faults.fault_of(response.fault) if response.HasField("fault") else None
             if fault is not None and fault.code in AWAY and not partial:
                 raise CallFailed(fault)
-            own = body_of(found[at])
-            listed = found[at]
-            found[at] = next((one for one in (answer.stored, *answer.duplicates) if body_of(one) == own), listed)
-            if not took_effect(found[at].outcome):
-                found[at].timestamp = listed.timestamp
-            is_anothers = found[at] is listed and answer.HasField("stored")  # a conflict stores nothing
-            if word_of(listed).is_refusal and (is_anothers or took_effect(found[at].outcome)):
-                again.add(at)
-        silent = {found[at].coordinator for at in elsewhere if not found[at].outcome}
-        silent -= {point.group for point in told.read_at}
-        found = [one for at, one in enumerate(found) if at not in again]
+            listed_fields = body_of(found[index])
+            listed = found[index]
+            found[index] = next(
+                (
+                    transfer
+                    for transfer in (response.stored, *response.duplicates)
+                    if body_of(transfer) == listed_fields
+                ),
+                listed,
+            )
+            if not took_effect(found[index].outcome):
+                found[index].timestamp = listed.timestamp
+            is_id_conflict = found[index] is listed and response.HasField(
+                "stored"
+            )  # An id conflict stores no transfer.
+            if word_of(listed).is_refusal and (is_id_conflict or took_effect(found[index].outcome)):
+                retry_refusals.add(index)
+        unresponsive = {found[index].coordinator for index in elsewhere if not found[index].outcome}
+        unresponsive -= {point.group for point in coordinator_response.read_at}
+        found = [transfer for index, transfer in enumerate(found) if index not in retry_refusals]
         if whole.open_holds:
-            found = [one for one in found if one.reservation_state == _OPEN]
-        return found, silent
+            found = [transfer for transfer in found if transfer.reservation_state == _OPEN]
+        return found, unresponsive
 
     async def get_history(self, request: bytes, context: ServerContext) -> bytes:
-        """Put together what each group did."""
-        whole = parsed(history_pb2.GetTransferHistoryRequest, request)
-        ask, kind = self._reading.asker(context, WHILE_LED), history_pb2.GetTransferHistoryResponse
-        told = await answers_of(
-            {group: ask("GetTransferHistory", group, whole, kind) for group in self._directory.groups}
+        """Merge every group's events for one transfer into a history in time order."""
+        query = parsed(history_pb2.GetTransferHistoryRequest, request)
+        call_group, response_type = self._reading.asker(context, WHILE_LED), history_pb2.GetTransferHistoryResponse
+        results = await answers_of(
+            {group: call_group("GetTransferHistory", group, query, response_type) for group in self._directory.groups}
         )
-        told |= await answers_of({group: ask("GetTransferHistory", group, whole, kind) for group in overtaken(told)})
-        found, missing = _lives_in(told)
-        events: list[history_pb2.TransferEvent] = [event for one in found for event in one.events]
+        results |= await answers_of(
+            {group: call_group("GetTransferHistory", group, query, response_type) for group in overtaken(results)}
+        )
+        histories, missing = _lives_in(results)
+        events: list[history_pb2.TransferEvent] = [event for history in histories for event in history.events]
         events.sort(key=lambda event: (event.timestamp, event.group, event.position))
-        answer, _ = told_transfer([one.transfer for one in found], self._directory.placement, missing)
+        resolved, _ = told_transfer([history.transfer for history in histories], self._directory.placement, missing)
         return history_pb2.GetTransferHistoryResponse(
-            transfer=answer.stored,
+            transfer=resolved.stored,
             events=events,
-            waits_for=still_awaited(found),
-            read_at=[point for one in found for point in one.read_at],
+            waits_for=still_awaited(histories),
+            read_at=[point for history in histories for point in history.read_at],
             missing=missing,
         ).SerializeToString()
 
-    # ---- accounts ----
+    # ---- Accounts ----
 
     async def list_accounts(self, request: bytes, context: ServerContext) -> bytes:
-        """List one group's accounts after another's; where several have a part in a page, again as of one moment."""
-        whole = parsed(finding_pb2.ListAccountsRequest, request)
-        size, arguments = page_size_of(whole.page_size), arguments_of(whole)
-        ask, asked = self._asker(whole, context), set[int]()
+        """List accounts group by group.
 
-        async def listed(moment_ns: int) -> finding_pb2.ListAccountsResponse:
-            left, answer = self._left(whole.page_token, arguments), finding_pb2.ListAccountsResponse()
-            while left and len(answer.accounts) < size:
-                asked.add(group := min(left))
+        A page that spans groups or has split accounts is read again as one snapshot.
+        """
+        query = parsed(finding_pb2.ListAccountsRequest, request)
+        size, arguments = page_size_of(query.page_size), arguments_of(query)
+        call_group, queried_groups = self._asker(query, context), set[int]()
+
+        async def list_page(moment_ns: int) -> finding_pb2.ListAccountsResponse:
+            remaining, response = self._left(query.page_token, arguments), finding_pb2.ListAccountsResponse()
+            while remaining and len(response.accounts) < size:
+                queried_groups.add(group := min(remaining))
                 part = finding_pb2.ListAccountsRequest()
-                part.CopyFrom(whole)
-                part.page_token, part.page_size = left.pop(group), size - len(answer.accounts)
-                page = await _accounts_of(group, part, _at_moment(ask, moment_ns), self._reading.groups.is_led)
-                answer.missing.extend(page.missing)
-                answer.accounts.extend(page.accounts)
+                part.CopyFrom(query)
+                part.page_token, part.page_size = remaining.pop(group), size - len(response.accounts)
+                page = await _accounts_of(group, part, _at_moment(call_group, moment_ns), self._reading.groups.is_led)
+                response.missing.extend(page.missing)
+                response.accounts.extend(page.accounts)
                 if page.next_page_token:
-                    left[group] = page.next_page_token
+                    remaining[group] = page.next_page_token
                     break
-            if left:
-                first = min(left)
-                answer.next_page_token = make_token(arguments, (first, left.pop(first), list(left.items())))
-            return answer
+            if remaining:
+                first = min(remaining)
+                response.next_page_token = make_token(arguments, (first, remaining.pop(first), list(remaining.items())))
+            return response
 
-        answer = await listed(0)
-        split = [item for item, one in enumerate(answer.accounts) if is_bucket(one)]
-        if _is_exact(whole) and answer.accounts and (split or len(asked) > 1):
+        response = await list_page(0)
+        split = [item for item, account in enumerate(response.accounts) if is_bucket(account)]
+        if _is_exact(query) and response.accounts and (split or len(queried_groups) > 1):
             deadline_s = deadline_of(context, self._limits.read_deadline_ms_default)
             try:
-                return (await self._reading.split.listed(answer, listed, ask, deadline_s)).SerializeToString()
+                return (
+                    await self._reading.split.listed(response, list_page, call_group, deadline_s)
+                ).SerializeToString()
             except CallFailed as failed:
-                if failed.fault.reason != Reason.BUCKETS_CONTENDED:  # of groups that know of no moments
+                if failed.fault.reason != Reason.BUCKETS_CONTENDED:  # Older groups cannot read snapshots.
                     raise
         if split:
-            told = await self._joined(list(answer.accounts), split, whole, context)
+            combined = await self._joined(list(response.accounts), split, query, context)
             for item in split:
-                answer.accounts[item].CopyFrom(told[item])
-        return answer.SerializeToString()
+                response.accounts[item].CopyFrom(combined[item])
+        return response.SerializeToString()
 
     async def _joined(
         self,
@@ -281,66 +334,73 @@ class Finding:
         whole: finding_pb2.ListAccountsRequest,
         context: ServerContext,
     ) -> list[AccountAnswer]:
-        """Return the accounts of a page that need not be of one moment, each split one as one, or with a fault."""
+        """Combine the buckets of a page's split accounts, without requiring one snapshot for the page.
+
+        An account whose buckets cannot be read gets a fault.
+        """
         request = posting_service_pb2.GetAccountsRequest(
-            ids=[one.state.account.id for one in told], consistency=whole.consistency
+            ids=[account.state.account.id for account in told], consistency=whole.consistency
         )
         if not whole.return_partial_success:
             await self._reading.join(request, told, split, context)
             return told
 
-        async def joined(request: posting_service_pb2.GetAccountsRequest) -> list[AccountAnswer] | None:
-            own = [*told]
-            fault = await self._reading.join(request, own, split, context, A_PART_WILL_DO)
-            answered[:] = own
-            return own if fault is None else None
+        async def combine(request: posting_service_pb2.GetAccountsRequest) -> list[AccountAnswer] | None:
+            attempt = [*told]
+            fault = await self._reading.join(request, attempt, split, context, A_PART_WILL_DO)
+            latest[:] = attempt
+            return attempt if fault is None else None
 
-        answered = [*told]
-        return (await _at_least_stale(request, joined))[0] or answered
+        latest = [*told]
+        return (await _at_least_stale(request, combine))[0] or latest
 
     def _left(self, token: str, arguments: tuple[object, ...]) -> dict[int, str]:
-        """Return which groups' accounts are still to be listed, each from which of its pages on."""
+        """Return the groups whose accounts remain to be listed, each with its page token."""
         groups = self._directory.groups
         if not token:
             return dict.fromkeys(groups, "")
         state = read_token(token, arguments)
         try:
-            (first, page), behind = msgspec.convert((state[:2], state[2:]), tuple[tuple[int, str], _Behind])
+            (first, page), later_groups = msgspec.convert((state[:2], state[2:]), tuple[tuple[int, str], _Behind])
         except msgspec.ValidationError as error:
             raise not_ours() from error
-        if not behind:  # of an earlier router
-            behind = [[(group, "") for group in groups if group > first]]
-        found = {first: page, **dict(behind[0])}
+        if not later_groups:  # The token comes from an older router.
+            later_groups = [[(group, "") for group in groups if group > first]]
+        remaining = {first: page, **dict(later_groups[0])}
         for group in groups:
-            if group > first and group not in found and (source := self._directory.source_of(group)) in found:
-                found[group] = found[source]  # it came since, with the source's list up to where they parted
-        return found
+            if group > first and group not in remaining and (source := self._directory.source_of(group)) in remaining:
+                remaining[group] = remaining[source]  # A new group continues at its source group's position.
+        return remaining
 
 
 def _is_exact(whole: finding_pb2.ListTransfersRequest | finding_pb2.ListAccountsRequest) -> bool:
-    """Whether neither a stale nor a partial answer will do."""
+    """Return whether the request rules out both stale and partial results."""
     return not whole.return_partial_success and whole.consistency.WhichOneof("level") != "stale"
 
 
 def _at_moment(ask: Ask, moment_ns: int) -> Ask:
-    """Return what asks as of a moment, if there is one."""
-    return lambda rpc, group, request, kind, _=0, /: ask(rpc, group, request, kind, moment_ns)
+    """Return a function that calls groups as of `snapshot_ns`, or without a snapshot if that is 0."""
+    return lambda rpc, group, request, response_type, _=0, /: ask(rpc, group, request, response_type, moment_ns)
 
 
 async def _accounts_of(
     group: int, part: finding_pb2.ListAccountsRequest, ask: Ask, is_led: IsLed
 ) -> finding_pb2.ListAccountsResponse:
-    """Return a group's page; where a partial answer will do, and it is away, what one replica knows, or nothing."""
+    """Return one group's page of accounts.
 
-    async def page_of(request: finding_pb2.ListAccountsRequest) -> finding_pb2.ListAccountsResponse:
+    If partial results are allowed and the group is unavailable, the page is stale or empty and lists the group as
+    missing.
+    """
+
+    async def fetch_page(request: finding_pb2.ListAccountsRequest) -> finding_pb2.ListAccountsResponse:
         page: finding_pb2.ListAccountsResponse = await ask(
             "ListAccounts", group, request, finding_pb2.ListAccountsResponse
         )
         return page
 
     if not part.return_partial_success:
-        return await page_of(part)
-    page, is_stale = await _at_least_stale(part, page_of)
+        return await fetch_page(part)
+    page, is_stale = await _at_least_stale(part, fetch_page)
     page = page or finding_pb2.ListAccountsResponse(missing=[group])
     if is_stale and not page.missing and not await is_led(group):
         page.missing.append(group)
@@ -350,35 +410,41 @@ async def _accounts_of(
 def _lives_in(
     told: Mapping[int, history_pb2.GetTransferHistoryResponse | Fault],
 ) -> tuple[list[history_pb2.GetTransferHistoryResponse], list[int]]:
-    """Return what groups have told, at least one, and which have not; raises `CallFailed`."""
-    found = [one for one in told.values() if not isinstance(one, Fault)]
-    failed = {group: one for group, one in told.items() if isinstance(one, Fault)}
-    missing = {group: one for group, one in failed.items() if one.reason != Reason.TRANSFER_NOT_FOUND}
-    for one in missing.values():
-        if one.code == faults.INVALID_ARGUMENT or one.reason in MOVED:
-            raise CallFailed(one)
-    if not found:  # what is not found elsewhere may be where nobody answers
+    """Return the groups' histories of a transfer, and the groups that did not respond.
+
+    Raises `CallFailed` if no group has a history.
+    """
+    histories = [result for result in told.values() if not isinstance(result, Fault)]
+    failed = {group: result for group, result in told.items() if isinstance(result, Fault)}
+    missing = {group: result for group, result in failed.items() if result.reason != Reason.TRANSFER_NOT_FOUND}
+    for result in missing.values():
+        if result.code == faults.INVALID_ARGUMENT or result.reason in MOVED:
+            raise CallFailed(result)
+    if not histories:  # The transfer may be in a group that did not respond.
         raise CallFailed(next(iter((missing or failed).values())))
-    return found, list(missing)
+    return histories, list(missing)
 
 
 async def _moment(groups: Iterable[int], whole: finding_pb2.ListTransfersRequest, ask: Ask) -> int:
-    """Return until when several groups list: all that was answered by now is booked until then. 0: each until a time of
-    its own, as a single one may, stale ones, and while one is silent."""
+    """Return the snapshot time for a list that spans groups. Every acknowledged transfer is booked by that time.
+
+    The result is 0, for no snapshot, if there is only one group, the read is stale, or a partial read finds a group
+    unavailable.
+    """
     groups = list(groups)
     if len(groups) == 1 or whole.consistency.WhichOneof("level") == "stale":
         return 0
     if has_passed(whole.to_time - 1):
         return whole.to_time - 1
-    kind = posting_service_pb2.GetTransfersResponse
-    found = await answers_of({group: ask("GetTransfers", group, HOW_LATE, kind) for group in groups})
-    if whole.return_partial_success and any(isinstance(one, Fault) for one in found.values()):
-        return 0  # it may be back for its page, and have more than the others' time lets it tell
-    return max((point.as_of for one in all_of(found).values() for point in one.read_at), default=0)
+    response_type = posting_service_pb2.GetTransfersResponse
+    results = await answers_of({group: ask("GetTransfers", group, HOW_LATE, response_type) for group in groups})
+    if whole.return_partial_success and any(isinstance(result, Fault) for result in results.values()):
+        return 0  # The group may come back with transfers that are later than the others' time.
+    return max((point.as_of for result in all_of(results).values() for point in result.read_at), default=0)
 
 
 def _bounded(whole: finding_pb2.ListTransfersRequest, until_ns: int) -> finding_pb2.ListTransfersRequest:
-    """Return a request for what is booked until a moment, if there is one."""
+    """Return a copy of the request that is limited to transfers booked up to `until_ns`, unless that is 0."""
     bounded = finding_pb2.ListTransfersRequest()
     bounded.CopyFrom(whole)
     if until_ns:
@@ -394,29 +460,34 @@ async def _pages(
     is_led: IsLed,
     missed: Iterable[int] = (),
 ) -> list[finding_pb2.ListTransfersResponse]:
-    """Return each group's page. What has a reference is told by the group that decides it, in whose place the others
-    tell it while that one is away, or was `missed` by an earlier page."""
+    """Fetch each group's page of transfers.
+
+    In a search by reference, a transfer is listed by its coordinator. The participants list it instead if the
+    coordinator is unavailable or an earlier page `missed` it.
+    """
     if not whole.return_partial_success:
-        pages_of = {group: _page(group, cursor, whole, size, ask) for group, cursor in wanted}
-        return list(all_of(await answers_of(pages_of)).values())
+        requests = {group: _page(group, cursor, whole, size, ask) for group, cursor in wanted}
+        return list(all_of(await answers_of(requests)).values())
     pages = await asyncio.gather(*(_any_page(group, cursor, whole, size, ask, is_led) for group, cursor in wanted))
     missing = {*missed, *(group for page in pages for group in page.missing)}
     if not missing or _is_of_account(whole):
         return pages
-    asked = finding_pb2.ListTransfersRequest()
-    asked.CopyFrom(whole)
-    asked.in_place_of.extend(sorted(missing))
-    living = [at for at, (group, _) in enumerate(wanted) if group not in missing]
-    again = await asyncio.gather(*(_any_page(*wanted[at], asked, size, ask, is_led) for at in living))
-    for at, page in zip(living, again, strict=True):
-        pages[at] = page
+    stand_in_query = finding_pb2.ListTransfersRequest()
+    stand_in_query.CopyFrom(whole)
+    stand_in_query.in_place_of.extend(sorted(missing))
+    available = [index for index, (group, _) in enumerate(wanted) if group not in missing]
+    stand_in_pages = await asyncio.gather(
+        *(_any_page(*wanted[index], stand_in_query, size, ask, is_led) for index in available)
+    )
+    for index, page in zip(available, stand_in_pages, strict=True):
+        pages[index] = page
     return pages
 
 
 async def _page(
     group: int, cursor: _Cursor, whole: finding_pb2.ListTransfersRequest, size: int, ask: Ask
 ) -> finding_pb2.ListTransfersResponse:
-    """Return a group's page; an empty one where it has no bucket of a split account."""
+    """Fetch one group's page of transfers. The page is empty if the group has no bucket of the split account."""
     part = cursor.part_of(whole)
     part.page_size = size + bool(cursor.last)
     try:
@@ -433,8 +504,11 @@ async def _page(
 async def _any_page(
     group: int, cursor: _Cursor, whole: finding_pb2.ListTransfersRequest, size: int, ask: Ask, is_led: IsLed
 ) -> finding_pb2.ListTransfersResponse:
-    """Return a group's page; if it waits for another group, one that is stale; if it is away, what one replica knows,
-    or nothing: then its part lacks."""
+    """Fetch one group's page for a request that allows partial results.
+
+    A group that is blocked by another group returns a stale page, marked as `undecided`. An unavailable group yields a
+    stale or empty page, marked as `missing`.
+    """
     page, is_stale = await _at_least_stale(whole, lambda request: _page(group, cursor, request, size, ask))
     if page is None:
         return finding_pb2.ListTransfersResponse(missing=[group])
@@ -444,29 +518,32 @@ async def _any_page(
 
 
 async def _at_least_stale(request: Q, ask: Callable[[Q], Awaitable[A]]) -> tuple[A | None, bool]:
-    """Return what a group answers, and whether it is stale though that was not asked for; None if it is away."""
+    """Try a read at the requested consistency, and fall back to a stale read if it is slow or fails.
+
+    Returns the response, or None if the group is unavailable, and whether the fallback was needed.
+    """
     if request.consistency.WhichOneof("level") == "stale":
         return await _unless_away(ask(request)), False
-    as_it_is = type(request)()
-    as_it_is.CopyFrom(request)
-    as_it_is.consistency.CopyFrom(Consistency(stale=Consistency.Stale()))
+    stale_request = type(request)()
+    stale_request.CopyFrom(request)
+    stale_request.consistency.CopyFrom(Consistency(stale=Consistency.Stale()))
     fresh = asyncio.ensure_future(_unless_away(ask(request)))
-    asked = [fresh]
+    tasks = [fresh]
     try:
-        await asyncio.wait(asked, timeout=FRESH_S)
+        await asyncio.wait(tasks, timeout=FRESH_S)
         if not fresh.done() or fresh.result() is None:
-            asked.append(asyncio.ensure_future(_unless_away(ask(as_it_is))))
-        for one in asyncio.as_completed(asked):
-            if (found := await one) is not None:
-                return found, not (fresh.done() and fresh.result() is found)
+            tasks.append(asyncio.ensure_future(_unless_away(ask(stale_request))))
+        for task in asyncio.as_completed(tasks):
+            if (response := await task) is not None:
+                return response, not (fresh.done() and fresh.result() is response)
         return None, True
     finally:
-        for one in asked:
-            one.cancel()
+        for task in tasks:
+            task.cancel()
 
 
 async def _unless_away(answer: Awaitable[A]) -> A | None:
-    """Return what a group answers; None if it is away."""
+    """Await a group's response, and return None if the group is unavailable."""
     try:
         return await answer
     except CallFailed as failed:
@@ -482,38 +559,49 @@ async def _as_they_were(
     moment_ns: int,
     ask: Ask,
 ) -> None:
-    """Take what came after the moment of an account's list out of what coordinator groups tell of its transfers, by the
-    word of the account's groups, which run a side of it. An expiry stays: no list has it. Raises `CallFailed`."""
+    """Undo, in the coordinators' records, the commits, releases and reversals booked after the list's snapshot time.
+
+    The account's own groups supply those changes, because they run one side of each. An expiry is not undone, because
+    no list contains it. Raises `CallFailed`.
+    """
     read_ns, reversed_ = (
         {point.group: point.as_of for point in told.read_at},
         dict[bytes, transfer_pb2.StoredTransfer](),
     )
     groups = set[int]()
-    for own, now in zip(listed, (answer.stored for answer in told.transfers), strict=True):
-        if unsigned(now.reversed):
-            reversed_[now.transfer.id] = now
-            groups.add(own.group)
-        if own.reservation_state == _OPEN and now.reservation_state not in (0, transfer_pb2.RESERVATION_STATE_EXPIRED):
-            now.reservation_state = _OPEN
-            now.remaining.CopyFrom(own.remaining)
-            now.committed.CopyFrom(own.committed)
-            now.ClearField("given_back")
-    kinds, kind = [transfer_pb2.TRANSFER_KIND_REVERSE], finding_pb2.ListTransfersResponse
+    for listed_transfer, current in zip(listed, (response.stored for response in told.transfers), strict=True):
+        if unsigned(current.reversed):
+            reversed_[current.transfer.id] = current
+            groups.add(listed_transfer.group)
+        if listed_transfer.reservation_state == _OPEN and current.reservation_state not in (
+            0,
+            transfer_pb2.RESERVATION_STATE_EXPIRED,
+        ):
+            current.reservation_state = _OPEN
+            current.remaining.CopyFrom(listed_transfer.remaining)
+            current.committed.CopyFrom(listed_transfer.committed)
+            current.ClearField("given_back")
+    kinds, response_type = [transfer_pb2.TRANSFER_KIND_REVERSE], finding_pb2.ListTransfersResponse
     since = partial(finding_pb2.ListTransfersRequest, account=whole.account, kinds=kinds, from_time=moment_ns + 1)
     tokens = dict.fromkeys(groups, "")
     while tokens:
-        asked = {at: ask("ListTransfers", at, since(page_token=token), kind) for at, token in tokens.items()}
-        pages = all_of(await answers_of(asked))
-        tokens = {at: page.next_page_token for at, page in pages.items() if page.next_page_token}
-        for one in (one for page in pages.values() for one in page.transfers):
-            if (of := reversed_.get(one.transfer.followed)) and one.timestamp <= read_ns.get(of.group, 0):
-                of.reversed.CopyFrom(uint128(max(0, unsigned(of.reversed) - unsigned(one.moved))))
+        requests = {
+            group: ask("ListTransfers", group, since(page_token=token), response_type)
+            for group, token in tokens.items()
+        }
+        pages = all_of(await answers_of(requests))
+        tokens = {group: page.next_page_token for group, page in pages.items() if page.next_page_token}
+        for transfer in (transfer for page in pages.values() for transfer in page.transfers):
+            if (original := reversed_.get(transfer.transfer.followed)) and transfer.timestamp <= read_ns.get(
+                original.group, 0
+            ):
+                original.reversed.CopyFrom(uint128(max(0, unsigned(original.reversed) - unsigned(transfer.moved))))
 
 
 def _was_sent(
     one: transfer_pb2.StoredTransfer, cursors: Mapping[int, _Cursor], whole: finding_pb2.ListTransfersRequest
 ) -> bool:
-    """Whether an earlier page had a transfer, told by its coordinator or by another group in that one's place."""
+    """Return whether an earlier page returned this transfer, from its coordinator or from a participant standing in."""
     if any((cursor.from_ns, cursor.last) == (one.timestamp, one.transfer.id) for cursor in cursors.values()):
         return True
     sent_ns = 0 if one.coordinator == one.group else cursors.get(one.coordinator, _END).from_ns
@@ -521,67 +609,78 @@ def _was_sent(
 
 
 def _is_whole(cursor: _Cursor, page: finding_pb2.ListTransfersResponse) -> bool:
-    """Whether nothing of a group's page was sent before, and no other group has to say how any of it ended."""
-    return not cursor.last and all(one.coordinator == one.group for one in page.transfers)
+    """Return whether a page can be forwarded unchanged, because it repeats nothing and its group coordinated every
+    transfer.
+    """
+    return not cursor.last and all(transfer.coordinator == transfer.group for transfer in page.transfers)
 
 
 def _passed_on(
     page: finding_pb2.ListTransfersResponse, group: int, cursor: _Cursor, arguments: tuple[object, ...]
 ) -> bytes:
-    """Return the page of the only group that has a part in a list, as it came but for where to go on."""
+    """Serialize the page of the only group in a list, replacing its page token with the router's own."""
     if page.next_page_token:
         page.next_page_token = make_token(arguments, _packed({group: cursor._replace(token=page.next_page_token)}))
     return page.SerializeToString()
 
 
 class _Rest:
-    """What of one group's page has not been sent."""
+    """The transfers of one group's page that have not been returned to the caller yet."""
 
     def __init__(self, cursor: _Cursor, page: finding_pb2.ListTransfersResponse) -> None:
         self._cursor, self._found, self._next_token = cursor, page.transfers, page.next_page_token
-        again = [one.transfer.id for one in page.transfers if one.timestamp == cursor.from_ns]
-        self._has_last = cursor.last in again
-        # Several coordinators may book at one time, more than a page holds: then what was sent last is yet to come.
-        is_before_last = bool(cursor.last) and len(again) == len(page.transfers) and self.goes_on
-        self._at = self._sent = again.index(cursor.last) + 1 if self._has_last else len(again) * is_before_last
+        ids_at_restart_time = [
+            transfer.transfer.id for transfer in page.transfers if transfer.timestamp == cursor.from_ns
+        ]
+        self._has_last = cursor.last in ids_at_restart_time
+        # More than a page of transfers can share one timestamp, so the last returned transfer may be on a later page.
+        is_before_last = bool(cursor.last) and len(ids_at_restart_time) == len(page.transfers) and self.goes_on
+        self._at = self._sent = (
+            ids_at_restart_time.index(cursor.last) + 1 if self._has_last else len(ids_at_restart_time) * is_before_last
+        )
 
     @property
     def next(self) -> transfer_pb2.StoredTransfer | None:
-        """The next transfer, if there is one on this page."""
+        """The next transfer, or None if this page is exhausted."""
         return self._found[self._at] if self._at < len(self._found) else None
 
     @property
     def goes_on(self) -> bool:
-        """Whether there may be more behind this page, whose times are not known."""
+        """Whether the group has another page, whose timestamps are not known yet."""
         return bool(self._next_token)
 
     def take(self) -> transfer_pb2.StoredTransfer:
-        """Return the next transfer, and step on."""
+        """Return the next transfer and advance past it."""
         self._at += 1
         return self._found[self._at - 1]
 
     def cursor(self) -> _Cursor:
-        """Return where to go on."""
+        """Return the cursor for the next request, or the end cursor if the group's list is exhausted."""
         is_at_end = self._at == len(self._found) and not self._next_token
         return _END if is_at_end else self.goes_on_at
 
     @property
     def goes_on_at(self) -> _Cursor:
-        """Where there is more, if anything comes behind the end."""
+        """The cursor after the last returned transfer, which stays usable if the group's list grows later."""
         if self._at > self._sent:
             last = self._found[self._at - 1]
             return _Cursor(from_ns=last.timestamp, last=last.transfer.id)
-        is_through = self.next is None and self.goes_on  # else it would be the same page for ever
-        behind = self._cursor._replace(token=self._next_token, last=b"" if self._has_last else self._cursor.last)
-        return behind if is_through else self._cursor
+        is_page_exhausted = self.next is None and self.goes_on  # Advance, or the same page would repeat.
+        next_page_cursor = self._cursor._replace(
+            token=self._next_token, last=b"" if self._has_last else self._cursor.last
+        )
+        return next_page_cursor if is_page_exhausted else self._cursor
 
 
 def _merged(lists: Iterable[_Rest], size: int, *, newest_first: bool) -> Iterable[transfer_pb2.StoredTransfer]:
-    """Yield transfers by time, then group, until a page is full or a group's page ends behind which it has more."""
+    """Yield up to `size` transfers ordered by time and then by group.
+
+    The merge stops early when a group with more pages has exhausted its current page.
+    """
     lists = list(lists)
     for _ in range(size):
-        heads = [one for one in lists if one.next is not None]
-        if not heads or any(one.next is None and one.goes_on for one in lists):
+        heads = [pending for pending in lists if pending.next is not None]
+        if not heads or any(pending.next is None and pending.goes_on for pending in lists):
             return
         yield (max if newest_first else min)(heads, key=_time).take()
 
@@ -592,23 +691,25 @@ def _time(rest: _Rest) -> tuple[int, int]:
 
 def _cursors_of(token: str, arguments: tuple[object, ...]) -> dict[int, _Cursor]:
     state = read_token(token, arguments) if token else []
-    width = 5 if any(isinstance(one, bytes) for one in state) else 4
-    found = dict[int, _Cursor]()
-    for at in range(0, len(state), width):
-        part = state[at : at + width]
-        if [type(one) for one in part] != [int, str, int, bool, bytes][:width] or (width == 4 and part[2]):
+    width = 5 if any(isinstance(value, bytes) for value in state) else 4
+    cursors = dict[int, _Cursor]()
+    for offset in range(0, len(state), width):
+        part = state[offset : offset + width]
+        if [type(value) for value in part] != [int, str, int, bool, bytes][:width] or (width == 4 and part[2]):
             raise not_ours()
         group, page, from_ns, is_at_end, *last = part
-        found[int(str(group))] = _Cursor(str(page), int(str(from_ns)), bool(is_at_end), *last)  # type: ignore[arg-type]
-    return found
+        cursors[int(str(group))] = _Cursor(str(page), int(str(from_ns)), bool(is_at_end), *last)  # type: ignore[arg-type]
+    return cursors
 
 
 def _packed(cursors: Mapping[int, _Cursor]) -> tuple[object, ...]:
-    """Return cursors as a page token has them: where nothing was sent of any page, as earlier routers do."""
-    width = 5 if any(one.from_ns or one.last for one in cursors.values()) else 4
+    """Flatten cursors for a page token, using the shorter format of older routers if no cursor has a restart time or
+    id.
+    """
+    width = 5 if any(group_cursor.from_ns or group_cursor.last for group_cursor in cursors.values()) else 4
     return tuple(part for group, cursor in sorted(cursors.items()) for part in (group, *cursor)[:width])
 
 
 def _is_of_account(whole: finding_pb2.ListTransfersRequest) -> bool:
-    """Whether transfers are found by an account, not by their reference."""
+    """Return whether the request searches by account instead of by reference."""
     return bool(whole.account) and (not whole.reference or whole.open_holds)

@@ -1,4 +1,4 @@
-"""The router's process: one gRPC server over bytes, a directory of groups, nothing else to lose."""
+"""The router process, which connects the request handlers to the listeners and runs the background tasks."""
 
 import asyncio
 import logging
@@ -46,22 +46,23 @@ POSTING_SERVICE: Final = "postingengine.v1.PostingService"
 ADMIN_SERVICE: Final = "postingengine.v1.AdminService"
 
 HEARD_S_MAX: Final = 2.0
-"""Before any node has said what callers may do, a call waits for so long."""
+"""How long a request waits for the first roles from a node after the router has started."""
 END_SLACK_S: Final = 5.0
-"""Beyond the time that a router may take to drain."""
+"""The extra time, beyond the drain timeout, that a replaced router gets to exit."""
 
 logger = logging.getLogger(__name__)
 
 
 class Router:
-    """One router: start it, stop it."""
+    """One router with its listeners, request handlers and background tasks."""
 
     def __init__(
         self, config: ClusterConfig, section: RouterConfig, *, joins: bool = False, file: Path | None = None
     ) -> None:
-        """Prepare to serve at `section.grpc`; call inside a running event loop. Raises `EngineStopped`.
+        """Prepare to serve at `section.grpc`. Call this inside a running event loop.
 
-        joins: beside another router, which lets it in; file: where `config` was read.
+        `joins` means that the ports are shared with a running router during a hot restart. `file` is the path from
+        which `config` was read. Raises `EngineStopped`.
         """
         self._joins = joins
         self._config, self._address, self._link = config, section.grpc, section.link
@@ -94,19 +95,22 @@ class Router:
             joins=joins,
         )
         self._new_groups = NewGroups(config, file, self._server, self._directory.know_groups)
-        by_stream = self._server.services[POSTING_SERVICE]["StreamTransfers"]
-        self._links = ClientLinks(section.link, config.cluster_id, by_stream, security)
+        stream_handler = self._server.services[POSTING_SERVICE]["StreamTransfers"]
+        self._links = ClientLinks(section.link, config.cluster_id, stream_handler, security)
         self._metrics: MetricsServer | None = None
         if (metrics := metrics_address(section)) is not None:
-            told = CallerFigures(self._calls, self._requests, self._posting.posted, rules)
-            collected = RouterMetrics(told, self._buckets, self._rebalancing)
-            self._metrics = MetricsServer(metrics, collected.collect, security)
+            caller_metrics = CallerFigures(self._calls, self._requests, self._posting.posted, rules)
+            router_metrics = RouterMetrics(caller_metrics, self._buckets, self._rebalancing)
+            self._metrics = MetricsServer(metrics, router_metrics.collect, security)
         self._refreshing: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Serve; healthy once a node has answered. Raises `EngineStopped(ADDRESS_IN_USE)`."""
+        """Start listening.
+
+        The router reports ready after a node has responded. Raises `EngineStopped(ADDRESS_IN_USE)`.
+        """
         if self._joins:
-            await self._directory.refresh()  # until it knows the cluster, callers are better off with the other one
+            await self._directory.refresh()  # Leave callers with the old router until the placement is known.
         if self._metrics is not None:
             await self._metrics.start(joins=self._joins)
         await self._links.start(joins=self._joins)
@@ -115,7 +119,7 @@ class Router:
         logger.info("router serves at %s", self._address)
 
     async def stop(self) -> None:
-        """Refuse new calls, let running ones end within the drain bound, close."""
+        """Refuse new calls, wait up to the drain timeout for running calls, and close all connections."""
         await self._server.leave()
         self._streams.end()
         self._subscriptions.end()
@@ -131,35 +135,39 @@ class Router:
             await asyncio.to_thread(self._tracing.close)
 
     def _told(self) -> Metadata:
-        """What callers' streams are told: where else they may go."""
+        """Return the stream metadata that gives clients the binary transport's address and the direct-post
+        addresses.
+        """
         return told_of(self._link, self._config.cluster_id, self._directory.leaders_at)
 
     async def _heard(self) -> None:
-        """Return once a node has said what callers may do, or soon."""
+        """Wait until a node has reported the roles, for at most `ROLES_WAIT_S_MAX`."""
         await self._directory.heard(time.monotonic() + HEARD_S_MAX)
 
     async def _stay_fresh(self) -> None:
-        fresh = asyncio.create_task(self._directory.keep_fresh())
-        background = [asyncio.create_task(one) for one in (self._buckets.keep_fresh(), self._rebalancing.keep_on())]
+        refresh_task = asyncio.create_task(self._directory.keep_fresh())
+        background = [
+            asyncio.create_task(coroutine) for coroutine in (self._buckets.keep_fresh(), self._rebalancing.keep_on())
+        ]
         try:
             with kept_fresh(self._security):
                 await self._directory.answered.wait()
                 await self._new_groups.start()
                 await self._server.ready()
-                await fresh
+                await refresh_task
         finally:
-            fresh.cancel()
+            refresh_task.cancel()
             for task in background:
                 task.cancel()
 
     def _services(self) -> dict[str, Handlers]:
         directory, limits = self._directory, self._config.limits
         reading = Reading(directory, limits, self._buckets)
-        finding = Finding(directory, limits, reading).handlers()
+        search_handlers = Finding(directory, limits, reading).handlers()
         splitting = {name: reading.placed(handler) for name, handler in self._splitting.handlers().items()}
         administration = Administration(directory, limits).handlers() | splitting
-        finding["KeepPlace"] = reading.placed(KeptPlaces(directory, reading).keep)
-        posts = {"PostTransfers": self._posting.post_transfers, **reading.handlers(), **finding}
+        search_handlers["KeepPlace"] = reading.placed(KeptPlaces(directory, reading).keep)
+        posts = {"PostTransfers": self._posting.post_transfers, **reading.handlers(), **search_handlers}
         posting = self._over_bytes(POSTING_SERVICE, posts)
         stream = streaming(partial(self._posting.stream_transfers, self._streams))
         posting["StreamTransfers"] = grpc.stream_stream_rpc_method_handler(stream)
@@ -168,10 +176,12 @@ class Router:
 
     def _over_bytes(self, service: str, handlers: dict[str, Handler]) -> Handlers:
         if self._tracing is not None:
-            handlers = {name: self._tracing.served(f"/{service}/{name}", one) for name, one in handlers.items()}
+            handlers = {name: self._tracing.served(f"/{service}/{name}", handler) for name, handler in handlers.items()}
         return {
-            name: grpc.unary_unary_rpc_method_handler(counted(one, self._calls, self._requests.of(name), line_of(name)))
-            for name, one in handlers.items()
+            name: grpc.unary_unary_rpc_method_handler(
+                counted(handler, self._calls, self._requests.of(name), line_of(name))
+            )
+            for name, handler in handlers.items()
         }
 
 
@@ -180,7 +190,7 @@ def _number_of(config: ClusterConfig, section: RouterConfig) -> int:
 
 
 def _token_port(config: ClusterConfig, section: RouterConfig, security: Security | None) -> TokenPort | None:
-    """Read the keys of tokens, where the cluster's file has a port for them; raises `EngineStopped`."""
+    """Load the token keys if cluster.yml configures a token port, and otherwise return None. Raises `EngineStopped`."""
     if security is None or section.tokens is None:
         return None
     from router.tokens import load_tokens  # noqa: PLC0415 - most routers take none
@@ -191,23 +201,27 @@ def _token_port(config: ClusterConfig, section: RouterConfig, security: Security
 async def run_router(
     config: ClusterConfig, section: RouterConfig, after: int | None = None, file: Path | None = None
 ) -> None:
-    """Serve until SIGTERM or SIGINT; raises `EngineStopped`. after: the process of a router whose place it takes; file:
-    where `config` was read."""
+    """Run a router until SIGTERM or SIGINT. Raises `EngineStopped`.
+
+    `after` is the process id of a running router to replace. `file` is the path from which `config` was read.
+    """
     stopped = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for one in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(one, stopped.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stopped.set)
     for warning in unprotected(config):
         logger.warning("%s", warning)
-    before = None if after is None else Predecessor(after)
-    if before is not None:  # which may be ended next: not for one that lacks its certificate
+    predecessor = None if after is None else Predecessor(after)
+    if predecessor is not None:  # Check the certificate before the old router may be stopped.
         security_of(config, router_name(_number_of(config, section)))
-    joins = before is not None and await before.lets_in(section, config.limits.drain_ms_max / 1000 + END_SLACK_S)
+    joins = predecessor is not None and await predecessor.lets_in(
+        section, config.limits.drain_ms_max / 1000 + END_SLACK_S
+    )
     router = Router(config, section, joins=joins, file=file)
     await router.start()
     loop.add_signal_handler(LET_IN, let_in, listening())
     settle_memory()
-    if before is not None:
-        await before.end(listening())
+    if predecessor is not None:
+        await predecessor.end(listening())
     await stopped.wait()
     await router.stop()

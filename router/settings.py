@@ -1,4 +1,4 @@
-"""The settings that every group's log has: read, and changed where that is safe."""
+"""Reads and changes the settings that every group logs: ledgers, roles and business days."""
 
 from collections.abc import Callable
 from itertools import product
@@ -19,17 +19,20 @@ from router.cluster_status import Survey
 from router.fan_out import A_PART_WILL_DO, ADMIN, WHILE_LED, Caller
 from router.replicas import Placed
 
-_JOINED: Final = overloaded("a group has just been added, and must hear of this too: ask again in 10 s")
+_JOINED: Final = overloaded("a group has just been added and must also receive this change; retry in 10 s")
 
 
 M = TypeVar("M", bound=Message)
 
 
 class LoggedSettings:
-    """What is asked of the settings of a whole cluster; in routers, and where none answers."""
+    """Applies settings requests to all groups. Routers use it, and so does the command line if no router responds."""
 
     def __init__(self, survey: Survey, config: ClusterConfig, placed: Callable[[], Placed]) -> None:
-        """placed: the groups that have accounts, as far as they are known; the file may lack some."""
+        """Create the handlers.
+
+        `placed` returns the groups known to own accounts, some of which `config` may not list.
+        """
         self._survey, self._config, self._placed = survey, config, placed
 
     async def add_ledger(self, request: messages.AddLedgerRequest, caller: Caller) -> messages.AddLedgerResponse:
@@ -60,45 +63,55 @@ class LoggedSettings:
     async def change_calendar(
         self, request: messages.ChangeCalendarRequest, caller: Caller
     ) -> messages.ChangeCalendarResponse:
-        """Change when business days end in every group."""
+        """Change the cutoff time of business days in every group."""
         days = await DayChanges(*self._changing(caller), request.changed_by).change_calendar(request)
         return messages.ChangeCalendarResponse(days=days)
 
     async def read(self, request: messages.ReadSettingsRequest, caller: Caller) -> messages.ReadSettingsResponse:
-        """Ask whichever group answers: they agree."""
-        asked = ADMIN + "ReadSettings", request.SerializeToString(), caller, WHILE_LED
-        return messages.ReadSettingsResponse.FromString(await self._survey.groups.ask_any(self._groups(), *asked))
+        """Return the settings from the first group that responds, because all groups have the same settings."""
+        call_arguments = ADMIN + "ReadSettings", request.SerializeToString(), caller, WHILE_LED
+        return messages.ReadSettingsResponse.FromString(
+            await self._survey.groups.ask_any(self._groups(), *call_arguments)
+        )
 
     async def ask_any(self, rpc: str, answer: type[M], request: Message, caller: Caller) -> M:
-        """Have one group after another make a change, never two at once, until one answers; where none shows soon that
-        it is led, each has more time."""
+        """Send a change to one group at a time until a group responds, so that the change never runs twice
+        concurrently.
+
+        If every group is unreachable on the first quick pass, a second pass gives each group more time.
+        """
         faults: list[Fault] = []
-        for patience, group in product((A_PART_WILL_DO, WHILE_LED), self._groups()):
-            if patience is WHILE_LED and any(one.reason != Reason.GROUP_UNREACHABLE for one in faults):
+        for wait_policy, group in product((A_PART_WILL_DO, WHILE_LED), self._groups()):
+            if wait_policy is WHILE_LED and any(fault.reason != Reason.GROUP_UNREACHABLE for fault in faults):
                 break
-            found = await self._survey.ask(group, ADMIN + rpc, request.SerializeToString(), caller, patience)
-            if isinstance(found, bytes):
-                return answer.FromString(found)
-            faults.append(found)
+            result = await self._survey.ask(group, ADMIN + rpc, request.SerializeToString(), caller, wait_policy)
+            if isinstance(result, bytes):
+                return answer.FromString(result)
+            faults.append(result)
         raise CallFailed(faults[0])
 
     def _changing(self, caller: Caller) -> tuple[str, list[int], Ask]:
-        """Return what changes settings. A group to which accounts have gone meanwhile would lack what its source gets
-        from then on, so that this one refuses it."""
+        """Return the cluster id, the groups and the send function that a settings change needs.
+
+        Changes carry the placement epoch. A source group therefore rejects a change after a cutover, because the new
+        group would miss it.
+        """
         epoch = self._placed().epoch
-        changing = caller._replace(metadata=(*caller.metadata, *by_epoch(epoch))) if epoch else caller
+        caller_with_epoch = caller._replace(metadata=(*caller.metadata, *by_epoch(epoch))) if epoch else caller
 
-        async def ask(group: int, request: ChangeLedgersRequest) -> ChangeLedgersResponse | Fault:
-            asker = changing if request.change else caller
-            found = await self._survey.ask(group, CHANGE_LEDGERS, request.SerializeToString(), asker)
-            if isinstance(found, Fault):
-                return _JOINED if found.reason == Reason.PLACEMENT_STALE else found
-            return ChangeLedgersResponse.FromString(found)
+        async def send(group: int, request: ChangeLedgersRequest) -> ChangeLedgersResponse | Fault:
+            request_caller = caller_with_epoch if request.change else caller
+            result = await self._survey.ask(group, CHANGE_LEDGERS, request.SerializeToString(), request_caller)
+            if isinstance(result, Fault):
+                return _JOINED if result.reason == Reason.PLACEMENT_STALE else result
+            return ChangeLedgersResponse.FromString(result)
 
-        return self._config.cluster_id, self._groups(), ask
+        return self._config.cluster_id, self._groups(), send
 
     def _groups(self) -> list[int]:
-        """All groups, but for one that is to come: it begins with what its source has by then."""
+        """Return all groups except one that is still being added, which inherits its source group's settings at the
+        cutover.
+        """
         placed = self._placed()
-        named = (one.group for one in self._config.groups if one.splits is None or not placed.epoch)
-        return sorted({*placed.groups, *named})
+        configured = (section.group for section in self._config.groups if section.splits is None or not placed.epoch)
+        return sorted({*placed.groups, *configured})

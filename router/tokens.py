@@ -1,9 +1,9 @@
-"""Tokens of callers who cannot hold a certificate: signed JWTs, checked against the public keys in a file.
+"""Authenticates callers that cannot use a certificate, by verifying signed JWTs against the public keys in a file.
 
-A token names its caller (`sub`), this cluster (`aud`: its id) and when it expires (`exp`). Who signs tokens decides on
-names as an authority does, but for those of nodes and routers.
+A token names its caller (`sub`), this cluster's id (`aud`) and its expiry (`exp`). The token issuer is trusted to name
+callers just as a certificate authority is, except that it cannot name nodes or routers.
 
-The issuer (`iss`) must equal `security.token_issuer` of cluster.yml (RFC 8725, section 3.8). Without that setting, a
+The issuer (`iss`) must equal `security.token_issuer` in cluster.yml (RFC 8725, section 3.8). Without that setting, a
 token is refused only if it names a different issuer than the `issuer` member of the key that signed it.
 """
 
@@ -24,21 +24,21 @@ from engine.rpc.security.certificates import Security
 logger = logging.getLogger(__name__)
 
 KEYS_FILE: Final = "token-keys.json"
-"""In the folder of the certificates: a JWKS, as identity providers publish it."""
+"""The name of the JWKS file in the certificate folder, in the format that identity providers publish."""
 ALGORITHMS: Final = frozenset(
     {"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"}
 )
-"""With a secret instead of a public key whoever can read the file could make tokens."""
+"""The accepted signature algorithms. Shared secrets are excluded, because any reader of the file could forge tokens."""
 OF_RSA: Final = tuple(one for one in sorted(ALGORITHMS) if one[:2] in ("RS", "PS"))
-"""A key of RSA that names no algorithm is for any of these; of other kinds, the key itself says which."""
+"""The algorithms allowed for an RSA key that names none. Other key types imply their algorithm."""
 CLOCKS_APART_S: Final = 10
 REMEMBERED_MAX: Final = 4096
-"""Tokens that need not be checked again; a check takes a tenth of a millisecond."""
+"""The maximum number of verified tokens to cache. Verifying a token takes about 0.1 ms."""
 BEARER: Final = "bearer "
 _WHY: Final[dict[type[Exception], str]] = {
     jwt.ExpiredSignatureError: "has expired: get a new one",
     jwt.ImmatureSignatureError: "is not valid yet: compare the clocks",
-    jwt.InvalidAudienceError: "is for somebody else: its `aud` must have this cluster's id",
+    jwt.InvalidAudienceError: "is for a different audience: its `aud` must include this cluster's id",
     jwt.InvalidIssuerError: "is not from the issuer that this cluster trusts: check its `iss` claim",
     jwt.MissingRequiredClaimError: "lacks one of `sub`, `aud` and `exp`",
     jwt.InvalidSignatureError: "was not signed by a key that this cluster knows",
@@ -46,7 +46,7 @@ _WHY: Final[dict[type[Exception], str]] = {
 
 
 class _Key(NamedTuple):
-    """A public key, and by which algorithms it signs."""
+    """A public key with the signature algorithms that it may be used for."""
 
     id: str | None
     public: Any
@@ -56,7 +56,10 @@ class _Key(NamedTuple):
 
 
 class Tokens:
-    """Knows the keys of one cluster. A file that changes counts within seconds, as certificates do."""
+    """Verifies bearer tokens for one cluster.
+
+    Changes to the key file take effect within seconds, as for certificates.
+    """
 
     def __init__(self, cluster_id: str, folder: Path, issuer: str | None = None) -> None:
         """Read the keys, and log a warning if `issuer` is None; raises `EngineStopped(CONFIG_INVALID)`."""
@@ -72,55 +75,63 @@ class Tokens:
             logger.warning(TOKEN_ISSUER_MISSING)
 
     def look(self) -> None:
-        """Take over changed keys; raises ValueError, and leaves the old ones, for what has none."""
+        """Load the key file if it has changed.
+
+        Raises ValueError, and keeps the old keys, if the file has no usable key.
+        """
         try:
             data = self._path.read_bytes()
         except OSError as error:
-            raise ValueError(f"{self._path} cannot be read ({error.strerror}): it has the keys of tokens") from error
+            raise ValueError(f"cannot read the token key file {self._path} ({error.strerror})") from error
         if data == self._read_as:
             return
         try:
             jwt.PyJWKSet.from_json(data.decode())
-            found = [key for one in json.loads(data)["keys"] if (key := _key_in(one)) is not None]
+            parsed_keys = [key for entry in json.loads(data)["keys"] if (key := _key_in(entry)) is not None]
         except (jwt.PyJWTError, ValueError, AttributeError) as error:
-            raise ValueError(f"{self._path} is no JWKS ({error})") from error
-        keys = [one for one in found if one.algorithms[0] in ALGORITHMS]
+            raise ValueError(f"{self._path} is not a valid JWKS ({error})") from error
+        keys = [candidate for candidate in parsed_keys if candidate.algorithms[0] in ALGORITHMS]
         if not keys:
             raise ValueError(f"{self._path} has no public key: tokens are signed by {', '.join(sorted(ALGORITHMS))}")
         self._keys, self._read_as = keys, data
         self._remembered.clear()
 
     def proven(self, authorization: str) -> Proven:
-        """Return what a caller's header proves; raises `CallFailed` (UNAUTHENTICATED)."""
+        """Verify an `authorization` header and return the caller's identity. Raises `CallFailed` (UNAUTHENTICATED)."""
         if authorization[: len(BEARER)].lower() != BEARER:
-            raise CallFailed(_refused("this port wants a token, as the metadata `authorization: Bearer TOKEN`"))
+            raise CallFailed(_refused("this port requires a token; send the metadata `authorization: Bearer TOKEN`"))
         token = authorization[len(BEARER) :].strip()
-        known = self._remembered.get(token)
-        if known is None or known.expires_s <= time.time():
-            known = self._checked(token)
+        identity = self._remembered.get(token)
+        if identity is None or identity.expires_s <= time.time():
+            identity = self._checked(token)
             if len(self._remembered) >= REMEMBERED_MAX:
                 self._remembered.clear()
-            self._remembered[token] = known
-        return known
+            self._remembered[token] = identity
+        return identity
 
     def _checked(self, token: str) -> Proven:
         try:
             claims = self._claims(token)
         except jwt.PyJWTError as error:
-            why = next((why for kind, why in _WHY.items() if isinstance(error, kind)), f"cannot be read ({error})")
-            raise CallFailed(_refused(f"the token {why}")) from error
+            reason = next(
+                (reason for kind, reason in _WHY.items() if isinstance(error, kind)), f"cannot be read ({error})"
+            )
+            raise CallFailed(_refused(f"the token {reason}")) from error
         if not claims["sub"]:
-            raise CallFailed(_refused("the token names nobody: its `sub` is empty"))
+            raise CallFailed(_refused("the token does not name a caller: its `sub` is empty"))
         return Proven(str(claims["sub"]), float(claims["exp"]) + CLOCKS_APART_S)
 
     def _claims(self, token: str) -> dict[str, Any]:
-        """Return what a token claims, by the key that it names, or by any if it names none; raises `jwt.PyJWTError`."""
-        named = jwt.get_unverified_header(token).get("kid")
-        keys = [one for one in self._keys if named is None or one.id == named]
-        refused: jwt.PyJWTError = jwt.InvalidSignatureError()
+        """Verify a token with the key that it names, or with every key if it names none, and return its claims.
+
+        Raises `jwt.PyJWTError`.
+        """
+        key_id = jwt.get_unverified_header(token).get("kid")
+        keys = [candidate for candidate in self._keys if key_id is None or candidate.id == key_id]
+        last_error: jwt.PyJWTError = jwt.InvalidSignatureError()
         for key in keys:
             try:
-                found: dict[str, Any] = jwt.decode(
+                claims: dict[str, Any] = jwt.decode(
                     token,
                     key.public,
                     algorithms=key.algorithms,
@@ -128,13 +139,13 @@ class Tokens:
                     leeway=CLOCKS_APART_S,
                     options={"require": ["sub", "aud", "exp"]},
                 )
-                self._check_issuer(found, key)
-                return found
+                self._check_issuer(claims, key)
+                return claims
             except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
                 continue
             except jwt.PyJWTError as error:
-                refused = error
-        raise refused
+                last_error = error
+        raise last_error
 
     def _check_issuer(self, claims: dict[str, Any], key: _Key) -> None:
         """Raise `jwt.InvalidIssuerError` unless the token comes from the trusted issuer."""
@@ -155,16 +166,16 @@ def load_tokens(config: ClusterConfig, security: Security) -> Tokens:
 
 
 def _key_in(one: dict[str, Any]) -> _Key | None:
-    """Return a key of a JWKS; None for one that nobody could use, as of a kind to come."""
+    """Parse one JWKS entry, or return None if the key is invalid or of an unsupported type."""
     try:
         key = jwt.PyJWK.from_dict(one)
     except jwt.PyJWTError:
         return None
-    is_open = key.key_type == "RSA" and "alg" not in one
+    allows_any_rsa = key.key_type == "RSA" and "alg" not in one
     issuer = one.get("issuer")
     # A template such as Microsoft Entra's ".../{tenantid}/v2.0" stands for every tenant, so it restricts nothing.
     names_one_issuer = isinstance(issuer, str) and issuer != "" and "{" not in issuer
-    algorithms = OF_RSA if is_open else (key.algorithm_name,)
+    algorithms = OF_RSA if allows_any_rsa else (key.algorithm_name,)
     return _Key(key.key_id, key.key, algorithms, issuer if names_one_issuer else None)
 
 

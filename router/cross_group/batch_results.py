@@ -1,4 +1,4 @@
-"""What a batch's rows got: outcomes, faults, or a placement that was too old."""
+"""Collects the result of each row of a batch: an outcome, a fault, or a mark that its placement was stale."""
 
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
@@ -23,25 +23,28 @@ _UNDECIDED: Final = np.uint16(ResultFlag.DECIDED_ELSEWHERE | ResultFlag.SHORT)
 
 
 class BatchAnswers:
-    """The answers of one batch, filled in by whoever posts a part of it."""
+    """The results of one batch, which each posting path fills in for its own rows."""
 
     def __init__(self, count: int) -> None:
-        """Nothing is answered yet."""
+        """Create results for `count` rows, none of which has an outcome yet."""
         self.results = no_results(count)
-        """Dtype `RESULT`, shape (n,)."""
+        """The outcome of each row, shape (n,), dtype `RESULT`."""
         self.faults: dict[int, Fault] = {}
-        """By row: where there is a fault instead of an outcome."""
+        """Maps a row index to the fault that the row has instead of an outcome."""
         self.stale: list[int] = []
-        """Rows that were placed by an old placement, and are to be posted again under a new one."""
+        """The rows that were routed by a stale placement and must be posted again under the new placement."""
         self.begun: set[int] = set()
-        """Those of them that a group has on record since this very request: no replay, whatever it says then."""
+        """The stale rows that this request put on record.
+
+        They must not be reported as replays after they are posted again.
+        """
         self.recorded: set[int] = set()
-        """Rows that some group has on record: no fault that comes later can deny that."""
+        """The rows that a group may have on record. A later fault must not claim that they were not logged."""
         self.log_indexes: dict[int, int] = {}
-        """By group, the log index at which these outcomes are applied."""
+        """Maps each group to a log index at which these outcomes are applied."""
 
     def copy(self) -> "BatchAnswers":
-        """Return what is known now, for changes of its own."""
+        """Return an independent copy of the current results."""
         copied = BatchAnswers(0)
         copied.results, copied.faults, copied.stale = self.results.copy(), dict(self.faults), list(self.stale)
         copied.begun, copied.recorded = set(self.begun), set(self.recorded)
@@ -49,7 +52,7 @@ class BatchAnswers:
         return copied
 
     def so_far(self, rows: Rows) -> Answered:
-        """Return the outcomes of some rows that are done with, where they have one, and nothing of the others."""
+        """Return a partial response with the outcomes of the finished `rows`. All other rows are left blank."""
         open_rows = [*self.faults, *self.stale]
         closed = np.setdiff1d(rows, open_rows) if open_rows else rows
         results = no_results(len(self.results))
@@ -57,41 +60,43 @@ class BatchAnswers:
         return Answered(results, [], sorted(self.log_indexes.items()))
 
     def is_in_doubt(self, row: int) -> bool:
-        """Whether a row without an outcome may be logged, or may come to be."""
+        """Return whether a row has no outcome but may have been logged, or may still be logged."""
         if self.results["outcome"][row]:
             return False
         fault = self.faults.get(row)
         return fault.logged is Logged.UNKNOWN if fault else row not in self.stale or row in self.recorded
 
     def take_over(self, rows: Rows, again: "BatchAnswers") -> None:
-        """Take over what a later run did for some of these rows."""
+        """Merge the results of posting the stale `rows` again, and reset the list of stale rows."""
         begun, self.stale = [row for row in rows.tolist() if row in self.begun], []
         self.take_apart(rows, again)
         self.results["flags"][begun] &= ~np.uint16(ResultFlag.REPLAYED)
 
     def take_apart(self, rows: Rows, other: "BatchAnswers") -> Rows:
-        """Take over what a run of its own did for some rows; return those with which it is not done, by their places
-        among them."""
+        """Merge the results of a separate run that posted `rows`.
+
+        Returns the rows that the run has not finished, as indexes into `rows`.
+        """
         self.results[rows] = other.results
         for row in rows.tolist():
             self.faults.pop(row, None)
-        self.begun |= {int(rows[at]) for at in other.begun}
-        self.recorded |= {int(rows[at]) for at in other.recorded}
+        self.begun |= {int(rows[index]) for index in other.begun}
+        self.recorded |= {int(rows[index]) for index in other.recorded}
         self._note(rows, other.faults.items())
         self.stale += rows[other.stale].tolist()
         self.note_log_indexes(other.log_indexes)
         done = other.results["outcome"] != 0
         done[[*other.faults, *other.stale]] = True
-        undone: Rows = np.flatnonzero(~done)
-        return undone
+        unfinished: Rows = np.flatnonzero(~done)
+        return unfinished
 
     def give_up(self, rows: Rows, fault: Fault) -> None:
-        """Let some stale rows have a fault after all."""
-        self._note(rows, ((at, fault) for at in range(len(rows))))
+        """Give the stale `rows` a fault instead of posting them again."""
+        self._note(rows, ((index, fault) for index in range(len(rows))))
         self.stale = []
 
     def take_decided(self, group: int, rows: Rows, found: LocalAnswers) -> bool:
-        """Take a group's answers over if it has decided every row, as nearly always; return whether it has."""
+        """Store a group's results if it decided every row, which is the usual case, and return whether it did."""
         if found.faults or self.faults or (found.results["flags"] & _UNDECIDED).any():
             return False
         self.results[rows] = found.results
@@ -99,7 +104,7 @@ class BatchAnswers:
         return True
 
     def take_local(self, group: int, rows: Rows, found: LocalAnswers) -> "ToldLocally":
-        """Take a group's answers over."""
+        """Store a group's results and faults, and return the rows that need more work."""
         self.results[rows] = found.results
         self.recorded.update(rows.tolist() if found.follows_lost else ())
         for row in rows.tolist() if self.faults else ():
@@ -112,38 +117,39 @@ class BatchAnswers:
         return ToldLocally(elsewhere, short, rows[missing])
 
     def take_batched(self, rows: Rows, run: BatchedRun, decider: int) -> None:
-        """Take the answers of a run of batched chains over."""
+        """Store the results of a vectorized driver."""
         results = np.empty(len(rows), RESULT)
         results["position"], results["timestamp"] = run.positions, run.timestamps
         results["outcome"], results["flags"], results["group"] = run.outcomes(), run.flags(), decider
         self.results[rows] = _conflicts_unstored(results)
-        for at, fault in run.faults.items():
-            self.fail(rows[at : at + 1], fault)
+        for index, fault in run.faults.items():
+            self.fail(rows[index : index + 1], fault)
         self.stale += rows[run.stale].tolist()
-        self.begun |= {int(rows[at]) for at in run.stale if run.is_begun(at)}
-        self.recorded |= {int(rows[at]) for at in (*run.stale, *run.individual) if run.is_on_record(at)}
+        self.begun |= {int(rows[index]) for index in run.stale if run.is_begun(index)}
+        self.recorded |= {int(rows[index]) for index in (*run.stale, *run.individual) if run.is_on_record(index)}
         self.note_log_indexes(run.log_indexes)
 
     def take_lone(self, row: int, run: LoneRun, decider: int) -> None:
-        """Take over that a transfer by itself took effect."""
+        """Store the POSTED result of a single-transfer driver."""
         self.results[row] = (run.position, run.timestamp, Outcome.POSTED, 0, decider)
         self.note_log_indexes(run.log_indexes)
 
     def take_individual(self, rows: Rows, driven: IndividualChain, logged: ChainState, *, replayed: bool) -> None:
-        """Take the answer of one chain over; `replayed`: whatever its own steps say."""
+        """Store the result of a general driver. If `replayed` is true, the rows are marked as replays in any case."""
         own = driven.own
         results = no_results(len(rows))
         results["outcome"], results["group"] = outcomes(own, logged), logged.chain.decider
         if logged.chain.rows == own.rows:
             legs = np.arange(len(rows), dtype=np.uint64)
             results["position"], results["timestamp"] = logged.position + legs, logged.timestamp_ns + legs
-            known = replayed or driven.replayed or logged.chain.digest != own.digest  # posted under another plan
-            results["flags"] = ResultFlag.REPLAYED if known else 0
+            # Another plan implies a retry.
+            is_replay = replayed or driven.replayed or logged.chain.digest != own.digest
+            results["flags"] = ResultFlag.REPLAYED if is_replay else 0
         self.results[rows] = _conflicts_unstored(results)
         self.note_log_indexes(driven.log_indexes)
 
     def take_burned(self, rows: Rows, burned: Chain, reply: Reply) -> None:
-        """Say where and when the new legs of a chain that met a known id were refused."""
+        """Store the position and time at which the unused ids of a conflicting chain were recorded as refused."""
         logged = reply.logged
         if logged is not None and logged.chain.digest == burned.digest:
             legs = np.arange(len(rows), dtype=np.uint64)
@@ -155,47 +161,49 @@ class BatchAnswers:
             self.results["flags"][rows] = ResultFlag.REPLAYED if reply.on_record else 0
 
     def fail(self, rows: Rows, fault: Fault) -> None:
-        """Let rows have a fault, or be stale if that is what it says."""
+        """Give `rows` a fault, or mark them as stale if the fault is PLACEMENT_STALE."""
         self.results[rows] = no_results(len(rows))
         if fault.reason == Reason.PLACEMENT_STALE:
             self.stale += rows.tolist()
         else:
-            self._note(rows, ((at, fault) for at in range(len(rows))))
+            self._note(rows, ((index, fault) for index in range(len(rows))))
 
     def fail_all(self, rows: Rows, failed: CallFailed) -> None:
-        """Let rows have the fault of a call."""
+        """Give `rows` the fault of a failed call."""
         self.fail(rows, failed.fault)
 
     def _note(self, rows: Rows, faults: Iterable[tuple[int, Fault]]) -> None:
-        """Note faults, each with its place among some rows."""
-        for at, fault in faults:
-            row = int(rows[at])
+        """Store faults, each paired with an index into `rows`. A row that may be on record gets an unknown outcome."""
+        for index, fault in faults:
+            row = int(rows[index])
             self.faults[row] = at_item(after_unknown(fault) if row in self.recorded else fault, row)
 
     def note_log_index(self, group: int, log_index: int) -> None:
-        """Note that a group's outcomes are applied at this log index, or earlier; 0: none was told."""
+        """Record that a group's outcomes are applied at or before `log_index`. The value 0 is ignored."""
         if log_index:
             self.log_indexes[group] = max(log_index, self.log_indexes.get(group, 0))
 
     def note_log_indexes(self, by_group: Mapping[int, int]) -> None:
-        """The same of several groups."""
+        """Record the log indexes of several groups."""
         for group, log_index in by_group.items():
             self.note_log_index(group, log_index)
 
 
 def _conflicts_unstored(results: Results) -> Results:
-    """Let conflicts name nothing that is stored: what the groups noted of them is no answer to their body."""
-    for at in np.flatnonzero((results["outcome"] >= FIRST_CONFLICT) & (results["outcome"] <= LAST_CONFLICT)).tolist():
-        results["position"][at], results["timestamp"][at], results["flags"][at] = NO_POSITION, 0, 0
+    """Clear the position, timestamp and flags of id conflicts, because those values describe the other transfer."""
+    for index in np.flatnonzero(
+        (results["outcome"] >= FIRST_CONFLICT) & (results["outcome"] <= LAST_CONFLICT)
+    ).tolist():
+        results["position"][index], results["timestamp"][index], results["flags"][index] = NO_POSITION, 0, 0
     return results
 
 
 class ToldLocally(NamedTuple):
-    """What a group said beside outcomes."""
+    """The rows for which a group's response to a local post was not final."""
 
     elsewhere: npt.NDArray[np.bool_]
-    """Shape (n,): rows that another group decides."""
+    """A mask of the rows that another group coordinates, shape (n,)."""
     short: npt.NDArray[np.bool_]
-    """Shape (n,): rows of units that a bucket was short for."""
+    """A mask of the rows of transfers and chains for which a bucket was underfunded, shape (n,)."""
     missing: Rows
-    """Rows for which it lacks a bucket; they have that fault."""
+    """The rows for which the group has no bucket yet. They have the fault BUCKET_MISSING."""

@@ -1,9 +1,8 @@
-"""A batch sorted by how its chains are posted: inside one group, batched across two, or individually.
+"""Classifies the rows of a batch by posting path, using pure array functions.
 
-Pure functions over arrays. A *local* chain has every side in one group, and is that group's own business. A *batched*
-one is a single transfer between two groups: thousands of them go together as arrays
-(`router.cross_group.vectorized_driver`). An
-*individual* one is everything else: laid out and driven by itself (`router.cross_group.general_driver`).
+A *local* transfer or chain has every side in one group. A *batched* transfer is a single transfer between two groups,
+and is driven together with the others for the same pair of groups. A chain of several legs that spans groups takes the
+*general* path.
 """
 
 from typing import Final, NamedTuple
@@ -19,16 +18,16 @@ _AMOUNT_HIGH_WORD: Final = AMOUNT + 1
 _ALL_HIGH: Final = AMOUNT_ALL >> 64
 """The high word of `AMOUNT_ALL`. No other valid amount has it, because amounts are below 2^127."""
 _INTERNAL_ID: Final = (1 << 64) - 1
-"""The first word of the ids of the engine's own accounts."""
+"""The first 64-bit word of the id of every system-owned account."""
 _INTERNAL: Final = np.uint64(_INTERNAL_ID)
 _NO_ROWS: Final = np.empty(0, np.int64)
 
 Rows = npt.NDArray[np.int64]
-"""Numbers of rows of a batch, ascending."""
+"""Indexes of rows in a batch, in ascending order."""
 
 
 class BatchedPart(NamedTuple):
-    """Single transfers that are reserved in one group and decided by another."""
+    """The single transfers of a batch that have the same participant and the same coordinator."""
 
     other: int
     decider: int
@@ -36,19 +35,18 @@ class BatchedPart(NamedTuple):
 
 
 class Sorted(NamedTuple):
-    """What becomes of each row of a batch; every row is in exactly one of these."""
+    """The rows of a batch by posting path. Every row appears in exactly one field."""
 
     local: dict[int, Rows]
-    """By group: the rows of chains that lie in it whole."""
+    """Maps each group to the rows of the transfers and chains that run entirely in that group."""
     batched: list[BatchedPart]
-    """One for each pair of groups."""
+    """The single cross-group transfers, with one entry per ordered pair of groups."""
     individual: list[Rows]
-    """One for each chain of several legs over several groups."""
+    """The rows of each chain of several legs that spans groups."""
 
 
 def sort_chains(words: Words, sides: npt.NDArray[np.uint16]) -> Sorted:
-    """Sort a batch, shape (n, 16), whose accounts lie in `sides`, shape (n, 2)
-    (`engine.core.cross_group.plan.sides_of`)."""
+    """Classify a batch, shape (n, 16), given each row's debit group and credit group in `sides`, shape (n, 2)."""
     if len(words) == 1:
         return _sort_one(sides)
     starts = chain_starts(words)
@@ -58,27 +56,27 @@ def sort_chains(words: Words, sides: npt.NDArray[np.uint16]) -> Sorted:
     legs = np.diff(starts, append=len(words))
     local = np.minimum.reduceat(lowest, starts) == np.maximum.reduceat(highest, starts)
     crosses = np.repeat(~local, legs)
-    alone = np.repeat(legs == 1, legs)
-    individual = [np.arange(starts[at], starts[at] + legs[at]) for at in np.flatnonzero(~local & (legs > 1))]
-    return Sorted(_by_group(lowest, ~crosses), _batched(sides, crosses & alone), individual)
+    is_single = np.repeat(legs == 1, legs)
+    general = [np.arange(starts[index], starts[index] + legs[index]) for index in np.flatnonzero(~local & (legs > 1))]
+    return Sorted(_by_group(lowest, ~crosses), _batched(sides, crosses & is_single), general)
 
 
 def without(found: Sorted, rows: Rows) -> Sorted:
-    """Leave out rows that make whole chains."""
+    """Return the classification without `rows`, which must consist of complete chains."""
     if not len(rows):
         return found
-    local = {group: np.setdiff1d(one, rows) for group, one in found.local.items()}
+    local = {group: np.setdiff1d(path_rows, rows) for group, path_rows in found.local.items()}
     batched = [part._replace(rows=np.setdiff1d(part.rows, rows)) for part in found.batched]
-    gone = set(rows.tolist())
+    excluded = set(rows.tolist())
     return Sorted(
-        {group: one for group, one in local.items() if len(one)},
+        {group: path_rows for group, path_rows in local.items() if len(path_rows)},
         [part for part in batched if len(part.rows)],
-        [one for one in found.individual if int(one[0]) not in gone],
+        [path_rows for path_rows in found.individual if int(path_rows[0]) not in excluded],
     )
 
 
 def balancing(words: Words) -> Rows:
-    """Return the transfers that move as much as one of their accounts has, or takes."""
+    """Return the indexes of the balancing transfers, whose amount depends on an account's balance."""
     if len(words) == 1 and not words.item(0, 15) & _BALANCING_BITS:
         return _NO_ROWS
     return np.flatnonzero(words[:, 15] & np.uint64(_BALANCING_BITS))
@@ -94,30 +92,31 @@ def full_reversals(words: Words) -> Rows:
 
 
 def whole_chains(words: Words, rows: Rows) -> Rows:
-    """Return all rows of the chains that some of a batch's rows are of."""
+    """Return the indexes of all rows of the chains that contain any of `rows`."""
     chains = np.cumsum(np.isin(np.arange(len(words)), chain_starts(words)))
     return np.flatnonzero(np.isin(chains, chains[rows]))
 
 
 def internal_alone(words: Words, sides: npt.NDArray[np.uint16]) -> npt.NDArray[np.uint16]:
-    """Lay every chain that names one of the engine's own accounts on one group, which refuses it by name.
+    """Return `sides` with every chain that names a system-owned account assigned to one group, which then refuses it.
 
-    Such an id has no home by its hash, and no group could tell a caller's step on it from the engine's own.
+    Such an id has no home group by hash. In a cross-group step, a group could not distinguish the caller's transfer
+    from one of the engine's own.
     """
     if len(words) == 1 and _INTERNAL_ID not in (words.item(0, 2), words.item(0, 4)):
         return sides
-    names_one = (words[:, 2] == _INTERNAL) | (words[:, 4] == _INTERNAL)
-    if not names_one.any():
+    is_internal = (words[:, 2] == _INTERNAL) | (words[:, 4] == _INTERNAL)
+    if not is_internal.any():
         return sides
     starts = chain_starts(words)
     legs = np.diff(starts, append=len(words))
-    alone = np.repeat(np.logical_or.reduceat(names_one, starts), legs)
-    last = np.repeat(sides[starts + legs - 1, 1], legs)
-    return np.where(alone[:, None], last[:, None], sides).astype(np.uint16)
+    needs_one_group = np.repeat(np.logical_or.reduceat(is_internal, starts), legs)
+    last_credit_group = np.repeat(sides[starts + legs - 1, 1], legs)
+    return np.where(needs_one_group[:, None], last_credit_group[:, None], sides).astype(np.uint16)
 
 
 def _sort_one(sides: npt.NDArray[np.uint16]) -> Sorted:
-    """Sort a single transfer, as most batches of live traffic are."""
+    """Classify a batch of one transfer, which is the most common batch in live traffic."""
     (debit, credit), row = sides[0].tolist(), np.zeros(1, np.int64)
     return Sorted({debit: row}, [], []) if debit == credit else Sorted({}, [BatchedPart(debit, credit, row)], [])
 

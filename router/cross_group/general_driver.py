@@ -1,4 +1,7 @@
-"""One chain, driven by `engine.core.cross_group.driver`: what is not batched, or has met another plan or body."""
+"""The general posting path, which plans one transaction and drives it with `engine.core.cross_group.driver`.
+
+It handles cross-group chains of several legs, and any transfer that a faster path could not finish.
+"""
 
 import asyncio
 import contextlib
@@ -37,31 +40,34 @@ from router.split.funds import Ruling, Verdict
 from router.split.map import SplitMap
 
 SenderOf = Callable[[int], Sender]
-"""Returns the sender to a group; raises `CallFailed` for one that this router does not know."""
+"""A function that returns the step sender for a group. It raises `CallFailed` if the router does not know the group."""
 
 
 class OriginalElsewhere(Exception):
-    """Raised where a group knows what a leg follows, laid out otherwise: nothing of this chain is logged there."""
+    """Raised if a group reports that an original transfer has a different plan than this transaction assumed.
+
+    The group has logged nothing for this transaction.
+    """
 
     def __init__(self, chain: Chain) -> None:
-        super().__init__("the original is laid out otherwise")
+        super().__init__("the original transfer has a different plan")
         self.chain = chain
 
 
 class ShortAt(Exception):
-    """Raised where a group's bucket of a split account does not suffice: nothing of that step is logged there."""
+    """Raised if a group's bucket of a split account cannot cover a step. The group has not logged the step."""
 
     def __init__(self, chain: Chain, group: int, leg: int, reason: int) -> None:
-        super().__init__(f"the bucket in group {group} is short")
+        super().__init__(f"the bucket in group {group} is underfunded")
         self.chain = chain
         """The plan whose step was underfunded. It may be an earlier attempt's plan instead of the caller's own."""
         self.group, self.leg, self.reason = group, leg, reason
         self.is_begun = False
-        """Whether other groups have the chain on record since this very request."""
+        """Whether this request is the one that put the transaction on record in other groups."""
 
 
 class Reply(NamedTuple):
-    """What one group answered to one order."""
+    """One group's response to one step."""
 
     logged: ChainState | None
     on_record: bool
@@ -69,43 +75,53 @@ class Reply(NamedTuple):
 
 
 class IndividualChain:
-    """The driving of one chain under one plan."""
+    """Drives one transaction under one plan, and stores the states that the groups report."""
 
     def __init__(self, own: Chain, sender_of: SenderOf, sent_as: SentAs, deadline_ns: int) -> None:
-        """deadline_ns: UTC, after which recovery workers may abort it."""
+        """Create a driver without sending anything. Recovery workers may abort after the UTC time `deadline_ns`."""
         self.own, self.states = own, dict[int, ChainState]()
         self.replayed: bool | None = None
-        """Whether the first state that a group told was on its record before; None before that."""
+        """Whether the first reported state was already on record, which marks a retry.
+
+        None until a group reports a state.
+        """
         self.is_begun = False
-        """Whether some group has it on record, though none has told its state here."""
+        """Whether a group has the transaction on record although no state was reported to this driver."""
         self._is_unheard = False
-        """Whether a step got no answer: its group may have it on record."""
+        """Whether a step got no response, so that its group may have logged it."""
         self.astray_leg: int | None = None
-        """One that names other accounts than what it follows, and runs where that did. If such an account has moved, a
-        third group takes the plan for an old one, however often it is laid out: then the coordinator refuses it."""
+        """The index of a leg that names different accounts than its original transfer, but runs in the original's
+        groups.
+
+        If such an account has moved, a third group rejects the plan as stale however often it is rebuilt. The driver
+        then has the coordinator refuse the transaction.
+        """
         self.on_logged: Callable[[int], None] = _nobody
-        """Told each group that has it on record."""
+        """Called with a group's number whenever that group reports a state for the transaction."""
         self.log_indexes: dict[int, int] = {}
         self.measured = dict[int, tuple[int, Ruling]]()
-        """By group, of a balancing transfer: what its bucket may be short of, and what the account has for it."""
+        """For a balancing transfer, maps a group to its underfunded reason and to the amount that the whole account
+        allows.
+        """
         self._chains = {own.digest: own}
         self._lane_of, self._sent_as, self._deadline_ns = sender_of, sent_as, deadline_ns
 
     async def until_answered(self, deadline_s: float) -> ChainState:
-        """Drive until the caller can be told; `deadline_s` is on the loop's clock.
+        """Send steps until the decision may be reported to the caller, and return it.
 
-        Raises `CallFailed`, `OriginalElsewhere`, and `ShortAt`, after which it may be called again.
+        `deadline_s` is on the event loop's clock. Raises `CallFailed`, `OriginalElsewhere` or `BucketUnderfunded`. The
+        method may be called again after `BucketUnderfunded`.
         """
         loop = asyncio.get_running_loop()
         since_s = loop.time()
         while (decided := answer(self.own, self.states)) is None:
-            asked_s = loop.time()
+            sent_s = loop.time()
             if await self._round(deadline_s):
                 since_s = loop.time()
-            elif not await stuck(since_s, asked_s, deadline_s):
-                groups = " and ".join(str(order.group) for order in next_steps(self.own, self.states))
-                words = f"group {groups} gave this chain no outcome within the deadline; ask again with its ids"
-                raise CallFailed(fate_unknown(words))
+            elif not await stuck(since_s, sent_s, deadline_s):
+                groups = " and ".join(str(command.group) for command in next_steps(self.own, self.states))
+                message = f"group {groups} gave this chain no outcome within the deadline; retry with the same ids"
+                raise CallFailed(fate_unknown(message))
         return decided
 
     async def refuse(self, chain: Chain, reason: Outcome, leg: int, deadline_s: float) -> None:
@@ -114,65 +130,67 @@ class IndividualChain:
         `chain` must be the plan that is on record, if there is one, because a group that has reserved under one plan
         ignores an ABORT for another. Raises `CallFailed`.
         """
-        order = Order(Step.ABORT, chain.decider, chain, reason=reason, leg=leg)
-        self._learn(order.group, await self._ask_alone(order, deadline_s))
+        command = Order(Step.ABORT, chain.decider, chain, reason=reason, leg=leg)
+        self._learn(command.group, await self._ask_alone(command, deadline_s))
 
     async def refuse_missing(self, leg: int, deadline_s: float) -> None:
-        """Let the coordinator refuse it, as `leg` follows what nobody knows, or for what a group finds wrong before.
+        """Have the coordinator refuse a chain because the original transfer of `leg` is unknown.
 
-        It is reserved as any chain, so that the first reason is found, and never decided: a coordinator that knows the
-        missing one after all, from another plan, could not. Nor can amounts that depend on balances be: such a chain is
-        refused at once. Raises `CallFailed`.
+        The participants prepare first as usual, because one of them may find a refusal that takes precedence. DECIDE is
+        never sent, because a coordinator that knows the original under another plan could not decide this one. A chain
+        whose amounts depend on balances is refused without preparing. Raises `CallFailed`.
         """
-        with contextlib.suppress(OriginalElsewhere, ShortAt):  # nothing is logged there
+        with contextlib.suppress(OriginalElsewhere, ShortAt):  # That group logged nothing.
             while not depends_on_balances(self.own.rows) and self._reserves_next():
                 if not await self._round(deadline_s):
-                    break  # a group cannot tell yet, and need not: it is refused anyway
+                    break  # A group is in doubt, but the chain is refused in any case.
         if self.own.decider in self.states or any(
             logged.chain.digest != self.own.digest for logged in self.states.values()
         ):
-            return  # it is on record
-        found = [(logged.leg, logged.reason) for logged in self.states.values() if logged.state is State.REFUSED]
-        failed, reason = first_refusal([*found, (leg, Outcome.FOLLOWED_MISSING)])
-        await self.refuse(self.own, Outcome(reason), failed, deadline_s)
+            return  # A decision or another plan is already on record.
+        refusals = [(logged.leg, logged.reason) for logged in self.states.values() if logged.state is State.REFUSED]
+        failed_leg, reason = first_refusal([*refusals, (leg, Outcome.FOLLOWED_MISSING)])
+        await self.refuse(self.own, Outcome(reason), failed_leg, deadline_s)
 
     def _reserves_next(self) -> bool:
-        orders = next_steps(self.own, self.states)
-        return bool(orders) and all(order.step is Step.RESERVE for order in orders)
+        commands = next_steps(self.own, self.states)
+        return bool(commands) and all(command.step is Step.RESERVE for command in commands)
 
     async def burn(self, deadline_s: float) -> Reply:
-        """Burn its ids, as far as they are new, in every group that it touches; return its coordinator's answer.
+        """Record the transaction's unused ids as refused in all of its groups, and return the coordinator's response.
 
         Raises `CallFailed`.
         """
-        orders = [Order(Step.ABORT, group, self.own, reason=Outcome.CHAIN_FAILED) for group in self.own.groups]
-        self.is_begun = True  # whatever else its caller sent is on record
-        replies = await asyncio.gather(*(self._ask_alone(order, deadline_s) for order in orders))
+        commands = [Order(Step.ABORT, group, self.own, reason=Outcome.CHAIN_FAILED) for group in self.own.groups]
+        self.is_begun = True  # The rest of the caller's chain is on record.
+        replies = await asyncio.gather(*(self._ask_alone(command, deadline_s) for command in commands))
         return replies[self.own.groups.index(self.own.decider)]
 
     def doubted(self, failed: CallFailed) -> CallFailed:
-        """Return what to tell of a fault: once a step may have been logged, nothing can say that none was."""
+        """Return the error to report, changed to "outcome unknown" if an earlier step may have been logged."""
         if not self.may_be_on_record or failed.fault.logged is Logged.UNKNOWN:
             return failed
-        return CallFailed(fate_unknown(f"{failed.fault.message} (the chain is on its way; ask again with its ids)"))
+        return CallFailed(fate_unknown(f"{failed.fault.message} (the chain is in progress; retry with the same ids)"))
 
     async def to_the_end(self, deadline_s: float) -> None:
-        """Send what is left to send once the caller was told; what fails is the recovery workers'."""
+        """Send the steps that remain after the caller's response. Recovery workers finish any step that fails."""
         try:
             while await self._round(deadline_s):
                 pass
         except ShortAt:
-            return  # a step of another body's chain
+            return  # The step belonged to a different transfer with the same id.
 
     async def _round(self, deadline_s: float) -> bool:
-        """Send what is to be sent now; return whether anything was learned."""
-        orders = next_steps(self.own, self.states)
+        """Send the next steps concurrently, and return whether any known state changed."""
+        commands = next_steps(self.own, self.states)
         before = dict(self.states)
-        found = await asyncio.gather(*(self._ask(order, deadline_s) for order in orders), return_exceptions=True)
-        for order, reply in zip(orders, found, strict=True):
+        replies = await asyncio.gather(
+            *(self._ask(command, deadline_s) for command in commands), return_exceptions=True
+        )
+        for command, reply in zip(commands, replies, strict=True):
             if isinstance(reply, Reply):
-                self._learn(order.group, reply)
-        failed = [reply for reply in found if isinstance(reply, BaseException)]
+                self._learn(command.group, reply)
+        failed = [reply for reply in replies if isinstance(reply, BaseException)]
         if failed:
             self._is_unheard |= any(
                 isinstance(error, CallFailed) and error.fault.logged is Logged.UNKNOWN for error in failed
@@ -182,7 +200,7 @@ class IndividualChain:
 
     @property
     def may_be_on_record(self) -> bool:
-        """Whether nobody can say any more that nothing of it is logged."""
+        """Whether any group has logged, or may have logged, a step of this transaction."""
         return self._is_on_record or self._is_unheard
 
     @property
@@ -190,15 +208,18 @@ class IndividualChain:
         return self.is_begun or bool(self.states)
 
     async def _ask_alone(self, order: Order, deadline_s: float) -> Reply:
-        """As `_ask`, where nothing else is asked beside it."""
+        """Send a single command outside a round, and apply `mark_in_doubt` to any error."""
         try:
             return await self._ask(order, deadline_s)
         except CallFailed as failed:
             raise self.doubted(failed) from failed
 
     async def _ask(self, order: Order, deadline_s: float) -> Reply:
-        """Send one order. What no group has on record, as it was in doubt or short so far, goes by the placement that
-        it was laid out by."""
+        """Send one command and return the group's response.
+
+        While no group has the transaction on record, the request carries its placement epoch, so that a stale plan is
+        rejected. Later steps are valid under any placement and are retried until the deadline.
+        """
         if order.group in self.measured and order.step in JUDGED and order.chain.digest == self.own.digest:
             order = _as_measured(order, *self.measured[order.group])
         sender, record = (
@@ -211,8 +232,8 @@ class IndividualChain:
             else:
                 replies = await sender.ask(record, self._sent_as, deadline_s)
         except CallFailed as failed:
-            burns = order.step is Step.ABORT and order.group != order.chain.decider
-            if burns and failed.fault.reason == Reason.PLAN_DIFFERS:  # a node of an earlier release, which burns none
+            refuses_ids = order.step is Step.ABORT and order.group != order.chain.decider
+            if refuses_ids and failed.fault.reason == Reason.PLAN_DIFFERS:  # Earlier releases cannot do this.
                 return Reply(ChainState(order.chain, State.TOMBSTONE, reason=order.reason, leg=order.leg), False, 0)
             is_own = order.step is Step.RESERVE and order.chain.digest == self.own.digest
             if is_own and failed.fault.reason == Reason.PLACEMENT_STALE and self.astray_leg is not None:
@@ -220,19 +241,19 @@ class IndividualChain:
                 await self.refuse(self.own, Outcome.FOLLOWED_MISSING, self.astray_leg, deadline_s)
                 return Reply(None, False, 0)
             raise
-        answers = replies.answers
-        one = answers.answers[0]
-        if one["flags"] & SHORT:
-            raise ShortAt(order.chain, order.group, int(one["leg"]), int(one["reason"]))
-        if one["flags"] & OTHER_CHAIN:
-            other = decode_chain(answers.chains)
+        responses = replies.answers
+        response = responses.answers[0]
+        if response["flags"] & SHORT:
+            raise ShortAt(order.chain, order.group, int(response["leg"]), int(response["reason"]))
+        if response["flags"] & OTHER_CHAIN:
+            other = decode_chain(responses.chains)
             if is_followed(other, self.own):
                 raise OriginalElsewhere(other)
-        logged = answered_state(answers, 0, order.chain, order.group)
-        return Reply(self._known(logged), bool(one["flags"] & ON_RECORD), replies.log_index)
+        logged = answered_state(responses, 0, order.chain, order.group)
+        return Reply(self._known(logged), bool(response["flags"] & ON_RECORD), replies.log_index)
 
     def _known(self, logged: ChainState | None) -> ChainState | None:
-        """Let equal chains be one object, so that equal states are equal."""
+        """Return the state with a canonical transaction object, because transactions compare by identity."""
         return (
             None
             if logged is None
@@ -248,7 +269,7 @@ class IndividualChain:
             self.log_indexes[group] = max(reply.log_index, self.log_indexes.get(group, 0))
 
     def _worst(self, failed: list[BaseException]) -> BaseException:
-        """Return what to tell of several errors: what denies least."""
+        """Choose the error to raise from a round, preferring an error that leaves the outcome unknown."""
         for error in failed:
             if not isinstance(error, CallFailed):
                 return error
@@ -257,46 +278,51 @@ class IndividualChain:
 
 
 def _as_measured(order: Order, reason: int, ruling: Ruling) -> Order:
-    """Let a balancing transfer move no more than a ruling says. Earlier engines take it where it needs no reason."""
-    most = ruling.amount if ruling.verdict is Verdict.MOVE else asked_amount(order.chain, 0)
+    """Return the command with a balancing transfer's amount capped at the measured amount.
+
+    The reason is set only if it is needed, because earlier releases accept the step only without a reason.
+    """
+    amount_max = ruling.amount if ruling.verdict is Verdict.MOVE else asked_amount(order.chain, 0)
     reason = reason if order.step is Step.RESERVE or ruling.keeps else 0
-    return order._replace(amounts=(min((most, *order.amounts)),), given_back=(ruling.keeps,), reason=reason)
+    return order._replace(amounts=(min((amount_max, *order.amounts)),), given_back=(ruling.keeps,), reason=reason)
 
 
 def _nobody(_: int) -> None:
-    """Nobody wants to know."""
+    """Do nothing. This is the default `on_logged` callback."""
 
 
 class Layout:
-    """How one caller's chain is laid out, as more and more becomes known of what its legs follow."""
+    """Plans one caller's transaction, and refines the plan as groups reveal where its original transfers ran."""
 
     def __init__(self, rows: bytes, sides: Iterable[Side]) -> None:
-        """sides: of each leg, by today's map."""
+        """Start from `sides`, which holds each leg's groups under the current placement."""
         self.rows, self._sides = rows, list(sides)
         self._inner = inner = inner_originals(rows)
-        self.followed: Mapping[int, bytes] = {leg: one for leg, one in followed_by(rows).items() if leg not in inner}
+        self.followed: Mapping[int, bytes] = {
+            leg: original_id for leg, original_id in followed_by(rows).items() if leg not in inner
+        }
         self._follow_inner(self._sides)
         self.joined = dict[int, Side]()
-        """Legs that run elsewhere than at their accounts' homes, though they follow nothing: see `beside_followers`."""
+        """Independent legs that were moved from their home groups to a bucket. See `place_with_dependents`."""
         self._originals: dict[int, Original] = {}
         self._accounts = {leg: _accounts(rows, original) for leg, original in inner.items()}
-        """Of what each leg follows."""
+        """The two account ids of each dependent leg's original transfer."""
 
     @property
     def legs(self) -> int:
-        """How many legs the chain has."""
+        """The number of transfers in the transaction."""
         return len(self._sides)
 
     def learn(self, chain: Chain) -> None:
-        """Take over how a chain laid out what some leg follows."""
-        for leg, followed in self.followed.items():
-            original = original_in(chain, followed)
+        """Record the groups and accounts of any original transfers that `transaction` contains."""
+        for leg, original_id in self.followed.items():
+            original = original_in(chain, original_id)
             if original is not None:
                 self._originals[leg] = original
-                self._accounts[leg] = _accounts(chain.rows, ids_of(chain).index(followed))
+                self._accounts[leg] = _accounts(chain.rows, ids_of(chain).index(original_id))
 
     def own(self) -> Chain | ChainFault:
-        """Lay it out. What follows something of which nothing is known goes as if its original had no other leg."""
+        """Build the plan from the known originals. An unknown original is assumed to be a single transfer."""
         placed = self.joined | {leg: original.side for leg, original in self._originals.items()}
         sides = [placed.get(leg, side) for leg, side in enumerate(self._sides)]
         self._follow_inner(sides)
@@ -306,20 +332,30 @@ class Layout:
         return lay_out_refused(self.rows, self._sides)
 
     def away(self) -> list[bytes]:
-        """Return the accounts of which it follows something elsewhere than at home, if it has other legs, too."""
+        """Return the accounts for which an original transfer ran outside the account's home group.
+
+        The result is empty if the chain has no independent leg, or if it is certain to be refused.
+        """
         if len(self._originals) + len(self._inner) == self.legs or (self.missing_leg, self.astray_leg) != (None, None):
             return []
-        places = (
-            zip(_pair(self.rows, leg), one.side, self._sides[leg], strict=True) for leg, one in self._originals.items()
+        placements = (
+            zip(_pair(self.rows, leg), original.side, self._sides[leg], strict=True)
+            for leg, original in self._originals.items()
         )
-        return sorted({account for both in places for account, group, home in both if group != home})
+        return sorted(
+            {account for leg_placements in placements for account, group, home in leg_placements if group != home}
+        )
 
     def beside_followers(self, splits: SplitMap) -> dict[int, Side]:
-        """Return the legs to run on other buckets than those at home: on a split account with a limit, where the last
-        follower before them does, or else the first. So one book has what the chain frees, pays in and spends.
+        """Return the independent legs that should run on the same bucket as a dependent leg, with their new groups.
 
-        The coordinator is that of what it follows, by any plan: its log has the one outcome. And a leg stays in the
-        group where a single transfer of its accounts runs, as what follows it looks there.
+        This applies to split accounts with a limit. A leg uses the bucket of the last dependent leg before it, or else
+        of the first dependent leg. One group then sees all the money that the chain frees, pays in and spends on that
+        account.
+
+        The coordinator is the original's under every plan, so the id still has one outcome. Each leg also keeps one
+        side in the group where a single transfer between its accounts would run, because its own dependent transfers
+        look for it there.
         """
         buckets, joined = dict[bytes, int](), dict[int, Side]()
         for leg in (*sorted(self._originals, reverse=True), *range(self.legs)):
@@ -327,40 +363,45 @@ class Layout:
             if leg in self._originals:
                 buckets.update(zip(accounts, self._originals[leg].side, strict=True))
             elif leg not in self._inner:
-                moves = 1 - anchor_of(*map(splits.placed, accounts, homes))
-                group = buckets.get(accounts[moves], homes[moves])
-                if group != homes[moves] and splits.limited(accounts[moves]):
-                    joined[leg] = homes._replace(credit=group) if moves else homes._replace(debit=group)
+                movable_side = 1 - anchor_of(*map(splits.placed, accounts, homes))
+                group = buckets.get(accounts[movable_side], homes[movable_side])
+                if group != homes[movable_side] and splits.limited(accounts[movable_side]):
+                    joined[leg] = homes._replace(credit=group) if movable_side else homes._replace(debit=group)
         return joined
 
     def _follow_inner(self, sides: list[Side]) -> None:
-        """Let legs that follow earlier ones of this chain run where those do."""
+        """Give each leg whose original is in this chain the same groups as that original."""
         for leg, original in self._inner.items():
             sides[leg] = sides[original]
 
     @property
     def missing_leg(self) -> int | None:
-        """The first leg, of several, that follows what nobody knows."""
+        """The index of the first leg whose original is unknown.
+
+        None if there is no such leg or the chain has only one leg.
+        """
         unknown = [leg for leg in self.followed if leg not in self._originals]
         return unknown[0] if unknown and self.legs > 1 else None
 
     @property
     def astray_leg(self) -> int | None:
-        """The first leg that names other accounts than what it follows."""
+        """The index of the first leg that names different accounts than its original transfer, or None."""
         return min((leg for leg, named in self._accounts.items() if named != _accounts(self.rows, leg)), default=None)
 
     def earlier(self) -> list[tuple[int, Chain]]:
-        """Return (group, chain) to ask for an earlier attempt: however it was laid out, one of these groups has it on
-        record."""
-        known = self._originals.values()
-        groups = {group for side in (*self._sides, *(one.side for one in known)) for group in side}
-        groups.update(one.decider for one in known)
+        """Return the (group, transaction) queries that find an earlier attempt.
+
+        Whichever plan that attempt used, one of these groups has it on record.
+        """
+        originals = self._originals.values()
+        groups = {group for side in (*self._sides, *(original.side for original in originals)) for group in side}
+        groups.update(original.decider for original in originals)
         return [
             (group, chain_of(self.rows, Plan((Side(group, group),) * self.legs, group))) for group in sorted(groups)
         ]
 
     def probes(self) -> list[tuple[int, Chain]]:
-        """Return (group, chain) to ask for the id that each leg follows, in the homes of its accounts."""
+        """Return the (group, transaction) queries that look for each unknown original in its accounts' home groups."""
         return [
             (group, self._probe(leg, group))
             for leg in self.followed
@@ -369,8 +410,10 @@ class Layout:
         ]
 
     def _probe(self, leg: int, group: int) -> Chain:
-        """A chain that has the followed id: a group that knows it answers with the chain that it is of, or that this is
-        the one."""
+        """Build a dummy transaction with the id of a leg's original.
+
+        A group that knows the id responds with the transaction that contains the original.
+        """
         row = bytearray(self.rows[leg * RECORD_BYTES : (leg + 1) * RECORD_BYTES])
         row[:16], row[64:80] = row[64:80], bytes(16)
         row[48:64], row[122:124] = (1).to_bytes(16, "little"), bytes((Kind.POST, 0))
@@ -382,39 +425,46 @@ def _accounts(rows: bytes, leg: int) -> bytes:
 
 
 def _pair(rows: bytes, leg: int) -> tuple[bytes, bytes]:
-    both = _accounts(rows, leg)
-    return both[:16], both[16:]
+    account_ids = _accounts(rows, leg)
+    return account_ids[:16], account_ids[16:]
 
 
 def chain_fault(fault: ChainFault) -> Fault:
-    """Return why a chain cannot be laid out, for its caller."""
+    """Convert a planning failure into the fault that the caller receives."""
     return invalid(fault, CHAIN_FAULTS[fault])
 
 
 async def ask_earlier(
     layout: Layout, sender_of: SenderOf, sent_as: SentAs, deadline_s: float, deadline_ns: int
 ) -> IndividualChain | None:
-    """Return the earlier attempt of a chain that cannot be laid out now, if there was one.
+    """Return a driver for an earlier attempt of a transaction that cannot be planned now, or None if there was none.
 
     Raises `CallFailed`.
     """
-    for group, chain in layout.earlier():
-        order = Order(Step.ASK, group, chain)
-        replies = await sender_of(group).insist(steps_of([order]), sent_as, deadline_s)
-        logged = answered_state(replies.answers, 0, chain, group)
+    for group, transaction in layout.earlier():
+        command = Order(Step.ASK, group, transaction)
+        replies = await sender_of(group).insist(steps_of([command]), sent_as, deadline_s)
+        logged = answered_state(replies.answers, 0, transaction, group)
         if logged is not None and logged.chain.rows == layout.rows:
-            driven = IndividualChain(logged.chain, sender_of, sent_as, deadline_ns)
-            driven.replayed, driven.states[group] = True, logged
-            return driven
+            driver = IndividualChain(logged.chain, sender_of, sent_as, deadline_ns)
+            driver.replayed, driver.states[group] = True, logged
+            return driver
     return None
 
 
 CHAIN_FAULTS: Final[Mapping[ChainFault, str]] = {
-    ChainFault.CHAIN_TOO_LONG: "the chain has more legs than one may have; split it",
-    ChainFault.CHAIN_OVER_TOO_MANY_GROUPS: "the accounts of the chain lie in more groups than one chain may touch",
-    ChainFault.CHAIN_OF_SEVERAL_DECIDERS: "the chain follows what different groups decided; follow them one by one",
-    ChainFault.BALANCING_IN_CHAIN: "a leg that takes what is left, or balances, cannot be in a chain between groups",
-    ChainFault.GROUP_UNKNOWN: "an account of the chain lies in a group that is not one of this cluster",
+    ChainFault.CHAIN_TOO_LONG: "the chain has too many legs; split it into shorter chains",
+    ChainFault.CHAIN_OVER_TOO_MANY_GROUPS: (
+        "the chain's accounts are in more groups than one chain may touch; split it into shorter chains"
+    ),
+    ChainFault.CHAIN_OF_SEVERAL_DECIDERS: (
+        "the chain's original transfers were decided by different groups; commit, release or reverse them separately"
+    ),
+    ChainFault.BALANCING_IN_CHAIN: (
+        "a chain between groups cannot contain a balancing leg or a leg for the whole remaining amount; give "
+        "an explicit amount"
+    ),
+    ChainFault.GROUP_UNKNOWN: "an account of the chain belongs to a group that is not part of this cluster",
 }
 
 
@@ -422,15 +472,18 @@ _NOTHING_TO_FOLLOW: Final = REFUSALS | {State.NONE, State.RELEASED}
 
 
 async def ask_originals(layout: Layout, sender_of: SenderOf, sent_as: SentAs, deadline_s: float) -> None:
-    """Ask the homes of each follower's accounts what they know of its original; raises `CallFailed`."""
+    """Look up each unknown original in its accounts' home groups, and pass the results to `planner`.
+
+    Raises `CallFailed`.
+    """
     probes = layout.probes()
     if not probes:
         return
-    asked = [
-        sender_of(group).insist(steps_of([Order(Step.ASK, group, chain)]), sent_as, deadline_s)
-        for group, chain in probes
+    requests = [
+        sender_of(group).insist(steps_of([Order(Step.ASK, group, transaction)]), sent_as, deadline_s)
+        for group, transaction in probes
     ]
-    for (_, probe), replies in zip(probes, await asyncio.gather(*asked), strict=True):
-        one = replies.answers.answers[0]
-        if State(one["state"]) not in _NOTHING_TO_FOLLOW:
-            layout.learn(decode_chain(replies.answers.chains) if one["flags"] & OTHER_CHAIN else probe)
+    for (_, probe), replies in zip(probes, await asyncio.gather(*requests), strict=True):
+        response = replies.answers.answers[0]
+        if State(response["state"]) not in _NOTHING_TO_FOLLOW:
+            layout.learn(decode_chain(replies.answers.chains) if response["flags"] & OTHER_CHAIN else probe)

@@ -1,4 +1,4 @@
-"""How a batch reaches the groups, and what a router knows while it does: under one placement."""
+"""The context that a batch's posting paths share, and the queue of steps that are sent after the response."""
 
 import asyncio
 import logging
@@ -20,41 +20,49 @@ from router.split.funds import Funds
 from router.split.map import SplitMap
 from router.split.required_amount import Rests, Source
 
-# What is sent once callers have been told: COMMITs, HOLDs, RELEASEs. Bounded; what does not fit is the recovery
-# workers'.
+# COMMIT, HOLD and RELEASE steps that are sent after the caller's response. The queue is bounded, and recovery workers
+# finish the transactions that do not fit.
 
 ROWS_MAX: Final = 1 << 16
-"""Transfers whose last steps are on their way behind their callers' answers."""
+"""The maximum number of transfers whose final steps are being sent in the background."""
 BACKGROUND_S_MAX: Final = 5.0
-"""How long they are tried: then a recovery worker has taken over."""
+"""How long the router tries to send final steps. By then a recovery worker has taken over."""
 
 TOGETHER_S: Final = 0.05
-"""Last steps of small batches go at multiples of this, so that those of many callers share requests and log records:
-sent at once, they would meet the first steps of what the same callers post next, and make them wait."""
+"""The interval at which the final steps of small batches are sent, so that many callers share requests and log records.
+
+If these steps were sent immediately, they would delay the first steps of the same callers' next transfers.
+"""
 SOON_S: Final = 0.01
-"""As above, where something may follow soon: a hold can be committed only once all of its groups have it."""
+"""The shorter send interval for reservations, which cannot be committed until all of their groups have applied them."""
 LARGE_ROWS: Final = 256
-"""A batch of so many is not kept waiting."""
+"""A batch with at least this many rows sends its final steps without waiting for an interval."""
 
 logger = logging.getLogger(__name__)
 
 Finish = Callable[[float], Awaitable[None]]
-"""Sends what is left, by a deadline on the loop's clock; may raise `CallFailed`."""
+"""A function that sends a transaction's remaining steps by a deadline on the event loop's clock.
+
+It may raise `CallFailed`.
+"""
 
 
 class BackgroundCommits:
-    """The last steps of chains whose callers have their answers."""
+    """Sends the final steps of transactions whose callers already have their responses."""
 
     def __init__(self) -> None:
-        """Nothing runs yet; needs no event loop."""
+        """Create an empty queue. No event loop is needed yet."""
         self.rows = 0
-        """Transfers that are on their way."""
+        """The number of transfers whose final steps are pending."""
         self.left_to_couriers = 0
-        """Transfers that did not fit, or could not be sent in time."""
+        """The number of transfers that were left to recovery workers because the queue was full or sending failed."""
         self._running: set[asyncio.Task[None]] = set()
 
     def send(self, rows: int, finish: Finish, together_s: float = SOON_S) -> None:
-        """Finish chains of so many transfers; returns at once. Few of them go at a multiple of `together_s`."""
+        """Schedule `finish` for `rows` transfers and return immediately.
+
+        A small batch waits until the next multiple of `interval_s`.
+        """
         if not rows:
             return
         if self.rows + rows > ROWS_MAX:
@@ -66,12 +74,15 @@ class BackgroundCommits:
         task.add_done_callback(self._running.discard)
 
     async def drain(self) -> None:
-        """Wait for everything that is on its way."""
+        """Wait until no final steps are pending, including steps that are added in the meantime."""
         while self._running:
             await asyncio.wait(self._running)
 
     async def sent(self, deadline_s: float) -> None:
-        """Wait for what is on its way now, by a deadline on the loop's clock: under load there is always more."""
+        """Wait for the steps that are pending now, until a deadline on the event loop's clock.
+
+        Steps that are added later are ignored, because under load the queue never empties.
+        """
         if running := set(self._running):
             await asyncio.wait(running, timeout=max(0.0, deadline_s - asyncio.get_running_loop().time()))
 
@@ -89,79 +100,87 @@ class BackgroundCommits:
 
 
 class LocalAnswers(NamedTuple):
-    """What a group answered to rows that lie in it whole."""
+    """A group's response to rows that run entirely in that group."""
 
     results: npt.NDArray[np.void]
-    """Shape (n,), dtype `RESULT`."""
+    """The outcome of each row, shape (n,), dtype `RESULT`."""
     faults: list[Fault]
-    """Each with its item, a row number among those sent."""
+    """The rows' faults. Each fault's `item` is an index into the rows that were sent."""
     log_index: int
     follows_lost: bool = False
-    """An earlier attempt was not answered, and may still arrive."""
+    """Whether an earlier attempt got no response and may still reach the group."""
 
 
 PostLocal = Callable[[int, Words, float, int], Awaitable[LocalAnswers]]
-"""Posts rows, shape (n, 16), that lie in one group whole: (group, rows, deadline, the newest epoch of the map of split
-accounts that placed some of them, else 0). Raises `CallFailed`."""
+"""A function that posts rows, shape (n, 16), to the one group in which they run.
+
+Its arguments are the group, the rows, the deadline and the split map's epoch, which is 0 if the map routed none of the
+rows. It raises `CallFailed`.
+"""
 ReadRests = Callable[[int, Sequence[Source], float], Awaitable[Rests]]
-"""Asks a group what is left of reservations, of what can be reversed, and of accounts: (group, sources, deadline).
-Linearizable; what the group does not know is left out. Raises `CallFailed`."""
+"""A function that reads from a group the remaining amounts of reservations, reversible transfers and accounts.
+
+Its arguments are the group, the sources and the deadline. The read is linearizable, and unknown sources are omitted. It
+raises `CallFailed`.
+"""
 MakeBuckets = Callable[[int, Sequence[bytes], float], Awaitable[None]]
-"""Gives a group its buckets of these accounts: (group, accounts, deadline). Raises `CallFailed`."""
+"""A function that creates a group's buckets, called with (group, accounts, deadline). It raises `CallFailed`."""
 
 
 class Splits(NamedTuple):
-    """What a router knows of split accounts, and what it does for them."""
+    """The router's split map, together with the operations on split accounts that posting needs."""
 
     map: SplitMap
     funds: Funds
     complete: MakeBuckets
-    """Those that the group lacks."""
+    """Creates the buckets that a group is missing."""
     find: Callable[[Sequence[bytes], float], Awaitable[SplitMap]]
-    """Returns a map that has each of these accounts that is split by now, `map` itself where nothing was split since:
-    (accounts, deadline). Raises `CallFailed`."""
+    """Returns a map that includes each of the given accounts that is split by now, or `map` itself if nothing changed.
+
+    Its arguments are the accounts and the deadline. It raises `CallFailed`.
+    """
     read_rests: ReadRests
 
 
 class Network(NamedTuple):
-    """How the groups are reached, under one placement."""
+    """One placement of accounts, together with the means to send requests to its groups."""
 
     sender_of: SenderOf
     post_local: PostLocal
     group_of_slot: npt.NDArray[np.uint16]
-    """Shape (4096,)."""
+    """The group that owns each slot, shape (4096,)."""
     hash_seed: int
     background: BackgroundCommits
     splits: Splits
     placement_hash: int = FIRST_HASH
 
     def homes_of(self, words: Words) -> npt.NDArray[np.uint16]:
-        """Return the groups of each row's debit and credit account by their ids, shape (n, 2)."""
-        if len(words) == 1 and words.flags.writeable:  # a third of the time
+        """Return the home groups of each row's debit account and credit account, shape (n, 2)."""
+        if len(words) == 1 and words.flags.writeable:  # This shortcut takes a third of the time.
             slots = (slots_of(words, word, self.hash_seed, self.placement_hash).item() for word in (2, 4))
             return np.array([[self.group_of_slot[slot] for slot in slots]], np.uint16)
         return sides_of(words, self.group_of_slot, self.hash_seed, self.placement_hash)
 
 
 class Errand(NamedTuple):
-    """One batch and where it goes: what those who post its parts share."""
+    """One batch with its routing and deadlines, shared by the posting paths."""
 
     words: Words
-    """Shape (n, 16): valid rows, in which no chain is cut."""
+    """The batch's valid rows, shape (n, 16), containing only complete chains."""
     sides: npt.NDArray[np.uint16]
-    """Shape (n, 2): the groups of each row's debit and credit side."""
+    """The groups that run each row's debit side and credit side, shape (n, 2)."""
     by_map: npt.NDArray[np.bool_] | None
-    """Shape (n,): rows placed by the map of split accounts; None: none was."""
+    """A mask of the rows that the split map routed, shape (n,), or None if it routed none."""
     network: Network
     sent_as: SentAs
     deadline_s: float
-    """On the loop's clock."""
+    """The request's deadline on the event loop's clock."""
     deadline_ns: int
-    """UTC, from when on recovery workers of three groups or more may abort."""
+    """The UTC time after which recovery workers may abort a transaction of three or more groups."""
 
 
 def errand(words: Words, network: Network, sent_as: SentAs, deadline_s: float, deadline_ns: int) -> Errand:
-    """Place rows by today's placement and map."""
+    """Route rows by the current placement and split map, and return the batch's context."""
     homes = network.homes_of(words)
     sides, by_map = network.splits.map.routed(words, internal_alone(words, homes))
     return Errand(words, sides, by_map, network, sent_as, deadline_s, deadline_ns)

@@ -1,9 +1,7 @@
-"""A single transfer between two groups, as services send them: without arrays while it goes as nearly all do.
+"""The single-transfer posting path, which drives one transfer between two groups without array overhead.
 
-What is sent, and in which order, comes from the same table as for thousands
-(`router.cross_group.vectorized_driver`). Whatever is
-answered otherwise than plainly (a refusal, a retry, another amount, a fault) is for `BatchedRun`: it begins anew, and
-hears first what the groups have answered already.
+The steps come from the same table as in `vectorized_driver`. Only the successful case is handled here. After a refusal,
+a retry, a changed amount or a fault, a `VectorizedDriver` takes over and first replays the responses received so far.
 """
 
 import asyncio
@@ -26,7 +24,7 @@ TABLE: Final[BatchedTable] = batched_table()
 _STEPS: Final[list[list[list[int]]]] = TABLE.step.tolist()
 _ANSWERED: Final[list[list[list[bool]]]] = TABLE.answered.tolist()
 _FAMILIES: Final = {int(Kind.RESERVE): HOLDS, int(Kind.REVERSE): 2, int(Kind.COMMIT): 2}
-"""As `batched_families`; of all others: 0."""
+"""The table family of each transfer kind, as in `batched_families`. Kinds that are not listed are family 0."""
 _RESERVE, _DECIDE = int(Step.RESERVE), int(Step.DECIDE)
 _PLAIN: Final[dict[int, tuple[int, ...]]] = {
     _RESERVE: (State.RESERVED,),
@@ -34,10 +32,10 @@ _PLAIN: Final[dict[int, tuple[int, ...]]] = {
     Step.COMMIT: (State.COMMITTED,),
     Step.HOLD: (State.HELD,),
 }
-"""What steps are nearly always answered."""
+"""The states with which a group responds to each step in the successful case."""
 _KIND_SHIFT: Final = 16
 _STEP: Final = struct.Struct("<16s16sQIHHHHHBBQ")
-"""The fields of `STEP`."""
+"""The layout of the `STEP` dtype as a struct."""
 _NO_AMOUNTS: Final = np.empty(0, STEP_AMOUNT)
 
 if _STEP.size != STEP.itemsize:
@@ -45,39 +43,41 @@ if _STEP.size != STEP.itemsize:
 
 
 class LoneRun:
-    """One transfer on its way between a pair of groups."""
+    """Drives one transfer between a participant and a coordinator."""
 
     def __init__(
         self, words: Words, ways: Ways, sent_as: SentAs, deadline_ns: int, reroutes: Reroutes | None = None
     ) -> None:
-        """words: shape (1, 16). deadline_ns, reroutes: see `BatchedRun`."""
+        """Create a driver for one row, shape (1, 16). See `VectorizedDriver` for `deadline_ns` and `reroutes`."""
         self._words, self._ways, self._sent_as = words, ways, sent_as
         self._deadline_ns, self._reroutes = deadline_ns, reroutes
         self._sides = _sides_of(ways.other.group, ways.decider.group)
         self._named = words.data.cast("B")[:16].tobytes(), batched_digests(words, self._sides).tobytes()
         self._family = _FAMILIES.get(int(words[0, 15]) >> _KIND_SHIFT & 0xFF, 0)
         self._other = self._decider = 0
-        """What either group has on record: a `State`."""
+        """The last `State` that the participant and the coordinator reported."""
         self._secured_ns = 0
         self._heard: tuple[list[Replies | CallFailed], list[Replies | CallFailed]] = [], []
-        """What the other group, and the coordinator, answered so far."""
+        """The responses received so far from the participant and from the coordinator."""
         self.position = self.timestamp = 0
-        """Where and when it was decided."""
+        """The journal position and timestamp of the decision."""
         self.log_indexes: dict[int, int] = {}
 
     @property
     def has_hold(self) -> bool:
-        """Whether its caller may soon commit or release it."""
+        """Whether the transfer opens a reservation, which its caller may soon commit or release."""
         return self._family == HOLDS
 
     @property
     def rows_left(self) -> int:
-        """Whether `to_the_end` has something to send, as a number of rows."""
+        """1 if `finish` has a step to send, and otherwise 0."""
         return int(self._next != 0)
 
     async def until_answered(self, deadline_s: float) -> bool:
-        """Drive until the caller can be told that it took effect; False: it is for `whole_run`. `deadline_s` is on the
-        loop's clock."""
+        """Send steps until POSTED may be reported. Return False if the caller must continue with `to_vectorized`.
+
+        `deadline_s` is on the event loop's clock.
+        """
         loop = asyncio.get_running_loop()
         while await self._step(deadline_s):
             if _ANSWERED[self._family][self._other][self._decider]:
@@ -87,7 +87,7 @@ class LoneRun:
         return False
 
     async def to_the_end(self, deadline_s: float) -> None:
-        """Send what is left to send once the caller has been told; what fails is the recovery workers'."""
+        """Send the steps that remain after the caller's response. Recovery workers finish any step that fails."""
         while self._next:
             if not await self._step(deadline_s):
                 run = await self.whole_run(deadline_s)
@@ -95,41 +95,43 @@ class LoneRun:
         return None
 
     async def whole_run(self, deadline_s: float) -> BatchedRun:
-        """Return what goes on with it, whatever is answered: it has heard all but the last answer, and hears that one
-        when it asks."""
-        ways = Ways(_Heard(self._ways.other, self._heard[0]), _Heard(self._ways.decider, self._heard[1]))
-        run = BatchedRun(self._words, ways, TABLE, self._sent_as, self._deadline_ns, self._reroutes)
+        """Return a vectorized driver that continues this transfer.
+
+        It has replayed all responses except the last, which it receives in its next round.
+        """
+        senders = Ways(_Heard(self._ways.other, self._heard[0]), _Heard(self._ways.decider, self._heard[1]))
+        run = BatchedRun(self._words, senders, TABLE, self._sent_as, self._deadline_ns, self._reroutes)
         for _ in range(len(self._heard[0]) + len(self._heard[1]) - 1):
             await run.round(deadline_s)
         return run
 
     @property
     def _next(self) -> int:
-        """The next step to send; 0: none."""
+        """The next step to send, or 0 if there is none."""
         return _STEPS[self._family][self._other][self._decider]
 
     async def _step(self, deadline_s: float) -> bool:
-        """Send the next step; return whether it was answered as nearly always."""
+        """Send the next step, and return whether the response was the usual successful one."""
         step = self._next
         if step not in _PLAIN:
             return False
         decides = step == _DECIDE
-        way, heard = self._ways[decides], self._heard[decides]
+        sender, responses = self._ways[decides], self._heard[decides]
         try:
             if self._other:
                 sent_as = self._sent_as._replace(placement_epoch=ANY_PLACEMENT)
-                replies = await way.insist(self._record(step), sent_as, deadline_s)
+                replies = await sender.insist(self._record(step), sent_as, deadline_s)
             else:
-                replies = await way.ask(self._record(step), self._sent_as, deadline_s)
+                replies = await sender.ask(self._record(step), self._sent_as, deadline_s)
         except CallFailed as failed:
-            heard.append(failed)
+            responses.append(failed)
             return False
-        heard.append(replies)
+        responses.append(replies)
         state, flags, _, _, _, position, timestamp, *_ = replies.answers.answers[0].item()
         if flags or len(replies.answers.amounts) or state not in _PLAIN[step]:
             return False
         if replies.log_index:
-            self.log_indexes[way.group] = max(replies.log_index, self.log_indexes.get(way.group, 0))
+            self.log_indexes[sender.group] = max(replies.log_index, self.log_indexes.get(sender.group, 0))
         if decides:
             self._decider, self.position, self.timestamp = state, position, timestamp
         else:
@@ -143,25 +145,25 @@ class LoneRun:
 
 
 class _Heard:
-    """The way to a group that has answered the first steps already."""
+    """A sender that replays a group's recorded responses before it sends any new request."""
 
     def __init__(self, way: Sender, heard: list[Replies | CallFailed]) -> None:
         self._way, self._heard = way, heard[::-1]
         self.group = way.group
 
     async def ask(self, record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
-        """As `Sender.ask`."""
+        """Return the next recorded response, or else send the steps once."""
         return self._again() if self._heard else await self._way.ask(record, sent_as, deadline_s)
 
     async def insist(self, record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
-        """As `Sender.insist`."""
+        """Return the next recorded response, or else send the steps with retries."""
         return self._again() if self._heard else await self._way.insist(record, sent_as, deadline_s)
 
     def _again(self) -> Replies:
-        heard = self._heard.pop()
-        if isinstance(heard, CallFailed):
-            raise heard
-        return heard
+        response = self._heard.pop()
+        if isinstance(response, CallFailed):
+            raise response
+        return response
 
 
 @lru_cache(1 << 12)

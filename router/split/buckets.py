@@ -1,4 +1,4 @@
-"""Buckets of split accounts over gRPC: who was ever split, what the groups have of them, and moves between them."""
+"""The router's RPCs for split accounts: reading the directory, reading and creating buckets, and moving money."""
 
 import asyncio
 import hashlib
@@ -47,26 +47,26 @@ GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
 READ_BUCKETS: Final = "/engine.peer.v1.PeerService/ReadBuckets"
 MAKE_BUCKETS: Final = "/engine.peer.v1.PeerService/MakeBuckets"
 DIRECTORY_GROUP: Final = 0
-"""The group whose log keeps the directory."""
+"""The group whose log holds the directory of split accounts."""
 REFRESH_S: Final = 10.0
-"""An old map is harmless, and every reading costs group 0 an empty record."""
+"""The interval between directory reads. It is long because each read costs group 0 an empty log record."""
 REFRESH_S_MAX: Final = 1.0
-"""So long callers wait for a reading who name no deadline; it goes on."""
+"""How long a caller without a deadline waits for a directory read. The read itself continues."""
 READ_S_MAX: Final = 60.0
 FIRST_S: Final = 0.1
-"""Between tries as long as the directory was never read."""
+"""The retry interval until the directory has been read for the first time."""
 MOVE_ID_PERSON: Final = b"move"
 NONCE_BYTES: Final = 8
 CALLER: Final[Metadata] = ((CALLER_KEY, "router/buckets"),)
 NS_PER_S: Final = 1_000_000_000
 
-_NOT_READ: Final = f"group {DIRECTORY_GROUP} did not say in time which accounts are split; try again shortly"
+_NOT_READ: Final = f"group {DIRECTORY_GROUP} did not return the list of split accounts in time; try again shortly"
 
 logger = logging.getLogger(__name__)
 
 
 class Held(NamedTuple):
-    """What one group has of one account."""
+    """One group's report of an account: whether it exists there, its settings and its bucket's balances."""
 
     presence: Presence
     ledger: int
@@ -78,29 +78,29 @@ class Held(NamedTuple):
 
 
 class Buckets:
-    """All that one router knows and does about split accounts."""
+    """Holds one router's split map, and reads, creates and funds buckets in the groups."""
 
     def __init__(self, directory: Directory, senders: StepSenders, background: BackgroundCommits) -> None:
-        """Nothing is sent yet."""
+        """Start with an empty split map. No request is sent yet."""
         self.senders, self.background = senders, background
         self.map = SplitMap()
         self.funds = Funds(self.collect, self.move)
         self._directory = directory
         self._is_read = False
         self._seen_ns = 0
-        """The latest time of any group of which this router knows what buckets it has."""
+        """The latest group time seen in a bucket response. New BUCKET records are stamped no earlier."""
         self._reading: asyncio.Task[None] | None = None
         self._there = set[tuple[int, bytes]]()
-        """Buckets that are known to be there, by group and account: none ever goes."""
+        """The (group, account) pairs that are known to have a bucket. Buckets are never deleted."""
 
     def splits(self) -> Splits:
-        """Return what posting a batch needs, by the map as it is now."""
+        """Return the current split map together with the operations that posting a batch needs."""
         return Splits(self.map, self.funds, self.complete, self.find, self.read_rests)
 
-    # ---- the directory ----
+    # ---- The directory of split accounts ----
 
     async def keep_fresh(self) -> None:
-        """Read the directory, now and again, until cancelled."""
+        """Read the directory periodically until cancelled."""
         try:
             while True:
                 try:
@@ -109,12 +109,14 @@ class Buckets:
                     logger.exception("the directory of split accounts could not be read")
                 await asyncio.sleep(REFRESH_S if self._is_read else FIRST_S)
         finally:
-            if self._reading is not None:  # it would find the channels closed
+            if self._reading is not None:  # Stop the read before the channels close.
                 self._reading.cancel()
 
     async def refresh(self, deadline_s: float | None = None) -> None:
-        """Read what group 0 has logged since; callers at the same time share one reading, and later ones wait for it,
-        too. Keeps the old map where group 0 does not answer in time: an old map is harmless."""
+        """Add the directory's new entries to the split map. Concurrent callers share one read.
+
+        If group 0 does not respond in time, the old map stays in use.
+        """
         if self._directory.placement.single is not None:
             return
         if self._reading is None or self._reading.done():
@@ -127,17 +129,19 @@ class Buckets:
                 reading.result()
 
     async def find(self, accounts: Sequence[bytes], deadline_s: float) -> SplitMap:
-        """Ask the homes of accounts which are split, and return a map that has these: one whose split nobody finished
-        is in the directory from now on. Raises `CallFailed`."""
-        held = await self.at_home([account for account in accounts if account not in self.map], deadline_s)
-        split = [account for account, one in held.items() if one.presence is Presence.BUCKET]
+        """Ask the accounts' home groups which accounts are split, and return a map that includes those accounts.
+
+        An interrupted split is added to the directory on the way. Raises `CallFailed`.
+        """
+        reports = await self.at_home([account for account in accounts if account not in self.map], deadline_s)
+        split = [account for account, report in reports.items() if report.presence is Presence.BUCKET]
         if split:
             await self.refresh(deadline_s)
         unfinished = [account for account in split if account not in self.map]
         if unfinished:
             await self.make(DIRECTORY_GROUP, unfinished, deadline_s)
             await self.refresh(deadline_s)
-            if any(account not in self.map for account in unfinished):  # that one was begun by others, before
+            if any(account not in self.map for account in unfinished):  # The shared read may predate the write.
                 await self.refresh(deadline_s)
             if any(account not in self.map for account in unfinished):
                 raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, _NOT_READ)._replace(group=DIRECTORY_GROUP))
@@ -145,108 +149,129 @@ class Buckets:
 
     async def _refresh(self) -> None:
         deadline_s = time.monotonic() + READ_S_MAX
-        found, from_epoch = list[Split](), self.map.epoch + 1
+        new_splits, from_epoch = list[Split](), self.map.epoch + 1
         try:
             while from_epoch:
-                answer = await self._read(DIRECTORY_GROUP, (), deadline_s, from_epoch)
-                found += map(_split, bucket_states(answer.buckets))
-                from_epoch = answer.next_epoch
+                response = await self._read(DIRECTORY_GROUP, (), deadline_s, from_epoch)
+                new_splits += map(_split, bucket_states(response.buckets))
+                from_epoch = response.next_epoch
         except CallFailed as failed:
             logger.info("the directory of split accounts was not read: %s", failed)
             return
         self._is_read = True
-        if found:
-            self.map = SplitMap((*self.map.splits, *found))
+        if new_splits:
+            self.map = SplitMap((*self.map.splits, *new_splits))
 
     async def listed(self, group: int, deadline_s: float) -> list[bytes]:
-        """Return the accounts that a group has buckets of, in the order in which it got them; raises `CallFailed`."""
-        found, from_epoch = list[bytes](), 1
+        """Return the accounts that have a bucket in `group`, in order of creation. Raises `CallFailed`."""
+        accounts, from_epoch = list[bytes](), 1
         while from_epoch:
-            answer = await self._read(group, (), deadline_s, from_epoch)
-            found += [one["id"].tobytes() for one in bucket_states(answer.buckets)]
-            from_epoch = answer.next_epoch
-        return found
+            response = await self._read(group, (), deadline_s, from_epoch)
+            accounts += [entry["id"].tobytes() for entry in bucket_states(response.buckets)]
+            from_epoch = response.next_epoch
+        return accounts
 
-    # ---- reading ----
+    # ---- Reading buckets ----
 
     async def held(
         self, group: int, accounts: Sequence[bytes], deadline_s: float, *, whole: Whole = None
     ) -> tuple[list[Held], int]:
-        """Return what a group has of accounts, and the log index at which that is true. whole: once everything has
-        ended that other groups decide there, but for these chains. Raises `CallFailed`."""
-        answer = await self._read(group, accounts, deadline_s, whole=whole)
-        return [_held(one) for one in bucket_states(answer.buckets)], answer.log_index
+        """Return a group's report of each account, and the log index at which the reports hold.
+
+        If `whole` is not None, the group first waits for the open cross-group transactions on these accounts, except
+        those whose ids are in `whole`. Raises `CallFailed`.
+        """
+        response = await self._read(group, accounts, deadline_s, whole=whole)
+        return [_held(entry) for entry in bucket_states(response.buckets)], response.log_index
 
     async def at_home(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, Held]:
-        """Return what their homes have of accounts; raises `CallFailed`."""
+        """Return each account's report from its home group. Raises `CallFailed`."""
         by_home = dict[int, list[bytes]]()
         for account in dict.fromkeys(accounts):
             by_home.setdefault(self.home_of(account), []).append(account)
-        found = await asyncio.gather(*(self.held(home, own, deadline_s) for home, own in by_home.items()))
-        told = zip(by_home.values(), found, strict=True)
-        return {account: one for own, (held, _) in told for account, one in zip(own, held, strict=True)}
+        responses = await asyncio.gather(
+            *(self.held(home, home_accounts, deadline_s) for home, home_accounts in by_home.items())
+        )
+        accounts_and_responses = zip(by_home.values(), responses, strict=True)
+        return {
+            account: report
+            for home_accounts, (reports, _) in accounts_and_responses
+            for account, report in zip(home_accounts, reports, strict=True)
+        }
 
     async def collect(
         self, account: bytes, deadline_s: float, *, whole: Whole = None, late: Late | None = None
     ) -> SplitState:
-        """Ask every group for an account's bucket, at the same time; whole: as `held`. late: without those that are
-        silent, whose answers are for the next collection. Raises `CallFailed`."""
+        """Read an account's bucket from all groups concurrently.
+
+        See `read_group` for `whole`. If `late` is given, slow groups are left out and their responses are saved in
+        `late` for the next reading. Raises `CallFailed`.
+        """
         groups, placement = self._directory.groups, self._directory.placement
-        ask = partial(self.held, accounts=[account], deadline_s=deadline_s, whole=whole)
+        read = partial(self.held, accounts=[account], deadline_s=deadline_s, whole=whole)
         if late is None:
-            told = await answers_of({group: ask(group) for group in groups})
+            results = await answers_of({group: read(group) for group in groups})
         else:
-            told = await late.answers(groups, ask, placement.epoch, lambda one: one[0][0].presence is Presence.BUCKET)
-        silent = [group for group, one in told.items() if isinstance(one, Fault)]
-        may_lack = () if late is None or len(silent) == len(told) else silent
-        answers = all_of({group: one for group, one in told.items() if group not in may_lack})
-        if self._directory.placement is not placement:  # a group that was not asked may have a bucket by now
-            raise CallFailed(stale_placement("a group was added while the buckets were read; ask again"))
-        found = {group: held[0] for group, (held, _) in answers.items()}
-        buckets = {group: one for group, one in found.items() if one.presence is Presence.BUCKET}
+            results = await late.answers(
+                groups, read, placement.epoch, lambda result: result[0][0].presence is Presence.BUCKET
+            )
+        unresponsive = [group for group, result in results.items() if isinstance(result, Fault)]
+        omitted = () if late is None or len(unresponsive) == len(results) else unresponsive
+        responses = all_of({group: result for group, result in results.items() if group not in omitted})
+        if self._directory.placement is not placement:  # A new group may have a bucket that was not read.
+            raise CallFailed(
+                stale_placement("a group was added while the account's buckets were being read; retry the request")
+            )
+        report_by_group = {group: reports[0] for group, (reports, _) in responses.items()}
+        buckets = {group: report for group, report in report_by_group.items() if report.presence is Presence.BUCKET}
         if not buckets:
             raise CallFailed(unavailable(Reason.BUCKET_MISSING, "no group has a bucket of that account; try again"))
         home = self.home_of(account)
-        one = buckets.get(home) or next(iter(buckets.values()))
+        reference = buckets.get(home) or next(iter(buckets.values()))
         return SplitState(
             account,
-            one.ledger,
-            one.code,
+            reference.ledger,
+            reference.code,
             home,
-            tuple(held.bucket for held in buckets.values()),
-            {group: held.share_id for group, held in buckets.items()},
-            {group: held.version for group, held in buckets.items()},
-            {group: log_index for group, (_, log_index) in answers.items()},
-            _away(silent[0]) if silent else None,
+            tuple(reports.bucket for reports in buckets.values()),
+            {group: reports.share_id for group, reports in buckets.items()},
+            {group: reports.version for group, reports in buckets.items()},
+            {group: log_index for group, (_, log_index) in responses.items()},
+            _away(unresponsive[0]) if unresponsive else None,
         )
 
     def home_of(self, account: bytes) -> int:
-        """Return the group of an account's slot."""
+        """Return the home group of an account."""
         return int(self._directory.placement.groups_of_ids([account])[0])
 
     async def read_rests(self, group: int, sources: Sequence[Source], deadline_s: float) -> Rests:
-        """Ask a group what is left of reservations, of what can be reversed, and of accounts; raises `CallFailed`."""
-        draws = [one for one in sources if isinstance(one, Draw)]
-        found: dict[Source, int] = {one: await self._available(group, one, deadline_s) for one in draws}
-        ids = [one for one in sources if isinstance(one, bytes)]
+        """Read from a group the remaining amounts of reservations, reversible transfers and accounts.
+
+        Raises `CallFailed`.
+        """
+        draws = [source for source in sources if isinstance(source, Draw)]
+        remaining: dict[Source, int] = {source: await self._available(group, source, deadline_s) for source in draws}
+        ids = [source for source in sources if isinstance(source, bytes)]
         if ids:
-            found.update(await self._rests_of(group, ids, deadline_s))
-        return found
+            remaining.update(await self._rests_of(group, ids, deadline_s))
+        return remaining
 
     async def _available(self, group: int, draw: Draw, deadline_s: float) -> int:
-        """Return what an account can spend there; of a split one, everywhere."""
-        (held,), _ = await self.held(group, [draw.account], deadline_s, whole=())
-        buckets: Sequence[Bucket] = [held.bucket]
-        if held.presence is Presence.BUCKET:
+        """Return the amount that an account can spend in `group`, or in all buckets together if the account is
+        split.
+        """
+        (report,), _ = await self.held(group, [draw.account], deadline_s, whole=())
+        buckets: Sequence[Bucket] = [report.bucket]
+        if report.presence is Presence.BUCKET:
             buckets = (await self.collect(draw.account, deadline_s, whole=())).buckets
         return max(0, sum_of(buckets, draw.side))
 
     async def _rests_of(self, group: int, ids: Sequence[bytes], deadline_s: float) -> Rests:
         request = GetTransfersRequest(ids=ids).SerializeToString()
         client = self._directory.client(group)
-        answer = GetTransfersResponse.FromString(await client.call(GET_TRANSFERS, request, deadline_s, CALLER))
-        stored = (one.stored for one in answer.transfers if one.WhichOneof("answer") == "stored")
-        return {one.transfer.id: _rest_of(one) for one in stored}
+        response = GetTransfersResponse.FromString(await client.call(GET_TRANSFERS, request, deadline_s, CALLER))
+        stored = (transfer.stored for transfer in response.transfers if transfer.WhichOneof("answer") == "stored")
+        return {transfer.transfer.id: _rest_of(transfer) for transfer in stored}
 
     async def _read(
         self, group: int, accounts: Sequence[bytes], deadline_s: float, from_epoch: int = 0, *, whole: Whole = None
@@ -262,37 +287,50 @@ class Buckets:
             whole=whole is not None,
             asking=b"".join(whole or ()),
         )
-        answer = ReadBucketsResponse.FromString(
+        response = ReadBucketsResponse.FromString(
             await client.call(READ_BUCKETS, request.SerializeToString(), deadline_s, caller)
         )
-        self._seen_ns = max(self._seen_ns, answer.as_of)
-        return answer
+        self._seen_ns = max(self._seen_ns, response.as_of)
+        return response
 
-    # ---- making ----
+    # ---- Creating buckets ----
 
     async def make(self, group: int, accounts: Sequence[bytes], deadline_s: float) -> None:
-        """Give a group its buckets of accounts, as their homes have them now; raises `CallFailed`, also where a new
-        group has copied its buckets meanwhile: that one would stay as it was."""
-        epoch, held = self._directory.placement.epoch, await self.at_home(accounts, deadline_s)
-        rows = [row_of(account, one) for account, one in held.items() if one.ledger]
+        """Create or update a group's buckets from the accounts' current settings in their home groups.
+
+        Raises `CallFailed`, also if a new group has copied the buckets in the meantime, because that copy would miss
+        the update.
+        """
+        epoch, reports = self._directory.placement.epoch, await self.at_home(accounts, deadline_s)
+        rows = [row_of(account, report) for account, report in reports.items() if report.ledger]
         if rows:
             await self.send_rows(group, rows, deadline_s, epoch)
 
     async def complete(self, group: int, accounts: Sequence[bytes], deadline_s: float) -> None:
-        """Give a group the buckets of split accounts that it lacks; it is asked once for each. Raises `CallFailed`."""
-        asked = [account for account in accounts if (group, account) not in self._there]
-        if not asked:
+        """Create any of these accounts' buckets that `group` is missing. Raises `CallFailed`.
+
+        The result is cached, so the group is queried only once per account.
+        """
+        unchecked = [account for account in accounts if (group, account) not in self._there]
+        if not unchecked:
             return
-        held, _ = await self.held(group, asked, deadline_s)
-        missing = [account for account, one in zip(asked, held, strict=True) if one.presence is not Presence.BUCKET]
+        reports, _ = await self.held(group, unchecked, deadline_s)
+        missing = [
+            account
+            for account, report in zip(unchecked, reports, strict=True)
+            if report.presence is not Presence.BUCKET
+        ]
         await self.make(group, missing, deadline_s)
-        self._there.update((group, account) for account in asked)
+        self._there.update((group, account) for account in unchecked)
 
     async def send_rows(
         self, group: int, rows: Sequence[bytes], deadline_s: float, epoch: int | None = None
     ) -> list[tuple[Outcome, int]]:
-        """Send BUCKET records to a group; return each one's outcome and position. epoch: of the placement, if they
-        must be logged before the group gives accounts away. Raises `CallFailed`."""
+        """Send BUCKET records to a group, and return each record's outcome and journal position.
+
+        Pass the placement `epoch` if the records must be logged before the group hands accounts to a new group. Raises
+        `CallFailed`.
+        """
         request = MakeBucketsRequest(
             cluster_id=self._directory.config.cluster_id,
             group=group,
@@ -301,28 +339,35 @@ class Buckets:
             not_before=self._seen_ns,
         )
         client, caller = self._directory.client(group), CALLER if epoch is None else (*CALLER, *by_epoch(epoch))
-        answer = MakeBucketsResponse.FromString(
+        response = MakeBucketsResponse.FromString(
             await client.call(MAKE_BUCKETS, request.SerializeToString(), deadline_s, caller)
         )
-        results = np.frombuffer(answer.results, RESULT)
+        results = np.frombuffer(response.results, RESULT)
         self._seen_ns = max(self._seen_ns, int(results["timestamp"].max(initial=0)))
-        return [(Outcome(int(one["outcome"])), int(one["position"])) for one in results]
+        return [(Outcome(int(result["outcome"])), int(result["position"])) for result in results]
 
-    # ---- moving ----
+    # ---- Moving money between buckets ----
 
     async def move(self, state: SplitState, side: Side, pulls: Sequence[Pull], deadline_s: float) -> int:
-        """Move money between buckets; return how many moves were posted. Raises nothing: it is tried again.
+        """Post moves between buckets, and return how many took effect. A failed move is not an error, because callers
+        retry.
 
-        Where no limit sees to it, they balance their givers: else two routers would both take what is there once."""
+        On a side without a limit the moves are balancing transfers, because two routers could otherwise both take the
+        same money from a bucket.
+        """
         nonce, flags = secrets.token_bytes(NONCE_BYTES), Flag.NONE if state.is_limited(side) else BALANCES[side]
-        return sum(await asyncio.gather(*(self.moved(state, side, pull, nonce, deadline_s, flags) for pull in pulls)))
+        return sum(await asyncio.gather(*(self.moved(state, side, move, nonce, deadline_s, flags) for move in pulls)))
 
     async def moved(
         self, state: SplitState, side: Side, pull: Pull, nonce: bytes, deadline_s: float, flags: Flag = Flag.NONE
     ) -> bool:
-        """Post one move under an id derived from what it moves and the nonce: equal ones are posted once."""
+        """Post one move and return whether it took effect.
+
+        The id is derived from the account, both groups and `nonce`, so repeating a move with the same nonce posts it
+        once.
+        """
         row, groups = move_row(state, side, pull, nonce, flags)
-        # On the credit side the taker waits for the debit, which is posted last.
+        # On the credit side, the receiving bucket gets its capacity from the debit, which is posted last.
         waits = side is Side.CREDIT
         try:
             return await self.post_internal(row, groups, deadline_s, ends_open=state.ends_open, waits_for_debit=waits)
@@ -338,38 +383,41 @@ class Buckets:
         ends_open: see `SplitState.ends_open`. waits_for_debit: return only after the debit side is posted too. Raises
         `CallFailed` if the outcome is unknown.
         """
-        chain = lay_out(row, [groups])
-        if isinstance(chain, ChainFault):
+        transaction = lay_out(row, [groups])
+        if isinstance(transaction, ChainFault):
             return False
-        left_ns = int(max(0.0, deadline_s - time.monotonic()) * NS_PER_S)
+        remaining_ns = int(max(0.0, deadline_s - time.monotonic()) * NS_PER_S)
         sent_as = SentAs(CALLER, ANY_PLACEMENT if ends_open else self._directory.placement.epoch)
-        driven = IndividualChain(chain, self.senders.sender, sent_as, time.time_ns() + left_ns)
+        driver = IndividualChain(transaction, self.senders.sender, sent_as, time.time_ns() + remaining_ns)
         try:
-            decided = await driven.until_answered(deadline_s)
+            decided = await driver.until_answered(deadline_s)
         except (OriginalElsewhere, ShortAt) as failed:
             logger.info("a move between buckets has no outcome here: %s", failed)
             return False
         if waits_for_debit:
-            await driven.to_the_end(deadline_s)
+            await driver.to_the_end(deadline_s)
         else:
-            self.background.send(1, driven.to_the_end)
+            self.background.send(1, driver.to_the_end)
         return took_effect(decided)
 
 
 def _away(group: int) -> Fault:
-    words = f"group {group} does not answer, and the others' buckets of the account have too little; try again shortly"
-    return unavailable(Reason.GROUP_UNREACHABLE, words)._replace(group=group)
+    message = (
+        f"group {group} does not answer, and the account's other buckets have too little to cover the "
+        "transfer; try again shortly"
+    )
+    return unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group)
 
 
 def row_of(account: bytes, held: Held) -> bytes:
-    """Return the BUCKET record that carries what an account's home says of it."""
+    """Build the BUCKET record that copies an account's settings from its home group's report."""
     return bucket_row(account, ledger=held.ledger, code=held.code, flags=held.bucket.flags, version=held.version)
 
 
 def move_row(state: SplitState, side: Side, pull: Pull, nonce: bytes, flags: Flag = Flag.NONE) -> tuple[bytes, Groups]:
-    """Return the record of a move, 128 bytes, and the groups of its two sides."""
-    named = state.account + pull.giver.to_bytes(2, "little") + pull.taker.to_bytes(2, "little") + nonce
-    move_id = hashlib.blake2b(named, digest_size=16, person=MOVE_ID_PERSON).digest()
+    """Return the 128-byte row of a move, and the groups of its debit side and credit side."""
+    id_input = state.account + pull.giver.to_bytes(2, "little") + pull.taker.to_bytes(2, "little") + nonce
+    move_id = hashlib.blake2b(id_input, digest_size=16, person=MOVE_ID_PERSON).digest()
     debit, credit = (pull.giver, pull.taker) if side is Side.DEBIT else (pull.taker, pull.giver)
     event = Event(
         id=move_id,

@@ -52,7 +52,7 @@ class Guard(NamedTuple):
 
 
 class Closing:
-    """The work before and after one request's updates that close split accounts."""
+    """Prepares split accounts for the closing updates of one request, and releases the guards afterwards."""
 
     def __init__(self, buckets: Buckets) -> None:
         """Create one instance per request."""
@@ -60,9 +60,9 @@ class Closing:
         self._guards: list[Guard] = []
 
     async def prepare(self, account: bytes, deadline_s: float) -> None:
-        """Return after the home can judge the closing of `account` by its own bucket.
+        """Return after the home group can validate the closing of `account` from its own bucket.
 
-        `deadline_s` is on the loop's clock. Raises `CallFailed` if the update must not be sent.
+        `deadline_s` is on the event loop's clock. Raises `CallFailed` if the update must not be sent.
         """
         state = await self._buckets.collect(account, deadline_s, whole=())
         if any(bucket.flags & AccountFlag.CLOSED for bucket in state.buckets if bucket.group == state.home):
@@ -81,11 +81,14 @@ class Closing:
 
     async def _settle_buckets(self, state: SplitState, deadline_s: float) -> None:
         side, nonce = limited_side(state.buckets[0].flags) or Side.DEBIT, secrets.token_bytes(NONCE_BYTES)
-        pulls = drains_to(state.home, state.buckets)
-        await asyncio.gather(*(self._buckets.moved(state, side, pull, nonce, deadline_s) for pull in pulls))
+        moves = drains_to(state.home, state.buckets)
+        await asyncio.gather(*(self._buckets.moved(state, side, move, nonce, deadline_s) for move in moves))
         await self._buckets.background.sent(deadline_s)
         settled = await self._buckets.collect(state.account, deadline_s)
-        if any(balance_of(bucket) or any(held_of(bucket, held) for held in Side) for bucket in settled.buckets):
+        if any(
+            balance_of(bucket) or any(held_of(bucket, reserved_side) for reserved_side in Side)
+            for bucket in settled.buckets
+        ):
             raise CallFailed(_BUCKETS_UNSETTLED)
 
     async def _place_guard(self, state: SplitState, deadline_s: float) -> None:

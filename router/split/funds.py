@@ -1,15 +1,16 @@
-"""Money for callers who found a bucket short: collected, pulled, or proven not to be there.
+"""Funds underfunded buckets from the account's other buckets, or proves that the whole account has too little.
 
-One worker for each account: whoever is short at the same time, in whatever groups, shares its rounds. A round collects
-once, serves callers in the order in which they came, and pulls what they lack to where they lack it. What the account
-cannot pay is proven by a second collection, while rounds go on: "contended" is never answered as "insufficient".
+Each account has one worker, and all callers that wait for the account share its rounds. A round reads all buckets once,
+serves the callers in order of arrival, and moves the missing money to their buckets. A refusal needs a second reading
+as proof, which runs concurrently with further rounds. Contention is never reported as insufficient funds.
 
-A group that is slow or away keeps nobody from what the others have. But what was asked goes on: its answer counts in
-the next round, however late it comes, and nothing is proven without it.
+A slow or unavailable group does not stop callers from using the other buckets' money. Its read stays pending and counts
+in a later round, and nothing is proven without it.
 
-On a side without a limit buckets may owe, and one may have more than the account. So what balances that side is served
-only once all groups have answered and no bucket owes: then the bucket's own book keeps two from taking the same.
-Where holds stand in the way of that, the home keeps what the others owe.
+On a side without a limit, buckets can be negative, so one bucket can hold more than the account. A balancing transfer
+on that side is therefore served only after all groups have responded and no bucket is negative. The bucket's own
+balance then stops two transfers from taking the same money. If reservations prevent settling the buckets, the home
+bucket retains the amount that the others owe.
 """
 
 import asyncio
@@ -55,7 +56,7 @@ logger = logging.getLogger(__name__)
 
 
 class SplitState(NamedTuple):
-    """One collection of a split account."""
+    """One reading of all buckets of a split account."""
 
     account: bytes
     ledger: int
@@ -85,8 +86,9 @@ class SplitState(NamedTuple):
 
 
 class Late:
-    """Questions about one account that some groups had not answered when others had: they go on, and what the others
-    said is kept for them."""
+    """The bucket reads of one account that slow groups have not completed yet, and the other groups' responses
+    so far.
+    """
 
     def __init__(self) -> None:
         self.asked = dict[int, "asyncio.Future[Any]"]()
@@ -146,7 +148,7 @@ Whole = Sequence[bytes] | None
 
 
 class Collect(Protocol):
-    """Asks every group for an account's bucket, by a deadline on the loop's clock; linearizable."""
+    """A function that reads an account's bucket from every group, linearizably and by an event loop deadline."""
 
     def __call__(
         self, account: bytes, deadline_s: float, *, whole: Whole = None, late: Late | None = None
@@ -161,7 +163,7 @@ Move = Callable[[SplitState, Side, Sequence[Pull], float], Awaitable[int]]
 
 
 class Verdict(Enum):
-    """What becomes of one unit that was short."""
+    """The action to take for a transfer or chain whose bucket was underfunded."""
 
     ASK_AGAIN = "the bucket should have it now"
     REFUSE = "the account could not pay it at one moment since it was asked for"
@@ -171,7 +173,7 @@ class Verdict(Enum):
 
 
 class Ruling(NamedTuple):
-    """The verdict on one unit."""
+    """The funding decision for one transfer or chain: a `Verdict` and its amounts."""
 
     verdict: Verdict
     amount: int = 0
@@ -184,7 +186,7 @@ LATER: Final = Ruling(Verdict.LATER)
 
 
 class Want(NamedTuple):
-    """What one unit, a transfer or a chain, lacked."""
+    """The amount that one transfer or chain requires in its bucket."""
 
     amount: int
     """What it needs in its bucket at once, minor units; below 0 where it frees more than it spends."""
@@ -195,7 +197,7 @@ class Want(NamedTuple):
 
 
 class Need(NamedTuple):
-    """Units of one caller that one bucket was short for."""
+    """One caller's request to fund one bucket for one or more transfers or chains."""
 
     account: bytes
     side: Side
@@ -212,6 +214,8 @@ class Need(NamedTuple):
 
 
 class _Waiting(NamedTuple):
+    """A funding request that is waiting for its decisions."""
+
     need: Need
     deadline_s: float
     rulings: "asyncio.Future[list[Ruling]]"
@@ -229,7 +233,7 @@ class _Waiting(NamedTuple):
 
 
 class _Account:
-    """Who was short of one account, and what is known of it."""
+    """The funding state of one split account: its waiting requests, latest reading and running tasks."""
 
     def __init__(self) -> None:
         self.waiting: list[_Waiting] = []
@@ -284,7 +288,10 @@ class _Account:
 
 
 class Funds:
-    """All accounts' workers. A bounded number of callers waits, because calls are bounded."""
+    """Runs one funding worker per split account.
+
+    Its queues are bounded because the router's concurrent calls are bounded.
+    """
 
     def __init__(self, collect: Collect, move: Move) -> None:
         """Needs no event loop yet."""
@@ -483,7 +490,7 @@ class Funds:
 
 
 class _Plan:
-    """Who is served by one collection."""
+    """Allocates the money seen in one reading to the waiting requests."""
 
     def __init__(self, state: SplitState, side: Side, granted: dict[int, tuple[int, int]]) -> None:
         self._state, self._side, self._is_limited, self._owes = state, side, state.is_limited(side), state.owes(side)
@@ -539,7 +546,7 @@ class _Plan:
 
 
 class _Short:
-    """What two collections prove."""
+    """Decides from two consecutive readings whether an account provably had too little for a transfer."""
 
     def __init__(self, first: SplitState, second: SplitState, side: Side) -> None:
         self._bound = bound_of(first.buckets, second.buckets, side)

@@ -1,8 +1,8 @@
-"""The accounts ever split, as group 0's log has them, and where a batch runs that names some of them.
+"""The router's copy of the directory of split accounts, and the routing of a batch's rows to buckets.
 
-A map is a prefix of one order: a router that has an older one sends some transfers where they went before the split,
-and they meet there whatever was logged since. Most clusters have few split accounts, most batches name none: looking
-costs a batch some array operations, and nothing at all while no account was ever split.
+Every map is a prefix of group 0's directory. A router with an older map sends some transfers along their route from
+before the split, which shares a group with the new route, so attempts with one id still meet. A lookup costs a few
+array operations per batch, and nothing if no account was ever split.
 """
 
 from collections.abc import Iterable
@@ -19,66 +19,68 @@ from engine.core.split.pools import Side
 _FILTER_BITS: Final = 16
 _FILTER_SHIFT: Final = np.uint64(64 - _FILTER_BITS)
 _NEVER: Final = np.uint64((1 << 64) - 1)
-"""The epoch of what was never split: later than all."""
+"""The epoch of an account that was never split, which sorts after every real epoch."""
 
 Sides = npt.NDArray[np.uint16]
-"""Shape (n, 2): the groups of each row's debit and credit side."""
+"""The groups that run each row's debit side and credit side, shape (n, 2)."""
 
 
 class Split(NamedTuple):
-    """One account ever split."""
+    """The directory entry of one split account."""
 
     account: bytes
-    """16 bytes."""
+    """The account's 16-byte id."""
     epoch: int
-    """The position of its bucket's row in group 0's journal."""
+    """The position of the account's BUCKET record in group 0's journal."""
     limited: Side | None = None
-    """The side that has a limit: that never changes."""
+    """The side of the account that has a limit, or None. This never changes."""
 
 
 class Routed(NamedTuple):
-    """Where a batch runs."""
+    """The groups in which the rows of a batch run."""
 
     sides: Sides
     by_map: npt.NDArray[np.bool_] | None
-    """Shape (n,): the rows that run where the map says, on buckets; None if there are none."""
+    """A mask of the rows that the map routed to a bucket, shape (n,), or None if there are none."""
 
 
 class SplitMap:
-    """One prefix of the directory's order; never changes."""
+    """An immutable prefix of the directory of split accounts, indexed for looking up whole batches."""
 
     def __init__(self, splits: Iterable[Split] = ()) -> None:
-        """Keep them by ascending epoch."""
-        self.splits = tuple(sorted(splits, key=lambda one: one.epoch))
+        """Sort the entries by epoch and build the lookup index."""
+        self.splits = tuple(sorted(splits, key=lambda split: split.epoch))
         self.epoch = self.splits[-1].epoch if self.splits else 0
-        """The newest; 0 if no account was ever split."""
-        self._epoch_of = {one.account: one.epoch for one in self.splits}
-        self._limited = {one.account: one.limited for one in self.splits}
+        """The epoch of the newest split, or 0 if no account was ever split."""
+        self._epoch_of = {split.account: split.epoch for split in self.splits}
+        self._limited = {split.account: split.limited for split in self.splits}
         self._index()
 
     def __len__(self) -> int:
-        """Return how many accounts were ever split."""
+        """Return the number of accounts that were ever split."""
         return len(self.splits)
 
     def __contains__(self, account: object) -> bool:
-        """Whether an account was ever split."""
+        """Return whether an account was ever split."""
         return account in self._epoch_of
 
     def may_owe(self, account: bytes, side: Side) -> bool:
-        """Whether an account was split, and no limit keeps its buckets from falling below zero on that side."""
+        """Return whether the account is split and has no limit on `side`, so that its buckets can go negative there."""
         return self._limited.get(account, side) is not side
 
     def limited(self, account: bytes) -> Side | None:
-        """Return the side with a limit of an account that was split; None of all others."""
+        """Return the limited side of a split account, or None if it has no limit or is not split."""
         return self._limited.get(account)
 
     def placed(self, account: bytes, home: int) -> Placed:
-        """Return what `engine.core.split.buckets.side_of` asks of an account."""
+        """Return an account's home group and split epoch, as `route_transfer` needs them."""
         return Placed(home, self._epoch_of.get(account))
 
     def routed(self, words: Words, homes: Sides) -> Routed:
-        """Return where the rows of a batch, shape (n, 16), run: transfers by themselves as `side_of` says, chains of
-        several legs at their accounts' homes."""
+        """Return the groups that run the rows of a batch, shape (n, 16).
+
+        Single transfers follow the rule of `route_transfer`. Chains of several legs run in their accounts' home groups.
+        """
         if not self.splits:
             return Routed(homes, None)
         debit, credit = self._epochs(words[:, 2:4]), self._epochs(words[:, 4:6])
@@ -89,32 +91,32 @@ class SplitMap:
         return Routed(np.where(by_map[:, None], group[:, None], homes).astype(np.uint16), by_map)
 
     def _index(self) -> None:
-        joined = b"".join(one.account for one in self.splits)
+        joined = b"".join(split.account for split in self.splits)
         ids = np.frombuffer(joined, "<u8").reshape(-1, 2).astype(np.uint64)
         self._seed = 0
         while len(np.unique(keys := hashes_of(ids, self._seed))) < len(ids):
-            self._seed += 1  # one under which no two are equal: hardly ever another than the first
+            self._seed += 1  # Find a seed without collisions. The first nearly always works.
         order = np.argsort(keys)
         self._sorted_keys, self._ids = keys[order], ids[order]
-        self._epochs_by_key = np.array([one.epoch for one in self.splits], np.uint64)[order]
+        self._epochs_by_key = np.array([split.epoch for split in self.splits], np.uint64)[order]
         self._filter = np.zeros(1 << _FILTER_BITS, np.bool_)
         self._filter[keys >> _FILTER_SHIFT] = True
 
     def _epochs(self, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-        """Return the epoch of each id, shape (n, 2), `_NEVER` for most."""
+        """Return the split epoch of each id, or `_NEVER_SPLIT` if it is not split. `ids` has shape (n, 2)."""
         epochs = np.full(len(ids), _NEVER)
         keys = hashes_of(ids, self._seed)
         rows = np.flatnonzero(self._filter[keys >> _FILTER_SHIFT])
         if len(rows):
-            at = np.searchsorted(self._sorted_keys, keys[rows]).clip(0, len(self._ids) - 1)
-            same = (self._ids[at] == ids[rows]).all(axis=1)
-            epochs[rows[same]] = self._epochs_by_key[at[same]]
+            indexes = np.searchsorted(self._sorted_keys, keys[rows]).clip(0, len(self._ids) - 1)
+            same = (self._ids[indexes] == ids[rows]).all(axis=1)
+            epochs[rows[same]] = self._epochs_by_key[indexes[same]]
         return epochs
 
 
 def _alone(words: Words) -> npt.NDArray[np.bool_]:
-    """Return which rows are a chain by themselves."""
+    """Return a mask of the rows that are single transfers, not part of a chain."""
     linked = (words[:, 15] & LINKED_BIT) != 0
-    alone: npt.NDArray[np.bool_] = ~linked
-    alone[1:] &= ~linked[:-1]
-    return alone
+    is_single: npt.NDArray[np.bool_] = ~linked
+    is_single[1:] &= ~linked[:-1]
+    return is_single

@@ -1,10 +1,13 @@
-"""A split account read as one: its balance, its balance at a time, its statement.
+"""Reads a split account as one account: its balance, its balance at a past time and its statement.
 
-Each group says how late it is, once all has ended that was under way on the account there
-(`engine.service.reading.atomic_reads`). The latest of these times is the moment: all that was answered is booked by
-then, and all groups tell what they had then (`engine.service.reading.snapshot_reads`). Where one cannot, as it is of an
-earlier release, its clock is far behind or an account was updated since, a later moment is tried, until all say the
-same twice."""
+The buckets must be read at one point in time, or a sum could miss money or count it twice. Each group first waits for
+the account's open transactions (`engine.service.reading.atomic_reads`) and reports its current time. The latest of
+these times becomes the snapshot time, because every acknowledged transfer is booked by then. Each group then reports
+its balances as of that time (`engine.service.reading.snapshot_reads`).
+
+A group cannot do this if it runs an earlier release, if its clock is far behind, or if the account was updated since.
+The read then tries a later time, until all groups return the same values twice in a row.
+"""
 
 import asyncio
 from collections import defaultdict
@@ -37,9 +40,9 @@ from router.split.buckets import Buckets
 from router.split.funds import contended
 
 COLLECTIONS_MAX: Final = 10
-"""How often the groups are asked for two collections that agree."""
+"""The maximum number of attempts to read a consistent snapshot from all groups."""
 CLOCK_S: Final = 0.1
-"""Groups that take longer to tell of a moment may be waiting for their clocks to get there."""
+"""If a snapshot read takes longer than this, a group may be waiting for its clock to reach the snapshot time."""
 _NOW: Final = GetAccountsRequest()
 
 K = TypeVar("K")
@@ -47,45 +50,52 @@ M = TypeVar("M", bound=Message)
 T = TypeVar("T")
 _Answer = AccountAnswer | GetBalanceAtResponse
 _Told = dict[bytes, dict[int, AccountAnswer]]
-"""By account, then group."""
+"""Account responses, keyed by account id and then by group."""
 
 
 class SplitReading:
-    """Reads accounts of the map from all groups."""
+    """Reads split accounts from all groups and combines their buckets."""
 
     def __init__(self, buckets: Buckets, groups: Callable[[], Sequence[int]]) -> None:
-        """groups: the cluster's, ascending."""
+        """Create a reader. `groups` returns the cluster's current groups in ascending order."""
         self._buckets, self._groups = buckets, groups
 
-    # ---- now ----
+    # ---- Current balances ----
 
     async def accounts(
         self, request: GetAccountsRequest, told: Sequence[AccountAnswer], ask: Ask, deadline_s: float
     ) -> list[AccountAnswer]:
-        """Return accounts as of one moment, and each split one as one. told: what their homes said a moment ago. Raises
-        `CallFailed`."""
+        """Return the accounts as of one point in time, with each split account's buckets combined.
+
+        `home_responses` holds the responses that the accounts' home groups have just given. Raises `CallFailed`.
+        """
         is_stale = request.consistency.WhichOneof("level") == "stale"
-        split = [account for account, one in zip(request.ids, told, strict=True) if is_bucket(one)]
+        split = [account for account, response in zip(request.ids, told, strict=True) if is_bucket(response)]
         shares = await self._shares(split, deadline_s) if request.with_buckets and not is_stale else {}
-        slices = {at: [*split, *(own[at] for own in shares.values() if at in own)] for at in self._groups()}
-        wanted = {group: [*own] for group, own in slices.items()}
-        for account, one in zip(request.ids, told, strict=True):
-            if not is_bucket(one):
-                wanted[one.read_at.group].append(account)
-        found = {account: {one.read_at.group: one} for account, one in zip(request.ids, told, strict=True)}
-        found |= await _in_groups(slices, request, ask)
+        split_ids_by_group = {
+            group: [*split, *(group_ids[group] for group_ids in shares.values() if group in group_ids)]
+            for group in self._groups()
+        }
+        ids_by_group = {group: [*group_ids] for group, group_ids in split_ids_by_group.items()}
+        for account, response in zip(request.ids, told, strict=True):
+            if not is_bucket(response):
+                ids_by_group[response.read_at.group].append(account)
+        responses = {
+            account: {response.read_at.group: response} for account, response in zip(request.ids, told, strict=True)
+        }
+        responses |= await _in_groups(split_ids_by_group, request, ask)
         if not is_stale:
-            moment_ns, read = max(_times(_flat(found).values())), partial(_in_groups, wanted, request, ask)
-            found = await _of_one_moment(moment_ns, found, read, _flat, has_split=bool(split))
-            await self._level(found, deadline_s)
-        joined = [
-            self._joined(account, found, shares.get(account, {}))
-            if is_bucket(one)
-            else found[account][one.read_at.group]
-            for account, one in zip(request.ids, told, strict=True)
+            snapshot_ns, read = max(_times(_flat(responses).values())), partial(_in_groups, ids_by_group, request, ask)
+            responses = await _of_one_moment(snapshot_ns, responses, read, _flat, has_split=bool(split))
+            await self._level(responses, deadline_s)
+        combined = [
+            self._joined(account, responses, shares.get(account, {}))
+            if is_bucket(response)
+            else responses[account][response.read_at.group]
+            for account, response in zip(request.ids, told, strict=True)
         ]
-        is_split_since = sum(map(is_bucket, joined)) > len(split)
-        return await self.accounts(request, joined, ask, deadline_s) if is_split_since else joined
+        is_split_since = sum(map(is_bucket, combined)) > len(split)
+        return await self.accounts(request, combined, ask, deadline_s) if is_split_since else combined
 
     async def listed(
         self,
@@ -94,90 +104,121 @@ class SplitReading:
         ask: Ask,
         deadline_s: float,
     ) -> ListAccountsResponse:
-        """Return a page as of one moment, which accounts it has as well as their balances, and each split one as one.
-        first: what their homes listed a moment ago; again: has them list as of a moment. Raises `CallFailed`."""
+        """Return a page of accounts as of one point in time, with each split account's buckets combined.
+
+        The snapshot covers both the set of accounts and their balances. `first` is the page that the home groups have
+        just listed, and `list_at` lists it again as of a given time. Raises `CallFailed`.
+        """
 
         async def read(moment_ns: int, page: ListAccountsResponse | None = None) -> tuple[ListAccountsResponse, _Told]:
             page = await again(moment_ns) if page is None else page
-            split = [one.state.account.id for one in page.accounts if is_bucket(one)]
-            homes = {one.state.account.id: {one.read_at.group: one} for one in page.accounts}
+            split = [response.state.account.id for response in page.accounts if is_bucket(response)]
+            homes = {response.state.account.id: {response.read_at.group: response} for response in page.accounts}
             return page, homes | await _in_groups(dict.fromkeys(self._groups(), split), _NOW, ask, moment_ns)
 
         before = await read(0, first)
-        moment_ns, has_split = max(_times(_flat(before[1]).values())), any(map(is_bucket, first.accounts))
-        page, found = await _of_one_moment(moment_ns, before, read, lambda one: _flat(one[1]), has_split=has_split)
-        await self._level(found, deadline_s)
-        for one in filter(is_bucket, page.accounts):
-            one.CopyFrom(self._joined(one.state.account.id, found, {}))
+        snapshot_ns, has_split = max(_times(_flat(before[1]).values())), any(map(is_bucket, first.accounts))
+        page, responses = await _of_one_moment(
+            snapshot_ns, before, read, lambda result: _flat(result[1]), has_split=has_split
+        )
+        await self._level(responses, deadline_s)
+        for response in filter(is_bucket, page.accounts):
+            response.CopyFrom(self._joined(response.state.account.id, responses, {}))
         return page
 
     async def _level(self, found: _Told, deadline_s: float) -> None:
-        """Finish updates that some buckets lack, before their home's word is told: who reads that an account is thawed
-        may pay at once. Raises `CallFailed`."""
-        behind = defaultdict[int, list[bytes]](list)
+        """Copy an account's newest flags to any bucket that has missed them, before the account is reported.
+
+        A caller who reads that an account is unfrozen may pay from any bucket immediately. Raises `CallFailed`.
+        """
+        outdated = defaultdict[int, list[bytes]](list)
         for account, heads in found.items():
-            buckets = {group: one.state for group, one in heads.items() if is_bucket(one)}
-            newest = max(buckets.values(), key=lambda one: one.version, default=AccountState())
-            for group, one in buckets.items():
+            buckets = {group: response.state for group, response in heads.items() if is_bucket(response)}
+            newest = max(buckets.values(), key=lambda state: state.version, default=AccountState())
+            for group, state in buckets.items():
                 if (
-                    one.version < newest.version
-                    and (sum(one.account.flags) ^ sum(newest.account.flags)) & CARRIED_FLAGS
+                    state.version < newest.version
+                    and (sum(state.account.flags) ^ sum(newest.account.flags)) & CARRIED_FLAGS
                 ):
-                    behind[group].append(account)
-        await asyncio.gather(*(self._buckets.make(group, own, deadline_s) for group, own in behind.items()))
+                    outdated[group].append(account)
+        await asyncio.gather(*(self._buckets.make(group, accounts, deadline_s) for group, accounts in outdated.items()))
 
     async def _shares(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, Mapping[int, bytes]]:
-        """Return the ids of the share accounts of each, by group: they are read as any other account."""
-        found = await asyncio.gather(*(self._buckets.collect(one, deadline_s) for one in dict.fromkeys(accounts)))
-        return {one.account: one.shares for one in found}
+        """Return the ids of each account's share accounts by group, so that they can be read like ordinary accounts."""
+        readings = await asyncio.gather(
+            *(self._buckets.collect(account, deadline_s) for account in dict.fromkeys(accounts))
+        )
+        return {reading.account: reading.shares for reading in readings}
 
     def _joined(self, account: bytes, found: _Told, shares: Mapping[int, bytes]) -> AccountAnswer:
-        """Return what the home says of an account, with the balances of all heads: moves cancel."""
-        answer, heads = AccountAnswer(), found[account]
-        answer.CopyFrom(self._at_home(account, heads))
-        if answer.WhichOneof("answer") == "state":
-            answer.state.balances.CopyFrom(_sum_of([one.state.balances for one in heads.values()]))
-            answer.buckets.extend(_bucket(heads[at], found[share][at]) for at, share in shares.items())
-            _be_as_old_as(answer.read_at, (one.read_at for one in heads.values()))
-        return answer
+        """Return the home group's response with the balances of all heads added up.
+
+        Moves are omitted because they cancel out.
+        """
+        combined, heads = AccountAnswer(), found[account]
+        combined.CopyFrom(self._at_home(account, heads))
+        if combined.WhichOneof("answer") == "state":
+            combined.state.balances.CopyFrom(_sum_of([response.state.balances for response in heads.values()]))
+            combined.buckets.extend(_bucket(heads[group], found[share][group]) for group, share in shares.items())
+            _be_as_old_as(combined.read_at, (response.read_at for response in heads.values()))
+        return combined
 
     def _at_home(self, account: bytes, found: Mapping[int, M]) -> M:
-        """Return what an account's home said; raises `CallFailed` if it has moved since the groups were asked."""
+        """Return the response of the account's home group.
+
+        Raises `CallFailed` if the account has moved since the read.
+        """
         home = self._buckets.home_of(account)
         if home not in found:
-            raise CallFailed(stale_placement("the account has moved to another group; ask again"))
+            raise CallFailed(stale_placement("the account has moved to another group; retry the request"))
         return found[home]
 
-    # ---- as of a time ----
+    # ---- Balances at a past time ----
 
     async def balance_at(self, request: GetBalanceAtRequest, ask: Ask) -> GetBalanceAtResponse:
-        """Add the groups' balances at a time up; raises `CallFailed`.
+        """Return the sum of the buckets' balances at the requested time. Raises `CallFailed`.
 
-        That is one moment: what each group has "until now" would be another one in each."""
+        All groups are read at one snapshot time, because "now" would be a different moment in each group.
+        """
         is_stale = request.consistency.WhichOneof("level") == "stale"
-        found = await self._balances_at(request, 0 if is_stale else await self._moment(request, request.time, ask), ask)
-        balances = [one.balance for _, one in found]
-        debits = sum(unsigned(one.debits_posted) for one in balances)
-        credits = sum(unsigned(one.credits_posted) for one in balances)
+        responses = await self._balances_at(
+            request, 0 if is_stale else await self._moment(request, request.time, ask), ask
+        )
+        balances = [response.balance for _, response in responses]
+        debits = sum(unsigned(group_balance.debits_posted) for group_balance in balances)
+        credits = sum(unsigned(group_balance.credits_posted) for group_balance in balances)
         balance = PostedBalance(
             debits_posted=uint128(debits), credits_posted=uint128(credits), balance=int128(credits - debits)
         )
-        read_at = self._at_home(request.account, dict(found)).read_at
-        _be_as_old_as(read_at, (one.read_at for _, one in found))
+        read_at = self._at_home(request.account, dict(responses)).read_at
+        _be_as_old_as(read_at, (response.read_at for _, response in responses))
         return GetBalanceAtResponse(balance=balance, read_at=read_at)
 
     async def _balances_at(
         self, request: GetBalanceAtRequest, moment_ns: int, ask: Ask
     ) -> list[tuple[int, GetBalanceAtResponse]]:
-        """Ask every group for its balance at a time, of what is booked until a moment, if there is one. A group that
-        has no bucket yet has nothing to say."""
+        """Read each group's balance at the requested time, counting only entries booked up to `snapshot_ns` unless it
+        is 0.
+
+        A group that has no bucket yet is left out.
+        """
         part, home = GetBalanceAtRequest(), self._home(request)
         part.CopyFrom(request)
 
         async def read(moment_ns: int) -> list[tuple[int, GetBalanceAtResponse]]:
-            kind = GetBalanceAtResponse
-            found = await answers_of({at: ask("GetBalanceAt", at, part, kind, moment_ns) for at in self._groups()})
-            return list(all_of({at: one for at, one in found.items() if at == home or not _has_none(one)}).items())
+            response_type = GetBalanceAtResponse
+            responses = await answers_of(
+                {group: ask("GetBalanceAt", group, part, response_type, moment_ns) for group in self._groups()}
+            )
+            return list(
+                all_of(
+                    {
+                        group: response
+                        for group, response in responses.items()
+                        if group == home or not _has_none(response)
+                    }
+                ).items()
+            )
 
         if request.basis != Basis.BASIS_VALUE:
             part.time = min(request.time, moment_ns or request.time)
@@ -188,12 +229,13 @@ class SplitReading:
     def _home(self, request: ListEntriesRequest | GetBalanceAtRequest) -> int:
         return self._buckets.home_of(request.account)
 
-    # ---- statements ----
+    # ---- Statements ----
 
     async def entries(self, request: ListEntriesRequest, ask: Ask) -> ListEntriesResponse:
-        """Merge the groups' statements into a page of one; raises `CallFailed`.
+        """Merge the groups' statements into one page. Raises `CallFailed`.
 
-        All pages are of one moment: each group has its own "now", and may have got more since its last page."""
+        All pages use the first page's snapshot time, because a group may book more entries between pages.
+        """
         size = page_size_of(request.page_size)
         arguments = (bytes(request.account), int(request.basis), request.from_time, request.to_time)
         cursors = _cursors_of(request, arguments)
@@ -201,95 +243,105 @@ class SplitReading:
             cursors = {_UNTIL: _END._replace(skipped=await self._moment(request, request.to_time - 1, ask))}
             if request.page_token:
                 cursors |= await self._begun_at_home(request, cursors[_UNTIL].skipped, ask)
-        until_ns = cursors.get(_UNTIL, _END).skipped  # 0: an earlier router began
-        if fresh := [group for group in self._groups() if group not in cursors]:  # one may have been added since
-            cursors |= await self._openings(fresh, request, until_ns, ask)
-        read_at, lines, home = None, dict[int, _Lines](), self._home(request)
+        until_ns = cursors.get(_UNTIL, _END).skipped  # 0 in a token from an older router.
+        if new_groups := [group for group in self._groups() if group not in cursors]:  # A group may have been added.
+            cursors |= await self._openings(new_groups, request, until_ns, ask)
+        read_at, pending, home = None, dict[int, _Lines](), self._home(request)
         wanted = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
         bounded = _bounded(request, until_ns)
-        asked = {
-            group: ask("ListEntries", group, _part(bounded, one, size), ListEntriesResponse) for group, one in wanted
+        requests = {
+            group: ask("ListEntries", group, _part(bounded, cursor, size), ListEntriesResponse)
+            for group, cursor in wanted
         }
-        found = await answers_of(asked)
-        pages = all_of({group: one for group, one in found.items() if group == home or not _has_none(one)})
+        responses = await answers_of(requests)
+        pages = all_of(
+            {group: response for group, response in responses.items() if group == home or not _has_none(response)}
+        )
         for group, page in pages.items():
-            lines[group] = _Lines(cursors[group], page, until_ns)
+            pending[group] = _Lines(cursors[group], page, until_ns)
             read_at = page.read_at if read_at is None or group == home else read_at
         if read_at is not None:
             _be_as_old_as(read_at, (page.read_at for page in pages.values()))
-        entries = list(_merged(lines, cursors, request.basis, size))
+        entries = list(_merged(pending, cursors, request.basis, size))
         after = {
-            group: lines[group].cursor() if group in lines else cursor if cursor.is_at_end else _END
+            group: pending[group].cursor() if group in pending else cursor if cursor.is_at_end else _END
             for group, cursor in cursors.items()
         }
         after = {group: cursor._replace(balance=cursors[group].balance) for group, cursor in after.items()}
-        is_over = all(cursor.is_at_end for cursor in after.values())
-        state = tuple(part for group, one in sorted(after.items()) for part in _packed(group, one))
-        token = "" if is_over else make_token(arguments, state)
+        is_last_page = all(cursor.is_at_end for cursor in after.values())
+        state = tuple(part for group, cursor in sorted(after.items()) for part in _packed(group, cursor))
+        token = "" if is_last_page else make_token(arguments, state)
         return ListEntriesResponse(entries=entries, next_page_token=token, read_at=read_at)
 
     async def _begun_at_home(self, request: ListEntriesRequest, until_ns: int, ask: Ask) -> "dict[int, _Cursor]":
-        """Return where a statement goes on that its home began alone, before the split. What other groups have came
-        later: by value date that is left out, as all is that came behind the first page."""
+        """Return the cursors that continue a statement whose first page was read before the account was split.
+
+        The other groups' entries were all booked later. A statement by value date omits them, as it omits every entry
+        booked after its first page.
+        """
         state = read_token(request.page_token, _as_at_home(request))
         part = _part(request, _Cursor(request.page_token, 0, 0, False), 1)
         page: ListEntriesResponse = await ask("ListEntries", self._home(request), part, ListEntriesResponse)
-        balance = sum(signed(one.running_balance) - _amount_of(one) for one in page.entries)
+        balance = sum(signed(entry.running_balance) - _amount_of(entry) for entry in page.entries)
         token = make_token(_as_at_home(_bounded(request, until_ns)), tuple(state))
         others = dict.fromkeys(self._groups(), _END) if request.basis == Basis.BASIS_VALUE else {}
         return others | {self._home(request): _Cursor(token, 0, balance, False)}
 
     async def _moment(self, request: ListEntriesRequest | GetBalanceAtRequest, until_ns: int, ask: Ask) -> int:
-        """Return until when all is booked that was answered by now, or what is asked for, if that is past."""
+        """Return the snapshot time: `until_ns` if that is a past booking time, or else the latest group's
+        current time.
+        """
         is_stale = request.consistency.WhichOneof("level") == "stale"
         if request.basis != Basis.BASIS_VALUE and not is_stale and has_passed(until_ns):
             return until_ns
-        asked = GetAccountsRequest(consistency=request.consistency)
-        found = await _in_groups({group: [request.account] for group in self._groups()}, asked, ask)
-        return max(_times(found[request.account].values()))
+        time_request = GetAccountsRequest(consistency=request.consistency)
+        responses = await _in_groups({group: [request.account] for group in self._groups()}, time_request, ask)
+        return max(_times(responses[request.account].values()))
 
     async def _openings(
         self, groups: Iterable[int], request: ListEntriesRequest, until_ns: int, ask: Ask
     ) -> "dict[int, _Cursor]":
-        """Return where the statements of groups begin, and with which balances: those of one moment."""
+        """Return the first cursor of each group's statement, with opening balances from one snapshot."""
         is_by_value = request.basis == Basis.BASIS_VALUE
-        if is_by_value and until_ns and request.page_token:  # what a new group has came later
+        if is_by_value and until_ns and request.page_token:  # A new group has only later entries.
             return dict.fromkeys(groups, _END)
-        if not request.from_time and not is_by_value:  # else asking also brings each group's time to the moment
+        if not request.from_time and not is_by_value:  # Otherwise the read also advances each group's time.
             return dict.fromkeys(groups, _Cursor("", 0, 0, False))
         before_ns = max(0, request.from_time - 1)
         part = GetBalanceAtRequest(
             account=request.account, basis=request.basis, time=before_ns, consistency=request.consistency
         )
-        balances = {group: signed(one.balance.balance) for group, one in await self._balances_at(part, until_ns, ask)}
+        balances = {
+            group: signed(response.balance.balance) for group, response in await self._balances_at(part, until_ns, ask)
+        }
         return {group: _Cursor("", 0, balances[group], False) if group in balances else _END for group in groups}
 
 
 class _Cursor(NamedTuple):
-    """How far one group's statement has been sent."""
+    """The position reached in one group's statement."""
 
     token: str
-    """Of the group's page that the next line is on."""
+    """The group's page token for the page that contains the next entry."""
     skipped: int
-    """Lines of that page that have been sent."""
+    """The number of entries on that page that were already returned."""
     balance: int
-    """After the last line sent."""
+    """The bucket's balance after the last returned entry."""
     is_at_end: bool
 
 
 _END: Final = _Cursor("", 0, 0, True)
 _UNTIL: Final = -1
-"""No group: its cursor has the moment that all pages are of, where others have how much was sent."""
+"""A pseudo group number whose cursor stores the statement's snapshot time in its `skipped` field."""
 _NO_BUCKET: Final = frozenset({Reason.PLACED_ELSEWHERE, Reason.ACCOUNT_NOT_FOUND})
 
 
 def _has_none(answer: object) -> bool:
-    """Whether a group says that it has no bucket."""
+    """Return whether a group's response is a fault that means the group has no bucket of the account."""
     return isinstance(answer, Fault) and answer.reason in _NO_BUCKET
 
 
 def _bounded(request: ListEntriesRequest, until_ns: int) -> ListEntriesRequest:
-    """Return a request for what is booked until a moment, if there is one."""
+    """Return a copy of the request that is limited to entries booked up to `until_ns`, unless that is 0."""
     bounded = ListEntriesRequest()
     bounded.CopyFrom(request)
     if until_ns and request.basis != Basis.BASIS_VALUE:
@@ -298,44 +350,44 @@ def _bounded(request: ListEntriesRequest, until_ns: int) -> ListEntriesRequest:
 
 
 def _as_at_home(request: ListEntriesRequest) -> tuple[object, ...]:
-    """Return what a group binds its own page tokens to."""
+    """Return the request arguments to which a group binds its own page tokens."""
     return bytes(request.account), int(request.basis or Basis.BASIS_BOOKED), request.from_time, request.to_time
 
 
 def _part(whole: ListEntriesRequest, cursor: _Cursor, size: int) -> ListEntriesRequest:
-    """Return what to ask a group for."""
+    """Return the request for the page of one group's statement at `cursor`."""
     part = ListEntriesRequest()
     part.CopyFrom(whole)
     part.page_token, part.page_size = cursor.token, max(size, cursor.skipped + 1)
-    part.packed = False  # lines are merged one by one
+    part.packed = False  # The entries are merged one by one.
     return part
 
 
 class _Lines:
-    """The lines of one group's page that have not been sent."""
+    """The entries of one group's page that have not been returned to the caller yet."""
 
     def __init__(self, cursor: _Cursor, page: ListEntriesResponse, until_ns: int) -> None:
         self._cursor, self._next_token = cursor, page.next_page_token
-        self._entries = [one for one in page.entries if one.timestamp <= until_ns or not until_ns]
+        self._entries = [entry for entry in page.entries if entry.timestamp <= until_ns or not until_ns]
         self._at = min(cursor.skipped, len(self._entries))
 
     @property
     def next(self) -> Entry | None:
-        """The next line, if there is one on this page."""
+        """The next entry, or None if this page is exhausted."""
         return self._entries[self._at] if self._at < len(self._entries) else None
 
     @property
     def goes_on(self) -> bool:
-        """Whether there are more lines behind this page, whose times are not known."""
+        """Whether the group has another page, whose timestamps are not known yet."""
         return bool(self._next_token)
 
     def take(self) -> Entry:
-        """Return the next line, and step on."""
+        """Return the next entry and advance past it."""
         self._at += 1
         return self._entries[self._at - 1]
 
     def cursor(self) -> _Cursor:
-        """Return where to go on."""
+        """Return the cursor at which the next request must continue."""
         if self._at < len(self._entries):
             return self._cursor._replace(skipped=self._at)
         if not self._next_token:
@@ -344,20 +396,23 @@ class _Lines:
 
 
 def _merged(lines: dict[int, _Lines], cursors: dict[int, _Cursor], basis: int, size: int) -> Iterable[Entry]:
-    """Yield lines in the order of the basis, then group, with running balances of the whole, until a page is full or a
-    group's page ends behind which it has more. Notes each group's balance in its cursor."""
-    whole = sum(cursor.balance for cursor in cursors.values())
+    """Yield entries ordered by the basis time and then by group, with the running balance of the whole account.
+
+    The merge stops after `size` entries, or when a group with more pages has exhausted its current page. Each group's
+    balance in `cursors` is updated.
+    """
+    total_balance = sum(cursor.balance for cursor in cursors.values())
     for _ in range(size):
-        heads = [(line, group) for group, one in lines.items() if (line := one.next) is not None]
-        if not heads or any(one.next is None and one.goes_on for one in lines.values()):
+        heads = [(entry, group) for group, page in lines.items() if (entry := page.next) is not None]
+        if not heads or any(page.next is None and page.goes_on for page in lines.values()):
             return
         _, group = min(heads, key=lambda head: (_time(head[0], basis), head[1], head[0].position))
-        line = lines[group].take()
-        amount = _amount_of(line)
-        whole += amount
+        entry = lines[group].take()
+        amount = _amount_of(entry)
+        total_balance += amount
         cursors[group] = cursors[group]._replace(balance=cursors[group].balance + amount)
-        line.running_balance.CopyFrom(int128(whole))
-        yield line
+        entry.running_balance.CopyFrom(int128(total_balance))
+        yield entry
 
 
 def _amount_of(line: Entry) -> int:
@@ -373,7 +428,10 @@ def _packed(group: int, cursor: _Cursor) -> tuple[object, ...]:
 
 
 def _cursors_of(request: ListEntriesRequest, arguments: tuple[object, ...]) -> dict[int, _Cursor] | None:
-    """Read a page token; None without one, and for one of the account's home alone, from before the split."""
+    """Decode a page token into cursors.
+
+    Return None if there is no token or the home group issued it before the split.
+    """
     if not request.page_token:
         return None
     with suppress(CallFailed):
@@ -383,33 +441,36 @@ def _cursors_of(request: ListEntriesRequest, arguments: tuple[object, ...]) -> d
     width = 1 + len(_Cursor._fields)
     if len(state) % width:
         raise not_ours()
-    found = dict[int, _Cursor]()
-    for at in range(0, len(state), width):
-        group, page, skipped, balance, is_at_end = state[at : at + width]
+    cursors = dict[int, _Cursor]()
+    for offset in range(0, len(state), width):
+        group, page, skipped, balance, is_at_end = state[offset : offset + width]
         if not (isinstance(group, int) and isinstance(page, str) and isinstance(skipped, int)):
             raise not_ours()
-        found[group] = _Cursor(page, skipped, int(str(balance)), bool(is_at_end))
-    return found
+        cursors[group] = _Cursor(page, skipped, int(str(balance)), bool(is_at_end))
+    return cursors
 
 
 def _sum_of(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> Balances:
-    """Return what callers have posted to heads together; balance and what is available also with moves."""
-    sums = Counters(*(sum(unsigned(getattr(one, name)) for one in heads) for name in Counters._fields))
-    moved = sum(signed(one.balance) for one in moves)
+    """Add up the balances of `heads`. The share accounts in `moves` count only toward `balance` and `available`."""
+    sums = Counters(*(sum(unsigned(getattr(balances, name)) for balances in heads) for name in Counters._fields))
+    moved = sum(signed(balances.balance) for balances in moves)
     return Balances(
         debits_posted=uint128(sums.debits_posted),
         credits_posted=uint128(sums.credits_posted),
         debits_reserved=uint128(sums.debits_reserved),
         credits_reserved=uint128(sums.credits_reserved),
         balance=int128(sums.credits_posted - sums.debits_posted + moved),
-        available=int128(sum(signed(one.available) for one in (*heads, *moves))),
+        available=int128(sum(signed(balances.available) for balances in (*heads, *moves))),
     )
 
 
 def _bucket(head: AccountAnswer, share: AccountAnswer) -> BucketState:
-    """At one moment no move is on its way: both of its sides are booked at one time. Raises `CallFailed`."""
+    """Combine a head and its share account into one bucket's state. Raises `CallFailed`.
+
+    No move is in transit in a snapshot, because both sides of a move are booked with the same time.
+    """
     if not share.HasField("state"):
-        message = f"group {head.read_at.group} is of an earlier release, and cannot tell its bucket: upgrade it"
+        message = f"group {head.read_at.group} runs an earlier release that cannot report its bucket; upgrade it"
         raise CallFailed(unavailable(Reason.NOT_READY, message))
     moves = share.state.balances
     return BucketState(
@@ -422,36 +483,43 @@ def _bucket(head: AccountAnswer, share: AccountAnswer) -> BucketState:
 
 
 def _be_as_old_as(point: ReadPoint, others: Iterable[ReadPoint]) -> None:
-    """Let a stale answer of several groups be as old as the oldest."""
-    ages = [one.stale_ms for one in others if one.HasField("stale_ms")]
+    """Set the staleness of a combined response to that of its oldest part."""
+    ages = [other.stale_ms for other in others if other.HasField("stale_ms")]
     if ages:
         point.stale_ms = max(ages)
 
 
 def is_bucket(answer: AccountAnswer) -> bool:
-    """Whether a group says of an account that it was split."""
+    """Return whether a group's response marks the account as split."""
     return ACCOUNT_FLAG_BUCKET in answer.state.account.flags
 
 
 def of_other_moments(told: Sequence[AccountAnswer]) -> list[int]:
-    """Return which answers have to be read again to be of one moment: none where one group has told all there is."""
-    items = [item for item, one in enumerate(told) if one.HasField("read_at")]  # also that there is no such account
-    is_spread = len({told[item].read_at.group for item in items}) > 1 and any(one.HasField("state") for one in told)
+    """Return the indexes of the responses that must be read again to form one snapshot.
+
+    The result is empty if no account is split and the responses come from one group.
+    """
+    items = [
+        item for item, response in enumerate(told) if response.HasField("read_at")
+    ]  # Includes "account not found".
+    is_spread = len({told[item].read_at.group for item in items}) > 1 and any(
+        response.HasField("state") for response in told
+    )
     return items if is_spread or any(map(is_bucket, told)) else []
 
 
 async def _in_groups(
     wanted: Mapping[int, Sequence[bytes]], how: GetAccountsRequest, ask: Ask, moment_ns: int = 0
 ) -> _Told:
-    """Ask each group for some accounts; raises `CallFailed`."""
+    """Read the given accounts from each group concurrently. Raises `CallFailed`."""
     part = partial(GetAccountsRequest, consistency=how.consistency, with_buckets=how.with_buckets)
     parts = {group: part(ids=ids) for group, ids in wanted.items() if ids}
-    asked = {group: ask("GetAccounts", group, part, GetAccountsResponse, moment_ns) for group, part in parts.items()}
-    found = _Told()
-    for group, told in all_of(await answers_of(asked)).items():
-        for account, one in zip(wanted[group], told.accounts, strict=True):
-            found.setdefault(account, {})[group] = one
-    return found
+    requests = {group: ask("GetAccounts", group, part, GetAccountsResponse, moment_ns) for group, part in parts.items()}
+    responses = _Told()
+    for group, group_response in all_of(await answers_of(requests)).items():
+        for account, response in zip(wanted[group], group_response.accounts, strict=True):
+            responses.setdefault(account, {})[group] = response
+    return responses
 
 
 async def _of_one_moment(
@@ -462,19 +530,22 @@ async def _of_one_moment(
     *,
     has_split: bool = True,
 ) -> T:
-    """Read as of a moment; again while groups cannot, and do not tell the same as the time before. What is as it was
-    `before` waits for no clock. A group of an earlier release does not say that it cannot: without split accounts, it
-    is believed as it always was."""
+    """Read from several groups as of one time, and retry with a later time if a group cannot serve that snapshot.
+
+    Two equal reads in a row also count as a snapshot, so a result that equals `before` does not wait for a slow clock.
+    A group of an earlier release ignores the snapshot time without an error, and its response is accepted unless an
+    account is split. Raises `CallFailed`.
+    """
     fault = contended()
     for _ in range(COLLECTIONS_MAX):
-        asked, is_same = asyncio.ensure_future(read(moment_ns)), _says_the_same
+        snapshot_read, is_same = asyncio.ensure_future(read(moment_ns)), _says_the_same
         try:
-            await asyncio.wait({asked}, timeout=CLOCK_S)
-            if before is not None and not asked.done():
-                as_it_is = await read(0)
-                if _has_rested(answers(before), answers(as_it_is)) and not asked.done():
-                    return as_it_is
-            after = await asked
+            await asyncio.wait({snapshot_read}, timeout=CLOCK_S)
+            if before is not None and not snapshot_read.done():
+                current = await read(0)
+                if _has_rested(answers(before), answers(current)) and not snapshot_read.done():
+                    return current
+            after = await snapshot_read
             if not has_split or _times(answers(after).values()) <= {moment_ns}:
                 return after
         except CallFailed as failed:
@@ -482,7 +553,7 @@ async def _of_one_moment(
                 raise
             fault, after, is_same = failed.fault, await read(0), _has_rested
         finally:
-            asked.cancel()
+            snapshot_read.cancel()
         if before is not None and is_same(answers(before), answers(after)):
             return after
         before, moment_ns = after, max(_times(answers(after).values()))
@@ -490,28 +561,36 @@ async def _of_one_moment(
 
 
 def _has_rested(before: Mapping[K, _Answer], after: Mapping[K, _Answer]) -> bool:
-    """Whether groups say the same twice, and not by chance: what is posted only grows, but holds come and go. That
-    takes two records; one may have brought a group's time to the moment."""
+    """Return whether two reads are equal because nothing changed between them.
+
+    Posted totals only grow, but a reservation can open and end between two reads. That takes two log records, so one
+    new record per group is allowed, because it may only have advanced the group's time.
+    """
     if not _says_the_same(before, after):
         return False
-    held = (one.state.balances for one in after.values() if isinstance(one, AccountAnswer))
-    has_holds = any(unsigned(one.debits_reserved) or unsigned(one.credits_reserved) for one in held)
-    return not has_holds or all(
-        one.read_at.log_index <= before[key].read_at.log_index + 1 for key, one in after.items()
+    all_balances = (response.state.balances for response in after.values() if isinstance(response, AccountAnswer))
+    has_reservations = any(
+        unsigned(balances.debits_reserved) or unsigned(balances.credits_reserved) for balances in all_balances
+    )
+    return not has_reservations or all(
+        response.read_at.log_index <= before[key].read_at.log_index + 1 for key, response in after.items()
     )
 
 
 def _flat(found: _Told) -> dict[tuple[bytes, int], AccountAnswer]:
-    return {(account, group): one for account, own in found.items() for group, one in own.items()}
+    return {(account, group): response for account, by_group in found.items() for group, response in by_group.items()}
 
 
 def _says_the_same(before: Mapping[K, _Answer], after: Mapping[K, _Answer]) -> bool:
     first, second = (
-        {key: one.state if isinstance(one, AccountAnswer) else one.balance for key, one in answers.items()}
+        {
+            key: response.state if isinstance(response, AccountAnswer) else response.balance
+            for key, response in answers.items()
+        }
         for answers in (before, after)
     )
     return first == second
 
 
 def _times(answers: Iterable[_Answer]) -> set[int]:
-    return {one.read_at.as_of for one in answers}
+    return {response.read_at.as_of for response in answers}

@@ -1,9 +1,10 @@
-"""Keeping the buckets of split accounts near the demand of their groups, and splitting hot accounts by policy.
+"""Background maintenance of split accounts: rebalancing buckets, splitting hot accounts and finishing interrupted work.
 
-Splits and updates that were left half done are finished here, too. All of it runs in every router, now and again, and
-remembers nothing that matters. Ids of moves are derived from account, minute, giver and taker, and a bucket whose share
-account changed since the last look rests for a minute: so several routers do not move twice. What to move is
-`engine.core.split.rebalancer`'s; what to split is what the leaders advise (`hot`).
+Every router runs these rounds and keeps no state that it cannot lose. Two rules stop several routers from making the
+same move. A move's id is derived from the account, the minute and both groups. A bucket whose share account changed
+since the last round is left alone for a minute.
+
+`engine.core.split.rebalancer` chooses the moves, and the groups' leaders advise which accounts to split.
 """
 
 import asyncio
@@ -26,12 +27,12 @@ from router.split.splitting import Splitting
 
 ROUND_S: Final = 15.0
 ROUND_S_MAX: Final = 10.0
-"""So long a round waits for a group, or tries to finish a split at first."""
+"""How long a round waits for a group, and the initial timeout for finishing an interrupted split."""
 DOUBLINGS_MAX: Final = 3
 FILLED_S_MAX: Final = 300.0
-"""A group has so long to say what it has, and to get what it lacks: behind the rounds."""
+"""How long a group has to list its buckets and receive the missing ones. This work continues between rounds."""
 BUCKETS_TOGETHER: Final = 1024
-"""Made by one request."""
+"""The maximum number of buckets that one request creates."""
 MINUTE_NS: Final = 60 * 10**9
 REPORT_HEAT: Final = "/postingengine.v1.AdminService/ReportHeat"
 
@@ -39,7 +40,7 @@ logger = logging.getLogger(__name__)
 
 
 class Memory:
-    """What is remembered of one bucket between two looks."""
+    """One bucket's totals from the previous round, its smoothed demand and the time of its last move."""
 
     def __init__(self, given: int, share: Counters) -> None:
         self.given, self.share = given, share
@@ -47,7 +48,7 @@ class Memory:
         self.moved_at_ns: int | None = None
 
     def look(self, given: int, share: Counters, now_ns: int) -> None:
-        """Take over what is seen now."""
+        """Update the demand and the time of the last move from the bucket's current totals."""
         self.demand = smoothed(self.demand, max(0, given - self.given))
         if share != self.share:
             self.moved_at_ns = now_ns
@@ -55,22 +56,22 @@ class Memory:
 
 
 class Rebalancing:
-    """One router's rounds."""
+    """Runs one router's periodic maintenance of split accounts."""
 
     def __init__(self, directory: Directory, buckets: Buckets, splitting: Splitting) -> None:
-        """Nothing runs yet."""
+        """Create the rebalancer. No round runs until `run` is called."""
         self._directory, self._buckets, self._splitting = directory, buckets, splitting
         self._memory: dict[tuple[bytes, int], Memory] = {}
         self._late = dict[bytes, Late]()
-        """By account: what a slow group answers counts in the next round."""
+        """The pending bucket reads of each account, so that a slow group's response counts in the next round."""
         self._filling = dict[int, asyncio.Task[Set[bytes]]]()
-        """By group: it gets what it lacks."""
+        """The running task that creates each group's missing buckets."""
         self._unfinished = dict[bytes, int]()
-        """Accounts whose split could not be finished, and how often that was tried: each try has twice as long."""
+        """The number of failed attempts to finish each interrupted split. The timeout doubles with each attempt."""
         self.moves = self.splits = 0
 
     async def keep_on(self) -> None:
-        """Do a round now and again, until cancelled."""
+        """Run a maintenance round every `ROUND_INTERVAL_S` until cancelled."""
         try:
             while True:
                 await asyncio.sleep(ROUND_S)
@@ -78,7 +79,7 @@ class Rebalancing:
                     await self._guarded(self.finish_splits)
                     await self._guarded(self._split_hot_ones)
                     await self._guarded(self._round)
-        finally:  # what goes on behind the rounds would find the channels closed
+        finally:  # Stop the background reads before the channels close.
             for filling in self._filling.values():
                 filling.cancel()
             for late in self._late.values():
@@ -92,7 +93,7 @@ class Rebalancing:
         except Exception:
             logger.exception("rebalancing the split accounts failed")
 
-    # ---- shares ----
+    # ---- Rebalancing ----
 
     async def _round(self) -> None:
         for split in self._buckets.map.splits:
@@ -103,95 +104,107 @@ class Rebalancing:
         state = await self._buckets.collect(account, deadline_s, late=self._late.setdefault(account, Late()))
         await self.balance(state, time.time_ns(), deadline_s)
         for group, version in state.versions.items():
-            if version < state.versions.get(state.home, 0):  # an update did not reach it, and nobody asked again
+            if version < state.versions.get(state.home, 0):  # The bucket missed an update that was not retried.
                 await self._buckets.make(group, [account], deadline_s)
 
     async def balance(self, state: SplitState, now_ns: int, deadline_s: float) -> None:
-        """Look at one account, and begin the moves that its groups' demand asks for. Raises nothing."""
-        side = limited_side(next(one.flags for one in state.buckets))
+        """Post the moves that bring one account's buckets in line with demand. Failed moves are only logged."""
+        side = limited_side(next(bucket.flags for bucket in state.buckets))
         if side is None:
-            return  # nothing is ever short
+            return  # Without a limit, no bucket is ever underfunded.
         if any(bucket.flags & (AccountFlag.FROZEN | AccountFlag.CLOSED) for bucket in state.buckets):
             return  # Nothing can be spent, and moving the overdraft would make the home refuse a valid closing.
-        pulls = self._pulls(state, side, now_ns)
+        moves = self._pulls(state, side, now_ns)
         nonce = (now_ns // MINUTE_NS).to_bytes(8, "little")
-        posted = await asyncio.gather(*(self._buckets.moved(state, side, pull, nonce, deadline_s) for pull in pulls))
+        posted = await asyncio.gather(*(self._buckets.moved(state, side, move, nonce, deadline_s) for move in moves))
         self.moves += sum(posted)
 
     def _pulls(self, state: SplitState, side: Side, now_ns: int) -> list[Pull]:
-        pools = {one.group: pool_of(one, side) for one in state.buckets}
-        debts = debts_paid(pools)  # else others spend once more what FORCE took
-        seen = []
-        for one in state.buckets:
-            key, given = (state.account, one.group), given_of(one, side)
-            memory = self._memory.setdefault(key, Memory(given, one.share))
-            memory.look(given, one.share, now_ns)
-            brought = sum(_brought(pull, one.group) for pull in debts)
-            rests_since_ns = None if brought else memory.moved_at_ns  # one that moves anyway moves all that it should
-            seen.append(Bucket(one.group, max(0, pools[one.group] + brought), memory.demand, rests_since_ns))
-        moves = next_moves(seen, now_ns)
-        pulls = united(debts + [Pull(one.source, share.group, share.amount) for one in moves for share in one.shares])
-        for group in {group for pull in pulls for group in (pull.giver, pull.taker)}:
+        spendable = {bucket.group: pool_of(bucket, side) for bucket in state.buckets}
+        debts = debts_paid(spendable)  # Otherwise other buckets could spend again what FORCE already took.
+        demands = []
+        for bucket in state.buckets:
+            key, outflow = (state.account, bucket.group), given_of(bucket, side)
+            history = self._memory.setdefault(key, Memory(outflow, bucket.share))
+            history.look(outflow, bucket.share, now_ns)
+            debt_change = sum(_brought(bucket_move, bucket.group) for bucket_move in debts)
+            last_move_ns = None if debt_change else history.moved_at_ns  # Paying a debt lifts the pause.
+            demands.append(
+                Bucket(bucket.group, max(0, spendable[bucket.group] + debt_change), history.demand, last_move_ns)
+            )
+        moves = next_moves(demands, now_ns)
+        bucket_moves = united(
+            debts + [Pull(planned.source, share.group, share.amount) for planned in moves for share in planned.shares]
+        )
+        for group in {group for bucket_move in bucket_moves for group in (bucket_move.giver, bucket_move.taker)}:
             self._memory[state.account, group].moved_at_ns = now_ns
-        return pulls
+        return bucket_moves
 
-    # ---- splits that nobody finished ----
+    # ---- Interrupted splits ----
 
     async def finish_splits(self) -> None:
-        """Bring to their end splits that their homes have logged and the directory has not: whoever began them died.
+        """Finish the splits that a home group has logged but the directory has not, because their router crashed.
 
-        Till then the account has one bucket, at home, whose shortness no other group can relieve. A group that was away
-        meanwhile gets its buckets, too.
+        Until then the account has only its home bucket, which no other group can fund. This also creates the buckets
+        that a group missed while it was unavailable.
         """
         groups = [group for group in self._directory.groups if group != DIRECTORY_GROUP]
         for group in groups:
             if group not in self._filling:
                 self._filling[group] = asyncio.create_task(self._filled(group))
-        filled, _ = await asyncio.wait(self._filling.values(), timeout=ROUND_S_MAX)
-        self._filling = {group: one for group, one in self._filling.items() if one not in filled}
-        begun = {account for one in filled for account in one.result() if account not in self._buckets.map}
-        if begun:
-            await self._buckets.refresh()  # what was finished since is there
-        begun -= {one.account for one in self._buckets.map.splits}
-        self._unfinished = {account: tries for account, tries in self._unfinished.items() if account in begun}
-        for account in sorted(begun):
+        done, _ = await asyncio.wait(self._filling.values(), timeout=ROUND_S_MAX)
+        self._filling = {group: task for group, task in self._filling.items() if task not in done}
+        interrupted = {account for task in done for account in task.result() if account not in self._buckets.map}
+        if interrupted:
+            await self._buckets.refresh()  # Another router may have finished them.
+        interrupted -= {split.account for split in self._buckets.map.splits}
+        self._unfinished = {account: tries for account, tries in self._unfinished.items() if account in interrupted}
+        for account in sorted(interrupted):
             tries = self._unfinished.get(account, 0)
-            patience_s = ROUND_S_MAX * (1 << min(tries, DOUBLINGS_MAX))
+            timeout_s = ROUND_S_MAX * (1 << min(tries, DOUBLINGS_MAX))
             try:
-                await self._splitting.split(account, asyncio.get_running_loop().time() + patience_s)
-            except CallFailed as failed:  # one that was closed since stays as it is, and others do not wait for it
+                await self._splitting.split(account, asyncio.get_running_loop().time() + timeout_s)
+            except CallFailed as failed:  # For example a closed account. Go on with the others.
                 self._unfinished[account] = tries + 1
                 if not tries:
-                    logger.warning("account %s is split at its home only, and stays so: %s", account.hex(), failed)
+                    logger.warning(
+                        "the interrupted split of account %s could not be finished; only its home group has "
+                        "a bucket: %s",
+                        account.hex(),
+                        failed,
+                    )
             else:
-                logger.warning("account %s was split at its home only: its split is finished", account.hex())
+                logger.warning("finished the interrupted split of account %s", account.hex())
 
     async def _filled(self, group: int) -> Set[bytes]:
-        """Return the accounts that a group has buckets of, and give it those that it lacks; none where it is away."""
+        """Create the buckets that `group` is missing, and return the accounts that already had a bucket there.
+
+        The result is empty if the group is unavailable.
+        """
         deadline_s = asyncio.get_running_loop().time() + FILLED_S_MAX
-        has = set[bytes]()
+        present = set[bytes]()
         try:
-            has.update(await self._buckets.listed(group, deadline_s))
-            missing = [one.account for one in self._buckets.map.splits if one.account not in has]
+            present.update(await self._buckets.listed(group, deadline_s))
+            missing = [split.account for split in self._buckets.map.splits if split.account not in present]
             for first in range(0, len(missing), BUCKETS_TOGETHER):
                 await self._buckets.make(group, missing[first : first + BUCKETS_TOGETHER], deadline_s)
         except CallFailed as failed:
-            logger.info("group %d does not get its buckets this time: %s", group, failed)
-        return has
+            logger.info("could not create the missing buckets of group %d in this round: %s", group, failed)
+        return present
 
-    # ---- the policy ----
+    # ---- Automatic splitting ----
 
     async def _split_hot_ones(self) -> None:
-        """Split what the groups' leaders advise to split, if the policy says so."""
+        """Split the accounts that the groups' leaders advise splitting, if the policy is `automatic`."""
         hot = self._directory.config.hot_accounts
         if hot.policy is not HotAccountsPolicy.AUTOMATIC:
             return
-        for one in await self._advised():
+        for candidate in await self._advised():
             if len(self._buckets.map) >= hot.accounts_max:
                 logger.info("%d accounts are split, the most that hot_accounts allows", hot.accounts_max)
                 return
-            if one.account not in self._buckets.map:
-                await self._split(one)
+            if candidate.account not in self._buckets.map:
+                await self._split(candidate)
 
     async def _split(self, one: HotAccount) -> None:
         deadline_s = asyncio.get_running_loop().time() + ROUND_S_MAX
@@ -205,14 +218,14 @@ class Rebalancing:
 
     async def _advised(self) -> Sequence[HotAccount]:
         deadline_s = asyncio.get_running_loop().time() + ROUND_S_MAX
-        found = list[HotAccount]()
+        advised = list[HotAccount]()
         for group in self._directory.groups:
             request, client = ReportHeatRequest(groups=[group]).SerializeToString(), self._directory.client(group)
-            answer = ReportHeatResponse.FromString(await client.call(REPORT_HEAT, request, deadline_s, CALLER))
-            found += [one for heat in answer.groups for one in heat.accounts if one.split_advised]
-        return sorted(found, key=lambda one: (-one.transfers_per_s, one.account))
+            response = ReportHeatResponse.FromString(await client.call(REPORT_HEAT, request, deadline_s, CALLER))
+            advised += [candidate for heat in response.groups for candidate in heat.accounts if candidate.split_advised]
+        return sorted(advised, key=lambda candidate: (-candidate.transfers_per_s, candidate.account))
 
 
 def _brought(pull: Pull, group: int) -> int:
-    """Return what a group's bucket has more after a move, or less."""
+    """Return the amount by which a move changes the bucket of `group`, which is negative for the source."""
     return pull.amount * ((group == pull.taker) - (group == pull.giver))

@@ -1,5 +1,8 @@
-"""What a transfer or chain needs of a bucket that was short for it. Pure functions of its rows, and of what is left of
-the reservations, transfers and accounts that say how much they move."""
+"""Computes the amount that a transfer or chain requires in an underfunded bucket.
+
+The functions are pure. Their inputs are the rows and the remaining amounts of the reservations, original transfers and
+accounts that determine how much the rows move.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
@@ -27,7 +30,10 @@ _ALL_WORD: Final = AMOUNT_ALL & 0xFFFF_FFFF_FFFF_FFFF
 
 
 class Leg(NamedTuple):
-    """One transfer as asked for, its accounts as the money goes: a REVERSE debits the record's credit account."""
+    """One requested transfer, with its accounts in the direction of the money.
+
+    A REVERSE debits its row's credit account.
+    """
 
     debit: bytes
     credit: bytes
@@ -39,7 +45,7 @@ class Leg(NamedTuple):
 
 
 class Draw(NamedTuple):
-    """The side of an account that a leg draws on."""
+    """An account together with the side of it that a leg draws on."""
 
     account: bytes
     side: Side

@@ -1,7 +1,7 @@
-"""Transfers and chains that a bucket of a split account was short for, until each has an outcome or a fault.
+"""Retries transfers and chains whose bucket was underfunded, until each has an outcome or a fault.
 
-A *unit* is a transfer by itself or a chain, as one group was asked for it. All of a caller's units that one group was
-short for go together: one relief, one request, however many they are.
+A *unit* is a single transfer or a chain, as it was sent to one group. All of a caller's underfunded units in one group
+are funded together and then posted again in one request.
 """
 
 import asyncio
@@ -64,7 +64,7 @@ IN_ANOTHER_BUCKET: Final = refused(
 
 
 class Unit:
-    """One unit that was short."""
+    """A transfer or chain whose bucket was underfunded, with the account side and the amount that it requires."""
 
     __slots__ = ("_legs", "draw", "leg", "reason", "rows", "sources", "tries", "want")
 
@@ -155,7 +155,7 @@ Fail = Callable[[Rows, CallFailed], None]
 
 
 class ShortUnits:
-    """Those of one caller in one group."""
+    """Funds and retries one caller's underfunded transfers and chains in one group."""
 
     def __init__(self, group: int, funds: Funds, read_rests: ReadRests, post: PostAgain, end: End, fail: Fail) -> None:
         self._group, self._funds, self._post, self._end, self._fail = group, funds, post, end, fail
@@ -233,7 +233,10 @@ class ShortUnits:
 
 
 class ChainRelief:
-    """Relief for one chain that buckets are short for; call `done` once it has asked again."""
+    """Funds the underfunded buckets of one transaction on the general path.
+
+    Call `done` after the transaction was retried.
+    """
 
     def __init__(self, driven: IndividualChain, funds: Funds, read_rests: ReadRests) -> None:
         self._driven, self._funds, self._ticket = driven, funds, funds.ticket()
@@ -350,7 +353,7 @@ class ChainRelief:
 
 
 class _Rests:
-    """What is left of what says how much short units move, as the group that decides them has it."""
+    """Reads from the coordinator the remaining amounts that determine how much an underfunded unit moves."""
 
     def __init__(self, group: int, read_rests: ReadRests) -> None:
         self._group, self._read_rests = group, read_rests
@@ -382,7 +385,7 @@ _REFUSED: Final = np.array(sorted(REFUSALS), np.uint8)
 
 
 class Refused(NamedTuple):
-    """What a group answered to refusals."""
+    """A group's response to a request to log refusals for several single transfers."""
 
     results: npt.NDArray[np.void]
     """Shape (n,), dtype `RESULT`; without meaning where not `told`."""

@@ -1,7 +1,8 @@
-"""SplitAccount and MergeAccount: logged at the account's home first, then in the directory, then elsewhere.
+"""Serves SplitAccount and MergeAccount, and applies account updates to all buckets of a split account.
 
-Both run under load and may be repeated. A split that stops half way is no harm: an account whose home alone has a
-bucket is routed as before, and any later split goes on from there.
+A split is logged in the account's home group first, then in the directory, and then in the other groups. Splits and
+merges run under load and can be retried. An interrupted split does no harm, because an account that is not yet in the
+directory is routed as before, and a later split continues from there.
 """
 
 import asyncio
@@ -34,84 +35,93 @@ from router.split.closing import Closing
 from router.split.funds import Need, SplitState, Verdict, Want
 
 SPLITS_MAX: Final = 4096
-"""Accounts ever split in one cluster: every router keeps them in memory."""
+"""The maximum number of accounts that one cluster can ever split, because every router keeps them in memory."""
 MERGE_S_MAX: Final = 60.0
 MERGE_PAUSE_S: Final = 0.1
 
 
 class Splitting:
-    """Splits and merges accounts."""
+    """Splits accounts into buckets, and merges their money back into the home bucket."""
 
     def __init__(self, directory: Directory, limits: LimitsConfig, buckets: Buckets) -> None:
-        """Act on the groups of `directory`."""
+        """Create the handlers for the groups in `directory`."""
         self._directory, self._limits, self._buckets = directory, limits, buckets
 
     def handlers(self) -> dict[str, Handler]:
-        """Return the handlers by rpc name."""
+        """Return the request handlers by RPC name."""
         return {"SplitAccount": self.split_account, "MergeAccount": self.merge_account}
 
     async def split_account(self, request: bytes, context: ServerContext) -> bytes:
-        """Serve SplitAccount."""
-        asked = parsed(SplitAccountRequest, request)
+        """Validate a SplitAccount request and split the account."""
+        parsed_request = parsed(SplitAccountRequest, request)
         deadline_s = deadline_of(context, self._limits.read_deadline_ms_default)
-        self._check_id(asked.account)
-        if asked.buckets != len(self._directory.groups):
-            await self._directory.refresh()  # one may just have been added
-        self._check_number(asked.buckets)
-        split = partial(self.split, bytes(asked.account), deadline_s)
+        self._check_id(parsed_request.account)
+        if parsed_request.buckets != len(self._directory.groups):
+            await self._directory.refresh()  # A group may have just been added.
+        self._check_number(parsed_request.buckets)
+        split = partial(self.split, bytes(parsed_request.account), deadline_s)
         return (await self._directory.placed(split, deadline_s)).SerializeToString()
 
     async def merge_account(self, request: bytes, context: ServerContext) -> bytes:
-        """Serve MergeAccount."""
-        asked = parsed(MergeAccountRequest, request)
+        """Validate a MergeAccount request and move the account's money to its home group."""
+        parsed_request = parsed(MergeAccountRequest, request)
         deadline_s = deadline_of(context, self._limits.read_deadline_ms_default)
-        self._check_id(asked.account)
+        self._check_id(parsed_request.account)
         until_s = min(deadline_s, asyncio.get_running_loop().time() + MERGE_S_MAX)
-        return (await self.merge(bytes(asked.account), until_s)).SerializeToString()
+        return (await self.merge(bytes(parsed_request.account), until_s)).SerializeToString()
 
-    # ---- splitting ----
+    # ---- Splitting ----
 
     async def split(self, account: bytes, deadline_s: float) -> SplitAccountResponse:
-        """Split an account; `deadline_s` is on the loop's clock. Raises `CallFailed`."""
-        home, placed_by = self._buckets.home_of(account), self._directory.placement.epoch
-        held, in_directory = await asyncio.gather(
+        """Create an account's bucket in every reachable group.
+
+        `deadline_s` is on the event loop's clock. Raises `CallFailed`.
+        """
+        home, placement_epoch = self._buckets.home_of(account), self._directory.placement.epoch
+        home_response, in_directory = await asyncio.gather(
             self._buckets.held(home, [account], deadline_s),
             self._buckets.held(DIRECTORY_GROUP, [account], deadline_s),
         )
-        at_home, known = held[0][0], in_directory[0][0]
-        self._check_home(at_home, known)
-        epoch = await self._made(home, row_of(account, at_home), deadline_s, placed_by)  # now it moves no more
-        again = partial(self._buckets.at_home, [account], deadline_s)  # an update until now was told to no other group
+        at_home, directory_report = home_response[0][0], in_directory[0][0]
+        self._check_home(at_home, directory_report)
+        # This fixes the home group.
+        epoch = await self._made(home, row_of(account, at_home), deadline_s, placement_epoch)
+        # Read again, to include any update made meanwhile.
+        read_home = partial(self._buckets.at_home, [account], deadline_s)
         try:
-            row = row_of(account, (await self._directory.placed(again, deadline_s))[account])
+            row = row_of(account, (await self._directory.placed(read_home, deadline_s))[account])
             if home != DIRECTORY_GROUP:
                 epoch = await self._made(DIRECTORY_GROUP, row, deadline_s)
-        except CallFailed as failed:  # routers finish what is half done
+        except CallFailed as failed:  # A background round will finish the split.
             raise CallFailed(faults.after_unknown(failed.fault)) from failed
         others = sorted(set(self._directory.groups) - {home, DIRECTORY_GROUP})
-        reached = await asyncio.gather(
+        results = await asyncio.gather(
             *(self._made(group, row, deadline_s) for group in others), return_exceptions=True
         )
         await self._buckets.refresh(deadline_s)
-        made = [group for group, one in zip(others, reached, strict=True) if not isinstance(one, BaseException)]
-        return SplitAccountResponse(epoch=epoch, home=home, groups=sorted({home, DIRECTORY_GROUP, *made}))
+        created = [
+            group for group, result in zip(others, results, strict=True) if not isinstance(result, BaseException)
+        ]
+        return SplitAccountResponse(epoch=epoch, home=home, groups=sorted({home, DIRECTORY_GROUP, *created}))
 
     def _check_home(self, home: Held, known: Held) -> None:
         if home.presence is Presence.ABSENT:
-            message = "no account of that id; create it before it is split"
+            message = "the account does not exist; create it before splitting it"
             raise CallFailed(faults.Fault(faults.NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, message))
         if home.presence is Presence.INTERNAL:
             raise CallFailed(_internal())
         if home.bucket.flags & AccountFlag.CLOSED:
-            raise CallFailed(faults.refused(Reason.ACCOUNT_CLOSED, "the account is closed: nothing is posted to it"))
+            raise CallFailed(faults.refused(Reason.ACCOUNT_CLOSED, "the account is closed and cannot be split"))
         if known.presence is Presence.BUCKET and home.presence is Presence.BUCKET:
             message = (
-                "the account is split already, and a split is for ever: a merge brings its money home and keeps its"
-                " buckets, which fill again as they are paid in or asked for; there is nothing to split again"
+                "the account is split already; a split is permanent, because a merge moves the money to "
+                "the home group but keeps the buckets"
             )
             raise CallFailed(faults.refused(Reason.ACCOUNT_SPLIT_ALREADY, message))
         if len(self._buckets.map) >= SPLITS_MAX:
-            message = f"{SPLITS_MAX} accounts are split already, which is the most"
+            message = (
+                f"cannot split the account because the cluster has reached its limit of {SPLITS_MAX} split accounts"
+            )
             raise CallFailed(faults.refused(Reason.BUCKETS_INVALID, message))
 
     async def _made(self, group: int, row: bytes, deadline_s: float, epoch: int | None = None) -> int:
@@ -122,7 +132,7 @@ class Splitting:
 
     def _check_id(self, account: bytes) -> None:
         if len(account) != ID_BYTES or account == bytes(ID_BYTES):
-            message = f"account has {len(account)} bytes; an id has {ID_BYTES}, not all zeros"
+            message = f"account must be {ID_BYTES} bytes and not all zeros; got {len(account)} bytes"
             raise CallFailed(faults.invalid(Reason.ID_LENGTH_INVALID, message, field="account"))
         if is_internal_id(account):
             raise CallFailed(_internal())
@@ -133,28 +143,28 @@ class Splitting:
             message = "the cluster has one group, in which a hot account costs nothing extra: there is nothing to split"
             raise CallFailed(faults.invalid(Reason.BUCKETS_INVALID, message, field="buckets"))
         if buckets != groups:
-            message = f"an account is split into one bucket for each group: ask for {groups}, not {buckets}"
+            message = f"an account is split into one bucket per group, so buckets must be {groups}; got {buckets}"
             raise CallFailed(faults.invalid(Reason.BUCKETS_INVALID, message, field="buckets"))
 
-    # ---- merging ----
+    # ---- Merging ----
 
     async def merge(self, account: bytes, deadline_s: float) -> MergeAccountResponse:
-        """Bring an account's money home; raises `CallFailed`."""
-        held, _ = await self._buckets.held(DIRECTORY_GROUP, [account], deadline_s)
-        if held[0].presence is not Presence.BUCKET:
+        """Move the money of all other buckets to the account's home bucket. Raises `CallFailed`."""
+        reports, _ = await self._buckets.held(DIRECTORY_GROUP, [account], deadline_s)
+        if reports[0].presence is not Presence.BUCKET:
             message = "the account was never split: there is nothing to merge"
             raise CallFailed(faults.refused(Reason.ACCOUNT_NOT_SPLIT, message))
-        merging = _Merging(self._buckets)
-        while not await self._directory.placed(partial(merging.round, account, deadline_s), deadline_s):
+        progress = _Merging(self._buckets)
+        while not await self._directory.placed(partial(progress.round, account, deadline_s), deadline_s):
             if asyncio.get_running_loop().time() + MERGE_PAUSE_S >= deadline_s:
-                raise CallFailed(faults.unavailable(Reason.MERGE_UNFINISHED, merging.unfinished()))
+                raise CallFailed(faults.unavailable(Reason.MERGE_UNFINISHED, progress.unfinished()))
             await asyncio.sleep(MERGE_PAUSE_S)
         home = self._buckets.home_of(account)
-        return MergeAccountResponse(home=home, moved=uint128(merging.moved), moves=merging.moves)
+        return MergeAccountResponse(home=home, moved=uint128(progress.moved), moves=progress.moves)
 
 
 class _Merging:
-    """One merge: a bucket is done once nothing was held there, and what could be spent there then was brought home."""
+    """The progress of one merge. A bucket is done after it was emptied at a time when it had no open reservations."""
 
     def __init__(self, buckets: Buckets) -> None:
         self._buckets = buckets
@@ -163,100 +173,114 @@ class _Merging:
         self.moved = self.moves = 0
 
     async def round(self, account: bytes, deadline_s: float) -> bool:
-        """Move what there is; return whether every bucket is done."""
+        """Move the buckets' spendable money to the home bucket, and return whether every bucket is done."""
         state = await self._buckets.collect(account, deadline_s)
-        flags = next((one.flags for one in state.buckets), 0)
+        flags = next((bucket.flags for bucket in state.buckets), 0)
         side = limited_side(flags)
-        pulls, nonce = drains_to(state.home, state.buckets), secrets.token_bytes(NONCE_BYTES)
+        moves, nonce = drains_to(state.home, state.buckets), secrets.token_bytes(NONCE_BYTES)
         posted = await asyncio.gather(
-            *(self._buckets.moved(state, side or Side.DEBIT, pull, nonce, deadline_s) for pull in pulls)
+            *(self._buckets.moved(state, side or Side.DEBIT, move, nonce, deadline_s) for move in moves)
         )
         failed = set[int]()
-        for pull, is_posted in zip(pulls, posted, strict=True):
+        for move, is_posted in zip(moves, posted, strict=True):
             if is_posted:
-                self.moved, self.moves = self.moved + pull.amount, self.moves + 1
+                self.moved, self.moves = self.moved + move.amount, self.moves + 1
             else:
-                failed.add(pull.giver if pull.taker == state.home else pull.taker)
+                failed.add(move.giver if move.taker == state.home else move.taker)
         self._holding = _holding(state, side)
-        others = {one.group for one in state.buckets} - {state.home}
+        others = {bucket.group for bucket in state.buckets} - {state.home}
         self._done |= others - failed - set(self._holding)
         return others <= self._done
 
     def unfinished(self) -> str:
-        """Say what it waited for."""
-        where = f"reservations are open in group {self._holding[0]}" if self._holding else "other callers were quicker"
-        return f"not everything could be brought home in time, as {where}; ask again later"
+        """Return the error message for a merge that ran out of time."""
+        cause = (
+            f"reservations are open in group {self._holding[0]}"
+            if self._holding
+            else ("concurrent transfers changed the buckets")
+        )
+        return f"the merge did not finish in time because {cause}; retry later"
 
 
 def _holding(state: SplitState, side: Side | None) -> list[int]:
-    """Return the groups, other than home, whose bucket has something reserved."""
+    """Return the groups, other than the home group, whose buckets have reserved amounts."""
     sides = (Side.DEBIT, Side.CREDIT) if side is None else (side,)
-    return [one.group for one in state.buckets if one.group != state.home and any(held_of(one, side) for side in sides)]
+    return [
+        bucket.group
+        for bucket in state.buckets
+        if bucket.group != state.home and any(held_of(bucket, side) for side in sides)
+    ]
 
 
 def _refused_by(outcome: Outcome, group: int) -> faults.Fault:
     if outcome is Outcome.ACCOUNT_CLOSED:
-        return faults.refused(Reason.ACCOUNT_CLOSED, "the account is closed: nothing is posted to it")
+        return faults.refused(Reason.ACCOUNT_CLOSED, "the account is closed and cannot be split")
     if outcome is Outcome.ACCOUNT_IS_INTERNAL:
         return _internal()
     if outcome is Outcome.ACCOUNT_HAS_LIMITS:
-        message = "the account has limits over time, which one group must judge: take them off before it is split"
+        message = "the account has velocity limits, which a single group must enforce; remove them before splitting it"
         return faults.refused(Reason.BUCKETS_INVALID, message)
     message = f"group {group} refused the bucket: {outcome.name}"
     return faults.refused(Reason.BUCKETS_INVALID, message)
 
 
 def _internal() -> faults.Fault:
-    message = "this is one of the engine's own accounts; only callers' accounts are split"
+    message = "this account is system-owned; only accounts that callers created can be split"
     return faults.invalid(Reason.ACCOUNT_IS_INTERNAL, message, field="account")
 
 
-# UpdateAccounts of split accounts: home first, then the other buckets are brought up to what home says.
-#
-# Freezing takes effect bucket by bucket, and is answered once all have it. `router.split.closing` describes closing.
+# UpdateAccounts for split accounts. The home group applies an update first, and the router then copies it to the other
+# buckets. A freeze therefore takes effect bucket by bucket, and the caller gets a response after all buckets have it.
+# `router.split.closing` describes closing.
 
 
 Send = Callable[[Sequence[AccountUpdate]], Awaitable[Sequence[AccountResult]]]
-"""Has a home judge updates; raises `CallFailed`."""
+"""A function that sends account updates to their home group and returns the results. It raises `CallFailed`."""
 
 
 class SplitUpdates:
-    """What a router does before and after updates of accounts that may be split."""
+    """Wraps account updates with the steps that split accounts need before and after the home group applies them."""
 
     def __init__(self, directory: Directory, buckets: Buckets) -> None:
-        """Reach the groups of `directory`."""
+        """Create the updater for the groups in `directory`."""
         self._directory, self._buckets = directory, buckets
 
     async def update(
         self, updates: Sequence[AccountUpdate], send: Send, deadline_s: float
     ) -> list[AccountResult | Fault]:
-        """Update accounts of one home; raises `CallFailed`."""
+        """Apply updates to accounts that share a home group, including their buckets. Raises `CallFailed`."""
         if self._directory.placement.single is not None or not updates:
             return list(await send(updates))
         split, ticket = await self._split(updates, deadline_s), self._buckets.funds.ticket()
         closing = Closing(self._buckets)
         try:
-            prepared = (self._prepared(one, split.get(one.account), ticket, closing, deadline_s) for one in updates)
-            kept_back = await asyncio.gather(*prepared)
-            sent = [one for one, fault in zip(updates, kept_back, strict=True) if fault is None]
+            prepared = (
+                self._prepared(update, split.get(update.account), ticket, closing, deadline_s) for update in updates
+            )
+            preparation_faults = await asyncio.gather(*prepared)
+            sent = [update for update, fault in zip(updates, preparation_faults, strict=True) if fault is None]
             results = await send(sent) if sent else []
         finally:
             for account in split:
                 self._buckets.funds.done(account, ticket)
-        spread, _ = await asyncio.gather(self._spread(sent, results, deadline_s), closing.release_guards(deadline_s))
-        told = iter(spread)
-        return [fault or next(told) for fault in kept_back]
+        final_results, _ = await asyncio.gather(
+            self._spread(sent, results, deadline_s), closing.release_guards(deadline_s)
+        )
+        remaining_results = iter(final_results)
+        return [fault or next(remaining_results) for fault in preparation_faults]
 
     async def _split(self, updates: Sequence[AccountUpdate], deadline_s: float) -> dict[bytes, Held]:
-        """Return what their home has of those accounts that are split; raises `CallFailed`."""
-        held = await self._buckets.at_home([one.account for one in updates if len(one.account) == ID_BYTES], deadline_s)
-        return {account: one for account, one in held.items() if one.presence is Presence.BUCKET}
+        """Return the home group's report for each updated account that is split. Raises `CallFailed`."""
+        reports = await self._buckets.at_home(
+            [update.account for update in updates if len(update.account) == ID_BYTES], deadline_s
+        )
+        return {account: report for account, report in reports.items() if report.presence is Presence.BUCKET}
 
     async def _prepared(
         self, update: AccountUpdate, held: Held | None, ticket: int, closing: Closing, deadline_s: float
     ) -> Fault | None:
-        """Enable the home of a split account to judge an update for all buckets; return the fault if that fails."""
-        if held is None or update.expected_version < held.version:  # its home has the answer, or refuses it
+        """Prepare the home group to validate an update on behalf of all buckets. Return the fault if that fails."""
+        if held is None or update.expected_version < held.version:  # The home replays or refuses an old update.
             return None
         if update.closed:
             work = partial(closing.prepare, update.account, deadline_s)
@@ -269,7 +293,7 @@ class SplitUpdates:
         return None
 
     async def _covered(self, update: AccountUpdate, held: Held, ticket: int, deadline_s: float) -> None:
-        """Bring home as much as an overdraft is lowered by, unless the whole account has less."""
+        """Fund the home bucket with the amount by which an overdraft is lowered, unless the whole account has less."""
         side, home = limited_side(held.bucket.flags), held.bucket.group
         while side is not None and held.version <= update.expected_version:
             lowered = held.bucket.overdraft - unsigned(update.overdraft_limit)
@@ -284,18 +308,21 @@ class SplitUpdates:
     async def _spread(
         self, updates: Sequence[AccountUpdate], results: Sequence[AccountResult], deadline_s: float
     ) -> list[AccountResult | Fault]:
-        """Bring the other buckets of what was updated up to date; return the results, or why that is not known yet."""
-        is_done = [int(one.outcome) == Outcome.ACCOUNT_UPDATED for one in results]
+        """Copy successful updates to the other buckets, and return the results.
+
+        An update that may not have reached every bucket gets an "outcome unknown" fault instead of its result.
+        """
+        is_done = [int(result.outcome) == Outcome.ACCOUNT_UPDATED for result in results]
         updated = list(compress(updates, is_done))
         try:
             split = await self._directory.placed(partial(self._split, updated, deadline_s), deadline_s)
         except CallFailed as failed:
-            unknown = dict.fromkeys((one.account for one in updated), _not_everywhere(failed))
+            unknown = dict.fromkeys((update.account for update in updated), _not_everywhere(failed))
         else:
-            found = await asyncio.gather(*(self._levelled(account, deadline_s) for account in split))
-            unknown = {account: fault for account, fault in zip(split, found, strict=True) if fault is not None}
-        told = zip(updates, results, is_done, strict=True)
-        return [unknown.get(update.account, result) if done else result for update, result, done in told]
+            sync_faults = await asyncio.gather(*(self._levelled(account, deadline_s) for account in split))
+            unknown = {account: fault for account, fault in zip(split, sync_faults, strict=True) if fault is not None}
+        outcomes = zip(updates, results, is_done, strict=True)
+        return [unknown.get(update.account, result) if done else result for update, result, done in outcomes]
 
     async def _levelled(self, account: bytes, deadline_s: float) -> Fault | None:
         async def make() -> None:
@@ -310,5 +337,5 @@ class SplitUpdates:
 
 
 def _not_everywhere(failed: CallFailed) -> Fault:
-    again = "the home of the account has the update; ask again with the same id until all its buckets have it"
-    return fate_unknown(f"{failed.fault.message} ({again})")
+    advice = "the account's home group has the update; retry with the same id until all of its buckets have it"
+    return fate_unknown(f"{failed.fault.message} ({advice})")

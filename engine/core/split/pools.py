@@ -235,7 +235,7 @@ def _got(counters: Counters, side: Side) -> int:
 
 
 def _out(counters: Counters, side: Side) -> int:
-    """What went out, and what is held, on that side."""
+    """Return the posted and reserved total on one side."""
     return _held(counters, side) + (counters.debits_posted if side is Side.DEBIT else counters.credits_posted)
 
 
