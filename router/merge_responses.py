@@ -378,7 +378,8 @@ def told_transfer(
     if len(records) > 1:
         records = [record._replace(body=body_of(transfer)) for record, transfer in zip(records, stored, strict=True)]
     for index, record in enumerate(records):
-        # The flag covers buckets outside the homes.
+        # Use `expired_everywhere` if it is set, because a reservation on a bucket does not run in its accounts' home
+        # groups.
         if record.hold is State.EXPIRED and not stored[index].expired_everywhere:
             accounts = stored[index].transfer.debit_account, stored[index].transfer.credit_account
             records[index] = record._replace(homes=tuple(placement.groups_of_ids(accounts).tolist()))

@@ -132,7 +132,7 @@ class Reading:
             else [index for index, account_response in enumerate(responses) if is_bucket(account_response)]
         )
         fault = await self.join(query, responses, items, context)
-        # Do not fake a snapshot.
+        # Responses from different times would look like one snapshot, so the failed group's items get the fault.
         if fault is not None and all(responses[item].HasField("read_at") for item in items):
             for item in [item for item in items if responses[item].read_at.group == fault.group] or items:
                 responses[item] = account_pb2.AccountAnswer(fault=faults.status_of(faults.at_item(fault, item)))

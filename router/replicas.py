@@ -208,13 +208,15 @@ def without_leader(group: int, answers: Mapping[str, bool], own: Sequence[Replic
         addresses = ", ".join(answers)
         subject = f"its replica at {addresses} is" if count == 1 else f"its replicas at {addresses} are"
         message = (
-            f"group {group} does not answer: {subject} unresponsive; start any replica that is down, and restart "
-            "any that hangs"
+            f"group {group} does not answer: {subject} unresponsive; start the replicas that are down, and restart "
+            "any that hang"
         )
     elif voters and 2 * (len(down) + len(empty)) >= len(voters) and (empty or len(voters) != count):
         needed = f"{len(voters) // 2 + 1} of the voters {', '.join(voters)} must be running with their data"
-        problems = ", ".join((*(f"{voter} is silent" for voter in down), *(f"{voter} has none" for voter in empty)))
-        remedy = "start the replicas that are down; if " if down else "as "
+        problems = ", ".join(
+            (*(f"{voter} is unresponsive" for voter in down), *(f"{voter} has no data" for voter in empty))
+        )
+        remedy = "start the replicas that are down; if " if down else "because "
         message = (
             f"group {group} has no leader: {needed}, and {problems}; {remedy}too many are lost, `restore` a backup"
         )

@@ -124,18 +124,24 @@ class Finding:
         size, arguments = page_size_of(query.page_size), arguments_of(query)
         query.reference_text = text  # Groups also search for the text's other Unicode forms.
         call_group, span = self._asker(query, context), None
-        if query.open_holds and (query.from_time or query.to_time):  # Groups index these by local time.
+        # Each group indexes open reservations by the time at which it learned of them, so the router applies the time
+        # range.
+        if query.open_holds and (query.from_time or query.to_time):
             span, query.from_time, query.to_time = range(query.from_time, query.to_time or 1 << 64), 0, 0
         cursors = _cursors_of(query.page_token, arguments)
         until = cursors.pop(_UNTIL, _END)
         is_at_home = _is_of_account(query) and not (is_split or self._reading.is_in_map(query.account))
-        may_grow = not (cursors and query.newest_first)  # Otherwise other groups have only newer transfers.
-        if len(cursors) <= 1 and _is_of_account(query):  # The list moves with the account.
+        # A newest-first list cannot gain groups after its first page, because their transfers would be newer than that
+        # page.
+        may_grow = not (cursors and query.newest_first)
+        # If the account has moved to a new group, its list continues in that group.
+        if len(cursors) <= 1 and _is_of_account(query):
             cursors = {self._directory.placement.home_of(query.account): next(iter(cursors.values()), _Cursor())}
         if may_grow and not (is_at_home and len(cursors) == 1):
             cursors = dict.fromkeys(self._directory.groups, _Cursor()) | cursors
         open_cursors = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
-        is_now = not until.from_ns and not has_passed(query.to_time - 1)  # A past range shows current states.
+        # A list of a past time range reports its transfers in their current state.
+        is_now = not until.from_ns and not has_passed(query.to_time - 1)
         if not until.from_ns and len(cursors) > 1:
             until = _END._replace(from_ns=await _moment(dict(open_cursors), query, call_group))
             open_cursors = [(group, cursor.ending_at(until.from_ns, query)) for group, cursor in open_cursors]
@@ -177,7 +183,8 @@ class Finding:
                     for group, pending in pending_by_group.items()
                     if group not in response.missing
                 }
-            # Tokens are bound to the snapshot.
+            # Keep the snapshot time, because the groups' page tokens are valid only for the list that ends at that
+            # time.
             if query.newest_first or any(cursor.token for cursor in after.values()):
                 after[_UNTIL] = until
             response.next_page_token = make_token(arguments, _packed(after))

@@ -258,7 +258,8 @@ class _Source:
         if self.place is not None:
             return
         await self.next()
-        # With from_time, this stream must skip earlier events.
+        # A stream with `from_time` stays on this replica, because it must still skip the events booked before that
+        # time.
         starts_now = not self._request.HasField("from_time")
         if starts_now and self._address == self._client.leader and len(self._client.addresses) > 1:
             self.close()  # The leader was needed only to determine the current position.
@@ -319,7 +320,8 @@ class _Source:
             task = asyncio.current_task()
             if task is None or task.cancelling():
                 raise
-            # Otherwise the channel was closed locally, for example to load new certificates.
+            # Otherwise gRPC cancelled the call because its channel was closed here, for example to load new
+            # certificates.
         adaptive_timeout.missed(now_s() - started_s)
         self._leave(fault)
         return None

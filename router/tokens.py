@@ -29,7 +29,7 @@ ALGORITHMS: Final = frozenset(
     {"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"}
 )
 """The accepted signature algorithms. Shared secrets are excluded, because any reader of the file could forge tokens."""
-OF_RSA: Final = tuple(one for one in sorted(ALGORITHMS) if one[:2] in ("RS", "PS"))
+OF_RSA: Final = tuple(name for name in sorted(ALGORITHMS) if name[:2] in ("RS", "PS"))
 """The algorithms allowed for an RSA key that names none. Other key types imply their algorithm."""
 CLOCKS_APART_S: Final = 10
 REMEMBERED_MAX: Final = 4096

@@ -142,7 +142,7 @@ class BatchAnswers:
         if logged.chain.rows == own.rows:
             legs = np.arange(len(rows), dtype=np.uint64)
             results["position"], results["timestamp"] = logged.position + legs, logged.timestamp_ns + legs
-            # Another plan implies a retry.
+            # A decision under another plan must come from an earlier attempt.
             is_replay = replayed or driven.replayed or logged.chain.digest != own.digest
             results["flags"] = ResultFlag.REPLAYED if is_replay else 0
         self.results[rows] = _conflicts_unstored(results)

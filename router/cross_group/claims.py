@@ -180,7 +180,8 @@ async def find_taken(errand: Errand, asked: Mapping[int, Iterable[int]]) -> Foun
     in_other_groups = await _on_record(errand, asked)
     others = {row: _whose(logged) for row, logged in in_other_groups.items() if logged}
     in_own_groups = await _on_record(errand, {row: set(errand.sides[row].tolist()) for row in others})
-    taken = {row: state for row, state in others.items() if row not in in_own_groups}  # Own groups detect conflicts.
+    # If a row's own groups know its id, they detect the conflict themselves.
+    taken = {row: state for row, state in others.items() if row not in in_own_groups}
     ends = np.append(chain_starts(errand.words), len(errand.words)) if taken else np.empty(0, np.int64)
     conflicts = dict[int, Taken]()
     for row, logged in sorted(taken.items()):

@@ -136,7 +136,7 @@ class BatchRun:
             await self._post(without(classified, contested_rows))
         finally:
             claim.end(None, self._doubts())
-        if len(contested_rows):  # The conflict may be within this batch.
+        if len(contested_rows):  # These rows go last, because the conflicting transfer may be in this same batch.
             await self._post_late(classified, contested_rows, groups_to_check)
         return self._answers
 
@@ -621,7 +621,8 @@ class BatchRun:
 
     async def _laid_out(self, layout: Layout, redirected: bool) -> IndividualChain:
         own, network = layout.own(), self._network
-        if isinstance(own, ChainFault):  # An earlier attempt may have a valid plan already.
+        # An earlier attempt may have been planned when less was known, or before accounts moved.
+        if isinstance(own, ChainFault):
             earlier = await ask_earlier(layout, network.sender_of, self._sent_as, self._deadline_s, self._deadline_ns)
             if earlier is None:
                 raise CallFailed(chain_fault(own))

@@ -140,7 +140,8 @@ class IndividualChain:
         never sent, because a coordinator that knows the original under another plan could not decide this one. A chain
         whose amounts depend on balances is refused without preparing. Raises `CallFailed`.
         """
-        with contextlib.suppress(OriginalElsewhere, ShortAt):  # That group logged nothing.
+        # After either exception, the group has logged nothing.
+        with contextlib.suppress(OriginalElsewhere, ShortAt):
             while not depends_on_balances(self.own.rows) and self._reserves_next():
                 if not await self._round(deadline_s):
                     break  # A group is in doubt, but the chain is refused in any case.
@@ -233,7 +234,8 @@ class IndividualChain:
                 replies = await sender.ask(record, self._sent_as, deadline_s)
         except CallFailed as failed:
             refuses_ids = order.step is Step.ABORT and order.group != order.chain.decider
-            if refuses_ids and failed.fault.reason == Reason.PLAN_DIFFERS:  # Earlier releases cannot do this.
+            # A participant of an earlier release rejects this ABORT, because it cannot record the ids as refused.
+            if refuses_ids and failed.fault.reason == Reason.PLAN_DIFFERS:
                 return Reply(ChainState(order.chain, State.TOMBSTONE, reason=order.reason, leg=order.leg), False, 0)
             is_own = order.step is Step.RESERVE and order.chain.digest == self.own.digest
             if is_own and failed.fault.reason == Reason.PLACEMENT_STALE and self.astray_leg is not None:

@@ -141,7 +141,8 @@ class Buckets:
         if unfinished:
             await self.make(DIRECTORY_GROUP, unfinished, deadline_s)
             await self.refresh(deadline_s)
-            if any(account not in self.map for account in unfinished):  # The shared read may predate the write.
+            # The refresh may have joined a read that started before the directory was written, so read again.
+            if any(account not in self.map for account in unfinished):
                 await self.refresh(deadline_s)
             if any(account not in self.map for account in unfinished):
                 raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, _NOT_READ)._replace(group=DIRECTORY_GROUP))

@@ -243,7 +243,8 @@ class SplitReading:
             cursors = {_UNTIL: _END._replace(skipped=await self._moment(request, request.to_time - 1, ask))}
             if request.page_token:
                 cursors |= await self._begun_at_home(request, cursors[_UNTIL].skipped, ask)
-        until_ns = cursors.get(_UNTIL, _END).skipped  # 0 in a token from an older router.
+        # The snapshot time is 0 if an older router issued the page token.
+        until_ns = cursors.get(_UNTIL, _END).skipped
         if new_groups := [group for group in self._groups() if group not in cursors]:  # A group may have been added.
             cursors |= await self._openings(new_groups, request, until_ns, ask)
         read_at, pending, home = None, dict[int, _Lines](), self._home(request)
@@ -305,7 +306,8 @@ class SplitReading:
         is_by_value = request.basis == Basis.BASIS_VALUE
         if is_by_value and until_ns and request.page_token:  # A new group has only later entries.
             return dict.fromkeys(groups, _END)
-        if not request.from_time and not is_by_value:  # Otherwise the read also advances each group's time.
+        # In the other cases, reading the opening balances also advances each group's time to the snapshot time.
+        if not request.from_time and not is_by_value:
             return dict.fromkeys(groups, _Cursor("", 0, 0, False))
         before_ns = max(0, request.from_time - 1)
         part = GetBalanceAtRequest(

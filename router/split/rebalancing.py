@@ -128,7 +128,8 @@ class Rebalancing:
             history = self._memory.setdefault(key, Memory(outflow, bucket.share))
             history.look(outflow, bucket.share, now_ns)
             debt_change = sum(_brought(bucket_move, bucket.group) for bucket_move in debts)
-            last_move_ns = None if debt_change else history.moved_at_ns  # Paying a debt lifts the pause.
+            # A bucket that takes part in a debt payment anyway is also rebalanced in the same round.
+            last_move_ns = None if debt_change else history.moved_at_ns
             demands.append(
                 Bucket(bucket.group, max(0, spendable[bucket.group] + debt_change), history.demand, last_move_ns)
             )

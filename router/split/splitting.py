@@ -84,7 +84,7 @@ class Splitting:
         )
         at_home, directory_report = home_response[0][0], in_directory[0][0]
         self._check_home(at_home, directory_report)
-        # This fixes the home group.
+        # After this record is logged, the account can no longer move to another group.
         epoch = await self._made(home, row_of(account, at_home), deadline_s, placement_epoch)
         # Read again, to include any update made meanwhile.
         read_home = partial(self._buckets.at_home, [account], deadline_s)
@@ -280,7 +280,8 @@ class SplitUpdates:
         self, update: AccountUpdate, held: Held | None, ticket: int, closing: Closing, deadline_s: float
     ) -> Fault | None:
         """Prepare the home group to validate an update on behalf of all buckets. Return the fault if that fails."""
-        if held is None or update.expected_version < held.version:  # The home replays or refuses an old update.
+        # For an outdated version, the home group returns the stored outcome or refuses the update.
+        if held is None or update.expected_version < held.version:
             return None
         if update.closed:
             work = partial(closing.prepare, update.account, deadline_s)

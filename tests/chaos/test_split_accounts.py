@@ -91,13 +91,13 @@ def test_what_cannot_be_split_is_refused_by_name(tmp_path: Path, groups: int) ->
         other = stage.cast.ids[BANK].tobytes()
         share = b"\xff" * 8 + b"\x02\x00" + bytes(6)
         refused = [
-            (other, 0, "ask for 2, not 0"),
-            (other, 1, "ask for 2, not 1"),
-            (other, 3, "ask for 2, not 3"),
-            (bytes(15) + b"x", 2, "no account of that id"),
+            (other, 0, "buckets must be 2; got 0"),
+            (other, 1, "buckets must be 2; got 1"),
+            (other, 3, "buckets must be 2; got 3"),
+            (bytes(15) + b"x", 2, "the account does not exist"),
             (stage.purse, 2, "split already"),
-            (share, 2, "the engine's own accounts"),
-            (b"short", 2, "an id has 16"),
+            (share, 2, "is system-owned"),
+            (b"short", 2, "must be 16 bytes"),
         ]
         for account, buckets, words in refused:
             with pytest.raises(grpc.aio.AioRpcError, match=words):

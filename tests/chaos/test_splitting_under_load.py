@@ -114,7 +114,7 @@ async def _served(call: Callable[..., Awaitable[Any]], request: object) -> bool:
         except grpc.aio.AioRpcError as error:
             if "split already" in (error.details() or ""):
                 return True
-            if "could be brought home" in (error.details() or ""):
+            if "the merge did not finish in time" in (error.details() or ""):
                 return False
             if error.code() not in AGAIN:
                 raise

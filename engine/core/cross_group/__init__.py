@@ -33,9 +33,9 @@ so any number of drivers can work on one transaction at once.
 **After a crash.** If a replica crashes, the group's next leader has the state, because every step is replicated before
 its response. If the router crashes, the caller can retry the same id through any router, which resumes from the groups'
 states. Without a retry, the recovery worker on each participant's leader drives the open transaction after a grace
-period. With two groups it always proceeds to DECIDE. With more groups it may ask the coordinator to abort after the
-transaction's deadline, if another participant has still not prepared. While the coordinator is unavailable, the
-prepared money stays reserved.
+period. With two groups it proceeds to DECIDE however late that is. With more groups it may ask the coordinator to abort
+after the transaction's deadline, if another participant has still not prepared. It also aborts to break a deadlock, or
+if a split account's bucket stays underfunded. While the coordinator is unavailable, the prepared money stays reserved.
 
 **Example.** Alice has 100 in group 0 and pays 30 to Bob, who has 0 in group 1. Group 1 is the coordinator::
 

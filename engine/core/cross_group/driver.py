@@ -157,9 +157,11 @@ def _before_decision(chain: Chain, states: Mapping[int, ChainState], facts: Fact
         failed_leg, reason = first_refusal((logged.leg, logged.reason) for logged in refused)
         return [_abort(chain, reason, failed_leg)]
     can_decide = len(prepared) == len(chain.others)
-    gives_up = facts.short or (facts.overdue and not can_decide)  # An underfunded bucket has lost its router.
+    # A bucket that stays underfunded means that the router has crashed or given up.
+    gives_up = facts.short or (facts.overdue and not can_decide)
     if gives_up and facts.holder in chain.others and _reserves(states.get(facts.holder), chain):
-        return [_abort(chain, Outcome.CHAIN_ABORTED, 0)]  # A deadline never leads here with only two groups.
+        # With two groups the deadline never causes this abort, because the worker's group is the only participant.
+        return [_abort(chain, Outcome.CHAIN_ABORTED, 0)]
     if can_decide:
         return [_decide(chain, prepared)]
     if len(prepared) < len(participant_states):

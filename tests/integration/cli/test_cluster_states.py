@@ -50,8 +50,8 @@ REFUSED_AT_ONCE = {
     "b is full": dict.fromkeys(("lead b", "replicas b", "replicas a b"), "is nearly full"),
     "b is away": {"lead b": "does not hear it"},
     "b is new": {"lead b": "has no vote"},
-    "no majority": dict.fromkeys(("lead a", "replicas a"), "start what is down"),
-    "half added": {"lead a --group 1": "start what is down"},
+    "no majority": dict.fromkeys(("lead a", "replicas a"), "start the replicas that are down"),
+    "half added": {"lead a --group 1": "start the replicas that are down"},
 }
 """By state: commands that would make it worse, or wait in vain, and what they say."""
 ALICE, BOB = identity(1), identity(2)

@@ -116,7 +116,7 @@ async def test_one_that_has_ended_needs_nothing() -> None:
 
 def test_a_process_that_is_no_router_is_left_alone() -> None:
     with sleeping() as other:
-        with pytest.raises(EngineStopped, match="is no router") as refused:
+        with pytest.raises(EngineStopped, match="is not a router") as refused:
             Predecessor(other.pid)
         assert refused.value.code is ExitCode.USAGE
         assert other.poll() is None

@@ -101,7 +101,10 @@ async def test_one_group_alone_can_be_followed(cluster: Running) -> None:
     ("asked", "said"),
     [
         ({"groups": [5]}, "this cluster has no group 5, only 0, 1"),
-        ({"groups": [0], "begin": [GroupPosition(group=1)]}, "begin names a group twice, or one that is not followed"),
+        (
+            {"groups": [0], "begin": [GroupPosition(group=1)]},
+            "begin must list each group at most once, and only groups that the subscription includes",
+        ),
         ({"begin": [GroupPosition(group=1, position=900)]}, "position 900 is past the end of group 1, which is at 1"),
     ],
 )

@@ -44,10 +44,13 @@ def tokens(tmp_path: Path) -> Tokens:
     [
         (f"Bearer {token(exp=time.time() - 60)}", "has expired: get a new one"),
         (f"Bearer {token(nbf=time.time() + 86_400)}", "is not valid yet"),
-        (f"Bearer {token(aud='another cluster')}", "is for somebody else: its `aud` must have this cluster's id"),
+        (
+            f"Bearer {token(aud='another cluster')}",
+            "is for a different audience: its `aud` must include this cluster's id",
+        ),
         (f"Bearer {token(aud=None)}", "lacks one of `sub`, `aud` and `exp`"),
         (f"Bearer {token(exp=None)}", "lacks one of `sub`, `aud` and `exp`"),
-        (f"Bearer {token(sub='')}", "names nobody"),
+        (f"Bearer {token(sub='')}", "does not name a caller"),
         (f"Bearer {token(THEIRS)}", "was not signed by a key that this cluster knows"),
         (f"Bearer {token(kid='two')}", "was not signed by a key that this cluster knows"),
         (
@@ -55,8 +58,8 @@ def tokens(tmp_path: Path) -> Tokens:
             "was not signed by a key that this cluster knows",
         ),
         ("Bearer half a token", "cannot be read"),
-        ("", "this port wants a token"),
-        (f"Basic {token()}", "this port wants a token"),
+        ("", "this port requires a token"),
+        (f"Basic {token()}", "this port requires a token"),
     ],
     ids=lambda value: value if len(value) < 60 else "",
 )
@@ -126,7 +129,7 @@ def test_keys_are_exchanged_and_those_that_are_none_refused(tokens: Tokens, tmp_
         tokens.look()
     assert tokens.proven(f"Bearer {token(THEIRS, 'two')}").name == "pay.example", "the old keys go on"
     (tmp_path / KEYS_FILE).write_text("{")
-    with pytest.raises(EngineStopped, match="is no JWKS"):
+    with pytest.raises(EngineStopped, match="is not a valid JWKS"):
         Tokens(CLUSTER_ID, tmp_path)
 
 
@@ -184,7 +187,7 @@ async def test_no_call_is_served_for_a_token_of_another_cluster(config: ClusterC
             for path in await asyncio.to_thread(served_at, port, credentials):
                 if path.startswith(FOR_TOOLS) or path.removeprefix("/postingengine.v1.") in NODES_ONLY:
                     continue
-                with pytest.raises(grpc.aio.AioRpcError, match="is for somebody else") as error:
+                with pytest.raises(grpc.aio.AioRpcError, match="is for a different audience") as error:
                     await channel.unary_unary(path)(b"", timeout=WAIT_S)
                 assert error.value.code() is grpc.StatusCode.UNAUTHENTICATED
                 refused.add(path)

@@ -212,7 +212,7 @@ async def test_what_a_silent_group_may_have_told_otherwise_is_told_by_nobody_els
         async with AsyncClient(cluster.node.address, timeout_s=2) as client:
             assert [one and one.outcome for one in await client.transfers([paid.id])] == [Outcome.POSTED]
             for one in (held, refused):
-                with pytest.raises(Unavailable, match="group 1, which knows how it stands, does not answer"):
+                with pytest.raises(Unavailable, match="group 1, which knows the transfer's outcome, does not answer"):
                     await client.transfers([one.id])
             for asked in ({"open_holds": True}, {"kinds": [Kind.RESERVE]}, {"refusals": True}):
                 with pytest.raises(Unavailable, match="group 1"):

@@ -228,7 +228,7 @@ def test_who_allows_more_than_the_usual_time_waits_for_a_restart(deadline_s: flo
     async def ask(survey: Survey, _: Caller) -> ReportDayResponse:
         return await survey.report_day(ReportDayRequest(), Caller(deadline_s))
 
-    with nullcontext() if is_told else pytest.raises(CallFailed, match="start what is down"):
+    with nullcontext() if is_told else pytest.raises(CallFailed, match="start the replicas that are down"):
         surveyed(ask, Restarts(0, answer_s=11.0))
 
 

@@ -70,9 +70,14 @@ def test_a_silent_replica_that_only_its_own_file_names_is_none_of_the_group() ->
 @pytest.mark.parametrize(
     ("voters", "records", "why"),
     [
-        ("ab", (None, 9, 9), "of a, b, which vote, 2 are needed with their data, and a is silent; start what is down"),
-        ("ab", (0, 9, 9), "and a has none; as too many are lost, `restore` a backup"),
-        ("abc", (0, 9, None), "c is silent, a has none; start what is down"),
+        (
+            "ab",
+            (None, 9, 9),
+            "2 of the voters a, b must be running with their data, and a is unresponsive; "
+            "start the replicas that are down",
+        ),
+        ("ab", (0, 9, 9), "and a has no data; because too many are lost, `restore` a backup"),
+        ("abc", (0, 9, None), "c is unresponsive, a has no data; start the replicas that are down"),
         ("abc", (0, 9, 9), "no leader yet"),
         ("abc", (0, 0, 0), "no leader yet"),
         ("bc", (None, 9, 9), "no leader yet"),
@@ -94,7 +99,7 @@ def test_a_silent_group_is_named_with_its_last_figures_and_their_age() -> None:
     (missing,) = described.unreachable
     assert (missing.group, missing.last_heard_ms, missing.last_applied_index) == (1, 12_000, 15)
     assert (missing.last_accounts, missing.last_open_reservations) == (3, 2)
-    assert "group 1 does not answer: its replica at a:1 is silent" in missing.fault.message
+    assert "group 1 does not answer: its replica at a:1 is unresponsive" in missing.fault.message
     (silent,) = described.groups[1].replicas
     assert (silent.role, silent.applied_index) == (ReplicaRole.REPLICA_ROLE_UNSPECIFIED, 0), "not as if it were so now"
     assert (silent.last.role, silent.last.applied_index, silent.last_heard_ms) == (LEADER, 15, 12_000)
@@ -120,7 +125,10 @@ def test_a_group_that_was_never_heard_has_no_figures_not_zeros() -> None:
 
 @pytest.mark.parametrize(
     ("alive", "why"),
-    [(1, "of its 3 replicas 1 can be reached, and 2 are needed; start what is down at b:1, c:1"), (2, "no leader yet")],
+    [
+        (1, "of its 3 replicas 1 can be reached, and 2 are needed; start the replicas that are down at b:1, c:1"),
+        (2, "no leader yet"),
+    ],
 )
 def test_a_group_without_a_leader_has_the_figures_of_who_has_applied_most(alive: int, why: str) -> None:
     def own(name: str, applied: int) -> Answered:

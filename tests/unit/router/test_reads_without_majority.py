@@ -43,4 +43,4 @@ async def test_a_group_that_nobody_leads_is_named_and_what_is_known_of_it_is_tol
 @pytest.mark.parametrize("silent", ["", "b:1"])
 def test_a_group_between_two_leaders_names_the_replica_that_does_not_answer(silent: str) -> None:
     fault = without_leader(0, {one: one != silent for one in ("a:1", "b:1", "c:1")})
-    assert ("look at the one at b:1" in faults.status_of(fault).message) == bool(silent)
+    assert ("if this persists, check b:1" in faults.status_of(fault).message) == bool(silent)

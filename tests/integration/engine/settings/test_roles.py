@@ -160,7 +160,7 @@ async def test_a_group_that_a_change_did_not_reach_is_named_until_it_has_it(conf
         until_s = asyncio.get_running_loop().time() + WAIT_S
         await cluster.router._directory.client(0).call(CHANGE_LEDGERS, request.SerializeToString(), until_s)
         (told,) = (await cluster.node.admin.DescribeCluster(asked, timeout=WAIT_S)).differences
-        assert told == "group 1 goes by older roles than others: repeat `posting-engine roles policy off`"
+        assert told == "group 1 has older roles than the other groups: repeat `posting-engine roles policy off`"
         assert await ask(config, "alice", policy="off") == ""
         assert not (await cluster.node.admin.DescribeCluster(asked, timeout=WAIT_S)).differences
 

@@ -104,7 +104,7 @@ def test_nobody_waits_beyond_the_deadline_and_nothing_was_posted_then() -> None:
         claim, _ = router.claims.claim(as_words(bytearray(BODIES[0])), np.array([[0, 0]], np.uint16))
         fault = (await router.post(BODIES[1], within_s=2.0)).faults[0]
         assert loop.time() <= begun_s + 2.1, "in virtual time"
-        assert fault.logged is Logged.NO and fault.retry_after_ms is not None and "is on its way" in fault.message
+        assert fault.logged is Logged.NO and fault.retry_after_ms is not None and "is in progress" in fault.message
         claim.end()
         assert outcomes(await router.post(BODIES[1])) == [Outcome.POSTED]
 

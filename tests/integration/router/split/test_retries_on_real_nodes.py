@@ -139,7 +139,7 @@ async def test_a_closed_account_and_one_that_is_split_are_not_split_though_it_wa
         await cluster.split(account)
         await refused(cluster.split(account), "split already")
         await cluster.merge(account)
-        await refused(cluster.split(account), "split already", "nothing to split again")
+        await refused(cluster.split(account), "split already", "a split is permanent")
 
 
 async def test_an_account_is_closed_though_force_took_one_of_its_buckets_below_zero(tmp_path: Path) -> None:

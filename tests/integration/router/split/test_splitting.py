@@ -260,7 +260,7 @@ async def test_a_split_that_cannot_be_finished_keeps_no_other_from_it(
         for _ in range(2):
             await cluster.rebalancing.finish_splits()
         assert [account in cluster.buckets.map for account in accounts] == [False, True]
-    assert caplog.text.count(f"account {accounts[0].hex()} is split at its home only") == 1
+    assert caplog.text.count(f"split of account {accounts[0].hex()} could not be finished") == 1
 
 
 @pytest.mark.parametrize("ahead", [0, 1])

@@ -111,7 +111,7 @@ async def test_who_looks_for_a_split_account_gets_a_map_that_has_it_or_a_fault(m
 
     monkeypatch.setattr(buckets, "_read", read)
     told += [False] * 3
-    with pytest.raises(CallFailed, match="group 0 did not say"):
+    with pytest.raises(CallFailed, match="group 0 did not return the list of split accounts"):
         await buckets.find([account], 0.0)
     told += [False, False, True]
     assert account in await buckets.find([account], 0.0)
