@@ -19,6 +19,7 @@ ELSEWHERE: Final = re.compile(
     r"|(?<!Raft )(?<!thesis )(?<!thesis\n)§"
 )
 """Documents that are not in the project. Sections are those of the Raft paper and of its author's thesis."""
+SOURCE_PATH: Final = re.compile(r"`((?:apps|bench|chaos|cli|engine|proto|router|tests)/[\w/]+(?:\.py|\.proto|/))[`:]")
 FLAWS: Final = re.compile(r"\b[Ff]laws? (\d+(?:(?:, | and | to )\d+)*)")
 FLAW_ROW: Final = re.compile(r"^(\d+)\. ", re.MULTILINE)
 
@@ -82,3 +83,14 @@ def test_numbered_flaws_are_in_the_list_of_the_package() -> None:
     }
     assert known
     assert not {(name, number) for name, number in cited if number not in known}
+
+
+def test_cited_source_paths_exist() -> None:
+    missing = [
+        f"{name}: {citation[1]}"
+        for name, text in texts()
+        if not name.startswith(("tests/release/", "tests/golden/"))
+        for citation in SOURCE_PATH.finditer(text)
+        if not (ROOT / citation[1]).exists()
+    ]
+    assert not missing, "\n".join(missing)

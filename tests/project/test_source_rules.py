@@ -12,22 +12,25 @@ import pytest
 
 from tests.support.paths import ROOT
 
-ROOMS: Final = ("engine", "router", "cli", "apps", "chaos", "client/postingengine", "bench")
+PACKAGES: Final = ("engine", "router", "cli", "apps", "chaos", "client/postingengine", "bench")
 GENERATED: Final = ("client/postingengine/v1", "engine/peer/v1")
-FUNCTION_LINES_MAX: Final = 65
-COMPILED_FUNCTION_LINES_MAX: Final = 150
+FUNCTION_STATEMENTS_MAX: Final = 53
+"""Statements are counted instead of lines, so that comments and descriptive names cost nothing."""
 DURATION_WORDS: Final = {"TIMEOUT", "DEADLINE", "PAUSE", "AGE", "INTERVAL", "OFF"}
 UNITS: Final = {"S", "MS", "US", "NS", "DAYS"}
 TEXT_SUFFIXES: Final = {".py", ".pyi", ".md", ".toml", ".yml", ".yaml", ".txt", ".in", ".proto", ""}
 # A name with dots that ends in a public suffix, or any address with a scheme. RFC 2606 reserves the `example` names.
 HOST_NAME: Final = re.compile(r"https?://|\b[a-z0-9-]+(\.[a-z0-9-]+)*\.(com|org|net|io|dev|cloud|corp|lan)\b", re.I)
-NO_HOSTS: Final = re.compile(r"(topology|statefulset)?\.?kubernetes\.io/(zone|hostname|pod-name)|\bone\.net\b")
-"""Kubernetes's own labels, and what is left of a payment after its fee."""
+NO_HOSTS: Final = re.compile(
+    r"(topology|statefulset)?\.?kubernetes\.io/(zone|hostname|pod-name)|\b(one|line|row|payment)\.net\b"
+    r"|https?://([^\s/\"']*@)?([\w.-]+\.example\b|127\.0\.0\.1\b|[{*])"
+)
+"""Text that names no real host: Kubernetes labels, a net amount, and URLs with a reserved, local or omitted host."""
 MACHINE_PATH: Final = re.compile(r"(?<![\w.])/(root|home|work|Users)/")
 
 
 def sources() -> list[Path]:
-    written = (path for room in ROOMS for path in sorted((ROOT / room).rglob("*.py")))
+    written = (path for package in PACKAGES for path in sorted((ROOT / package).rglob("*.py")))
     return [path for path in written if not any(folder in path.as_posix() for folder in GENERATED)]
 
 
@@ -41,10 +44,10 @@ def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionD
             yield node
 
 
-def code_lines(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    """Count the lines of the body, without its docstring."""
-    body = function.body[1:] if ast.get_docstring(function) else function.body
-    return (body[-1].end_lineno or 0) - body[0].lineno + 1 if body else 0
+def count_statements(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
+    """Count the statements in a function, without docstrings."""
+    statements = (node for statement in function.body for node in ast.walk(statement) if isinstance(node, ast.stmt))
+    return sum(not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)) for node in statements)
 
 
 @cache
@@ -57,13 +60,12 @@ def test_a_module_says_what_it_is_for() -> None:
     assert not [name for name, tree in trees().items() if not ast.get_docstring(tree)]
 
 
-def test_a_function_fits_on_one_screen() -> None:
-    # A call within a compiled loop costs what it saves, so kernels are allowed longer functions.
+def test_functions_are_short() -> None:
     long = [
-        f"{name}: {one.name} has {code_lines(one)} lines"
+        f"{name}: {function.name} has {count_statements(function)} statements"
         for name, tree in trees().items()
-        for one in functions(tree)
-        if code_lines(one) > (COMPILED_FUNCTION_LINES_MAX if is_kernel(name) else FUNCTION_LINES_MAX)
+        for function in functions(tree)
+        if count_statements(function) > FUNCTION_STATEMENTS_MAX
     ]
     assert not long, "\n".join(long)
 
@@ -144,3 +146,8 @@ def test_no_file_names_a_host_or_a_place_on_a_machine() -> None:
         if path != Path(__file__) and (HOST_NAME.search(NO_HOSTS.sub("", line)) or MACHINE_PATH.search(line))
     ]
     assert not found, "\n".join(found)
+
+
+def test_no_test_utility_is_imported_from_a_test_file() -> None:
+    importing = re.compile(r"^\s*from tests[\w.]*(\.test_\w+ import| import test_)", re.MULTILINE)
+    assert not [name_of(path) for path in (ROOT / "tests").rglob("*.py") if importing.search(path.read_text())]

@@ -39,7 +39,7 @@ def unused() -> str:
         ("https://bank.example/", "https://bank.example/"),
         ("https://bank.example/hooks/hunter2", "https://bank.example/***"),
         ("https://bank.example?token=hunter2", "https://bank.example?***"),
-        ("https://bank.example/?mail=a@b&next=1,https://c&token=hunter2", "https://***"),
+        ("https://bank.example/?mail=a@b&next=1,https://c.example&token=hunter2", "https://***"),
         ("postgresql://db/books?password=hunter2", "postgresql://db/books?***"),
         ("host=db password = 'hun ter2'", "host=db password =***"),
     ],
