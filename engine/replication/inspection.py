@@ -1,4 +1,4 @@
-"""Judging a stopped replica's log offline: every record's checksum, where it ends, and whether the store fits it."""
+"""Offline tools for a stopped replica's log: verify it against the store, or create it after a restore."""
 
 import asyncio
 import os
@@ -30,45 +30,46 @@ SEGMENT_FILES: Final = "segment-*"
 
 
 class LogReport(NamedTuple):
-    """What the log of a replica holds."""
+    """The index range and term found by inspecting a replica's log."""
 
     first_index: int
-    """The first log index still in it; everything below is in the store."""
+    """The lowest log index still in the log. The store contains all earlier records."""
     last_index: int
     term: int
     dropped_records: int
-    """Sound records behind its end that no sync had confirmed: the next start drops them."""
+    """Number of valid records after the end of the log that no sync confirmed. The next start discards them."""
 
 
 class LookingDisk(Disk):
-    """Reads, and leaves everything as it is: recovery's own writes are for a log that goes on."""
+    """A `Disk` that ignores all writes, so that recovery can inspect a log without changing it."""
 
     def open(self, path: Path, *, create: bool = False) -> int:
-        """Open for reading."""
+        """Open the file read-only."""
         try:
             return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
-            words = f"cannot read {path} ({error.strerror}); give this user access to it"
-            raise EngineStopped(ExitCode.FAILED, words) from error
+            message = f"cannot read {path} ({error.strerror}); give this user access to it"
+            raise EngineStopped(ExitCode.FAILED, message) from error
 
     def pwrite(self, descriptor: int, buffers: Sequence[Bytes], offset: int) -> None:
-        """Write nothing."""
+        """Ignore the write."""
 
     def sync(self, descriptor: int) -> None:
-        """Sync nothing."""
+        """Ignore the file sync."""
 
     def sync_folder(self, folder: Path) -> None:
-        """Sync nothing."""
+        """Ignore the folder sync."""
 
     def remove(self, path: Path) -> None:
-        """Remove nothing."""
+        """Leave the file in place."""
 
 
 def inspect_log(folder: Path, applied_index: int) -> LogReport:
-    """Read a replica's `log` folder through, whichever kind of log it is; `applied_index` is its store's.
+    """Verify every record in a replica's `log` folder without changing it. `applied_index` comes from the store.
 
-    Raises `EngineStopped`: DATA_DAMAGED for bytes that are not what they were, DATA_MISSING for segments that are not
-    there, or a log that does not reach the store. No process may have the folder open. Nothing is changed.
+    This works for both single-replica and Raft logs. No other process may have the folder open. Raises `EngineStopped`
+    with DATA_DAMAGED for corrupt bytes, or with DATA_MISSING if segments are missing or the log does not cover
+    `applied_index`.
     """
     records = records_folder(folder)
     segments = sorted(records.glob(SEGMENT_FILES))
@@ -87,8 +88,10 @@ def inspect_log(folder: Path, applied_index: int) -> LogReport:
 
 
 def is_unused(folder: Path) -> bool:
-    """Whether a replica's `log` folder is of one that never had a vote nor a record: another start would begin as this
-    one did. Raises `EngineStopped` for what is damaged."""
+    """Return whether a `log` folder has never held a record or belonged to a voter, so that it equals a new one.
+
+    Raises `EngineStopped` if the folder is damaged.
+    """
     path = folder / IDENTITY_FILE
     if not path.is_file():
         return not any(folder.rglob(SEGMENT_FILES))
@@ -97,40 +100,44 @@ def is_unused(folder: Path) -> bool:
 
 
 def records_folder(folder: Path) -> Path:
-    """Return where a replica's `log` folder has its segments: that of a group of one has nothing else."""
+    """Return the folder that holds the segments. A single-replica log keeps them directly in its `log` folder."""
     return folder / LOG_FOLDER if (folder / LOG_FOLDER).is_dir() else folder
 
 
 def _read(records: Path, newest: Path) -> LogReport:
     header = decode_segment_header(newest.read_bytes()[:SEGMENT_HEADER_BYTES])
     if header is None:
-        words = f"the header of {newest} is damaged; nothing was changed: restore or replace this replica"
-        raise EngineStopped(ExitCode.DATA_DAMAGED, words)
+        message = f"the header of {newest} is damaged; nothing was changed: restore or replace this replica"
+        raise EngineStopped(ExitCode.DATA_DAMAGED, message)
     files = SegmentFiles(LookingDisk(), records, header.identity, SEGMENT_BYTES_DEFAULT)
     try:
-        found = recover(files)
+        recovered = recover(files)
     finally:
         files.close()
-    return LogReport(found.index.base_index + 1, found.index.last_index, found.term, found.dropped.records)
+    return LogReport(
+        recovered.index.base_index + 1, recovered.index.last_index, recovered.term, recovered.dropped.records
+    )
 
 
 def _is_installing(folder: Path) -> bool:
-    """Return whether a snapshot was being installed: until that is finished, log and store need not fit."""
+    """Return whether a snapshot installation was interrupted, in which case the log and the store may disagree."""
     path = folder / IDENTITY_FILE
     return path.is_file() and decode_identity(path.read_bytes()).installing is not None
 
 
-# The logs of a group that begins with a restored store: empty, behind the record at which the store stands.
+# Creating the logs of a restored group. Each log is empty and starts after the store's last applied record.
 
 NOBODY: Final = None
-"""Whom a replica has voted for: the new group has had no election."""
+"""The vote stored in a restored log, whose group has not yet held an election."""
 
 
 def begin_logs(
     cluster: str, group: int, folders: Mapping[str, Path], log_index: int, term: int, *, now_ns: int
 ) -> None:
-    """Begin the logs of all replicas of a group, each in its new, empty folder, which must not be used before this
-    returns. Raises `EngineStopped`."""
+    """Create an empty log that starts after `log_index` for every replica of a restored group.
+
+    Each folder must be new and empty, and must not be used before this function returns. Raises `EngineStopped`.
+    """
     disk = Disk()
     identities = {name: make_identity(cluster, group, name, now_ns=now_ns) for name in folders}
     for name, folder in folders.items():
@@ -142,9 +149,11 @@ def begin_logs(
             log.save_vote(term, NOBODY)
         finally:
             log.close()
-        if len(folders) > 1:  # a log without peers needs no more than its segments
+        if len(folders) > 1:  # a single-replica log needs no identity file
             peers = {
-                one: Peer(its.incarnation, its.made_at_ns, len(KNOWS)) for one, its in identities.items() if one != name
+                peer: Peer(identity.incarnation, identity.made_at_ns, len(KNOWS))
+                for peer, identity in identities.items()
+                if peer != name
             }
-            own = msgspec.structs.replace(identities[name], voter=True, peers=peers)
-            DiskFiles(disk, folder, asyncio.to_thread).replace_file(IDENTITY_FILE, encode_identity(own))
+            own_identity = msgspec.structs.replace(identities[name], voter=True, peers=peers)
+            DiskFiles(disk, folder, asyncio.to_thread).replace_file(IDENTITY_FILE, encode_identity(own_identity))

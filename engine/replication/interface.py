@@ -1,8 +1,8 @@
-"""What the engine asks of a replicated log, whatever Raft stands behind it.
+"""The interface between the service and its replicated log, independent of the Raft implementation.
 
-Everything here is called on the event loop's thread. `apply` is called in log order, once per committed record of each
-run of the process; after a restart, records may be delivered again from an earlier index, and the receiver skips what
-its store has applied already (exactly once by log index).
+Call everything here on the event loop. The log delivers a committed record by calling `apply`, in log order and once
+per run of the process. After a restart, delivery may resume from an earlier index. The receiver skips the records that
+its store has already applied, so each log index takes effect exactly once.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -13,7 +13,7 @@ from engine.replication.wal.segmented_log import Entry
 
 
 class Role(Enum):
-    """Raft's senses only."""
+    """A replica's role in Raft."""
 
     LEADER = "leader"
     FOLLOWER = "follower"
@@ -21,9 +21,9 @@ class Role(Enum):
 
 
 class NotProposed(Exception):
-    """Certainly not in the log: this replica does not lead, or its bound on records in flight is reached.
+    """The record was definitely not appended, because this replica is not the leader or too many are in flight.
 
-    `leader` is the replica id to ask instead, where known; `full` says that the bound was the reason.
+    `leader` is the id of the replica to try instead, if known. `full` is true if a capacity limit was the reason.
     """
 
     def __init__(self, message: str, *, leader: str | None = None, full: bool = False) -> None:
@@ -33,25 +33,25 @@ class NotProposed(Exception):
 
 
 class Grade(IntEnum):
-    """What may be wrong with a replica that runs: the greater, the worse a leader. Replicas tell each other."""
+    """Severity of a running replica's health problem. A replica with a higher value is a worse choice of leader."""
 
     SOUND = 0
     CLOCK_WRONG = 1
     DAMAGED = 2
     FULL = 3
-    """It takes no writes."""
+    """The replica is low on disk space and refuses writes."""
 
 
 class Trouble(NamedTuple):
-    """The worst that a replica knows of itself."""
+    """The most severe health problem that a replica has detected in itself. Replicas report it to each other."""
 
     grade: int = Grade.SOUND
     sentence: str = ""
-    """What it is, and what to do."""
+    """A message for the operator that describes the problem and its remedy."""
 
     @property
     def is_full(self) -> bool:
-        """Whether it would refuse writes as a leader."""
+        """Whether the replica would refuse writes if it were the leader."""
         return self.grade >= Grade.FULL
 
 
@@ -64,36 +64,36 @@ Level 1 added LIMIT_EXEMPT transfers and the time zones of limits.
 
 
 class ReplicaStatus(NamedTuple):
-    """One replica as the leader, or itself, sees it."""
+    """The status of one replica, as seen by the leader or by the replica itself."""
 
     replica: str
     role: Role
     match_index: int
-    """The last log index known to be durable there."""
+    """The highest log index known to be durable on that replica."""
     heard_s: float
-    """Seconds since it was last heard from; 0 for oneself, `NEVER_HEARD_S` if not since this process started."""
+    """Seconds since the replica's last message: 0 for the local replica, `NEVER_HEARD_S` if none has arrived."""
     is_earlier: bool = False
-    """Whether it greeted last as a release that stops at accounts' names and limits over time."""
+    """Whether the replica last connected with an older release that cannot apply account names or velocity limits."""
     trouble: Trouble = Trouble()
-    """By its own word; none of one that does not say."""
+    """The health problem that the replica reported. A replica that reports nothing counts as healthy."""
     format_level: int = 0
     """The `FORMAT_LEVEL` that a peer reported last, even before this process started; 0 if it never reported one."""
 
 
 class ChangeRefused(Exception):
-    """The group's voters cannot become those that were named: one sentence says why, and what to do."""
+    """A membership change was refused. The message gives the reason and the next step."""
 
 
 class VoterChange(NamedTuple):
-    """How far a change of the voters is."""
+    """The progress of a membership change."""
 
     voters: tuple[str, ...]
     waits_for: str
-    """What is missing for the next step; empty: nothing is left to do."""
+    """The condition that the next step is waiting for, or empty if the change is complete."""
 
 
 class LogStatus(NamedTuple):
-    """A snapshot of the log's state on this replica."""
+    """A point-in-time view of the log's state on this replica."""
 
     replica: str
     role: Role
@@ -103,61 +103,66 @@ class LogStatus(NamedTuple):
     last_index: int
     commit_index: int
     handed_index: int
-    """Up to here all was handed to `apply`, but for what the log writes for itself (no-ops)."""
+    """Every record up to this index has been delivered to `apply`, except for the log's own no-ops."""
     durable_index: int
     log_bytes: int
     peers: tuple[ReplicaStatus, ...]
     voters: tuple[str, ...] = ()
-    """The replicas that decide; the others of the group follow. Empty where that is not known yet."""
+    """The replicas that vote and count towards a quorum, or empty if they are not known yet."""
 
 
 class ClockReading(NamedTuple):
-    """What a replica's clocks showed at one moment, ns UTC."""
+    """The readings of a replica's clocks at one instant, in nanoseconds UTC."""
 
     wall_ns: int
-    """Its machine's clock."""
+    """The wall clock of the replica's machine."""
     group_ns: int
-    """The time that it would give a record of its group; 0: it does not know the group's time."""
+    """The timestamp that the replica would assign to a new record, or 0 if it does not know the group's time."""
 
 
 class ComparedClock(Protocol):
-    """The clock that a log compares with its peers' (see `raft.clocks`)."""
+    """The service's clock, which the log compares with the clocks of its peers (see `raft.peer_clocks`)."""
 
     def steady_ns(self) -> int:
-        """Nanoseconds since some moment in the past; never set, neither forward nor back."""
+        """Return monotonic time in nanoseconds. This clock is never adjusted in either direction."""
 
     def reading(self) -> ClockReading:
-        """What this replica's clocks show."""
+        """Return the current readings of this replica's clocks."""
 
     def heard(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
-        """A peer's answer to what was asked at `asked_ns`, steady; `leads`: it is the group's leader."""
+        """Record a peer's response to the request sent at monotonic time `asked_ns`. `leads` marks the leader."""
 
 
 class KnownAddresses(Protocol):
-    """Where the replicas of a group serve, as they tell each other whenever they connect: one that has moved is found
-    by all who ask any of its peers."""
+    """The service addresses of a group's replicas, which the replicas exchange whenever they connect.
+
+    A client can therefore find a replica that has moved by querying any of its peers.
+    """
 
     @property
     def own(self) -> Sequence[str]:
-        """What peers are told of this replica."""
+        """The addresses that this replica announces to its peers."""
 
     def heard(self, peer: str, addresses: Sequence[str]) -> None:
-        """What a peer said."""
+        """Record the addresses that a peer announced."""
 
     def left(self, peer: str) -> None:
-        """Its connection ended: it may come back elsewhere."""
+        """Note that a peer disconnected. It may reconnect from a different address."""
 
 
 ApplyRecord = Callable[[int, int, bytes | memoryview], None]
-"""(log index, term, record bytes): hand one committed record over. Must not block the loop and must not raise."""
+"""Callback that receives one committed record as (log index, term, bytes). It must not block or raise."""
 
 Proposed = Callable[[int | None], None]
-"""Called once on the loop: the record's log index as soon as it is committed and handed to `apply`, or None when its
-fate is unknown (it may still commit later). A caller always sets a deadline of its own besides."""
+"""Callback that reports the result of a proposal, exactly once and on the event loop.
+
+It receives the log index after the record is committed and delivered to `apply`. It receives None if the outcome is
+unknown, in which case the record may still commit. Callers must also set their own deadline.
+"""
 
 
 class LoggedRecord(NamedTuple):
-    """One record, committed or not."""
+    """A log record with its index and term. It may not be committed yet."""
 
     log_index: int
     term: int
@@ -165,95 +170,117 @@ class LoggedRecord(NamedTuple):
 
 
 class ReplicatedLog(Protocol):
-    """One group's log on this replica."""
+    """This replica's copy of its group's replicated log."""
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
-        """Recover and begin; `applied_index` is what the store has durably applied. Raises `EngineStopped`."""
+        """Recover the log and start delivering the records that follow `applied_index`.
+
+        `applied_index` is the last index that the store has durably applied. Raises `EngineStopped`.
+        """
 
     async def stop(self) -> None:
-        """Flush, hand leadership over where there are peers, close. Idempotent."""
+        """Flush pending writes, transfer leadership if there are peers, and close the log. Idempotent."""
 
     def propose(self, record: bytes, proposed: Proposed) -> tuple[int, int]:
-        """Append one record (opaque, longer than one byte) if this replica leads. Raises `NotProposed`.
+        """Append an opaque record of at least two bytes. Raises `NotProposed` unless this replica is the leader.
 
-        Returns its log index and term: what `apply` is given with these two is this very record.
+        Returns the log index and term. If `apply` later receives the same index and term, it receives this record.
         """
 
     def barrier(self, done: Proposed) -> None:
-        """`done(index)` once a quorum has confirmed this leader, for all that wait together, and everything before has
-        been handed to `apply`. The basis of linearizable reads. Raises `NotProposed`."""
+        """Call `done(index)` after a quorum has confirmed this leader and all earlier records have been delivered.
+
+        Linearizable reads are built on this. Concurrent barriers share one confirmation. Raises `NotProposed`.
+        """
 
     def truncate_below(self, log_index: int) -> None:
-        """Allow the log to forget records up to and including `log_index`: the store has synced them. Whole segments
-        go."""
+        """Allow the log to discard records up to and including `log_index`, which the store has synced.
+
+        Disk space is freed only in whole segments.
+        """
 
     def transfer_leadership(self, *among: str) -> str:
-        """Let a follower take over, one of those that are named, or any, as soon as it can serve: ask again until this
-        replica leads no longer. Return what that waits for, in the form "replica b to be up"; empty: for nothing more.
-        Meanwhile this replica leads, and posts go on."""
+        """Try to transfer leadership to one of the named followers, or to any follower if none is named.
+
+        Call this repeatedly until this replica is no longer the leader. Returns the unmet condition, such as "replica b
+        to be up", or an empty string if there is none. This replica keeps accepting writes while a condition is unmet.
+        """
 
     def records_behind(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
-        """Return the next records of the service's behind an index, committed or not: at least one, if there is any,
-        and no more than so many bytes besides."""
+        """Return the service's records that follow `log_index`, whether committed or not.
+
+        The result is limited to `bytes_max` bytes, but it includes at least one record if any exists.
+        """
 
     def change_voters(self, wanted: Collection[str]) -> VoterChange:
-        """Take the next step towards these voters, if it can be taken now: ask again until nothing is left to do.
+        """Take the next possible step towards the `wanted` voters. Call this repeatedly until the change is complete.
 
-        Raises `NotProposed` where this replica does not lead, `ChangeRefused` where it will not do."""
+        Raises `NotProposed` if this replica is not the leader, and `ChangeRefused` if the change is unsafe.
+        """
 
     def status(self) -> LogStatus:
-        """What `describe` and metrics show."""
+        """Return the log state that `describe` and the metrics report."""
 
     def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
-        """Register a callback(role, term) for every change of role."""
+        """Register a callback that receives the role and term after each role change."""
 
     def pause_applying(self) -> None:
-        """The receiver's queue is full: hand nothing over until `resume_applying`, if records can wait in the log."""
+        """Stop delivering records until `resume_applying`, because the receiver's queue is full.
+
+        An implementation that already bounds its undelivered records may ignore this call.
+        """
 
     def resume_applying(self) -> None:
-        """There is room again."""
+        """Resume delivering committed records after `pause_applying`."""
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
-        """The store applied `log_index` and its running hash is this. Call it for every record, in order: replicas
-        compare, and a difference ends the process with HASH_DIVERGED."""
+        """Record the store's running hash after it applied `log_index`. Call this for every record, in order.
+
+        Followers compare their hashes with the leader's, and a mismatch stops the process with HASH_DIVERGED.
+        """
 
     def note_trouble(self, trouble: Trouble) -> None:
-        """This is how the replica is by now. Leadership goes to the soundest, and leaves one that is full."""
+        """Report this replica's current health problem.
+
+        Leadership transfers prefer the healthiest follower, and a leader with a full disk gives up leadership.
+        """
 
     def staleness_s(self) -> float | None:
-        """How old this replica's state is at most: seconds since it had applied all that a leader had then committed;
-        None before any leader was heard."""
+        """Return the seconds since this replica last had applied everything that the leader had committed.
+
+        This is an upper bound on the age of its state. Returns None before the first contact with a leader.
+        """
 
 
-# What a log holds of the service's, for whoever looks behind what is applied.
+# Reading records that have not been applied yet.
 
 NO_OP_BYTES: Final = 1
-"""Of what a log writes for itself; the service's records are longer."""
+"""Length of the no-op records that the log writes for itself. The service's records are always longer."""
 
 
 class HeldRecords(Protocol):
-    """A log's records, by log index."""
+    """Read access to a log's records by log index."""
 
     @property
     def base_index(self) -> int:
-        """The index just before the first."""
+        """The index just before the first retained record."""
 
     @property
     def last_index(self) -> int:
-        """The newest."""
+        """The index of the newest record."""
 
     def entry_at(self, index: int, /) -> Entry:
-        """One of them; it may be read from the disk."""
+        """Return the record at `index`. This may read from disk."""
 
 
 def records_behind(log: HeldRecords, log_index: int, bytes_max: int) -> list[LoggedRecord]:
-    """See `interface.ReplicatedLog`."""
-    found: list[LoggedRecord] = []
-    for at in range(max(log_index, log.base_index) + 1, log.last_index + 1):
-        entry = log.entry_at(at)
+    """Return the records that follow `log_index`, without no-ops (see `ReplicatedLog.records_after`)."""
+    records: list[LoggedRecord] = []
+    for index in range(max(log_index, log.base_index) + 1, log.last_index + 1):
+        entry = log.entry_at(index)
         bytes_max -= len(entry.record)
-        if found and bytes_max < 0:
+        if records and bytes_max < 0:
             break
         if len(entry.record) > NO_OP_BYTES:
-            found.append(LoggedRecord(at, entry.term, bytes(entry.record)))
-    return found
+            records.append(LoggedRecord(index, entry.term, bytes(entry.record)))
+    return records

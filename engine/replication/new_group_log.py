@@ -1,8 +1,8 @@
-"""The log of a new group, whose replicas first copy another group's journal (`engine.core.reshard_history`).
+"""Adapts the log of a new group whose replicas first copy a source group's journal during resharding.
 
-The group has a leader from the beginning, so that nobody waits for an election when its accounts come. Its records
-follow whatever was copied: their log indexes begin far above those of any older group, and a replica is handed none
-before it has copied all.
+The new group elects a leader from the start, so that the cutover does not wait for an election. Its own records must be
+applied after the copied ones. Its log indexes are therefore shifted far above those of any older group (see
+`engine.core.reshard_history`), and a replica applies none of its own records until its copy is complete.
 """
 
 from collections.abc import Callable, Collection
@@ -23,41 +23,41 @@ from engine.replication.interface import (
 from engine.replication.raft.snapshot import Snapshot, SnapshotStore
 
 KEPT_BYTES_MAX: Final = 16 << 20
-"""Of records that wait for the copy in memory; more wait in the log."""
+"""Maximum bytes of committed records buffered in memory during the copy. Further records wait in the log."""
 
 
 def first_index(group: int) -> int:
-    """Return the log index behind which the own records of a group begin that copied another one's journal."""
+    """Return the offset that is added to every log index of a group created by resharding."""
     return group << INDEX_SHIFT
 
 
 class BehindCopy:
-    """Implements `ReplicatedLog` upon another one, whose indexes begin at 1."""
+    """A `ReplicatedLog` that shifts another log's indexes and delays delivery until the journal copy is complete."""
 
     def __init__(self, log: ReplicatedLog, group: int) -> None:
-        """Nothing is handed over before `release`."""
+        """Wrap `log`, whose indexes start at 1. No record is delivered before `release` is called."""
         self._log, self._first = log, first_index(group)
         self._apply: ApplyRecord | None = None
         self._kept: list[tuple[int, int, bytes | memoryview]] | None = []
         self._kept_bytes, self._waits = 0, False
         self.copying = ""
-        """How far that is, one sentence; empty: it is over."""
+        """One sentence that describes the progress of the journal copy, or empty after the copy has finished."""
 
     def release(self) -> None:
-        """All is copied: hand over what came meanwhile, and all that comes."""
-        kept, self._kept, self.copying = self._kept, None, ""
-        if self._apply is not None and kept:
-            for one in kept:
-                self._apply(*one)
+        """Mark the copy as complete, deliver the buffered records, and deliver later records directly."""
+        buffered, self._kept, self.copying = self._kept, None, ""
+        if self._apply is not None and buffered:
+            for entry in buffered:
+                self._apply(*entry)
         if self._waits:
             self._waits = False
             self._log.resume_applying()
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
-        """Recover and begin behind what is applied of the group's own records."""
+        """Recover the wrapped log and start delivering the group's own records that follow `applied_index`."""
         self._apply = apply
 
-        def behind(log_index: int, term: int, record: bytes | memoryview) -> None:
+        def deliver_or_buffer(log_index: int, term: int, record: bytes | memoryview) -> None:
             if self._kept is None:
                 apply(log_index + self._first, term, record)
             else:
@@ -67,74 +67,74 @@ class BehindCopy:
                     self._waits = True
                     self._log.pause_applying()
 
-        await self._log.start(behind, self._inner(applied_index))
+        await self._log.start(deliver_or_buffer, self._inner(applied_index))
 
     async def stop(self) -> None:
-        """As the log."""
+        """Stop the wrapped log."""
         await self._log.stop()
 
     def propose(self, record: bytes, proposed: Proposed) -> tuple[int, int]:
-        """As the log."""
+        """Propose a record to the wrapped log, and return its shifted log index and its term."""
         log_index, term = self._log.propose(record, self._told(proposed))
         return log_index + self._first, term
 
     def barrier(self, done: Proposed) -> None:
-        """As the log."""
+        """Request a read barrier. `done` receives the shifted log index."""
         self._log.barrier(self._told(done))
 
     def truncate_below(self, log_index: int) -> None:
-        """As the log."""
+        """Allow the wrapped log to discard records up to the shifted `log_index`."""
         if log_index > self._first:
             self._log.truncate_below(log_index - self._first)
 
     def transfer_leadership(self, *among: str) -> str:
-        """As the log."""
+        """Start a leadership transfer (see `ReplicatedLog.transfer_leadership`)."""
         return self._log.transfer_leadership(*among)
 
     def change_voters(self, wanted: Collection[str]) -> VoterChange:
-        """As the log."""
+        """Take the next step of a membership change (see `ReplicatedLog.change_voters`)."""
         return self._log.change_voters(wanted)
 
     def records_behind(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
-        """As the log."""
-        found = self._log.records_behind(self._inner(log_index), bytes_max)
-        return [one._replace(log_index=one.log_index + self._first) for one in found]
+        """Return the records that follow `log_index`, with shifted indexes."""
+        records = self._log.records_behind(self._inner(log_index), bytes_max)
+        return [record._replace(log_index=record.log_index + self._first) for record in records]
 
     def status(self) -> LogStatus:
-        """As the log."""
-        one = self._log.status()
-        return one._replace(
-            first_index=one.first_index + self._first,
-            last_index=one.last_index + self._first,
-            commit_index=one.commit_index + self._first,
-            handed_index=one.handed_index + self._first,
-            durable_index=one.durable_index + self._first,
-            peers=tuple(peer._replace(match_index=peer.match_index + self._first) for peer in one.peers),
+        """Return the wrapped log's status with every index shifted."""
+        inner = self._log.status()
+        return inner._replace(
+            first_index=inner.first_index + self._first,
+            last_index=inner.last_index + self._first,
+            commit_index=inner.commit_index + self._first,
+            handed_index=inner.handed_index + self._first,
+            durable_index=inner.durable_index + self._first,
+            peers=tuple(peer._replace(match_index=peer.match_index + self._first) for peer in inner.peers),
         )
 
     def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
-        """As the log."""
+        """Register a callback that receives the role and term after each role change."""
         self._log.on_role_change(changed)
 
     def pause_applying(self) -> None:
-        """As the log."""
+        """Ask the wrapped log to stop delivering committed records."""
         self._log.pause_applying()
 
     def resume_applying(self) -> None:
-        """As the log."""
+        """Let the wrapped log deliver committed records again."""
         self._log.resume_applying()
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
-        """As the log."""
+        """Pass on the state hash of one of the group's own records. Hashes of copied records are ignored."""
         if log_index > self._first:
             self._log.note_state_hash(log_index - self._first, state_hash)
 
     def note_trouble(self, trouble: Trouble) -> None:
-        """As the log."""
+        """Report this replica's health problem to the wrapped log."""
         self._log.note_trouble(trouble)
 
     def staleness_s(self) -> float | None:
-        """As the log."""
+        """Return an upper bound on the age of this replica's state in seconds, or None if it is unknown."""
         return self._log.staleness_s()
 
     def _inner(self, log_index: int) -> int:
@@ -145,33 +145,33 @@ class BehindCopy:
 
 
 class SnapshotsBehindCopy:
-    """Implements `SnapshotStore` upon the group's, for its log."""
+    """A `SnapshotStore` that converts between a new group's shifted log indexes and those of its Raft log."""
 
     def __init__(self, snapshots: SnapshotStore, group: int) -> None:
-        """Count as the log does."""
+        """Wrap `snapshots`, using the same index offset as the group's `NewGroupLog`."""
         self._snapshots, self._first = snapshots, first_index(group)
 
     async def make(self) -> Snapshot:
-        """As the store."""
-        made = await self._snapshots.make()
-        return made._replace(log_index=max(0, made.log_index - self._first))
+        """Create a snapshot, and return it with its unshifted log index."""
+        snapshot = await self._snapshots.make()
+        return snapshot._replace(log_index=max(0, snapshot.log_index - self._first))
 
     async def install(self, path: Path, index: int, term: int) -> None:
-        """As the store."""
+        """Install a snapshot at the shifted log index."""
         await self._snapshots.install(path, index + self._first, term)
 
     def discard(self, snapshot: Snapshot) -> None:
-        """As the store."""
+        """Delete a snapshot file that is no longer needed."""
         self._snapshots.discard(snapshot)
 
     def lacks_room(self, size: int) -> str:
-        """As the store."""
+        """Return the reason why a snapshot of `size` bytes does not fit on disk, or an empty string if it fits."""
         return self._snapshots.lacks_room(size)
 
     def must_go(self) -> str:
-        """As the store."""
+        """Return the reason why snapshot files must be deleted now, or an empty string if they may stay."""
         return self._snapshots.must_go()
 
     def incoming(self) -> Path:
-        """As the store."""
+        """Return the path at which an incoming snapshot is assembled."""
         return self._snapshots.incoming()

@@ -1,7 +1,7 @@
-"""The replicated log of a group with one replica: durable as soon as it is on this disk, and then committed.
+"""The log of a group with one replica, where a record is committed as soon as it is durable on the local disk.
 
-The lock on the folder is what proves leadership: nobody else can have written. So a barrier writes nothing; it waits
-for what was proposed before it.
+The folder lock proves leadership, because no other process can write to the log. A read barrier therefore writes
+nothing and only waits for earlier proposals.
 """
 
 import asyncio
@@ -32,22 +32,22 @@ from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT
 from engine.replication.worker import ThreadWorker
 
 REST_EVERY_S: Final = 1.0
-"""How often the log looks whether it rests (see `SegmentedLog.rest`)."""
+"""Interval between calls to the write-ahead log's idle maintenance (`SegmentedLog.maintain`)."""
 STOP_S_MAX: Final = 30.0
-"""The longest that a stop waits for what is in flight; its fate is then unknown."""
+"""How long `stop` waits for in-flight records. After that, their outcome is reported as unknown."""
 REPLAY_BYTES_PER_TURN: Final = 1 << 20
-"""After a start, records are handed over in turns of this size, so that the loop can do other things between."""
-_STOPPED: Final = "the log of this replica is not running; ask again once it is"
+"""Bytes of records replayed at startup before yielding to other tasks on the event loop."""
+_STOPPED: Final = "the log of this replica is not running; retry after it has started"
 
 
 class SingleLogLimits(NamedTuple):
-    """Every bound of a `SingleLog`."""
+    """Capacity limits of a `SingleReplicaLog`."""
 
     in_flight_records_max: int = 4096
-    """Records proposed and not yet committed."""
+    """Maximum number of records that are proposed but not yet committed."""
     in_flight_bytes_max: int = 32 << 20
     barriers_max: int = 65536
-    """Callers that wait for a barrier."""
+    """Maximum number of callers waiting for a read barrier."""
     segment_bytes: int = SEGMENT_BYTES_DEFAULT
     cache_bytes: int = CACHE_BYTES_DEFAULT
 
@@ -59,10 +59,10 @@ class _Proposal(NamedTuple):
 
 
 class SingleLog:
-    """Implements `interface.ReplicatedLog` without peers. All on the event loop's thread.
+    """Implements `interface.ReplicatedLog` for a group with one replica. Use it only on the event loop.
 
-    `stopped` is called once with what must end the process (a failed sync, a full disk, a record that cannot be
-    applied).
+    `stopped` is called once with any fatal error, such as a failed sync, a full disk or a record that cannot be
+    applied.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class SingleLog:
         limits: SingleLogLimits | None = None,
         disk: Disk | None = None,
     ) -> None:
-        """Nothing is opened before `start`."""
+        """Store the configuration. No file is opened until `start`."""
         self._folder, self._identity, self._stopped, self._disk = folder, identity, stopped, disk
         self._limits = limits or SingleLogLimits()
         self._role, self._role_changed = Role.FOLLOWER, list[Callable[[Role, int], None]]()
@@ -87,9 +87,10 @@ class SingleLog:
         self._stopping: asyncio.Future[None] | None = None
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
-        """Recover, hand over again what lies above `applied_index`, and lead.
+        """Recover the log, replay the records that follow `applied_index`, and become the leader.
 
-        Raises `EngineStopped`: as `SegmentedLog.open`, and DATA_MISSING where log and store do not fit together.
+        Raises `EngineStopped` for the same reasons as `SegmentedLog.open`, or with DATA_MISSING if the log does not
+        cover `applied_index`.
         """
         self._apply, self._loop = apply, asyncio.get_running_loop()
         self._log = log = await self._opened()
@@ -97,7 +98,7 @@ class SingleLog:
             _require_fit(log, applied_index, self._folder)
             log.save_vote(log.term + 1, self._identity.replica)
             await self._replay(log, applied_index)
-            if log.failure is not None:  # nobody has been told: it came while records were handed over
+            if log.failure is not None:  # the log failed during replay, before `on_failure` was set
                 raise log.failure
         except BaseException:
             self._log = None
@@ -109,56 +110,56 @@ class SingleLog:
         self._change_role(Role.LEADER)
 
     async def stop(self) -> None:
-        """As the interface says; what is still not on the disk after `STOP_S_MAX` is answered as unknown."""
+        """Flush and close the log. Proposals that are not durable within `STOP_S_MAX` get an unknown outcome."""
         if self._stopping is None:
             self._stopping = asyncio.ensure_future(self._stop_once())
         await asyncio.shield(self._stopping)
 
     def propose(self, record: bytes, proposed: Proposed) -> tuple[int, int]:
-        """Append one record; `proposed` is called once it is on the disk and handed over. Raises `NotProposed`."""
+        """Append a record, and call `proposed` after it is durable and delivered. Raises `NotProposed`."""
         log = self._leading()
         self._check_room(log, len(record))
         index = log.append(log.term, record)
         self._in_flight.append(_Proposal(index, record, proposed))
         self._in_flight_bytes += len(record)
-        if not self._flush_due:  # all that is proposed in this turn of the loop goes in one group
+        if not self._flush_due:  # all proposals of this event loop iteration share one sync
             self._flush_due = True
             self._loop.call_soon(self._flush)
         return index, log.term
 
     def barrier(self, done: Proposed) -> None:
-        """`done(index)` once everything proposed before has been handed over. Raises `NotProposed`."""
+        """Call `done(index)` after all earlier proposals have been delivered. Raises `NotProposed`."""
         log = self._leading()
         if not self._in_flight:
             self._loop.call_soon(done, self._commit_index)
             return
         if len(self._barriers) >= self._limits.barriers_max:
-            raise NotProposed("too many reads wait for the log; ask again later", full=True)
+            raise NotProposed("too many reads are waiting for the log; retry later", full=True)
         self._barriers.append((log.last_index, done))
 
     def truncate_below(self, log_index: int) -> None:
-        """Let whole segments go that hold nothing above `log_index`, which the store has synced."""
+        """Discard the segments that hold no record above `log_index`, which the store has synced."""
         log, index = self._log, min(log_index, self._commit_index)
         if log is not None and log.failure is None and log.frees_segments(index):
             log.forget_to(index)
 
     def records_behind(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
-        """All are committed; whoever has just begun to lead may not have applied them."""
+        """Return the records that follow `log_index`, which the service may not have applied yet."""
         return [] if self._log is None else records_behind(self._log, log_index, bytes_max)
 
     def transfer_leadership(self, *_: str) -> str:
-        """There is nobody to take over."""
+        """Report that leadership cannot be transferred, because the group has no other replica."""
         return "another replica, of which this group has none"
 
     def change_voters(self, wanted: Collection[str]) -> VoterChange:
-        """There is one, until others are there to choose from."""
+        """Accept only the current single voter. Raises `MembershipChangeRefused` for any other set."""
         if set(wanted) == {self._identity.replica}:
             return VoterChange((self._identity.replica,), "")
-        words = f"cluster.yml gave it {self._identity.replica} alone when that was started"
-        raise ChangeRefused(f"{words}: name the other replicas there, and start {self._identity.replica} again")
+        reason = f"cluster.yml gave it {self._identity.replica} alone when that was started"
+        raise ChangeRefused(f"{reason}: name the other replicas there, and start {self._identity.replica} again")
 
     def status(self) -> LogStatus:
-        """As the interface says; zeros before `start` and after `stop`."""
+        """Return the log's status. All indexes are zero before `start` and after `stop`."""
         replica, log = self._identity.replica, self._log
         if log is None:
             return LogStatus(replica, self._role, None, 0, 0, 0, 0, 0, 0, 0, ())
@@ -178,26 +179,26 @@ class SingleLog:
         )
 
     def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
-        """Called with LEADER at the end of `start` and FOLLOWER in `stop`."""
+        """Register a callback that receives LEADER at the end of `start` and FOLLOWER during `stop`."""
         self._role_changed.append(changed)
 
     def pause_applying(self) -> None:
-        """Nothing waits here: what is on its way is bounded, and its callers wait for it."""
+        """Do nothing, because the in-flight limits already bound the records that await delivery."""
 
     def resume_applying(self) -> None:
-        """As ever."""
+        """Do nothing, because this log never pauses delivery."""
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
-        """There is nobody to compare with."""
+        """Ignore the hash, because there is no peer to compare it with."""
 
     def note_trouble(self, trouble: Trouble) -> None:
-        """There is nobody else to lead."""
+        """Ignore the health problem, because no other replica could take over."""
 
     def staleness_s(self) -> float | None:
-        """Nobody has a newer state."""
+        """Return 0, because the only replica always has the newest state."""
         return 0.0
 
-    # -- start and stop
+    # Starting and stopping.
 
     async def _opened(self) -> SegmentedLog:
         worker = ThreadWorker(self._loop)
@@ -217,7 +218,7 @@ class SingleLog:
             raise
 
     async def _replay(self, log: SegmentedLog, applied_index: int) -> None:
-        """Everything that was durable is committed: without peers nothing can contradict it."""
+        """Deliver every recovered record after `applied_index`. Without peers, every durable record is committed."""
         turn_bytes = 0
         for index in range(applied_index + 1, log.last_index + 1):
             entry = log.entry_at(index)
@@ -242,7 +243,7 @@ class SingleLog:
         log.close()
 
     async def _settle(self) -> None:
-        """Wait for what is in flight; whatever does not come back is unknown."""
+        """Wait up to `STOP_S_MAX` for in-flight proposals, then report the remaining ones as unknown."""
         self._settled.clear()
         if self._in_flight:
             try:
@@ -256,7 +257,7 @@ class SingleLog:
         for changed in self._role_changed:
             changed(role, term)
 
-    # -- the life of a record
+    # Proposing, syncing and committing records.
 
     def _leading(self) -> SegmentedLog:
         if not self._running or self._log is None or self._log.failure is not None:
@@ -266,11 +267,11 @@ class SingleLog:
     def _check_room(self, log: SegmentedLog, size: int) -> None:
         limits = self._limits
         if len(self._in_flight) >= limits.in_flight_records_max:
-            raise NotProposed(f"{len(self._in_flight)} records wait for the disk; ask again later", full=True)
+            raise NotProposed(f"{len(self._in_flight)} records are waiting for the disk; retry later", full=True)
         if self._in_flight and self._in_flight_bytes + size > limits.in_flight_bytes_max:
-            raise NotProposed(f"{self._in_flight_bytes} bytes wait for the disk; ask again later", full=True)
+            raise NotProposed(f"{self._in_flight_bytes} bytes are waiting for the disk; retry later", full=True)
         if log.disk_full:
-            raise NotProposed("the disk is nearly full; free space, then ask again", full=True)
+            raise NotProposed("the disk is nearly full; free space, then retry", full=True)
 
     def _flush(self) -> None:
         self._flush_due = False
@@ -278,7 +279,7 @@ class SingleLog:
             self._log.start_sync()
 
     def _commit(self) -> None:
-        """A group is on the disk: hand its records over in order, then answer who waits."""
+        """Deliver the newly durable records in order, then complete the barriers that were waiting for them."""
         log = self._log
         if log is None or log.failure is not None:
             return
@@ -302,7 +303,7 @@ class SingleLog:
 
     def _hand_over(self, index: int, term: int, record: Bytes) -> None:
         try:
-            # What a peer would send may be a bytearray; apply is promised bytes or a view.
+            # The log may hold a bytearray, but `apply` accepts only bytes or a memoryview.
             self._apply(index, term, memoryview(record) if isinstance(record, bytearray) else record)
         except EngineStopped:
             raise
@@ -320,7 +321,7 @@ class SingleLog:
         self._resting = self._loop.call_later(REST_EVERY_S, self._rest)
 
     def _fail(self, failure: EngineStopped) -> None:
-        """The process must end; what was in flight may be on the disk or not."""
+        """Handle a fatal error: report in-flight proposals as unknown, then stop the process."""
         self._running = False
         self._resting.cancel()
         self._give_up()
@@ -337,12 +338,13 @@ class SingleLog:
 
 
 def _require_fit(log: SegmentedLog, applied_index: int, folder: Path) -> None:
-    """The store must stand within the log; anything else loses what was acknowledged."""
+    """Raise DATA_MISSING unless the log covers `applied_index`, because a gap would lose acknowledged writes."""
     require(
         log.base_index <= applied_index,
         ExitCode.DATA_MISSING,
-        f"the log in {folder} begins behind record {log.base_index}, but the store has applied only {applied_index};"
-        " restore the store's folder from a newer backup, or restore log and store together",
+        f"the log in {folder} begins after record {log.base_index}, but the store has applied only "
+        f"{applied_index}; restore the store's folder from a newer backup, or restore log and store "
+        "together",
     )
     require(
         applied_index <= log.last_index,

@@ -1,4 +1,4 @@
-"""Where blocking work runs: in one thread beside the event loop, or at once where there is no loop."""
+"""Runs the log's blocking disk work, either on a background thread or inline when there is no event loop."""
 
 import asyncio
 import queue
@@ -10,77 +10,82 @@ from engine import threads
 from engine.exit_codes import EngineStopped, ExitCode
 
 Job = Callable[[], None]
-"""Blocking work; raises `EngineStopped` only."""
+"""A blocking disk operation. It may raise only `EngineStopped`."""
 Done = Callable[[EngineStopped | None], None]
-"""Told once its job is over, on the loop's thread."""
+"""Callback that runs on the event loop after a job, with the job's failure or None."""
 
 WAIT_S_MAX: Final = 60.0
-"""The longest that the loop waits for the disk, when it must wait (a vote); then the disk counts as failed."""
+"""How long the event loop may block on the disk, for example to persist a vote, before the disk counts as failed."""
 BRIEF_S_MAX: Final = 0.002
-"""A job that took longer was not brief."""
+"""A job that finishes within this time counts as fast."""
 SLOW_S_MIN: Final = 0.01
-"""One that took so long is a sign of more to come, not of a busy machine."""
+"""A job that takes at least this long indicates a slow disk rather than a busy CPU."""
 BRIEF_JOBS_TO_TRUST: Final = 16
-"""At the start, and after a slow job, so many brief ones in a row are to be seen before one may hold up the loop;"""
+"""Consecutive fast jobs required, at startup or after a slow job, before a job may run on the event loop."""
 BRIEF_JOBS_TO_FORGIVE: Final = 2
-"""after one that was merely not brief, so many."""
+"""Fast jobs required before running inline again after a job that was neither fast nor slow."""
 REST_S_MIN: Final = 0.0005
-"""A disk that was at work until less than this ago is busy: the loop has better things to do than to wait for it. A
-lone caller's next post comes later."""
+"""Minimum idle time of the disk before a job may run inline.
+
+A shorter gap indicates concurrent requests, which the event loop should serve instead of blocking. Requests from a
+single sequential caller arrive further apart.
+"""
 
 
 class Worker(Protocol):
-    """Runs jobs one at a time, in the order in which they were submitted."""
+    """Runs disk jobs one at a time, in submission order."""
 
     def submit(self, job: Job, done: Done, *, brief: bool = False) -> None:
-        """Run `job` off the loop, then `done` on it. A `brief` one may run at once: `done` is then called from here."""
+        """Run `job` off the event loop, then call `done` on the loop. A `brief` job and its `done` may run inline."""
 
     def wait(self) -> None:
-        """Block until every job submitted is over and its `done` was called, here and now."""
+        """Block until every submitted job has finished, calling each `done` callback on this thread."""
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """Call back on the loop's thread, later, never from inside this call."""
+        """Schedule `callback` on the event loop. It never runs inside this call."""
 
     def stop(self) -> None:
-        """Finish what was submitted and end."""
+        """Finish the submitted jobs and shut down."""
 
 
 class Pace:
-    """How quickly jobs were done lately: whether the loop may wait for the next one.
+    """Tracks recent job durations to decide whether the next small job may run on the event loop.
 
-    Handing a small write to a thread and back costs more than a good disk takes for it, and
-    when idle the loop has nothing else to do. After a slow job the thread has them all until the disk is trusted anew.
+    Passing a small write to a thread and back takes longer than the write itself on a fast disk, and an idle event loop
+    has nothing else to do. After a slow job, all jobs go to the thread until the disk has proved fast again.
     """
 
     def __init__(self) -> None:
-        """Nothing is known, so nothing is trusted."""
+        """Start by assuming that the disk is slow."""
         self._untrusted, self._ended_s = BRIEF_JOBS_TO_TRUST, 0.0
 
     def may_wait(self) -> bool:
-        """Whether a brief job is brief enough, and the disk idle."""
+        """Return whether recent jobs were fast and the disk is idle."""
         return not self._untrusted and time.monotonic() - self._ended_s >= REST_S_MIN
 
     def run(self, job: Job) -> EngineStopped | None:
-        """Run a job and note how long it took; its failure is a value."""
-        began_s = time.monotonic()
+        """Run a job and record its duration. Return its failure, or None if it succeeded."""
+        started_s = time.monotonic()
         failure = _failure_of(job)
         self._ended_s = time.monotonic()
-        self._untrusted = self._doubt_after(self._ended_s - began_s)
+        self._untrusted = self._doubt_after(self._ended_s - started_s)
         return failure
 
     def _doubt_after(self, took_s: float) -> int:
-        """Return how many brief jobs are to be seen after one that took so long."""
+        """Return how many fast jobs are required before running inline, given the latest job's duration."""
         if took_s <= BRIEF_S_MAX:
             return max(0, self._untrusted - 1)
         return max(self._untrusted, BRIEF_JOBS_TO_TRUST if took_s >= SLOW_S_MIN else BRIEF_JOBS_TO_FORGIVE)
 
 
 class ThreadWorker:
-    """One thread. Its Python work is taking a job and posting its end: the job itself is system calls without the
-    GIL. Brief jobs run in the loop's thread while that is quicker (`Pace`)."""
+    """Runs disk jobs on one background thread, or inline when `DiskSpeedTracker` finds that to be faster.
+
+    The thread rarely holds the GIL, because the jobs consist mostly of system calls.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str = "log-sync") -> None:
-        """Starts the thread; `loop` is where `done` is called."""
+        """Start the thread. Completion callbacks run on `loop`."""
         self._loop = loop
         self._jobs: queue.SimpleQueue[tuple[Job, Done] | None] = queue.SimpleQueue()
         self._over: queue.SimpleQueue[tuple[Done, EngineStopped | None]] = queue.SimpleQueue()
@@ -90,27 +95,30 @@ class ThreadWorker:
         self._thread.start()
 
     def submit(self, job: Job, done: Done, *, brief: bool = False) -> None:
-        """As `Worker.submit`. The number of jobs is bounded by the log: one group, one spare, one recycling."""
+        """Queue a job, or run it inline if it is brief and the disk is fast and idle.
+
+        The log bounds the queue: it submits one write batch, one spare segment and one recycling job at a time.
+        """
         if brief and not self._outstanding and self._pace.may_wait():
             return done(self._pace.run(job))
         self._outstanding += 1
         return self._jobs.put((job, done))
 
     def wait(self) -> None:
-        """As `Worker.wait`; raise SYNC_FAILED if the disk does not answer within `WAIT_S_MAX`."""
+        """Block until all jobs have finished. Raises SYNC_FAILED if a job takes longer than `WAIT_S_MAX`."""
         while self._outstanding:
             try:
                 self._finish(self._over.get(timeout=WAIT_S_MAX))
             except queue.Empty:
-                message = f"the disk did not answer for {WAIT_S_MAX:.0f} s; look at its health, then start again"
+                message = f"the disk did not answer for {WAIT_S_MAX:.0f} s; check its health, then restart"
                 raise EngineStopped(ExitCode.SYNC_FAILED, message) from None
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """As `Worker.call_soon`."""
+        """Schedule `callback` on the event loop."""
         self._loop.call_soon(callback)
 
     def stop(self) -> None:
-        """As `Worker.stop`; gives a disk that hangs `WAIT_S_MAX`, no longer."""
+        """Stop the thread after its queued jobs, waiting at most `WAIT_S_MAX` in case the disk hangs."""
         if self._thread.is_alive():
             self._jobs.put(None)
             self._thread.join(WAIT_S_MAX)
@@ -121,7 +129,7 @@ class ThreadWorker:
             self._over.put((done, self._pace.run(job)))
             try:
                 self._loop.call_soon_threadsafe(self._deliver)
-            except RuntimeError:  # the loop is closed; `wait` still finds what is over
+            except RuntimeError:  # the event loop is closed, but `wait` can still collect the result
                 continue
 
     def _deliver(self) -> None:
@@ -139,32 +147,31 @@ class ThreadWorker:
 
 
 class ImmediateWorker:
-    """Runs each job in `submit`: for offline commands, and for simulations that decide by themselves what happens
-    when."""
+    """Runs each job inside `submit`. Offline commands use it, as do simulations that control their own scheduling."""
 
     def __init__(self) -> None:
-        """Nothing to start."""
+        """Start with no deferred callbacks."""
         self._soon: list[Callable[[], None]] = []
 
     def submit(self, job: Job, done: Done, *, brief: bool = False) -> None:
-        """As `Worker.submit`, before it returns."""
+        """Run the job and its `done` callback before returning."""
         done(_failure_of(job))
 
     def wait(self) -> None:
-        """Nothing is ever outstanding."""
+        """Return immediately, because no job is ever outstanding."""
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """Keep it for `run_soon`."""
+        """Defer `callback` until `run_soon` is called."""
         self._soon.append(callback)
 
     def run_soon(self) -> None:
-        """Call what was left for later."""
+        """Run the callbacks deferred by `call_soon`."""
         soon, self._soon = self._soon, []
         for callback in soon:
             callback()
 
     def stop(self) -> None:
-        """Nothing to end."""
+        """Do nothing, because there is no thread to stop."""
 
 
 def _failure_of(job: Job) -> EngineStopped | None:
@@ -172,6 +179,6 @@ def _failure_of(job: Job) -> EngineStopped | None:
         job()
     except EngineStopped as stopped:
         return stopped
-    except Exception as error:  # a bug in the log's thread must end the process, not the thread
+    except Exception as error:  # a bug must stop the whole process, not just this thread
         return EngineStopped(ExitCode.FAILED, f"the log's thread failed: {error!r}; report this and start again")
     return None

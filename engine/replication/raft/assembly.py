@@ -1,4 +1,4 @@
-"""Wiring the components of one replica's log."""
+"""Constructs the components of one replica's Raft log and connects them to each other."""
 
 import asyncio
 from collections.abc import Callable, Collection
@@ -24,7 +24,7 @@ from engine.replication.transport.transport import Transport
 
 
 class Dependencies(NamedTuple):
-    """What the components share beside each other."""
+    """External services and callbacks that the Raft components share."""
 
     placement: Placement
     transport: Transport
@@ -33,14 +33,14 @@ class Dependencies(NamedTuple):
     machine: Machine
     hashes: StateHashes
     stop: Callable[[EngineStopped], None]
-    """Ends the process."""
+    """Stops the process with a fatal error."""
     turn_soon: Callable[[], None]
     call_later: Callable[[float, Callable[[int], None], int], asyncio.TimerHandle]
-    """The loop's."""
+    """Schedules `callback(log_index)` on the event loop after a delay in seconds."""
 
 
 def assemble(owner: CoreOwner, booted: Booted, around: Dependencies) -> Components:
-    """Wire the components around what was booted; `owner` is the log that the core asks."""
+    """Build the Raft components around the opened log. `owner` receives the callbacks of `RaftCore`."""
     wal, membership = booted.wal, booted.membership
     transport, settings, now = around.transport, around.settings, around.machine.now
     electorate = Electorate(
@@ -65,14 +65,14 @@ def assemble(owner: CoreOwner, booted: Booted, around: Dependencies) -> Componen
         electorate=electorate,
     )
     electorate.on_change(partial(_count_anew, core, sender, electorate, around.turn_soon))
-    hand_over = HandOver(core, wal, sender, backlog, transport, settings, now=now)
+    leadership_transfer = HandOver(core, wal, sender, backlog, transport, settings, now=now)
     election = Election(
         core,
         electorate,
         settings,
         may_vote=lambda: membership.voter and not installer.active,
         older_are_up=lambda: electorate.has_older,
-        is_outrun=lambda but: any(backlog.is_outrun_by(one) for one in electorate.others if one != but),
+        is_outrun=lambda excluded: any(backlog.is_outrun_by(voter) for voter in electorate.others if voter != excluded),
         last_record=lambda: (wal.last_term, wal.last_index),
         send=transport.send,
         now=now,
@@ -85,11 +85,13 @@ def assemble(owner: CoreOwner, booted: Booted, around: Dependencies) -> Componen
         wal=wal,
         membership=membership,
         electorate=electorate,
-        changer=VoterChanger(core, wal, sender, electorate, membership, hand_over, backlog, transport.peers, now=now),
+        changer=VoterChanger(
+            core, wal, sender, electorate, membership, leadership_transfer, backlog, transport.peers, now=now
+        ),
         guard=Guard(wal, now),
         acks=Acks(lambda: not membership.voter),
         sender=sender,
-        hand_over=hand_over,
+        hand_over=leadership_transfer,
         election=election,
         snapshots_out=snapshots_out,
         catching_up=CatchingUp(wal, sender, settings, now),
@@ -127,7 +129,7 @@ def _precedence(core: RaftCore, electorate: Electorate, around: Dependencies) ->
 
 
 def _count_anew(core: RaftCore, sender: Sender, electorate: Electorate, turn_soon: Callable[[], None]) -> None:
-    """The voters are others."""
+    """Update the core and the sender after the set of voters has changed."""
     for peer in electorate.others:
         core.know(peer)
     core.count_on(electorate.others)

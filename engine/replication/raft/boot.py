@@ -1,7 +1,7 @@
-"""Opening a replica's log: whose it is, whether it is whole, and whether it fits the store (flaw 9's lesson).
+"""Opens a replica's Raft log, and checks its owner, its integrity and its consistency with the store (flaw 9).
 
-A trimmed log whose store is gone would boot, lead, and silently apply nothing; a store whose log was wiped would vote
-again in terms in which it voted. Both are refused here, in one sentence each.
+Two dangerous states are refused. A replica with a trimmed log and no store could become leader while missing applied
+state. A replica with a store and a wiped log could vote twice in the same term.
 """
 
 import asyncio
@@ -39,35 +39,35 @@ LOG_FOLDER: Final = "records"
 
 
 class Placement(NamedTuple):
-    """Which replica this is."""
+    """Identifies a replica by cluster, group and name, and lists the members of its group."""
 
     cluster: str
-    """32 hexadecimal digits."""
+    """The cluster id, as 32 hexadecimal digits."""
     group: int
     replica: str
     members: tuple[str, ...]
-    """All replicas that cluster.yml gives the group, this one included."""
+    """All replicas that cluster.yml lists for the group, including this one."""
 
 
 class Machine(NamedTuple):
-    """What the log takes from the world; the simulation gives its own."""
+    """The disk, threads, clocks and randomness that the log uses. The simulation substitutes its own."""
 
     disk: Disk
     make_worker: Callable[[], Worker]
     run_blocking: RunBlocking
     now: Callable[[], float]
-    """Monotonic seconds; the library is set to the same clock."""
+    """Returns monotonic time in seconds. PySyncObj is configured to read the same clock."""
     wall_ns: Callable[[], int]
     rng: random.Random
     segment_bytes: int = SEGMENT_BYTES_DEFAULT
     clock: ComparedClock | None = None
-    """What peers' clocks are compared with; None: nothing is."""
+    """The clock to compare with the peers' clocks, or None to skip the comparison."""
     addresses: KnownAddresses | None = None
-    """What peers are told; None: nothing."""
+    """The service addresses to exchange with peers, or None to exchange none."""
 
 
 class Booted(NamedTuple):
-    """What is ready to run."""
+    """The opened and validated on-disk state of a replica's Raft log."""
 
     wal: LibraryLog
     membership: Membership
@@ -76,7 +76,7 @@ class Booted(NamedTuple):
 
 
 def this_machine() -> Machine:
-    """The real world; called on the running loop."""
+    """Return the real disk, clocks and random source. Call this on the running event loop."""
     return Machine(
         Disk(),
         lambda: ThreadWorker(asyncio.get_running_loop()),
@@ -88,11 +88,11 @@ def this_machine() -> Machine:
 
 
 def prepare_replacement(placement: Placement, folder: Path, disk: Disk | None = None) -> None:
-    """The operator's step for a replica that lost its disk: mark its new, empty folder as the successor of the old one.
+    """Mark an empty folder as the replacement for a replica that lost its disk.
 
-    Run it once, offline, before the first start on the new disk, with the same `folder` that `RaftLog` gets. The peers
-    accept the successor and refuse the lost folder from then on; it votes once a leader has promoted it. Raises
-    `EngineStopped(REFUSED)` if the folder is in use.
+    Run this once, offline, before the first start on the new disk, with the same `folder` that `RaftLog` receives. The
+    peers accept the replacement and refuse the lost folder from then on. The replacement votes only after a leader has
+    promoted it. Raises `EngineStopped(REFUSED)` if the folder is in use.
     """
     disk = disk or Disk()
     disk.make_folder(folder)
@@ -109,7 +109,7 @@ def boot(
     machine: Machine,
     stop: Callable[[EngineStopped], None],
 ) -> Booted:
-    """Open everything and check that it belongs together. Raises `EngineStopped`."""
+    """Open the log, identity and voter files, and check them against the store. Raises `EngineStopped`."""
     machine.disk.make_folder(folder)
     files = DiskFiles(machine.disk, folder, machine.run_blocking)
     log = SegmentedLog.open(
@@ -141,12 +141,12 @@ def boot(
 
 
 def require_fit(base_index: int, last_index: int, applied_index: int) -> None:
-    """The store must stand within the log: nothing between the two may be missing."""
+    """Raise DATA_MISSING unless the store's applied index lies between the log's base and its last record."""
     require(
         applied_index >= base_index,
         ExitCode.DATA_MISSING,
-        f"the log begins behind record {base_index}, but the store has applied only {applied_index}: restore the "
-        "store's folder, or replace this replica",
+        f"the log begins after record {base_index}, but the store has applied only {applied_index}: "
+        "restore the store's folder, or replace this replica",
     )
     require(
         applied_index <= last_index,
@@ -157,21 +157,21 @@ def require_fit(base_index: int, last_index: int, applied_index: int) -> None:
 
 
 def _require_majority(voters: Voters | None, placement: Placement) -> None:
-    """A replica that can reach no majority would wait for ever."""
-    deciding = () if voters is None else voters.members
-    named = [one for one in deciding if one in placement.members]
+    """Refuse to start unless cluster.yml lists a majority of the voters, because no quorum could be reached."""
+    voter_ids = () if voters is None else voters.members
+    configured = [voter for voter in voter_ids if voter in placement.members]
     require(
-        not deciding or 2 * len(named) > len(deciding),
+        not voter_ids or 2 * len(configured) > len(voter_ids),
         ExitCode.CONFIG_INVALID,
-        f"of the replicas {', '.join(deciding)}, which decide in group {placement.group}, cluster.yml names only "
-        f"{', '.join(named) or 'none'}: name the others again, and take their votes first, by `posting-engine replicas "
-        f"{' '.join(placement.members)} --group {placement.group}`; if that was done while this replica was down, "
-        "replace it",
+        f"of the replicas {', '.join(voter_ids)}, which decide in group {placement.group}, cluster.yml names only "
+        f"{', '.join(configured) or 'none'}: name the others again, and take their votes first, "
+        f"by `posting-engine replicas {' '.join(placement.members)} --group {placement.group}`; if that was done "
+        "while this replica was down, replace it",
     )
 
 
 def _identity(placement: Placement, files: DiskFiles, log: SegmentedLog, applied_index: int, now_ns: int) -> Identity:
-    """Read the identity, or draw one for a folder in which nothing ever was."""
+    """Read the replica's identity file, or create it if the folder has never been used."""
     data = files.read_file(IDENTITY_FILE)
     if data is None:
         require(
@@ -183,9 +183,9 @@ def _identity(placement: Placement, files: DiskFiles, log: SegmentedLog, applied
         files.replace_file(IDENTITY_FILE, encode_identity(identity))
         return identity
     identity = decode_identity(data)
-    ours = (identity.cluster, identity.group, identity.replica)
+    stored_owner = (identity.cluster, identity.group, identity.replica)
     require(
-        ours == placement[:3],
+        stored_owner == placement[:3],
         ExitCode.CLUSTER_MISMATCH,
         f"the folder belongs to replica {identity.replica} of group {identity.group} in cluster {identity.cluster}: "
         "point the configuration at this replica's own folder",
@@ -199,7 +199,11 @@ def _identity(placement: Placement, files: DiskFiles, log: SegmentedLog, applied
 
 
 def _finish_installation(identity: Identity, files: DiskFiles, log: SegmentedLog, applied_index: int) -> Identity:
-    """A snapshot was being installed when the process ended: the store is the old one, or the log must follow it."""
+    """Complete or abandon a snapshot installation that a crash interrupted.
+
+    If the store was already replaced, the log is reset to start after the snapshot. Otherwise the old store and log
+    remain valid.
+    """
     installing = identity.installing
     if installing is None:
         return identity
@@ -211,35 +215,37 @@ def _finish_installation(identity: Identity, files: DiskFiles, log: SegmentedLog
 
 
 def _holds(log: SegmentedLog, log_index: int, term: int) -> bool:
-    """By the log matching property, the same index and term mean the same records up to there."""
+    """Return whether the log has this index and term, which implies that all earlier records match too."""
     return log.base_index <= log_index <= log.last_index and log.term_at(log_index) == term
 
 
-# A replica that was alone gets peers: its log moves to where one that is replicated has its records.
+# Converting a single-replica log into a Raft log when the group gains replicas.
 
 ASIDE: Final = "log-alone"
-"""Where the records are meanwhile: whatever ends the process, the next start goes on from there."""
+"""Temporary folder for the segments during conversion. After a crash, the next start resumes from it."""
 
 
 def has_peers(folder: Path) -> bool:
-    """Whether a log's folder is, or is becoming, that of a log with peers."""
+    """Return whether the folder holds a Raft log, or a single-replica log that is being converted to one."""
     return (folder / IDENTITY_FILE).exists() or folder.with_name(ASIDE).exists()
 
 
 def meet_first_peers(placement: Placement, folder: Path, disk: Disk) -> None:
-    """Let the log in `folder` be one with peers, if it is one without. Its replica decides alone until others get a
-    vote."""
-    aside = folder.with_name(ASIDE)
-    if not aside.exists():
+    """Convert a single-replica log in `folder` to the Raft layout. Do nothing for any other log.
+
+    The replica remains the only voter until a membership change adds others.
+    """
+    staging = folder.with_name(ASIDE)
+    if not staging.exists():
         if has_peers(folder) or not (folder.exists() and any(folder.glob("segment-*"))):
             return
-        disk.rename(folder, aside)
+        disk.rename(folder, staging)
         disk.sync_folder(folder.parent)
     disk.make_folder(folder)
     if not (folder / IDENTITY_FILE).exists():
-        drawn = make_identity(placement.cluster, placement.group, placement.replica, now_ns=time.time_ns())
-        own = encode_identity(msgspec.structs.replace(drawn, voter=True))
-        DiskFiles(disk, folder, asyncio.to_thread).replace_file(IDENTITY_FILE, own)
-    disk.rename(aside, folder / LOG_FOLDER)
+        identity = make_identity(placement.cluster, placement.group, placement.replica, now_ns=time.time_ns())
+        encoded = encode_identity(msgspec.structs.replace(identity, voter=True))
+        DiskFiles(disk, folder, asyncio.to_thread).replace_file(IDENTITY_FILE, encoded)
+    disk.rename(staging, folder / LOG_FOLDER)
     disk.sync_folder(folder)
     disk.sync_folder(folder.parent)

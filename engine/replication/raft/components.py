@@ -1,4 +1,4 @@
-"""The components of one replica's log, wired once (`assembly`) and shared by those who connect them."""
+"""The container for the components of one replica's Raft log, which `assembly` builds."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ from engine.replication.transport.transport import Transport
 
 @dataclass(frozen=True, slots=True)
 class Components:
-    """One noun per field; see the module of each."""
+    """All components of one replica's Raft log, for the classes that route events between them."""
 
     core: RaftCore
     wal: LibraryLog

@@ -1,10 +1,12 @@
-"""PySyncObj 0.3.17 as the core of our Raft: its terms, votes and commit rule, and nothing else of it.
+"""Adapts PySyncObj 0.3.17, of which the engine uses only the terms, the voting and the commit rule.
 
-Every `_SyncObj__` name the engine relies on is in this module. The library keeps: when to campaign, counting votes, the
-up-to-date check, the commit rule at its ticks (`commit` is the same rule between them), appends that do not just
-continue the log (`extend` takes those), stepping down without a quorum. Replaced here: its queue of commands, its
-sending, its apply loop, its compaction and snapshots, its random numbers and its clock. The package's docstring lists
-the flaws that comments here name by number.
+Every private `_SyncObj__` name that the engine depends on is in this module. PySyncObj still runs the election timer,
+counts votes, checks that a candidate's log is up to date, commits on its ticks, handles appends that do not simply
+extend the log, and steps down without a quorum. `commit` and `extend` are fast paths that apply the same rules between
+ticks.
+
+This module replaces PySyncObj's command queue, sending, apply loop, compaction, snapshots, random numbers and clock.
+The package docstring lists the flaws that comments cite by number.
 """
 
 import random
@@ -24,37 +26,36 @@ from engine.replication.raft.pysyncobj_log import LibraryLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.transport.frames import Record
 
-# How late a leader's messages come while it lives: where machines have too much to do, silence is no sign of death.
-#
-# Followers that campaign there depose one healthy leader after the other, and each change makes more to do. So they
-# wait for some time longer than the longest silence of late that turned out to be none.
+# Adaptive election timeouts. On an overloaded machine, a healthy leader's messages can arrive late. Followers that
+# campaigned then would depose one healthy leader after another, and each election would add load. Followers therefore
+# wait longer than the longest recent gap after which the leader turned out to be alive.
 
 TIMES: Final = 2
-"""How much longer than that silence the shortest timeout becomes,"""
+"""The minimum election timeout grows to this multiple of the longest recent gap between leader messages."""
 PATIENCE_MAX: Final = 5.0
-"""but no more than so many times what it is on machines with time to spare."""
+"""Upper limit on the factor by which election timeouts are stretched."""
 REMEMBERED_S: Final = 15.0
-"""For how long at least; at most twice that."""
+"""A gap between leader messages is remembered for at least this long, and at most twice as long."""
 
 
 class Punctuality:
-    """Of the leaders that one replica followed."""
+    """Stretches a follower's election timeout according to recent gaps between its leader's messages."""
 
     def __init__(self, timeout_s_min: float, timeout_s_max: float) -> None:
-        """Between these a follower waits before it campaigns, where leaders are punctual."""
+        """The arguments give the range of the election timeout when the leader's messages arrive on time."""
         self._timeout_s_min, self._timeout_s_max = timeout_s_min, timeout_s_max
         self._notable_s = timeout_s_min / TIMES
         self._term, self._heard_s = -1, 0.0
         self._longest_s = self._longest_before_s = self._since_s = 0.0
         self.patience = 1.0
-        """By what to multiply the timeouts."""
+        """The factor by which election timeouts are currently multiplied."""
 
     def heard(self, term: int, now_s: float) -> None:
-        """The leader of a term said something."""
-        silence_s = now_s - self._heard_s
-        # After a longer one this replica stood still itself, or was cut off.
-        if term == self._term and self._notable_s < silence_s < self._timeout_s_max * self.patience:
-            self._longest_s = max(self._longest_s, silence_s)
+        """Record the arrival of a message from the leader of `term`."""
+        gap_s = now_s - self._heard_s
+        # Ignore a gap above the maximum timeout, because this replica was then paused or partitioned itself.
+        if term == self._term and self._notable_s < gap_s < self._timeout_s_max * self.patience:
+            self._longest_s = max(self._longest_s, gap_s)
             self._judge()
         self._term, self._heard_s = term, now_s
         if now_s - self._since_s > REMEMBERED_S:
@@ -67,39 +68,39 @@ class Punctuality:
 
 
 NO_OP: Final = b"\x01"
-"""The library's own record at the start of a term; our barriers use the same. Never handed to `apply`."""
+"""The record that PySyncObj appends at the start of a term. Barriers use it too. `apply` never receives it."""
 NEVER: Final = 1 << 60
 ROLES: Final = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)
-"""By the library's numbers."""
+"""The Raft roles, indexed by PySyncObj's state numbers."""
 FOLLOWER: Final = ROLES.index(Role.FOLLOWER)
 LEADER: Final = ROLES.index(Role.LEADER)
 
 
 class CoreOwner(Protocol):
-    """What the core asks of the log around it."""
+    """The callbacks through which `RaftCore` drives the surrounding `RaftLog`."""
 
     def send_library_message(self, peer: str, message: LibraryMessage) -> None:
-        """The library wants to tell a peer something."""
+        """Send a message that PySyncObj produced to a peer."""
 
     def send_heartbeats(self) -> None:
-        """The library's period is over: send what fits the window, or an empty append."""
+        """Send each follower the records that fit its window, or an empty append. Called once per heartbeat period."""
 
     @property
     def quorum_index(self) -> int:
-        """Up to here a quorum holds everything on its disks."""
+        """The highest log index that is durable on a quorum."""
 
     def apply_committed(self) -> None:
-        """Hand over what is committed and durable here."""
+        """Deliver the records that are committed and locally durable."""
 
     def role_changed(self, role: Role) -> None:
-        """Called within the change: take note, act later."""
+        """Record a role change. This is called in the middle of the change, so listeners must be notified later."""
 
     def leader_began(self) -> None:
-        """This replica won an election; its no-op is not appended yet and nothing has been sent."""
+        """Prepare for a new term as leader. This is called before the term's no-op is appended or anything is sent."""
 
 
 def use_journals_as_given(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Let `SyncObjConf.journalFile` be the journal itself: the library makes its journal by a module global."""
+    """Wrap PySyncObj's journal factory so that `SyncObjConf.journalFile` can be a `PySyncObjLog` instance."""
 
     def create(wal: Any) -> Any:
         return wal if isinstance(wal, LibraryLog) else original(wal)
@@ -111,7 +112,7 @@ library.createJournal = use_journals_as_given(library.createJournal)
 
 
 class _Messenger(Transport):  # type: ignore[misc]
-    """The library's view of the network: it sends through us."""
+    """A PySyncObj transport that forwards outgoing messages to the `CoreOwner`."""
 
     def __init__(self, owner: CoreOwner) -> None:
         super().__init__(None, None, [])
@@ -129,30 +130,30 @@ class _Messenger(Transport):  # type: ignore[misc]
 
 
 class _PeerNode(Node):  # type: ignore[misc]
-    """A node whose place in the library's sets is the same in every run, so that a simulation replays."""
+    """A PySyncObj node with a stable hash, so that set order is the same in every run and simulations replay."""
 
     def __init__(self, replica: str) -> None:
         super().__init__(replica)
-        # Not `hash()` of the name: Python salts it anew in every process.
+        # The built-in `hash()` of a string would differ in every process.
         self._place = crc32c(replica.encode())
 
     def __hash__(self) -> int:
         return self._place
 
-    # There is one for each replica (`RaftCore.nodes`), so that the same node is the same object.
+    # Identity comparison is enough, because `RaftCore.nodes` holds exactly one object per replica.
     __eq__ = object.__eq__
     __ne__ = object.__ne__
 
 
 class _NoPoller:
-    """We tick; there are no descriptors of the library to wait for."""
+    """Replaces PySyncObj's socket poller, because the engine owns the sockets and drives the ticks."""
 
     def poll(self, timeout: float) -> None:
-        """Return at once."""
+        """Return immediately without polling."""
 
 
 class RaftCore(SyncObj):  # type: ignore[misc]
-    """One replica's Raft state. Driven by `tick` and `deliver`; single-threaded."""
+    """One replica's Raft state machine, driven by `tick` and `deliver`. It is single-threaded."""
 
     def __init__(
         self,
@@ -165,13 +166,13 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         rng: random.Random,
         now: Callable[[], float],
     ) -> None:
-        """`now` must be the clock that `pysyncobj.syncobj.monotonicTime` reads."""
+        """`now` must be the same clock that `pysyncobj.syncobj.monotonicTime` reads."""
         self._owner = owner
         self._rng = rng
         self._now = now
         self._settings = settings
         self.patience = 1.0
-        """How much longer than that election timeouts are (`punctuality`)."""
+        """The factor by which election timeouts are stretched (see `AdaptiveElectionTimeout`)."""
         self._woke_at_s = -inf
         self.wal = wal
         self.nodes = {other: _PeerNode(other) for other in sorted(others)}
@@ -184,16 +185,16 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         )
         self._poller = _NoPoller()
 
-    # State, read and written under names of our own.
+    # Accessors for PySyncObj's private state.
 
     @property
     def term(self) -> int:
-        """The current term."""
+        """The current Raft term."""
         return int(self._SyncObj__raftCurrentTerm)
 
     @property
     def commit_index(self) -> int:
-        """The last index known to be committed."""
+        """The highest log index known to be committed."""
         return int(self._SyncObj__raftCommitIndex)
 
     @commit_index.setter
@@ -202,7 +203,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     @property
     def applied_index(self) -> int:
-        """The last index handed over."""
+        """The highest log index delivered to the service."""
         return int(self._SyncObj__raftLastApplied)
 
     @applied_index.setter
@@ -211,80 +212,88 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     @property
     def role(self) -> Role:
-        """Leader, follower or candidate."""
+        """This replica's current role: leader, follower or candidate."""
         return ROLES[self._SyncObj__raftState]
 
     @property
     def leader(self) -> str | None:
-        """The replica id of the leader, as far as known here."""
+        """The id of the current leader, or None if this replica knows of none."""
         node = self._SyncObj__raftLeader
         return None if node is None else str(node.id)
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica believes that it leads."""
+        """Whether this replica believes that it is the leader."""
         return bool(self._SyncObj__raftState == LEADER)
 
     @property
     def handing_over(self) -> bool:
-        """Whether the leader told this follower to campaign at once."""
+        """Whether the leader has asked this follower to campaign immediately, as part of a leadership transfer."""
         return bool(self._SyncObj__transferInProgress)
 
     @property
     def campaign_due(self) -> bool:
-        """Whether the library would campaign at its next tick."""
+        """Whether the election timer has expired, so that PySyncObj would campaign on its next tick."""
         return self._SyncObj__raftState != LEADER and self._SyncObj__raftElectionDeadline < self._now()
 
     def forget_leader(self) -> None:
-        """It was silent for too long, or is gone: until somebody leads, nobody is known to. The library remembers it
-        until it campaigns, which a replica never does that a majority cannot hear."""
+        """Clear the known leader after the election timer has expired.
+
+        PySyncObj clears it only when it campaigns, and pre-vote stops a partitioned replica from ever campaigning.
+        """
         self._SyncObj__raftLeader = None
 
     def wait_before_campaign(self, seconds: float) -> None:
-        """Set the next time at which a campaign is due."""
+        """Set the election timer to expire `seconds` from now."""
         self._SyncObj__raftElectionDeadline = self._now() + seconds
 
     def postpone_campaign(self, seconds: float) -> None:
-        """Put that time off to at least `seconds` from now."""
+        """Delay the election timer until at least `seconds` from now."""
         self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, self._now() + seconds)
 
     def stood_still(self) -> None:
-        """This process did: a leader has asked nobody meanwhile, and is to hear the answers before it steps down. Where
-        machines have too much to do, its followers may have waited for it."""
+        """Record that this process was paused, so that a leader waits longer for responses before stepping down.
+
+        The leader sent nothing during the pause, and on an overloaded machine its followers may still be waiting for
+        it.
+        """
         self._woke_at_s = self._now()
 
     def campaign_within(self, seconds: float) -> None:
-        """Bring that time forward, never back."""
+        """Make the election timer expire within `seconds`. This never delays it."""
         self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, self._now() + seconds)
 
     def campaign_at_next_tick(self) -> None:
-        """Let the library campaign now."""
+        """Expire the election timer, so that PySyncObj campaigns on its next tick."""
         self._SyncObj__raftElectionDeadline = -1.0
 
     def random_timeout_s(self) -> float:
-        """An election timeout, drawn anew."""
+        """Return a new random election timeout, stretched by `timeout_multiplier`."""
         return self.patience * self._rng.uniform(self._settings.election_s_min, self._settings.election_s_max)
 
     def show_match(self, peer: str, log_index: int) -> None:
-        """What the library's commit rule may count for a follower."""
+        """Set the match index that PySyncObj's commit rule uses for a follower."""
         self._SyncObj__raftMatchIndex[self.nodes[peer]] = log_index
 
     def heard_from(self, peer: str) -> None:
-        """A voter answered: it counts towards the quorum that keeps this leader in office."""
+        """Record a voter's response, which counts towards the quorum that keeps this leader from stepping down."""
         self._SyncObj__lastResponseTime[self.nodes[peer]] = self._now()
 
     def heard_at_s(self, peer: str) -> float | None:
-        """When a follower last answered this leader."""
-        at = self._SyncObj__lastResponseTime.get(self.nodes[peer])
-        return None if at is None else float(at)
+        """Return the monotonic time of a follower's last response to this leader, or None."""
+        responded_at_s = self._SyncObj__lastResponseTime.get(self.nodes[peer])
+        return None if responded_at_s is None else float(responded_at_s)
 
     def know(self, peer: str) -> None:
-        """There is such a peer."""
+        """Register a peer, unless it is already registered."""
         self.nodes.setdefault(peer, _PeerNode(peer))
 
     def count_on(self, peers: Collection[str]) -> None:
-        """These peers, and this replica, decide from now on. Votes that a candidate had from others elect nobody: it
-        asks anew, in another term."""
+        """Set the peers that vote together with this replica.
+
+        If the set changes during a campaign, the votes received so far are voided and the candidate must campaign again
+        in a new term.
+        """
         others = {self.nodes[peer] for peer in sorted(peers)}
         if self.role is Role.CANDIDATE and others != self.otherNodes:
             self._SyncObj__votesCount = -NEVER
@@ -293,14 +302,17 @@ class RaftCore(SyncObj):  # type: ignore[misc]
             self._SyncObj__raftMatchIndex.setdefault(node, 0)
             self._SyncObj__lastResponseTime.setdefault(node, self._now())
 
-    # What happens to it.
+    # Events that drive the state machine.
 
     def tick(self, *, may_campaign: bool) -> None:
-        """Let the library look at its timers. It reads the clock anew: where it may not campaign it is shown none that
-        could have run out since `campaign_due` was asked, however long others had the processor."""
+        """Let PySyncObj process its timers.
+
+        Unless `may_campaign` is set, the election timer is hidden during the tick. PySyncObj reads the clock again, so
+        the timer could otherwise expire after the `campaign_due` check and start a campaign without a pre-vote.
+        """
         due_s, fallback_s = self._SyncObj__raftElectionDeadline, self._settings.leader_fallback_s
-        woke_lately = self._now() - self._woke_at_s < fallback_s
-        self._SyncObj__conf.leaderFallbackTimeout = fallback_s * (PATIENCE_MAX if woke_lately else 1.0)
+        recently_paused = self._now() - self._woke_at_s < fallback_s
+        self._SyncObj__conf.leaderFallbackTimeout = fallback_s * (PATIENCE_MAX if recently_paused else 1.0)
         if not may_campaign:
             self._SyncObj__raftElectionDeadline = inf
         self.doTick(0)
@@ -308,13 +320,15 @@ class RaftCore(SyncObj):  # type: ignore[misc]
             self._SyncObj__raftElectionDeadline = due_s
 
     def commit(self, quorum_index: int) -> None:
-        """Commit what a quorum holds, if the newest of it is of this leader's term (Raft §5.4.2): what the library does
-        at its ticks, without a look at all of its timers."""
+        """Commit up to `quorum_index` if the record there belongs to the current term (Raft §5.4.2).
+
+        This is PySyncObj's commit rule without the cost of a full tick.
+        """
         if quorum_index > self.commit_index and self.wal.term_at(quorum_index) == self.term:
             self._SyncObj__raftCommitIndex = self._SyncObj__leaderCommitIndex = quorum_index
 
     def follows(self, peer: str, term: int) -> bool:
-        """Whether this replica follows `peer` in this term already, and was not asked to take over."""
+        """Return whether this replica already follows `peer` in `term` and has not been asked to take over."""
         return bool(
             term == self._SyncObj__raftCurrentTerm
             and self._SyncObj__raftState == FOLLOWER
@@ -323,8 +337,10 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         )
 
     def extend(self, records: list[Record], commit_index: int) -> None:
-        """Take records that continue this log from the leader that it `follows`: what the library does with them,
-        without a look at all else that they might be."""
+        """Append records from the current leader that directly continue this log.
+
+        This fast path has the same effect as PySyncObj's append handler, but skips its conflict checks.
+        """
         self.wait_before_campaign(self.random_timeout_s())
         for data, log_index, term, checksum in records:
             self.wal.add(data, log_index, term, checksum)
@@ -332,35 +348,35 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self.commit_index = max(self.commit_index, min(commit_index, self.wal.last_index))
 
     def deliver(self, peer: str, message: LibraryMessage) -> None:
-        """Give the library a message that the guard let through."""
+        """Pass a message that `MessageFilter` has approved to PySyncObj."""
         self._SyncObj__onMessageReceived(self.nodes[peer], message)
 
     def connected(self, peer: str) -> None:
-        """A connection is there."""
+        """Notify PySyncObj that a peer has connected."""
         self._messenger.connected(self.nodes[peer])
 
     def disconnected(self, peer: str) -> None:
-        """It ended."""
+        """Notify PySyncObj that a peer has disconnected."""
         self._messenger.disconnected(self.nodes[peer])
 
     def adopt_term(self, term: int) -> None:
-        """A later term exists: follow, with no vote cast in it."""
+        """If `term` is later than the current term, enter it as a follower that has not voted."""
         if term > self.term:
             self._SyncObj__setCurrentTerm(term, None)
             self._SyncObj__raftLeader = None
             self._SyncObj__setState(0)
 
     def hand_over_received(self, peer: str, term: int) -> None:
-        """The leader asks this follower to campaign at once."""
+        """Handle the leader's request that this follower campaign immediately."""
         if term == self.term and self.leader == peer:
             self.deliver(peer, {"type": "timeout_now", "term": term})
 
     def restarted_at(self, log_index: int) -> None:
-        """The log begins anew behind a snapshot at this index: all up to it is applied."""
+        """Mark all records up to `log_index` as committed and applied, at startup or after installing a snapshot."""
         self.commit_index = log_index
         self.applied_index = log_index
 
-    # Seams: what the library would do, done otherwise.
+    # Overrides of PySyncObj's private methods.
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
         self._SyncObj__newAppendEntriesTime = self._now() + self._settings.heartbeat_s
@@ -370,7 +386,8 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         return self.wal.last_index
 
     def _SyncObj__getEntries(self, first: int, *bounds: Any) -> list[Any]:  # noqa: N802
-        # Flaw 6, where this replica decides alone: the library has no match to look at, and would commit all it holds.
+        # Flaw 6 with a single voter: PySyncObj has no match index to check, so it would commit records that are not yet
+        # durable.
         if self.is_leader and first > self._owner.quorum_index:
             return []
         return list(super()._SyncObj__getEntries(first, *bounds))
@@ -380,33 +397,33 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         return False
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
-        # The library sends before it returns; what it sends must see this term's fresh windows.
+        # PySyncObj sends appends before this call returns, so the send windows must be reset for the new term first.
         self._owner.leader_began()
         super()._SyncObj__onBecomeLeader()
 
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
-        # Called by the library's constructor too, after ours has set the random numbers.
+        # PySyncObj's constructor also calls this method. Our constructor has set `_rng` by then.
         return self.random_timeout_s()
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
-        """Flaws 8 to 11: the store says what may go (`RaftLog.truncate_below`), never a count of records."""
+        """Disable PySyncObj's compaction (flaws 8 to 11). `RaftLog.truncate_below` trims the log instead."""
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
-        """Flaws 9 and 10: there is no dump; snapshots come by `snapshot`."""
+        """Disable PySyncObj's dump files (flaws 9 and 10). The `snapshot` module replaces them."""
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
-        """Flaw 16: proposals are appended at once by `RaftLog.propose`, or refused."""
+        """Disable PySyncObj's command queue (flaw 16). `RaftLog.propose` appends or refuses a record immediately."""
 
     def _state_changed(self, old: int, new: int) -> None:
         self._owner.role_changed(ROLES[new])
 
 
 def configuration(wal: LibraryLog, settings: RaftSettings, changed: Callable[[int, int], None]) -> Any:
-    """The library's options: everything that it would do by itself is off."""
+    """Return a PySyncObj configuration with automatic ticking, compaction and membership changes disabled."""
     return SyncObjConf(
         autoTick=False,
         journalFile=wal,
-        dynamicMembershipChange=False,  # flaw 15: see `count_on`
+        dynamicMembershipChange=False,  # flaw 15: see `set_voters`
         appendEntriesUseBatch=True,
         appendEntriesPeriod=settings.heartbeat_s,
         raftMinTimeout=settings.election_s_min,

@@ -1,9 +1,10 @@
-"""When to campaign: pre-vote, stickiness to a live leader, and quick notice of a dead one.
+"""Decides when to campaign, using pre-vote to protect a live leader and disconnects to detect a dead one.
 
-The library campaigns as soon as its timer fires, and each campaign raises the term: a replica that was cut off would
-depose a healthy leader on its return. Here the timer only makes the replica ask (`PreVoteRequest`, Ongaro's thesis
-§9.6): peers that hear a leader, or have a longer log, refuse, and nothing changes anywhere. With a quorum of grants the
-library is let loose. An answer with a later term is adopted, so that nobody asks in the past for ever.
+PySyncObj campaigns as soon as its timer expires, and each campaign raises the term. A partitioned replica would then
+depose a healthy leader when it reconnects. Here the timer only triggers a `PreVoteRequest` (Ongaro's thesis §9.6),
+which changes no state. A peer refuses it if it has a live leader or a more up-to-date log. PySyncObj may campaign only
+after a quorum has granted the request. A later term in a response is adopted, so that a replica cannot keep requesting
+votes for an outdated term.
 """
 
 from collections.abc import Callable
@@ -15,18 +16,26 @@ from engine.replication.raft.voters import Electorate
 from engine.replication.transport.messages import AnyMessage, PreVote, PreVoteRequest
 
 ORPHAN_CAMPAIGN_FRACTION: Final = 0.3
-"""Of the shortest timeout: how soon a follower asks whose leader's connection broke (its process died, most often)."""
+"""Fraction of an election timeout that a follower waits after the connection to its leader breaks.
+
+A broken connection usually means that the leader's process has died.
+"""
 OLDER_FIRST_S: Final = 1.0
-"""Where replicas of an older version are up, one of this version lets them lead: as long as it does, nothing is logged
-that they could not read, and the group can go back to them. It campaigns once nobody has led for so long."""
+"""How long a replica delays its campaign so that a connected voter of an older release can become leader.
+
+An older leader logs only records that older replicas can read, so the upgrade can still be rolled back.
+"""
 OUTRUN_S_MAX: Final = 1.0
-"""A replica that has much more to apply than another one lets that one lead, which answers sooner; but no longer than
-this, as that one may lack records. Once elected, it hands over (`handover`)."""
+"""How long a replica with a large apply backlog delays its campaign in favor of a peer that could serve sooner.
+
+The delay is limited because that peer may be missing records and unable to win. If the lagging replica wins, it
+transfers leadership later (see `leadership_transfer`).
+"""
 LONG_AGO_S: Final = -1e18
 
 
 class Elector(Protocol):
-    """What the election must know of the core (see `core.RaftCore`)."""
+    """The subset of `core.RaftCore` that `Election` uses."""
 
     patience: float
 
@@ -49,7 +58,7 @@ class Elector(Protocol):
 
 
 class Election:
-    """One per replica."""
+    """Runs the pre-vote protocol and decides when PySyncObj may start a real campaign."""
 
     def __init__(
         self,
@@ -64,9 +73,12 @@ class Election:
         send: Callable[[str, AnyMessage], None],
         now: Callable[[], float],
     ) -> None:
-        """`older_are_up`: whether a voter of an older version is connected; `is_outrun`: whether one is, other than the
-        replica that led last, that would serve much sooner than this one; `last_record` gives (term, index) of the
-        newest record, in the order in which logs are compared."""
+        """Store the callbacks that decide whether this replica should campaign.
+
+        `older_are_up()` returns whether a voter of an older release is connected. `is_outrun(last_leader)` returns
+        whether any other voter could start serving much sooner than this replica. `last_record()` returns the newest
+        record's (term, index), which is the order in which Raft compares logs.
+        """
         self._core = core
         self._electorate = electorate
         self._settings = settings
@@ -81,10 +93,13 @@ class Election:
         self._led_last: str | None = None
         self._leader_heard_at_s = LONG_AGO_S
         self._leaderless_since_s: float | None = None
-        """When this replica would first have campaigned since."""
+        """When the election timer first expired after the last leader message, or None if it has not expired."""
 
     def before_tick(self) -> bool:
-        """Return whether the library may campaign now: a quorum would have it, or the leader asked for it."""
+        """Run the pre-vote if it is due, and return whether PySyncObj may campaign during this tick.
+
+        A campaign requires a quorum of pre-votes or a leadership transfer.
+        """
         if not self._core.campaign_due:
             return False
         self._led_last = self._core.leader or self._led_last
@@ -100,11 +115,11 @@ class Election:
         return self._core.handing_over or self._cleared
 
     def after_tick(self) -> None:
-        """A clearance holds for one campaign."""
+        """Discard the pre-vote result, which is valid for only one campaign."""
         self._cleared = False
 
     def leader_heard(self, term: int) -> None:
-        """A message of the leader of this term, the current one, arrived."""
+        """Record a message from the leader of the current term."""
         self._leader_heard_at_s = now_s = self._now()
         self._punctuality.heard(term, now_s)
         self._core.patience = self._punctuality.patience
@@ -112,12 +127,12 @@ class Election:
         self._cleared = False
 
     def leader_lost(self) -> None:
-        """The connection to the leader broke: ask soon, and no longer stand in others' way."""
+        """Handle a broken connection to the leader: start a pre-vote soon, and stop refusing those of peers."""
         self._leader_heard_at_s = LONG_AGO_S
         self._core.campaign_within(self._core.random_timeout_s() / self._core.patience * ORPHAN_CAMPAIGN_FRACTION)
 
     def asked(self, peer: str, request: PreVoteRequest) -> PreVote:
-        """Answer a peer that would campaign."""
+        """Return the response to a peer's pre-vote request."""
         granted = (
             self._may_vote()
             and request.term > self._core.term
@@ -129,7 +144,7 @@ class Election:
         return PreVote(self._core.term, request.round, granted)
 
     def answered(self, peer: str, answer: PreVote) -> None:
-        """Count a grant of this round; campaign once a quorum, this replica included, has granted."""
+        """Count a pre-vote of the current round, and campaign once a quorum including this replica has granted it."""
         if answer.term > self._core.term:
             self._core.adopt_term(answer.term)
         elif answer.granted and answer.round == self._round and not self._core.is_leader:

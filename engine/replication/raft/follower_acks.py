@@ -1,4 +1,7 @@
-"""The follower's side of replication: an ack says what is durable here, never more (flaw 5), and in which term (4)."""
+"""The follower's side of replication: acknowledgements, staleness tracking and state hash comparison.
+
+An acknowledgement covers only durable records (flaw 5) and carries its term (flaw 4).
+"""
 
 from collections import OrderedDict
 from collections.abc import Callable
@@ -10,7 +13,7 @@ from engine.replication.transport.messages import Ack
 
 
 class Matched(NamedTuple):
-    """Up to `log_index` this log equals that of `leader` in `term`."""
+    """Records that this log matches the log of `leader` in `term` up to `log_index`."""
 
     leader: str
     term: int
@@ -18,20 +21,20 @@ class Matched(NamedTuple):
 
 
 class Acks:
-    """At most one ack a turn: acks are cumulative."""
+    """Decides when a follower acknowledges. Acknowledgements are cumulative, so at most one is sent per turn."""
 
     def __init__(self, learner: Callable[[], bool]) -> None:
-        """`learner()`: whether this replica's acks count towards no quorum."""
+        """`learner()` returns whether this replica is a learner, whose acknowledgements count towards no quorum."""
         self._learner = learner
         self._matched = Matched("", 0, 0)
         self._told_index = 0
         self._answer_due = False
 
     def matched(self, leader: str, term: int, log_index: int) -> None:
-        """An append of the leader was taken, or known already, up to `log_index`.
+        """Record that this log matches the leader's up to `log_index`.
 
-        What is new here is acknowledged once it is durable, and only then: an ack before that says nothing, and costs
-        the leader a turn. A leader's heartbeat is answered at once, whatever the disk does.
+        New records are acknowledged only after they are durable, because an earlier response would cost the leader a
+        turn and report no progress. A heartbeat gets an immediate response, even if the disk is slow.
         """
         if (leader, term) != self._matched[:2]:
             self._matched, self._told_index, self._answer_due = Matched(leader, term, log_index), 0, True
@@ -41,7 +44,7 @@ class Acks:
             self._answer_due = True
 
     def due(self, term: int, durable_index: int) -> tuple[str, Ack] | None:
-        """The ack to send now: an answer is owed, or more of what matched became durable since the last one."""
+        """Return the leader and the `Ack` to send it, if a response is owed or more matched records are durable."""
         matched = self._matched
         log_index = min(matched.log_index, durable_index)
         if matched.term != term or not (self._answer_due or log_index > self._told_index):
@@ -50,62 +53,65 @@ class Acks:
         return matched.leader, Ack(term, log_index + 1, reset=False, success=True, learner=self._learner())
 
 
-# How old a replica's state is at most: what a stale read says about itself.
+# Staleness, which a stale read reports to its caller.
 
 
 class Freshness:
-    """Seconds since this replica had applied all that a leader had then committed."""
+    """Tracks how long ago this replica had applied everything that the leader had committed."""
 
     def __init__(self, now: Callable[[], float]) -> None:
-        """Nothing is known yet."""
+        """Start with unknown staleness. `now` returns monotonic time in seconds."""
         self._now = now
         self._fresh_at_s = -inf
         self._target: tuple[int, float] | None = None
 
     def is_news(self, at_s: float) -> bool:
-        """Whether it would count to hear of that time. One target at a time."""
+        """Return whether a commit index observed at `at_s` would be recorded. Only one is tracked at a time."""
         return self._target is None and at_s > self._fresh_at_s
 
     def heard(self, commit_index: int, at_s: float) -> None:
-        """At that time nothing behind `commit_index` was committed."""
+        """Record that no index above `commit_index` was committed at time `at_s`."""
         if self.is_news(at_s):
             self._target = commit_index, at_s
 
     def applied(self, log_index: int) -> None:
-        """All up to `log_index` was handed over."""
+        """Record that all records up to `log_index` have been delivered to the service."""
         if self._target is not None and log_index >= self._target[0]:
             self._fresh_at_s, self._target = self._target[1], None
 
     def age_s(self) -> float | None:
-        """None before there was a leader."""
+        """Return the staleness in seconds, or None if this replica has not yet caught up with any leader."""
         return None if self._fresh_at_s == -inf else self._now() - self._fresh_at_s
 
 
-# Compares this replica's running state hash with its leader's at the same log index (invariant I12).
+# Compares this replica's running state hash with the leader's hash at the same log index (invariant I12).
 
 
 class StateHashes:
-    """The newest pairs of this replica, and the leader's that wait until this replica is as far. Both bounded."""
+    """Detects divergence by comparing this replica's recent state hashes with the leader's.
+
+    A hash from the leader is kept until this replica has applied the same log index.
+    """
 
     def __init__(self, pairs_max: int) -> None:
-        """Keep at most `pairs_max` pairs of either side; the oldest go first."""
+        """Keep at most `pairs_max` (log index, hash) pairs per side, dropping the oldest first."""
         self._pairs_max = pairs_max
         self._own: OrderedDict[int, bytes] = OrderedDict()
         self._leaders: OrderedDict[int, bytes] = OrderedDict()
 
     def newest(self) -> tuple[int, bytes]:
-        """What a leader attaches to its heartbeats; (0, b"") before there is any."""
+        """Return the newest (log index, hash) for the leader's heartbeats, or (0, b"") if there is none."""
         return next(reversed(self._own.items())) if self._own else (0, b"")
 
     def note(self, log_index: int, state_hash: bytes) -> None:
-        """The store is at `log_index` with this hash. Raises `EngineStopped(HASH_DIVERGED)`."""
+        """Record the local hash at `log_index`. Raises `EngineStopped(HASH_DIVERGED)` if the leader's differs."""
         self._keep(self._own, log_index, state_hash)
         expected = self._leaders.pop(log_index, None)
         if expected is not None:
             _compare(log_index, state_hash, expected)
 
     def expect(self, log_index: int, state_hash: bytes) -> None:
-        """The leader has this hash at `log_index`. Raises `EngineStopped(HASH_DIVERGED)`."""
+        """Record the leader's hash at `log_index`. Raises `EngineStopped(HASH_DIVERGED)` if the local one differs."""
         own = self._own.get(log_index)
         if own is not None:
             _compare(log_index, own, state_hash)
@@ -113,7 +119,7 @@ class StateHashes:
             self._keep(self._leaders, log_index, state_hash)
 
     def forget(self) -> None:
-        """A snapshot replaced the store."""
+        """Discard all hashes, because a snapshot has replaced the store."""
         self._own.clear()
         self._leaders.clear()
 

@@ -1,19 +1,22 @@
-"""Who this replica is, which peers it knows, and whether it may vote. One small file, replaced atomically.
+"""Stores a replica's identity, its known peers and its right to vote in one atomically replaced file.
 
-A replica that lost its disk forgot its votes and its acks; under its old name it could help to elect a leader that
-lacks acknowledged records. So:
+A replica that lost its disk has forgotten its votes and acknowledgements. If it rejoined under its old name, it could
+help elect a leader that is missing acknowledged records. These rules prevent that:
 
-* A data folder draws an **incarnation** when it is made. Peers remember it durably with their first greeting and
-  refuse another one under the same name, unless its folder was made by the operator's `replace` step
-  (`make_replacement`) and is younger than the one that they know. Such a successor is **on trial** while no leader is
-  known and it shows no record: until then it has helped to decide nothing, and the folder before it may come back.
-* A new folder is a **learner**: its acks steer the flow of records but count towards no quorum, and it neither votes
-  nor campaigns. It becomes a voter durably in one of two ways. All peers greet it as blank (no term, no record ever):
-  then this is the birth of the group, and nothing can be forgotten. Or a leader promotes it: the leader has committed a
-  record of its own term by a quorum that the learner was no part of, and the learner holds everything up to there, thus
-  all that was ever committed with the help of the folder that it stands in for.
-* A snapshot's installation is noted here before it begins, so that a crash in the midst of it is told at the next
-  start from a log that lost its tail.
+* Each data folder gets a random **incarnation** when it is created. Peers store it durably at the first handshake. They
+  refuse a different incarnation under the same name, unless the operator's `replace` command created it
+  (`make_replacement`) and it is newer than the stored one.
+* A replacement is **provisional** while no leader is known and it shows no record. It has not taken part in any
+  decision by then, so the previous folder may still return.
+* A new folder is a **learner**. It receives records, but it does not vote, campaign or count towards a quorum.
+* A learner becomes a voter at bootstrap if it and all its peers are blank (they never stored a term or a record),
+  because no replica can have forgotten anything.
+* Otherwise a leader promotes the learner. The leader must have committed a record of its own term without the learner,
+  and the learner must have every record up to that one. This includes all records that the lost folder helped to
+  commit.
+
+A snapshot installation is recorded in this file before it begins, so that the next start can distinguish an interrupted
+installation from a log that lost its tail.
 """
 
 import secrets
@@ -42,32 +45,35 @@ from engine.replication.wal.disk import Bytes, Disk
 IDENTITY_FILE: Final = "identity"
 IDENTITY_VERSION: Final = 1
 KNOWS: Final = (COMPARES_CLOCKS, CHANGES_VOTERS, TELLS_ADDRESSES, TELLS_APPLIED)
-"""What this release says of itself, from the end of `Hello.boot` on: each release knows what those before it do."""
+"""The feature tags that this release advertises in `Hello.boot`, listed from the end of that field backwards.
+
+Each release supports all features of earlier releases.
+"""
 _ENDS: Final = tuple(accumulate(KNOWS, lambda end, word: word + end))
 CHECKSUM_BYTES: Final = 4
 _WRONG_PLACE: Final = "correct the peer addresses in the cluster.yml of one of them"
 
 
 class Peer(msgspec.Struct, array_like=True, frozen=True):
-    """A peer's data folder, as it greeted us first."""
+    """The stored identity of a peer's data folder."""
 
     incarnation: bytes
     made_at_ns: int
     knows: int = 0
-    """How many of `KNOWS` it greeted with last. Earlier releases pass over it, and do not write it."""
+    """How many of `FEATURE_TAGS` the peer last advertised. Older releases neither read nor write this field."""
     format_level: int = 0
-    """The `interface.FORMAT_LEVEL` that it reported last. Earlier releases ignore it, and do not write it."""
+    """The `interface.FORMAT_LEVEL` that the peer last reported. Older releases neither read nor write this field."""
 
 
 class Installation(msgspec.Struct, array_like=True, frozen=True):
-    """A snapshot that is being installed: the record it stands at."""
+    """The log index and term of a snapshot that is being installed."""
 
     index: int
     term: int
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What the file holds."""
+    """The contents of a replica's identity file."""
 
     cluster: str
     group: int
@@ -82,30 +88,30 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class IdentityStorage(Protocol):
-    """Where the file lives; the simulation keeps it on its own disk."""
+    """Storage for the identity and voter files. The simulation provides its own implementation."""
 
     def read_file(self, name: str) -> bytes | None:
-        """The file's bytes, or None if there is none."""
+        """Return the file's contents, or None if it does not exist."""
 
     def replace_file(self, name: str, data: bytes) -> None:
-        """Write, sync, rename, sync the directory: the old bytes or the new ones, never a mixture."""
+        """Replace the file atomically and durably, so that a crash leaves either the old or the new contents."""
 
 
 def make_identity(
     cluster: str, group: int, replica: str, *, now_ns: int, replaces: bool = False, nonce: bytes | None = None
 ) -> Identity:
-    """Draw the identity of a new data folder."""
+    """Create the identity of a new data folder, with a random incarnation unless `nonce` is given."""
     return Identity(cluster, group, replica, nonce or secrets.token_bytes(16), now_ns, replaces=replaces)
 
 
 def encode_identity(identity: Identity) -> bytes:
-    """Checksum and msgpack."""
+    """Encode an identity as a CRC-32C followed by msgpack."""
     body = msgspec.msgpack.encode(identity)
     return crc32c(body).to_bytes(CHECKSUM_BYTES, "little") + body
 
 
 def decode_identity(data: bytes) -> Identity:
-    """Inverse of `encode_identity`; raises `EngineStopped(DATA_DAMAGED)` on anything else."""
+    """Decode an identity file. Raises `EngineStopped(DATA_DAMAGED)` if it is corrupt."""
     body = data[CHECKSUM_BYTES:]
     try:
         require(crc32c(body) == int.from_bytes(data[:CHECKSUM_BYTES], "little"), ExitCode.DATA_DAMAGED, "checksum")
@@ -118,7 +124,7 @@ def decode_identity(data: bytes) -> Identity:
 
 
 def make_replacement(storage: IdentityStorage, cluster: str, group: int, replica: str, now_ns: int) -> None:
-    """The operator's step for a lost replica: mark an empty folder as its successor. Refuses a folder in use."""
+    """Mark an empty folder as the replacement for a lost replica. Raises `EngineStopped` if the folder is in use."""
     require(
         storage.read_file(IDENTITY_FILE) is None,
         ExitCode.REFUSED,
@@ -129,7 +135,7 @@ def make_replacement(storage: IdentityStorage, cluster: str, group: int, replica
 
 
 class Membership:
-    """This replica's identity and its judgement of peers: the transport's `Handshake`."""
+    """Holds this replica's identity and decides which peers may connect. Implements `transport.Handshake`."""
 
     def __init__(
         self,
@@ -140,7 +146,7 @@ class Membership:
         blank: Callable[[], bool],
         stop: Callable[[EngineStopped], None],
     ) -> None:
-        """`blank` tells whether the log never had a term or a record; `stop` ends the process."""
+        """`blank()` returns whether the log never stored a term or a record. `stop` stops the process."""
         self._storage = storage
         self._identity = identity
         self._members = frozenset(members)
@@ -148,45 +154,47 @@ class Membership:
         self._stop = stop
         self._boot = _ENDS[-1]
         self._boots: dict[str, bytes] = {}
-        """Of peers' last greetings: it says what they know."""
+        """Per peer, the `boot` field of its last `Hello`, which lists the features that it supports."""
         self._blank_peers: set[str] = set()
         self.on_trial: dict[str, Hello] = {}
-        """Successors that are let in, and not remembered yet."""
+        """Replacement peers that are accepted provisionally and are not yet stored in the identity file."""
         if len(self._members) == 1 and not identity.voter:
             self._become_voter()
 
     @property
     def identity(self) -> Identity:
-        """What the file holds now."""
+        """The current contents of the identity file."""
         return self._identity
 
     @property
     def voter(self) -> bool:
-        """Whether this replica's votes and acks count."""
+        """Whether this replica's votes and acknowledgements count towards a quorum."""
         return self._identity.voter
 
     def compares_clocks(self, peer: str) -> bool:
-        """Whether a peer, by its last greeting, knows the messages about clocks."""
+        """Return whether the peer's last handshake advertised support for clock messages."""
         return self._knows(peer, COMPARES_CLOCKS)
 
     def changes_voters(self, peer: str) -> bool:
-        """Whether it knows those about voters."""
+        """Return whether the peer supports membership changes."""
         return self._knows(peer, CHANGES_VOTERS)
 
     def tells_addresses(self, peer: str) -> bool:
-        """Whether it knows the one about addresses."""
+        """Return whether the peer supports address announcements."""
         return self._knows(peer, TELLS_ADDRESSES)
 
     def tells_applied(self, peer: str) -> bool:
-        """Whether it knows the one about what is applied."""
+        """Return whether the peer supports progress reports."""
         return self._knows(peer, TELLS_APPLIED)
 
     def is_earlier(self, peer: str) -> bool:
-        """Whether it greeted last as a release before this one, also if that was before this process started."""
+        """Return whether the peer last connected with an older release, even if that was before this process
+        started.
+        """
         if peer in self._boots:
             return not self.tells_applied(peer)
-        known = self._identity.peers.get(peer)
-        return known is not None and known.knows < len(KNOWS)
+        stored_peer = self._identity.peers.get(peer)
+        return stored_peer is not None and stored_peer.knows < len(KNOWS)
 
     def format_level(self, peer: str) -> int:
         """Return the format level that a peer reported last, or 0 if it never reported one."""
@@ -201,33 +209,36 @@ class Membership:
             self._save(msgspec.structs.replace(self._identity, peers=peers))
 
     def hello(self) -> Hello:
-        """See `transport.Handshake`."""
-        me = self._identity
+        """Build the `Hello` that introduces this replica to a peer."""
+        identity = self._identity
         return Hello(
             PROTOCOL_VERSION,
-            me.cluster,
-            me.group,
-            me.replica,
-            me.incarnation,
-            me.made_at_ns,
+            identity.cluster,
+            identity.group,
+            identity.replica,
+            identity.incarnation,
+            identity.made_at_ns,
             self._boot,
-            me.replaces,
+            identity.replaces,
             self._blank(),
         )
 
     def judge(self, hello: Hello) -> Refusal | None:
-        """See `transport.Handshake`. An accepted peer's folder is remembered before this returns, or on trial."""
+        """Validate a peer's `Hello`, and return a `Refusal` or None.
+
+        An accepted peer's incarnation is stored durably before this returns, unless it is a provisional replacement.
+        """
         reason = self._stranger(hello)
         if reason is not None:
             return Refusal(reason[:HELLO_TEXT_MAX], hello.incarnation, wiped=False)
-        known = self._identity.peers.get(hello.replica)
-        if known is not None and known.incarnation != hello.incarnation:
-            if not hello.replaces or hello.made_at_ns <= known.made_at_ns:
+        stored_peer = self._identity.peers.get(hello.replica)
+        if stored_peer is not None and stored_peer.incarnation != hello.incarnation:
+            if not hello.replaces or hello.made_at_ns <= stored_peer.made_at_ns:
                 return Refusal(_another_folder(hello)[:HELLO_TEXT_MAX], hello.incarnation, wiped=True)
             self.on_trial[hello.replica] = hello
         else:
             self.on_trial.pop(hello.replica, None)
-        if hello.replica not in self.on_trial and (known is None or known.knows != _known_by(hello.boot)):
+        if hello.replica not in self.on_trial and (stored_peer is None or stored_peer.knows != _known_by(hello.boot)):
             self._remember(hello)
         self._note_blank(hello)
         self._boots[hello.replica] = hello.boot
@@ -236,12 +247,12 @@ class Membership:
         return None
 
     def end_trial(self, peer: str) -> None:
-        """If the peer is a successor on trial, remember it durably: the folder before it is refused from now on."""
+        """Durably accept a provisional replacement, so that the peer's previous folder is refused from now on."""
         if (hello := self.on_trial.pop(peer, None)) is not None:
             self._remember(hello)
 
     def refused(self, peer: str, refusal: Refusal) -> None:
-        """A peer knows another folder under our name: ours was wiped, or another has replaced it."""
+        """Stop the process if a peer refused this replica because its folder was wiped or has been replaced."""
         if refusal.wiped and refusal.incarnation == self._identity.incarnation:
             self._stop(
                 EngineStopped(
@@ -253,31 +264,32 @@ class Membership:
             )
 
     def promote(self) -> None:
-        """A leader found that this learner holds all it must: remember it durably, then vote."""
+        """Durably make this learner a voter, after the leader has confirmed that it has all required records."""
         if not self._identity.voter:
             self._become_voter()
 
     def note_installation(self, installing: Installation | None) -> None:
-        """Remember durably that a snapshot is being installed, or (None) that none is."""
+        """Durably record the snapshot that is being installed, or None after the installation has finished."""
         if self._identity.installing != installing:
             self._save(msgspec.structs.replace(self._identity, installing=installing))
 
-    # Within.
+    # Private methods.
 
     def _knows(self, peer: str, word: bytes) -> bool:
         return KNOWS.index(word) < _known_by(self._boots.get(peer, b""))
 
     def _stranger(self, hello: Hello) -> str | None:
-        me = self._identity
+        identity = self._identity
         if hello.protocol != PROTOCOL_VERSION:
             return f"it speaks protocol {hello.protocol}, this replica {PROTOCOL_VERSION}: run the same release on both"
-        if hello.cluster != me.cluster:
-            return f"it belongs to cluster {hello.cluster[:40]}, this replica to {me.cluster}: {_WRONG_PLACE}"
-        if hello.group != me.group:
-            return f"it belongs to group {hello.group}, this replica to group {me.group}: {_WRONG_PLACE}"
-        if hello.replica == me.replica or hello.replica not in self._members:
+        if hello.cluster != identity.cluster:
+            return f"it belongs to cluster {hello.cluster[:40]}, this replica to {identity.cluster}: {_WRONG_PLACE}"
+        if hello.group != identity.group:
+            return f"it belongs to group {hello.group}, this replica to group {identity.group}: {_WRONG_PLACE}"
+        if hello.replica == identity.replica or hello.replica not in self._members:
             return (
-                f"{hello.replica[:80]!r} is not a peer of {me.replica} in group {me.group}: check cluster.yml on both"
+                f"{hello.replica[:80]!r} is not a peer of {identity.replica} in group {identity.group}: "
+                "check cluster.yml on both"
             )
         return None
 
@@ -308,7 +320,7 @@ class Membership:
 
 
 def _known_by(boot: bytes) -> int:
-    """Return how many of `KNOWS` a greeting ends with."""
+    """Return how many of `FEATURE_TAGS` the `boot` field of a `Hello` advertises."""
     return sum(map(boot.endswith, _ENDS))
 
 
@@ -319,24 +331,24 @@ def _another_folder(hello: Hello) -> str:
     )
 
 
-# Small files beside the log: the identity and snapshots, through the log's own `Disk`.
+# Access to the identity, voter and snapshot files, through the same `Disk` as the log.
 
 DIGEST_PIECE_BYTES: Final = 1 << 20
 RunBlocking = Callable[[Callable[[], bytes]], Awaitable[bytes]]
-"""`asyncio.to_thread`, or at once in a simulation."""
+"""Runs a blocking function: `asyncio.to_thread` in production, or inline in a simulation."""
 
 
 class DiskFiles:
-    """The `IdentityStorage` and `SnapshotFiles` of one data folder."""
+    """Implements `IdentityStorage` and `SnapshotFiles` for one data folder."""
 
     def __init__(self, disk: Disk, folder: Path, run_blocking: RunBlocking) -> None:
-        """`folder` exists and holds the identity; snapshots are named by their whole path."""
+        """`folder` must exist and holds the identity file. Snapshot files are addressed by their full path."""
         self._disk = disk
         self._folder = folder
         self._run_blocking = run_blocking
 
     def read_file(self, name: str) -> bytes | None:
-        """See `identity.IdentityStorage`."""
+        """Return the contents of a file in the folder, or None if it does not exist."""
         if name not in self._disk.names(self._folder):
             return None
         descriptor = self._disk.open(self._folder / name)
@@ -346,7 +358,7 @@ class DiskFiles:
             self._disk.close(descriptor)
 
     def replace_file(self, name: str, data: bytes) -> None:
-        """See `identity.IdentityStorage`."""
+        """Replace a file atomically: write a temporary file, sync it, rename it and sync the folder."""
         new = self._folder / f"{name}.new"
         if new.name in self._disk.names(self._folder):
             self._disk.remove(new)
@@ -360,7 +372,7 @@ class DiskFiles:
         self._disk.sync_folder(self._folder)
 
     def read(self, path: Path, offset: int, size: int) -> bytes:
-        """See `snapshot.SnapshotFiles`."""
+        """Read up to `size` bytes of a snapshot file at `offset`."""
         descriptor = self._disk.open(path)
         try:
             return self._disk.pread(descriptor, size, offset)
@@ -368,7 +380,7 @@ class DiskFiles:
             self._disk.close(descriptor)
 
     def write(self, path: Path, offset: int, data: Bytes) -> None:
-        """See `snapshot.SnapshotFiles`."""
+        """Write part of a snapshot file. Writing at offset 0 starts a new file."""
         if offset == 0 and path.name in self._disk.names(path.parent):
             self._disk.remove(path)
         descriptor = self._disk.open(path, create=offset == 0)
@@ -378,12 +390,12 @@ class DiskFiles:
             self._disk.close(descriptor)
 
     def remove(self, path: Path) -> None:
-        """See `snapshot.SnapshotFiles`."""
+        """Delete a snapshot file if it exists."""
         if path.name in self._disk.names(path.parent):
             self._disk.remove(path)
 
     async def finish(self, path: Path) -> bytes:
-        """See `snapshot.SnapshotFiles`."""
+        """Sync a snapshot file and return its BLAKE3 digest, without blocking the event loop."""
         return await self._run_blocking(lambda: self._sync_and_digest(path))
 
     def _sync_and_digest(self, path: Path) -> bytes:

@@ -1,4 +1,4 @@
-"""What peers say, taken one message at a time: the rules of each are in the part that it concerns."""
+"""Dispatches each message from a peer to the Raft component that handles it."""
 
 from collections.abc import Callable
 from math import ceil, inf
@@ -29,11 +29,11 @@ from engine.replication.transport.messages import (
 )
 
 UNCONFIRMED_S_MAX: Final = 1e9
-"""What a leader says that no majority has confirmed yet."""
+"""The unconfirmed time that a leader reports if no majority has confirmed it yet."""
 
 
 def _shows_nothing(message: AnyMessage) -> bool:
-    """Whether this is what a replica says that has no record and no vote."""
+    """Return whether a replica with no records and no vote could have sent this message."""
     if isinstance(message, Applied):
         return not message.log_index
     if isinstance(message, PreVote):
@@ -42,14 +42,14 @@ def _shows_nothing(message: AnyMessage) -> bool:
 
 
 class Inbox:
-    """One per replica."""
+    """Routes incoming peer messages to the Raft components, one message at a time."""
 
     def __init__(self, components: Components, freshness: Freshness) -> None:
-        """`freshness` learns what leaders say is committed."""
+        """`freshness` receives the commit indexes that leaders report."""
         self._components = components
         self.freshness = freshness
         self._followed_at_s: dict[str, float] = {}
-        """By voter: until then it knew of no later term than this replica's."""
+        """Per voter, the latest time at which it is known to have had no later term than this replica."""
         self._takers: dict[type, Callable[[str, Any, memoryview], None]] = {
             Append: self._take_append,
             Ack: self._take_ack,
@@ -70,40 +70,49 @@ class Inbox:
         }
 
     def take(self, peer: str, message: AnyMessage, payload: memoryview) -> None:
-        """Raises `FrameRefused` for a damaged payload, `EngineStopped` where the group has gone wrong."""
+        """Handle one message.
+
+        Raises `FrameRefused` for a corrupt payload, or `EngineStopped` for a safety violation.
+        """
         if peer in self._components.membership.on_trial:
             self._judge_successor(peer, message)
-        taker = self._takers.get(type(message))
-        if taker is not None:
-            taker(peer, message, payload)
+        handler = self._takers.get(type(message))
+        if handler is not None:
+            handler(peer, message, payload)
 
     def answer(self, peer: str, next_index: int, *, reset: bool) -> None:
-        """Tell a leader that its append was not taken, and where to go on (`reset`)."""
+        """Report to the leader that its append was not accepted. With `reset`, it must resend from `next_index`."""
         learner = not self._components.membership.voter
         self._components.transport.send(peer, Ack(self._components.core.term, next_index, reset, False, learner))
 
     def note_leading(self) -> None:
-        """Tell `freshness` what this leader knows by itself."""
+        """Update the staleness tracker from this leader's own commit and applied indexes."""
         core = self._components.core
         self._note_committed(core.commit_index, self._confirmed_at_s())
         self.freshness.applied(core.applied_index)
 
     def _confirmed_at_s(self) -> float:
-        """Return when a majority followed this leader last: another one may lead since then."""
+        """Return when a majority last confirmed this leader. Another leader may have been elected since then."""
         followed_s = sorted(self._followed_at_s.get(peer, -inf) for peer in self._components.electorate.others)
         needed = (len(followed_s) + 1) // 2
         return followed_s[-needed] if needed else self._components.now()
 
     def _note_committed(self, commit_index: int, at_s: float) -> None:
-        """A new leader knows what those before it have committed only once a record of its own term is."""
+        """Pass a commit index to the staleness tracker, if it covers a record of the current term.
+
+        Until then, a new leader does not know everything that its predecessors committed.
+        """
         if self.freshness.is_news(at_s):
             wal = self._components.wal
-            held = min(commit_index, wal.last_index)
-            if held >= wal.base_index and wal.term_at(held) == self._components.core.term:
+            local_index = min(commit_index, wal.last_index)
+            if local_index >= wal.base_index and wal.term_at(local_index) == self._components.core.term:
                 self.freshness.heard(commit_index, at_s)
 
     def _judge_successor(self, peer: str, message: AnyMessage) -> None:
-        """Before anything that it says can count: it asks for clocks every second."""
+        """Confirm a provisional replacement before any of its messages can count towards a decision.
+
+        An idle replacement reaches this check too, because it sends a clock request every second.
+        """
         if self._components.core.leader is not None or not _shows_nothing(message):
             self._components.membership.end_trial(peer)
 
@@ -126,19 +135,19 @@ class Inbox:
         return None
 
     def _continues(self, peer: str, append: Append) -> bool:
-        """Whether an append of the leader that is followed begins where this log ends: nearly all do."""
+        """Return whether an append comes from the current leader and starts at the end of this log, as most do."""
         wal = self._components.wal
         fits = append.previous_index == wal.last_index and append.previous_term == wal.last_term
         return fits and self._components.core.follows(peer, append.term)
 
     def _judge(self, peer: str, append: Append, records: list[Record]) -> None:
-        """Let the library have what is left of any other append."""
-        verdict = self._components.guard.judge(peer, append, records)
-        self._components.core.deliver(peer, verdict.deliver)
-        if verdict.answer is not None and verdict.answer.success:
-            self._components.acks.matched(peer, self._components.core.term, verdict.answer.next_index - 1)
-        elif verdict.answer is not None:
-            self.answer(peer, verdict.answer.next_index, reset=verdict.answer.reset)
+        """Filter an append that does not simply extend the log, and pass the remainder to PySyncObj."""
+        filtered = self._components.guard.judge(peer, append, records)
+        self._components.core.deliver(peer, filtered.deliver)
+        if filtered.answer is not None and filtered.answer.success:
+            self._components.acks.matched(peer, self._components.core.term, filtered.answer.next_index - 1)
+        elif filtered.answer is not None:
+            self.answer(peer, filtered.answer.next_index, reset=filtered.answer.reset)
 
     def _take_ack(self, peer: str, ack: Ack, _: memoryview) -> None:
         if self._components.guard.counts_ack(ack, self._components.core.term):
@@ -167,8 +176,8 @@ class Inbox:
     def _take_promote(self, peer: str, promote: Promote, _: memoryview) -> None:
         current = promote.term == self._components.core.term and peer == self._components.core.leader
         electorate = self._components.electorate
-        is_told = electorate.is_known or not self._components.membership.changes_voters(peer)
-        if current and is_told and self._components.wal.durable_index >= promote.index:
+        knows_voters = electorate.is_known or not self._components.membership.changes_voters(peer)
+        if current and knows_voters and self._components.wal.durable_index >= promote.index:
             self._components.membership.promote()
 
     def _take_piece(self, peer: str, piece: SnapshotPiece, payload: memoryview) -> None:
@@ -211,7 +220,8 @@ class Inbox:
         self._components.confirming.answered(peer, answer.asked_ns)
 
     def _take_voters(self, peer: str, told: VotersTold, _: memoryview) -> None:
-        # Somebody led in the term in which they were made: a leader before it is to decide nothing with them.
+        # The term in which this voter set was made had a leader, so a leader of an earlier term must step down before
+        # it can use the set.
         self._components.core.adopt_term(told.made_in)
         self._components.electorate.heard(peer, told)
 

@@ -1,12 +1,15 @@
-"""`RaftLog`: the replicated log of one group on this replica, on PySyncObj's core.
+"""`RaftLog`, this replica's copy of its group's replicated log, built on PySyncObj's core.
 
-Everything happens on the event loop's thread in **turns**. What arrives (a message, a proposal, a finished sync)
-changes state at once and asks for a turn. A turn lets the library tick if it is time; a leader commits, fills the
-windows of followers and starts the next group of writes; a follower writes, sends the one ack that it owes and hands
-over what is committed; only then whoever waits is called back. A record is handed to `apply` once it is committed by
-a quorum *and* durable here, so the store never runs ahead of its own log.
+All work runs on the event loop in **turns**. An event (a message, a proposal or a finished sync) updates state
+immediately and schedules a turn. Each turn does the following:
 
-What ends the process goes to `stop_process` as an `EngineStopped`; after that this log does nothing more.
+1. PySyncObj ticks, if a tick is due.
+2. A leader commits, delivers records, fills the followers' send windows and starts the next write batch. A follower
+   starts its write, sends any acknowledgement that is due and delivers committed records.
+3. The callbacks of finished proposals and role changes run.
+
+A record is delivered to `apply` only after it is committed and also durable locally, so the store is never ahead of its
+own log. A fatal error is passed to `stop_process` as an `EngineStopped`, after which the log does nothing more.
 """
 
 import asyncio
@@ -49,15 +52,13 @@ from engine.replication.transport.frames import FrameRefused
 from engine.replication.transport.messages import Ack, AnyMessage, Vote, VoteRequest
 from engine.replication.transport.transport import Transport
 
-# What was proposed here and waits for its commit; barriers too. Nobody's callback is ever lost.
-#
-# Ordered by log index. A record is settled with its index when a record of the same index and term is handed to
-# `apply`; with None (its fate is unknown: it may commit later) when another record took its index or this replica
-# stopped leading.
+# Proposals and barriers that are waiting to commit, in log order. Every callback is eventually called. It receives the
+# log index when a record with the same index and term is delivered. It receives None (outcome unknown) if another
+# record took that index or this replica lost leadership.
 
 
 class Waiting(NamedTuple):
-    """One record, or all barriers that share one."""
+    """An uncommitted record, with the callback of its proposal or those of the barriers that share it."""
 
     log_index: int
     term: int
@@ -66,10 +67,10 @@ class Waiting(NamedTuple):
 
 
 class Pending:
-    """Callbacks run in `tell`, never within the change that settles them."""
+    """Tracks uncommitted proposals and barriers. Their callbacks run only in `run_callbacks`, at the end of a turn."""
 
     def __init__(self, settings: RaftSettings) -> None:
-        """Bounds: `proposals_max`, `proposal_bytes_max`."""
+        """`settings.proposals_max` and `settings.proposal_bytes_max` limit the number and size of pending records."""
         self._settings = settings
         self._waiting: deque[Waiting] = deque()
         self._settled: list[tuple[Proposed, int | None]] = []
@@ -78,12 +79,13 @@ class Pending:
         self._barriers_asked_at_index = 0
 
     def __len__(self) -> int:
-        """Records, groups of barriers, and barriers not in the log yet."""
+        """Return the number of pending records plus the barriers that are not yet attached to a record."""
         return len(self._waiting) + len(self._barriers)
 
     def require_room(self, size: int) -> None:
-        """Raise `NotProposed(full=True)` if one more record of `size` bytes is over the bounds."""
-        if len(self._waiting) + len(self._barriers) >= self._settings.proposals_max:  # `len(self)` without its call
+        """Raise `NotProposed(full=True)` if another record of `size` bytes would exceed the limits."""
+        # `len(self)`, inlined for speed
+        if len(self._waiting) + len(self._barriers) >= self._settings.proposals_max:
             raise NotProposed(f"{len(self)} records are waiting for their commit, the most allowed", full=True)
         if self._waiting and self._bytes + size > self._settings.proposal_bytes_max:
             raise NotProposed(
@@ -91,50 +93,50 @@ class Pending:
             )
 
     def add(self, log_index: int, term: int, size: int, *callbacks: Proposed) -> None:
-        """Wait for the record that was just appended at `log_index`."""
+        """Register callbacks for the record that was just appended at `log_index`."""
         self._waiting.append(Waiting(log_index, term, size, callbacks))
         self._bytes += size
 
     def add_barrier(self, done: Proposed, last_index: int) -> None:
-        """Wait for a record that is appended after this moment, at which the log ends at `last_index`."""
+        """Register a barrier that was requested while the log ended at `last_index`."""
         self._barriers.append(done)
         self._barriers_asked_at_index = last_index
 
     @property
     def has_barriers(self) -> bool:
-        """Whether barriers wait that no record of the log stands for yet."""
+        """Whether any barrier is not yet attached to a record or to a ReadIndex round."""
         return bool(self._barriers)
 
     def barriers_need_record(self, last_index: int) -> bool:
-        """Whether a no-op must be appended for them: a record proposed since they asked would serve as well."""
+        """Return whether no record has been appended since the latest barrier request."""
         return last_index <= self._barriers_asked_at_index
 
     def place_barriers(self, last_index: int, term: int) -> None:
-        """All that wait share the newest record; it was appended after each of them asked."""
+        """Attach all waiting barriers to the newest record, which must have been appended after their requests."""
         if self._barriers:
             self.add(last_index, term, 0, *self._barriers)
             self._barriers.clear()
 
     def take_barriers(self) -> tuple[Proposed, ...]:
-        """Return those that wait: no record is to stand for them."""
+        """Remove and return the waiting barriers, so that a ReadIndex round can serve them."""
         barriers, self._barriers = tuple(self._barriers), []
         return barriers
 
     def end_barriers(self, callbacks: Iterable[Proposed], log_index: int | None) -> None:
-        """Such barriers have been reached at this log index, or never will."""
+        """Complete barriers from a ReadIndex round with `log_index`, or with None if the round was cancelled."""
         self._settled.extend((callback, log_index) for callback in callbacks)
 
     def settle(self, log_index: int, term: int) -> None:
-        """The record at `log_index` was handed over, and it has this term."""
+        """Resolve the pending records up to `log_index`, after the record with this index and term was delivered."""
         while self._waiting and self._waiting[0].log_index <= log_index:
             waiting = self._waiting.popleft()
             self._bytes -= waiting.size
-            same = waiting.log_index == log_index and waiting.term == term
+            is_same_record = waiting.log_index == log_index and waiting.term == term
             for callback in waiting.callbacks:
-                self._settled.append((callback, log_index if same else None))
+                self._settled.append((callback, log_index if is_same_record else None))
 
     def give_up(self) -> None:
-        """This replica no longer leads, or is stopping: the fate of all that waits is unknown."""
+        """Resolve everything pending as unknown, because this replica lost leadership or is stopping."""
         for waiting in self._waiting:
             self._settled.extend((callback, None) for callback in waiting.callbacks)
         self._settled.extend((callback, None) for callback in self._barriers)
@@ -143,21 +145,24 @@ class Pending:
         self._bytes = 0
 
     def tell(self) -> None:
-        """Call back what is settled; callbacks may propose anew."""
+        """Run the callbacks of resolved proposals. A callback may propose again."""
         while self._settled:
             settled, self._settled = self._settled, []
             for callback, log_index in settled:
                 callback(log_index)
 
 
-# Handing records to the service: in order, each once it is committed by a quorum and durable here.
+# Delivering records to the service.
 
 HANDED_MAX: Final = 1024
-"""Records in one turn: heartbeats and questions come between them, however many a replica has to catch up on."""
+"""Maximum records delivered per turn, so that a replica keeps handling messages while it catches up."""
 
 
 class Applying:
-    """One per replica. While `paused`, or a snapshot is being installed, records wait in the log, on disk."""
+    """Delivers records to the service in order, once they are committed and locally durable.
+
+    Records stay in the log while `paused` is set or a snapshot is being installed.
+    """
 
     def __init__(
         self,
@@ -167,29 +172,29 @@ class Applying:
         apply: ApplyRecord,
         turn_soon: Callable[[], None],
     ) -> None:
-        """`apply` is the service's; `pending` is told what was settled, `freshness` how far it is."""
+        """`apply` is the service's callback. `pending` and `freshness` are updated as records are delivered."""
         self._core, self._wal, self._installer = components.core, components.wal, components.installer
         self._backlog = components.backlog
         self._pending, self._freshness, self._apply, self._turn_soon = pending, freshness, apply, turn_soon
         self.paused = False
 
     def advance(self) -> None:
-        """Hand over what can be handed over now, or the first part of it: another turn goes on."""
+        """Deliver up to `DELIVERED_PER_TURN_MAX` records, and schedule another turn if more may be ready."""
         core, wal = self._core, self._wal
         log_index = core.applied_index
         limit = min(core.commit_index, wal.durable_index, log_index + HANDED_MAX)
-        handed, before = 0, log_index
+        delivered_index, start_index = 0, log_index
         while log_index < limit and not (self.paused or self._installer.active):
             log_index, term, record, _ = wal.entry_at(log_index + 1)
             if len(record) > len(NO_OP):
                 self._hand_over(log_index, term, record)
-                handed = log_index
+                delivered_index = log_index
             core.applied_index = log_index
             self._pending.settle(log_index, term)
-        if log_index > before:
-            self._backlog.handed(handed, log_index)
+        if log_index > start_index:
+            self._backlog.handed(delivered_index, log_index)
         self._freshness.applied(log_index)
-        if log_index - before == HANDED_MAX:
+        if log_index - start_index == HANDED_MAX:
             self._turn_soon()
 
     def _hand_over(self, log_index: int, term: int, data: bytes | bytearray | memoryview) -> None:
@@ -200,12 +205,12 @@ class Applying:
         except Exception as error:
             raise EngineStopped(
                 ExitCode.APPLY_FAILED,
-                f"record {log_index} is committed but could not be applied ({error!r}): skipping it would fork the "
-                "state, so report this, and start again once it is mended",
+                f"record {log_index} is committed but could not be applied ({error!r}): skipping it would "
+                "fork the state, so report this, and restart after it is fixed",
             ) from error
 
 
-# What one replica knows of its group: the `LogStatus` of `interface`.
+# Status reporting.
 
 
 def log_status(
@@ -218,7 +223,10 @@ def log_status(
     trouble_of: Callable[[str], Trouble],
     format_level: Callable[[str], int],
 ) -> LogStatus:
-    """`silent_s`: seconds since each peer was heard from. Only a leader knows what its peers hold."""
+    """Build this replica's `LogStatus`. Only a leader knows its peers' match indexes.
+
+    `silent_s` maps each peer to the seconds since its last message.
+    """
     replica = electorate.replica
     own = ReplicaStatus(replica, core.role, wal.durable_index, 0.0, trouble=trouble_of(replica))
     peers = [
@@ -249,69 +257,72 @@ def log_status(
     )
 
 
-# Turns of one replica's log: what arrives asks for one, the clock gives the others, and an error ends them all.
+# Scheduling of turns.
 
 STALL_TICKS: Final = 4
-"""A turn later than this many ticks means that this process stood still, not that its leader is dead."""
+"""A tick delayed by more than this many intervals means that this process was paused, not that the leader died."""
 
 log = logging.getLogger(__name__)
 
 
 class Scheduler:
-    """Runs `advance` once a tick, and soon after whatever asks for it, however often that is."""
+    """Runs one turn (`advance`) per tick and soon after each request. Requests made before a turn are coalesced."""
 
     def __init__(
         self, advance: Callable[[], None], stop_process: Callable[[EngineStopped], None], now: Callable[[], float]
     ) -> None:
-        """`now` is the monotonic clock, in seconds."""
+        """`now` returns monotonic time in seconds."""
         self._advance, self._stop_process, self._now = advance, stop_process, now
         self.running = False
-        """Whether turns are taken: after `begin`, until the log stops or is halted."""
+        """Whether turns run. This is true from `begin` until `end` or `halt`."""
         self._halted = self._due = self._tick_is_due = False
         self._turned_at_s = now()
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
-        """Take the turns that are asked for, on the running loop."""
+        """Start running requested turns on the current event loop."""
         self._loop = asyncio.get_running_loop()
         self.running = True
 
     def tick(self) -> None:
-        """Ask for a turn now and at every tick."""
+        """Mark a tick as due, request a turn, and schedule the next tick."""
         self._timer = self._loop.call_later(TICK_S, self.tick)
         self._tick_is_due = True
         self.soon()
 
     def soon(self) -> None:
-        """Ask for a turn."""
+        """Request a turn, unless one is already scheduled."""
         if not self._due and self.running:
             self._due = True
             self._loop.call_soon(self._turn)
 
     def call_later(self, seconds: float, callback: Callable[[int], None], log_index: int) -> asyncio.TimerHandle:
-        """Call `callback(log_index)` in so many seconds."""
+        """Call `callback(log_index)` after `seconds`."""
         return self._loop.call_later(seconds, callback, log_index)
 
     def end(self) -> None:
-        """Take no more turns."""
+        """Stop running turns and cancel the tick timer."""
         self.running = False
         if self._timer is not None:
             self._timer.cancel()
 
     def take_tick(self) -> bool:
-        """Return whether a tick is due, once for each."""
+        """Return whether a tick is due, and clear that flag."""
         due, self._tick_is_due = self._tick_is_due, False
         return due
 
     def stalled(self) -> bool:
-        """Return whether the last call was so long ago that this process must have stood still. Once a tick."""
+        """Return whether the time since the previous call shows that the process was paused.
+
+        Call this once per tick.
+        """
         now = self._now()
         late = now - self._turned_at_s > STALL_TICKS * TICK_S
         self._turned_at_s = now
         return late
 
     def halt(self, stopped: EngineStopped) -> None:
-        """Nothing more is sent, written or applied by this log; the first reason is the one that is reported."""
+        """Stop all sending, writing and applying, and stop the process. Only the first error is reported."""
         self.running = False
         if not self._halted:
             self._halted = True
@@ -319,9 +330,9 @@ class Scheduler:
             self._stop_process(stopped)
 
     def halt_for(self, error: Exception) -> None:
-        """Halt for what no state of a group explains."""
-        words = f"the replicated log met a state it cannot be in ({error!r}): report this"
-        self.halt(EngineStopped(ExitCode.FAILED, words))
+        """Halt because of an unexpected exception, which indicates a bug."""
+        message = f"the replicated log met a state it cannot be in ({error!r}): report this"
+        self.halt(EngineStopped(ExitCode.FAILED, message))
 
     def _turn(self) -> None:
         self._due = False
@@ -336,26 +347,26 @@ class Scheduler:
             raise
 
 
-# What the transport tells one replica: who is connected, and what they say.
+# Events from the transport.
 
 
 class Reception:
-    """The log's `transport.Receiver`. Whatever arrives asks for a turn, but for acks that change nothing."""
+    """Implements `transport.Receiver`. Every event schedules a turn, except acknowledgements that change nothing."""
 
     def __init__(self, components: Components, inbox: Inbox, scheduler: Scheduler) -> None:
-        """One per replica."""
+        """Keep the components that transport events are forwarded to."""
         self._components, self._inbox, self._scheduler = components, inbox, scheduler
         self._core, self._sender, self._hand_over = components.core, components.sender, components.hand_over
         self._now = components.now
         self._heard_at_s: dict[str, float] = {}
 
     def silent_s(self) -> dict[str, float]:
-        """Return, by peer, the seconds since it was heard from; those never heard are left out."""
+        """Return the seconds since each peer's last message, omitting peers that have never connected."""
         now = self._now()
-        return {peer: now - heard_s for peer, heard_s in self._heard_at_s.items()}
+        return {peer: now - last_message_s for peer, last_message_s in self._heard_at_s.items()}
 
     def connected(self, peer: str) -> None:
-        """See `transport.Receiver`."""
+        """Send a new peer the initial clock, voter, address and progress messages, and reset its send window."""
         self._heard_at_s[peer] = self._now()
         self._components.clocks.ask(peer)
         self._components.electorate.forget(peer)
@@ -367,7 +378,7 @@ class Reception:
         self._scheduler.soon()
 
     def disconnected(self, peer: str) -> None:
-        """See `transport.Receiver`."""
+        """Discard the state of a disconnected peer, and start an early election if it was the leader."""
         self._components.guard.forget(peer)
         self._components.addresses.forget(peer)
         self._components.backlog.forget(peer)
@@ -381,11 +392,11 @@ class Reception:
         self._scheduler.soon()
 
     def drained(self, peer: str) -> None:
-        """See `transport.Receiver`."""
+        """Schedule a turn, because the peer's write buffer has room again."""
         self._scheduler.soon()
 
     def received(self, peer: str, message: AnyMessage, payload: memoryview) -> None:
-        """See `transport.Receiver`."""
+        """Dispatch a peer's message, and halt the log if that raises a fatal error."""
         if not self._scheduler.running:
             return
         self._heard_at_s[peer] = self._now()
@@ -402,18 +413,18 @@ class Reception:
             self._scheduler.soon()
 
     def _needs_no_turn(self, peer: str, message: AnyMessage) -> bool:
-        """Of two followers' acks, the later one mostly changes nothing; the next turn or tick is soon enough."""
+        """Return whether the message is an acknowledgement that changes nothing, as the slower follower's often is."""
         if not isinstance(message, Ack) or not self._core.is_leader or self._hand_over.active:
             return False
         return self._sender.ack_changes_nothing(peer, message)
 
 
 AFTER_STALL_S: Final = 0.05
-"""Time to read what waits in the sockets before a campaign."""
+"""How long a campaign is postponed after a process pause, so that queued leader messages can be read first."""
 
 
 class RaftLog:
-    """Implements `interface.ReplicatedLog` with peers. All on the event loop's thread."""
+    """Implements `interface.ReplicatedLog` with Raft. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -426,7 +437,7 @@ class RaftLog:
         settings: RaftSettings | None = None,
         machine: Machine | None = None,
     ) -> None:
-        """`folder` is this log's own; nothing is touched before `start`."""
+        """`folder` belongs to this log alone. No file or socket is opened until `start`."""
         self._placement = placement
         self._folder = folder
         self._transport = transport
@@ -443,10 +454,10 @@ class RaftLog:
         self._scheduler = Scheduler(self._advance, stop_process, self._now)
         self._freshness = Freshness(self._now)
 
-    # Life.
+    # Starting and stopping.
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
-        """See `interface.ReplicatedLog`."""
+        """Open and validate the log, connect to the peers and start ticking. Raises `EngineStopped`."""
         library.monotonicTime = self._now
         booted = boot(
             self._placement,
@@ -466,7 +477,7 @@ class RaftLog:
         self._scheduler.tick()
 
     async def stop(self) -> None:
-        """See `interface.ReplicatedLog`."""
+        """Transfer leadership, report pending proposals as unknown, and close the transport and the log. Idempotent."""
         if self._closed or not self._built:
             return
         self._closed = True
@@ -512,10 +523,10 @@ class RaftLog:
         self._reception = Reception(components, self._inbox, self._scheduler)
         self._applying = Applying(components, self._pending, self._freshness, apply, self._scheduler.soon)
 
-    # What the service asks.
+    # The `ReplicatedLog` interface.
 
     def propose(self, record: bytes, proposed: Proposed) -> tuple[int, int]:
-        """See `interface.ReplicatedLog`."""
+        """Append a record on the leader, and return its log index and term. Raises `NotProposed`."""
         if not len(NO_OP) < len(record) <= LOG_RECORD_BYTES_MAX:
             raise ValueError(f"a record has 2 to {LOG_RECORD_BYTES_MAX} bytes, not {len(record)}")
         self._require_leading()
@@ -527,34 +538,42 @@ class RaftLog:
         return log_index, term
 
     def barrier(self, done: Proposed) -> None:
-        """See `interface.ReplicatedLog`."""
+        """Call `done` after a quorum has confirmed this leader and all earlier records have been delivered."""
         self._require_leading()
         self._pending.require_room(0)
         self._pending.add_barrier(done, self._wal.last_index)
         self._scheduler.soon()
 
     def truncate_below(self, log_index: int) -> None:
-        """See `interface.ReplicatedLog`. What slow followers still need stays, within `retained_bytes_max`; and what
-        follows a snapshot, until it has brought its follower up."""
+        """Allow records up to `log_index` to be discarded, unless a follower still needs them.
+
+        Records for slow followers are retained up to `retained_bytes_max`. Records that follow a snapshot are retained
+        until its recipient has caught up.
+        """
         self._synced_index = max(self._synced_index, log_index)
         limit = min(self._synced_index, self._core.applied_index)
         if self._wal.log_bytes <= self._settings.retained_bytes_max:
             limit = min(limit, self._needed_by_peers())
-        held = (self._snapshots_out.held_index(), self._catching_up.held_index())
-        self._wal.forget_to(min([limit, *(one for one in held if one is not None)]), self._settings.retained_bytes_min)
+        pinned_indexes = (self._snapshots_out.held_index(), self._catching_up.held_index())
+        self._wal.forget_to(
+            min([limit, *(index for index in pinned_indexes if index is not None)]), self._settings.retained_bytes_min
+        )
 
     def records_behind(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
-        """See `interface.ReplicatedLog`. May read the disk: for who looks at a group that is not led."""
+        """Return the records that follow `log_index`, committed or not. This may read from disk."""
         return records_behind(self._wal, log_index, bytes_max) if self._built else []
 
     def transfer_leadership(self, *among: str) -> str:
-        """See `interface.ReplicatedLog`. Proposals are refused until a follower took over, or for `transfer_s_max`."""
+        """Try to start a leadership transfer, and return any unmet condition.
+
+        Once the transfer starts, proposals are refused until a follower takes over or `transfer_s_max` has passed.
+        """
         waits_for = self._hand_over.begin(*among)
         self._scheduler.soon()
         return waits_for
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
-        """See `interface.ReplicatedLog`. Leaders tell it, followers compare."""
+        """Record the store's hash at `log_index`. A leader sends it to its followers, which compare it with theirs."""
         self._backlog.applied(log_index)
         try:
             self._hashes.note(log_index, state_hash)
@@ -562,7 +581,7 @@ class RaftLog:
             self._scheduler.halt(stopped)
 
     def change_voters(self, wanted: Collection[str]) -> VoterChange:
-        """See `interface.ReplicatedLog`."""
+        """Take the next step of a membership change (see `ReplicatedLog.change_voters`)."""
         self._require_leading()
         try:
             return self._changer.step(wanted)
@@ -570,20 +589,20 @@ class RaftLog:
             self._scheduler.soon()
 
     def pause_applying(self) -> None:
-        """See `interface.ReplicatedLog`."""
+        """Leave committed records in the log until `resume_applying` is called."""
         self._applying.paused = True
 
     def resume_applying(self) -> None:
-        """See `interface.ReplicatedLog`."""
+        """Resume delivering committed records."""
         self._applying.paused = False
         self._scheduler.soon()
 
     def note_trouble(self, trouble: Trouble) -> None:
-        """See `interface.ReplicatedLog`."""
+        """Record this replica's health problem, which is reported to peers and affects the choice of leader."""
         self._backlog.note_trouble(trouble)
 
     def staleness_s(self) -> float | None:
-        """See `interface.ReplicatedLog`. Callers come before the log is open."""
+        """Return an upper bound on the age of this replica's state, or None if it is unknown or the log is not open."""
         if not self._built:
             return None
         if self._core.is_leader:
@@ -591,33 +610,33 @@ class RaftLog:
         return self._freshness.age_s()
 
     def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
-        """See `interface.ReplicatedLog`."""
+        """Register a callback that receives the role and term after each role change."""
         self._role_listeners.append(changed)
 
     def status(self) -> LogStatus:
-        """See `interface.ReplicatedLog`. Before the log is open it knows nothing."""
+        """Return the log's status. All indexes are zero before `start`."""
         if not self._built:
             return LogStatus(self._placement.replica, Role.FOLLOWER, None, 0, 0, 0, 0, 0, 0, 0, ())
-        of_peers = self._reception.silent_s(), self._membership.is_earlier, self._backlog.trouble_of
+        peer_details = self._reception.silent_s(), self._membership.is_earlier, self._backlog.trouble_of
         return log_status(
-            self._core, self._wal, self._sender, self._electorate, *of_peers, self._membership.format_level
+            self._core, self._wal, self._sender, self._electorate, *peer_details, self._membership.format_level
         )
 
-    # One turn.
+    # The steps of one turn.
 
     def _advance(self) -> None:
-        ticks = self._scheduler.take_tick() or self._core.campaign_due
-        if ticks:
+        is_tick = self._scheduler.take_tick() or self._core.campaign_due
+        if is_tick:
             self._tick()
         if self._core.is_leader:
-            self._lead(ticks)
+            self._lead(is_tick)
         else:
             self._follow()
         self._tell()
 
     @property
     def _hands_over(self) -> bool:
-        """Whether anything is committed and durable here that the service has not got."""
+        """Whether any committed and locally durable record has not been delivered yet."""
         core = self._core
         return core.applied_index < min(core.commit_index, self._wal.durable_index)
 
@@ -637,8 +656,10 @@ class RaftLog:
         self._election.after_tick()
 
     def _lead(self, ticks: bool) -> None:
-        """First what somebody waits for. What the core would do between its ticks is done without it: looking at its
-        timers in every turn costs more than most turns do."""
+        """Run a leader's turn, starting with the work that clients are waiting for.
+
+        Commits bypass PySyncObj's tick, because a tick costs more than a typical turn.
+        """
         self._core.commit(self._sender.quorum_index)
         if self._hands_over:
             self._applying.advance()
@@ -650,28 +671,28 @@ class RaftLog:
         self._snapshots_out.send_pieces(self._core.term)
         if ticks or self._hand_over.active:
             self._hand_over.step()
-        self._transport.flush()  # followers write while this replica does
+        self._transport.flush()  # send first, so that the followers write in parallel with this replica
         self._wal.write_soon()
 
     def _serve_barriers(self) -> None:
-        """Those that no record came behind are for voters to confirm; where they cannot, a no-op stands for them."""
-        pending, confirming, wal, term = self._pending, self._confirming, self._wal, self._core.term
-        confirmed = confirming.take_confirmed(self._core.applied_index)
+        """Serve waiting barriers with a newer record if there is one, else with ReadIndex, else with a no-op."""
+        pending, read_index, wal, term = self._pending, self._confirming, self._wal, self._core.term
+        confirmed = read_index.take_confirmed(self._core.applied_index)
         if confirmed is not None:
             pending.end_barriers(confirmed.callbacks, confirmed.log_index)
         if pending.has_barriers and not pending.barriers_need_record(wal.last_index):
             pending.place_barriers(wal.last_index, term)
-        elif not confirming.can_begin():
-            for callback in confirming.give_up():
+        elif not read_index.can_begin():
+            for callback in read_index.give_up():
                 pending.add_barrier(callback, wal.last_index)
             if pending.has_barriers:
                 wal.add(NO_OP, wal.last_index + 1, term)
                 pending.place_barriers(wal.last_index, term)
-        elif pending.has_barriers and not confirming.is_busy:
-            confirming.begin(pending.take_barriers())
+        elif pending.has_barriers and not read_index.is_busy:
+            read_index.begin(pending.take_barriers())
 
     def _follow(self) -> None:
-        """First what the leader waits for."""
+        """Run a follower's turn, writing and acknowledging first because the leader is waiting for that."""
         self._writes_in_turn = True
         self._wal.write_soon()
         self._writes_in_turn = False
@@ -683,7 +704,7 @@ class RaftLog:
             self._applying.advance()
 
     def _tell(self) -> None:
-        """Callbacks run last: they may propose, stop, or ask for the status."""
+        """Run role listeners and proposal callbacks. They run last because they may call back into the log."""
         if self._role_changes:
             changes, self._role_changes = self._role_changes, []
             for role in changes:
@@ -691,10 +712,10 @@ class RaftLog:
                     listener(role, self._core.term)
         self._pending.tell()
 
-    # What the core asks (`core.CoreOwner`).
+    # The `core.CoreOwner` interface.
 
     def send_library_message(self, peer: str, message: LibraryMessage) -> None:
-        """Translate what the library says. Its successes are acknowledged once durable, one ack a turn."""
+        """Convert a PySyncObj message to the wire protocol. Successful appends are acknowledged later, once durable."""
         kind, term = message["type"], self._core.term
         if kind == "next_node_idx" and message["success"]:
             self._acks.matched(peer, term, message["next_node_idx"] - 1)
@@ -708,20 +729,20 @@ class RaftLog:
             raise EngineStopped(ExitCode.FAILED, f"the Raft library wants to send {kind!r}: report this as a bug")
 
     def send_heartbeats(self) -> None:
-        """See `core.CoreOwner`."""
+        """Send every follower its next records or an empty append."""
         self._sender.send_heartbeats()
 
     @property
     def quorum_index(self) -> int:
-        """See `core.CoreOwner`."""
+        """The highest log index that is durable on a quorum."""
         return self._sender.quorum_index
 
     def apply_committed(self) -> None:
-        """Hand over what is committed by a quorum and durable here."""
+        """Deliver the records that are committed and locally durable."""
         self._applying.advance()
 
     def role_changed(self, role: Role) -> None:
-        """See `core.CoreOwner`. A leader that is one no longer gives up all that waits: unknown."""
+        """Queue a role change for the listeners. After losing leadership, report pending proposals as unknown."""
         self._role_changes.append(role)
         if role is not Role.LEADER:
             self._pending.end_barriers(self._confirming.give_up(), None)
@@ -733,12 +754,12 @@ class RaftLog:
             self._core.postpone_campaign(self._core.random_timeout_s())
 
     def leader_began(self) -> None:
-        """See `core.CoreOwner`."""
+        """Reset the leader's per-term state after winning an election."""
         self._electorate.begin_term()
         self._sender.begin_term()
         self._hand_over.lead()
 
-    # Within.
+    # Private methods.
 
     def _became_durable(self) -> None:
         if not self._scheduler.running:
@@ -747,7 +768,7 @@ class RaftLog:
             self._sender.count_copies()
             if self._sender.quorum_index > self._core.commit_index or self._hands_over:
                 self._scheduler.soon()
-        elif not self._writes_in_turn:  # the turn that writes goes on to acknowledge, and to hand over
+        elif not self._writes_in_turn:  # after an inline write, the current turn acknowledges and delivers
             self._scheduler.soon()
 
     def _require_leading(self) -> None:

@@ -1,4 +1,4 @@
-"""A leader changes its group's voters, one at a time (see `voters.py` for why that is safe)."""
+"""Changes a group's voters one replica at a time, on the leader. `voters.py` explains why this is safe."""
 
 from collections.abc import Callable, Collection
 from typing import Final
@@ -12,13 +12,13 @@ from engine.replication.raft.sender import Sender
 from engine.replication.raft.voters import Electorate, Voters
 
 CLAIM_S: Final = 5.0
-"""Whoever asks for a change, and asks again within this time, is the only one to do so."""
+"""A membership change blocks different changes for this long after its most recent request."""
 BEHIND_RECORDS_MAX: Final = 256
-"""A replica that lacks more than this gets no vote yet: its group might wait for it."""
+"""A replica that lags by more records than this is not made a voter yet, because it could stall commits."""
 
 
 class VoterChanger:
-    """One per replica; in use while it leads."""
+    """Drives a membership change step by step while this replica is the leader."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class VoterChanger:
         *,
         now: Callable[[], float],
     ) -> None:
-        """`connected`: peers that are there; `now` is the monotonic clock, in seconds."""
+        """`connected` returns the connected peers, and `now` returns monotonic time in seconds."""
         self._core, self._wal, self._sender, self._electorate = core, wal, sender, electorate
         self._membership, self._hand_over, self._connected, self._now = membership, hand_over, connected, now
         self._backlog, self._trouble_of = backlog, backlog.trouble_of
@@ -41,7 +41,7 @@ class VoterChanger:
         self._claimed_until_s = 0.0
 
     def step(self, wanted: Collection[str]) -> VoterChange:
-        """See `interface.ReplicatedLog.change_voters`; this replica leads."""
+        """Take the next step towards the `wanted` voters. Call this only on the leader."""
         names = tuple(sorted(set(wanted)))
         self._require_possible(names)
         self._wanted, self._claimed_until_s = names, self._now() + CLAIM_S
@@ -52,43 +52,44 @@ class VoterChanger:
 
     def _require_possible(self, wanted: tuple[str, ...]) -> None:
         if wanted != self._wanted and self._now() < self._claimed_until_s:
-            words = f"somebody else is changing the replicas that vote to {', '.join(self._wanted)}"
-            raise ChangeRefused(f"{words}: wait until that has ended, then look at `describe`")
-        if unknown := [one for one in wanted if one not in self._electorate.named]:
-            words = f"the leader, {self._electorate.replica}, has no replica {', '.join(unknown)} in its cluster.yml"
-            raise ChangeRefused(f"{words}: add it there on every machine, and restart the group's replicas one by one")
+            reason = f"somebody else is changing the replicas that vote to {', '.join(self._wanted)}"
+            raise ChangeRefused(f"{reason}: wait until that has ended, then look at `describe`")
+        if unknown := [replica for replica in wanted if replica not in self._electorate.named]:
+            reason = f"the leader, {self._electorate.replica}, has no replica {', '.join(unknown)} in its cluster.yml"
+            raise ChangeRefused(f"{reason}: add it there on every machine, and restart the group's replicas one by one")
         connected = set(self._connected())
-        if old := sorted(one for one in connected if not self._membership.changes_voters(one)):
-            raise ChangeRefused(f"{', '.join(old)} runs a version that cannot change who votes: upgrade it first")
+        if outdated := sorted(replica for replica in connected if not self._membership.changes_voters(replica)):
+            raise ChangeRefused(f"{', '.join(outdated)} runs a version that cannot change who votes: upgrade it first")
         up = {self._electorate.replica, *connected}
         if 2 * len(up.intersection(wanted)) <= len(wanted):
-            silent = ", ".join(one for one in wanted if one not in up) or "nobody"
-            words = f"without {silent} no majority of {', '.join(wanted) or 'no replica'} would be up"
-            raise ChangeRefused(f"{words}, and the group would stop: start them first")
+            unavailable = ", ".join(replica for replica in wanted if replica not in up) or "nobody"
+            reason = f"without {unavailable} no majority of {', '.join(wanted) or 'no replica'} would be up"
+            raise ChangeRefused(f"{reason}, and the group would stop: start them first")
         members = self._electorate.voters.members
-        # Also where writes are refused already: whoever is up may be the first to have room again.
-        is_worse = not self._needs_full(members) or any(one in up and one not in wanted for one in members)
+        # If writes are already refused, still keep every running voter, because it may be the first to regain disk
+        # space.
+        is_worse = not self._needs_full(members) or any(replica in up and replica not in wanted for replica in members)
         if self._needs_full(wanted) and is_worse:
-            full = next(one for one in wanted if self._trouble_of(one).is_full)
+            full = next(replica for replica in wanted if self._trouble_of(replica).is_full)
             raise ChangeRefused(f"each write would need replica {full}, and {self._trouble_of(full).sentence}")
 
     def _needs_full(self, voters: tuple[str, ...]) -> bool:
-        """Whether those that have room are no majority."""
-        return 2 * sum(self._trouble_of(one).is_full for one in voters) >= len(voters)
+        """Return whether every majority of `voters` includes a replica whose disk is full."""
+        return 2 * sum(self._trouble_of(voter).is_full for voter in voters) >= len(voters)
 
     def _take_step(self, wanted: tuple[str, ...]) -> str:
-        """Return what is waited for; nothing if all is done."""
+        """Advance the change. Return the condition to wait for, or an empty string if the change is complete."""
         electorate = self._electorate
         members = electorate.voters.members
-        is_over = members == wanted
+        is_complete = members == wanted
         if not electorate.is_settled:
-            if is_over and not electorate.voters.number:
-                return ""  # nobody ever asked for another set
+            if is_complete and not electorate.voters.number:
+                return ""  # the voters have never been changed
             if electorate.voters.term != self._core.term:
                 electorate.take_over()
             electorate.tell_all(asks=True)
-            return "" if electorate.is_settled and is_over else "a majority to take note of who votes"
-        if is_over:
+            return "" if electorate.is_settled and is_complete else "a majority to acknowledge the set of voters"
+        if is_complete:
             return ""
         commit_index = self._core.commit_index
         if self._sender.quorum_index < commit_index or self._wal.term_at(commit_index) != self._core.term:
@@ -96,16 +97,16 @@ class VoterChanger:
         return self._add(wanted, members) or self._remove(wanted, members)
 
     def _add(self, wanted: tuple[str, ...], members: tuple[str, ...]) -> str:
-        """Give the next replica a vote; return what there is to wait for, if any is to get one."""
-        lacking = [one for one in wanted if one not in members]
-        waits_for = [self._lacks(one) for one in lacking]
-        for one, reason in zip(lacking, waits_for, strict=True):
+        """Add the first new voter that is ready. Return the condition to wait for, or "" if none is left to add."""
+        missing = [replica for replica in wanted if replica not in members]
+        waits_for = [self._lacks(replica) for replica in missing]
+        for replica, reason in zip(missing, waits_for, strict=True):
             if not reason:
-                return self._adopt((*members, one))
+                return self._adopt((*members, replica))
         return waits_for[0] if waits_for else ""
 
     def _lacks(self, replica: str) -> str:
-        """Say why a replica could not do its part in a quorum now; nothing if it could."""
+        """Return the condition a replica must meet before it can join a quorum, or "" if it is ready."""
         if replica == self._electorate.replica:
             return ""
         if replica not in self._connected():
@@ -116,21 +117,24 @@ class VoterChanger:
         return ""
 
     def _remove(self, wanted: tuple[str, ...], members: tuple[str, ...]) -> str:
-        """Take a vote away: from a replica that is silent, if there is one, and never from the leader."""
+        """Remove one unwanted voter, preferring a disconnected one.
+
+        The leader never removes itself. It transfers leadership instead, and its successor removes it.
+        """
         connected = self._connected()
-        leaving = sorted((one in connected, one) for one in members if one not in wanted)
-        for _, one in leaving:
-            if one != self._electorate.replica:
-                return self._adopt(tuple(other for other in members if other != one))
+        leaving = sorted((voter in connected, voter) for voter in members if voter not in wanted)
+        for _, voter in leaving:
+            if voter != self._electorate.replica:
+                return self._adopt(tuple(other for other in members if other != voter))
         waits_for = self._hand_over.begin(*wanted)
         return waits_for or f"another replica to lead instead of {self._electorate.replica}"
 
     def _adopt(self, members: tuple[str, ...]) -> str:
         members = tuple(sorted(members))
-        lacking = [reason for reason in map(self._lacks, members) if reason]
-        if 2 * len(lacking) >= len(members):
-            return lacking[0]
+        unmet = [reason for reason in map(self._lacks, members) if reason]
+        if 2 * len(unmet) >= len(members):
+            return unmet[0]
         voters = self._electorate.voters
         self._electorate.adopt(Voters(self._core.term, voters.number + 1, members))
         self._electorate.tell_all(asks=True)
-        return "a majority to take note of who votes"
+        return "a majority to acknowledge the set of voters"

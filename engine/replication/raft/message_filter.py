@@ -1,9 +1,9 @@
-"""Mends PySyncObj's handling of what peers say, before it is delivered (flaws 1 to 4).
+"""Filters peer messages before PySyncObj sees them, to work around flaws 1 to 4.
 
-Pure: no socket, no clock of its own. The library truncates everything behind `prevLogIdx`, matching and committed
-records too (1); lets replies to pipelined messages overwrite its back-off (2); takes a commit index from a message
-that verified nothing (3); counts acks of former terms, and one voter's duplicates (4). So an `Append` is trimmed to
-what is new here, or answered without the library.
+PySyncObj truncates everything after `prevLogIdx`, including matching and committed records (flaw 1). It lets responses
+to pipelined appends overwrite its back-off (flaw 2). It accepts a commit index from a message that verified nothing
+(flaw 3). It counts acknowledgements from earlier terms and duplicate votes (flaw 4). Each `Append` is therefore trimmed
+to its new records, or answered without PySyncObj. This module performs no I/O.
 """
 
 from collections.abc import Callable
@@ -14,18 +14,18 @@ from engine.replication.transport.frames import Record
 from engine.replication.transport.messages import Ack, Append
 
 REJECTION_REPEAT_S: Final = 0.25
-"""A rejection is said again after this long, in case it was lost. Until then one is enough: the leader pipelines."""
+"""Interval at which a rejection is repeated in case it was lost. Pipelined appends share one rejection."""
 
 LibraryMessage = dict[str, Any]
-"""A message as PySyncObj knows it."""
+"""A message in PySyncObj's dictionary format."""
 
 
 class GuardedLog(Protocol):
-    """What the guard must know about this replica."""
+    """The view of the local log that `MessageFilter` needs."""
 
     @property
     def base_index(self) -> int:
-        """The index of the oldest record whose term is known; all up to it are committed."""
+        """The oldest index whose term is known. All records up to it are committed."""
 
     @property
     def last_index(self) -> int:
@@ -33,14 +33,14 @@ class GuardedLog(Protocol):
 
     @property
     def commit_index(self) -> int:
-        """Up to here nothing may change."""
+        """The highest committed index. Records up to it must never change."""
 
     def term_at(self, log_index: int) -> int:
-        """The term of the record at an index from `base_index` to `last_index`."""
+        """Return the term of the record at an index between `base_index` and `last_index`."""
 
 
 class Answer(NamedTuple):
-    """What to tell the leader: `Ack` without the term, which is added when it leaves."""
+    """The response to an append: an `Ack` without the term, which is added when it is sent."""
 
     next_index: int
     reset: bool
@@ -48,7 +48,7 @@ class Answer(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """What remains of a message: something for the library, something for the sender."""
+    """A filtered append: the message to pass to PySyncObj, and an optional direct response to the leader."""
 
     deliver: LibraryMessage
     answer: Answer | None
@@ -61,21 +61,21 @@ class _Rejection(NamedTuple):
 
 
 class Guard:
-    """One per replica; forgets a peer's rejection when its connection ends."""
+    """Trims or rejects appends, and drops stale acknowledgements and duplicate votes, before PySyncObj sees them."""
 
     def __init__(self, log: GuardedLog, now: Callable[[], float]) -> None:
-        """`now` is the loop's monotonic clock, in seconds."""
+        """`now` returns monotonic time in seconds."""
         self._log = log
         self._now = now
         self._rejections: dict[str, _Rejection] = {}
         self._voters: set[tuple[int, str]] = set()
 
     def forget(self, peer: str) -> None:
-        """The connection to `peer` ended: nothing is outstanding any more."""
+        """Forget the outstanding rejection for `peer`, after a disconnect or an accepted append."""
         self._rejections.pop(peer, None)
 
     def counts_vote(self, peer: str, term: int, current_term: int) -> bool:
-        """Whether this is the first vote of `peer` in the current term: the library would count duplicates."""
+        """Return whether this is the peer's first vote in the current term. PySyncObj would count duplicates."""
         if term != current_term or (term, peer) in self._voters:
             return False
         self._voters = {voter for voter in self._voters if voter[0] == term} | {(term, peer)}
@@ -83,11 +83,11 @@ class Guard:
 
     @staticmethod
     def counts_ack(ack: Ack, current_term: int) -> bool:
-        """An ack of another term says nothing about the log of this one (4)."""
+        """Return whether an acknowledgement belongs to the current term. Others must be ignored (flaw 4)."""
         return ack.term == current_term
 
     def judge(self, peer: str, append: Append, records: list[Record]) -> Verdict:
-        """Trim one `Append` of a current leader to what is new here (1), or reject it once, with a hint (2)."""
+        """Trim the current leader's `Append` to its new records (flaw 1), or reject it once with a hint (flaw 2)."""
         log = self._log
         previous = append.previous_index
         if previous > log.last_index or (previous >= log.base_index and log.term_at(previous) != append.previous_term):
@@ -98,21 +98,21 @@ class Guard:
         return self._trim(append, previous, append.previous_term, records)
 
     def _above_base(self, append: Append, records: list[Record]) -> Verdict:
-        """All up to the base is committed, so the leader of a current term has the same records there."""
+        """Skip the records at or below the log's base, which are committed and must equal the leader's."""
         log = self._log
-        known = log.base_index - append.previous_index
-        if len(records) <= known:
+        skipped_count = log.base_index - append.previous_index
+        if len(records) <= skipped_count:
             return self._heartbeat(append, log.commit_index, Answer(log.base_index + 1, reset=False, success=True))
-        return self._trim(append, log.base_index, log.term_at(log.base_index), records[known:])
+        return self._trim(append, log.base_index, log.term_at(log.base_index), records[skipped_count:])
 
     def _trim(self, append: Append, previous: int, previous_term: int, records: list[Record]) -> Verdict:
         log = self._log
-        last, new = log.last_index, 0
+        last, matching_count = log.last_index, 0
         for record in records:
             if record.log_index > last or log.term_at(record.log_index) != record.term:
                 break
-            previous, previous_term, new = record.log_index, record.term, new + 1
-        records = records[new:] if new else records
+            previous, previous_term, matching_count = record.log_index, record.term, matching_count + 1
+        records = records[matching_count:] if matching_count else records
         if previous < last and not records:
             return self._heartbeat(append, min(append.commit_index, previous), Answer(previous + 1, False, True))
         if previous < last and previous < log.commit_index:
@@ -124,13 +124,13 @@ class Guard:
         return Verdict(_library_append(append, previous, previous_term, records), None)
 
     def _reject(self, peer: str, append: Append) -> Verdict:
-        known, now = self._rejections.get(peer), self._now()
+        rejection, now = self._rejections.get(peer), self._now()
         commit_index = self._log.commit_index
         if (
-            known is not None
-            and known.term == append.term
-            and append.previous_index >= known.hint
-            and now - known.told_at_s < REJECTION_REPEAT_S
+            rejection is not None
+            and rejection.term == append.term
+            and append.previous_index >= rejection.hint
+            and now - rejection.told_at_s < REJECTION_REPEAT_S
         ):
             return self._heartbeat(append, commit_index, Answer(self._log.last_index + 1, False, False))
         hint = self._hint(append.previous_index)
@@ -138,7 +138,9 @@ class Guard:
         return self._heartbeat(append, commit_index, Answer(hint, reset=True, success=False))
 
     def _hint(self, previous: int) -> int:
-        """Where the leader should go on: our end, or the first record of the term that conflicts."""
+        """Return the index from which the leader should resend: after this log's end, or the conflicting term's
+        start.
+        """
         log = self._log
         if previous > log.last_index:
             return log.last_index + 1
@@ -149,7 +151,7 @@ class Guard:
         return hint
 
     def _heartbeat(self, append: Append, commit_index: int, answer: Answer) -> Verdict:
-        """The library hears its leader, and never commits beyond what was verified (3)."""
+        """Reduce an append to a heartbeat whose commit index covers only verified records (flaw 3)."""
         commit_index = max(commit_index, self._log.commit_index)
         return Verdict({"type": "append_entries", "term": append.term, "commit_index": commit_index}, answer)
 

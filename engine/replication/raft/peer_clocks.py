@@ -1,10 +1,10 @@
-"""Each replica asks its peers what their clocks show, when they connect and once a second.
+"""Polls each peer's clocks on connection and once per second, and exchanges service addresses.
 
-The judgement is the service's (`interface.ComparedClock`). A peer is asked before anything else is said to it: who is
-elected by its vote has its answer.
+The service evaluates the readings (`interface.ComparedClock`). The clock request is the first message on a new
+connection, so a candidate has a peer's clock reading before it receives that peer's vote.
 
-Answers also date what a peer says. A message may have lain in a socket for long, as while this process stood still; but
-what comes behind an answer was sent after the question.
+The responses also bound the age of a peer's messages. A message may wait in a socket for a long time, for example while
+this process is paused. But any message that follows a response was sent after the matching request.
 """
 
 from collections.abc import Callable
@@ -17,11 +17,11 @@ from engine.replication.transport.transport import Transport
 
 ASK_EVERY_S: Final = 1.0
 DATE_EVERY_S: Final = 0.1
-"""Between a leader and its followers: by so much a state may be told to be older than it is."""
+"""Polling interval between a leader and its followers. Reported staleness may be too high by this much."""
 
 
 class Clocks:
-    """One per replica."""
+    """Exchanges clock readings with peers, and uses the round trips to bound the age of their messages."""
 
     def __init__(
         self,
@@ -32,19 +32,21 @@ class Clocks:
         leader: Callable[[], str | None],
         now: Callable[[], float],
     ) -> None:
-        """`clock` None: there is none to compare; `knows` tells of a peer whether it knows these messages."""
+        """`clock` is None if clocks are not compared. `knows(peer)` returns whether a peer supports clock messages."""
         self._clock, self._transport, self._knows, self._leader, self._now = clock, transport, knows, leader, now
         self._ask_at_s = self._date_at_s = now()
         self._asked_ns = -1
         self._true_since_s: dict[str, float] = {}
 
     def can_ask(self, peer: str) -> bool:
-        """Whether a peer knows the question, and is there."""
+        """Return whether a peer is connected and supports clock requests."""
         return self._clock is not None and self._knows(peer) and peer in self._transport.peers()
 
     def ask(self, peer: str, *, apart: bool = False) -> int | None:
-        """Ask one peer; return the number of the question, which its answer brings back. apart: no question before this
-        one has that number."""
+        """Send a clock request to a peer. Return the number that its response will echo, or None if none was sent.
+
+        With `unique`, the number is higher than that of every earlier request.
+        """
         if self._clock is None or not self._knows(peer):
             return None
         asked_ns = max(self._clock.steady_ns(), self._asked_ns + 1 if apart else 0)
@@ -53,7 +55,7 @@ class Clocks:
         return asked_ns
 
     def step(self, *, leads: bool) -> None:
-        """Once a tick: ask those for whom it is time."""
+        """Send the clock requests that are due. Call this once per tick."""
         now_s = self._now()
         if now_s < self._date_at_s:
             return
@@ -65,19 +67,24 @@ class Clocks:
                 self.ask(peer)
 
     def true_since_s(self, peer: str) -> float:
-        """Return a time at which, or after which, that was true which is read from a peer now. Of one that knows no
-        question, nothing better is known than when it is read."""
+        """Return the earliest time at which the message now being read from `peer` can have been current.
+
+        For a peer without clock messages, the best available estimate is the current time.
+        """
         if self._clock is None or not self._knows(peer):
             return self._now()
         return self._true_since_s.get(peer, -inf)
 
     def asked(self, peer: str, request: ClockRequest) -> None:
-        """Answer."""
+        """Respond to a peer's clock request with this replica's readings."""
         if self._clock is not None:
             self._transport.send(peer, ClockAnswer(request.asked_ns, *self._clock.reading()))
 
     def answered(self, peer: str, answer: ClockAnswer, unconfirmed_s: float) -> None:
-        """Hand it on. `unconfirmed_s`: see `Applied.unconfirmed_ms`."""
+        """Pass a peer's readings to the service, and update the bound on the age of the peer's messages.
+
+        For `unconfirmed_s`, see `ReplicaProgress.unconfirmed_ms`.
+        """
         if self._clock is not None:
             now_s = self._now()
             self._true_since_s[peer] = now_s - max(self._clock.steady_ns() - answer.asked_ns, 0) / 1e9 - unconfirmed_s
@@ -85,27 +92,27 @@ class Clocks:
             self._clock.heard(peer, reading, answer.asked_ns, leads=peer == self._leader())
 
 
-# Replicas tell each other where they serve, whenever they connect (see `interface.KnownAddresses`).
+# Replicas announce their service addresses whenever they connect (see `interface.KnownAddresses`).
 
 
 class Addresses:
-    """One per replica."""
+    """Exchanges service addresses with peers when they connect."""
 
     def __init__(self, known: KnownAddresses | None, transport: Transport, knows: Callable[[str], bool]) -> None:
-        """`knows` tells of a peer whether it knows this message."""
+        """`knows(peer)` returns whether a peer supports address announcements."""
         self._known, self._transport, self._knows = known, transport, knows
 
     def tell(self, peer: str) -> None:
-        """Tell a peer that has just connected."""
+        """Send this replica's addresses to a peer that has just connected."""
         if self._known is not None and self._knows(peer):
             self._transport.send(peer, AddressesTold(list(self._known.own)))
 
     def forget(self, peer: str) -> None:
-        """Its connection ended."""
+        """Notify the service that a peer has disconnected."""
         if self._known is not None:
             self._known.left(peer)
 
     def heard(self, peer: str, told: AddressesTold) -> None:
-        """Hand it on."""
+        """Pass the addresses that a peer announced to the service."""
         if self._known is not None:
             self._known.heard(peer, told.addresses)

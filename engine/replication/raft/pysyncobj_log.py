@@ -1,8 +1,8 @@
-"""The write-ahead log as PySyncObj's core sees it, its "journal": a list of (command, index, term).
+"""Presents the write-ahead log to PySyncObj as its `Journal`, a list of (command, index, term).
 
-Position 0 is the log's base, the record just before the first one held, of which only index and term are known. The
-core reads nothing but indexes and terms, so no record's bytes pass through it; the sender and `apply` take them from
-`record`. Nothing is ever rewritten in place, cleared, or trimmed by the library (flaws 5, 7, 8, 9).
+List position 0 is the log's base: the record just before the first retained one, of which only the index and term are
+known. PySyncObj reads only indexes and terms, so the list contains no record bytes. The sender and the apply loop read
+those with `entry_at`. PySyncObj never rewrites, clears or trims the log (flaws 5, 7, 8, 9).
 """
 
 from collections.abc import Callable
@@ -16,107 +16,110 @@ from engine.replication.wal.segmented_log import Entry, SegmentedLog
 
 NO_COMMAND: Final = b""
 FORGET_STEP_BYTES: Final = 4 << 20
-"""The base moves in steps of at least this much: each move is a record of its own."""
+"""Minimum number of bytes trimmed from the log at once, because each trim writes a record of its own."""
 REST_EVERY_S: Final = 1.0
 
 Row = tuple[bytes, int, int]
-"""What the library knows of a record."""
+"""A record as PySyncObj sees it: (empty command, log index, term)."""
 
 
 class LibraryLog(Journal):  # type: ignore[misc]
-    """One per replica. All on the loop's thread."""
+    """Adapts a `SegmentedLog` to PySyncObj's `Journal` interface. Use it only on the event loop."""
 
     def __init__(self, log: SegmentedLog, commit_index: Callable[[], int] = lambda: 0) -> None:
-        """`commit_index` guards what is committed against truncation; see `follow_commit`."""
+        """`commit_index` is used to protect committed records from truncation (see `set_commit_source`)."""
         self._log, self._index = log, log.index
         self._commit_index = commit_index
 
     def follow_commit(self, commit_index: Callable[[], int]) -> None:
-        """Give the source of the commit index, once the core exists."""
+        """Set the function that returns the commit index, after the Raft core has been created."""
         self._commit_index = commit_index
 
     @property
     def commit_index(self) -> int:
-        """Up to here nothing may change (see `guard.GuardedLog`)."""
+        """The highest committed index. Records up to it must never change."""
         return self._commit_index()
 
     @property
     def base_index(self) -> int:
-        """The index just before the first record held; its term is known."""
+        """The index just before the first retained record. Its term is still known."""
         return self._index.base_index
 
     @property
     def last_index(self) -> int:
-        """The newest record, durable or not."""
+        """The index of the newest record, which may not be durable yet."""
         return self._index.last_index
 
     @property
     def last_term(self) -> int:
-        """Its term."""
+        """The term of the newest record."""
         return self._index.last_term
 
     @property
     def durable_index(self) -> int:
-        """Everything up to here is on this disk."""
+        """The highest index that is durable on the local disk."""
         return self._log.durable_index
 
     @property
     def log_bytes(self) -> int:
-        """Bytes of all records held."""
+        """The total payload size of all retained records."""
         return self._index.payload_bytes
 
     def term_at(self, log_index: int) -> int:
-        """The term of a record, or of the base."""
+        """Return the term of a retained record or of the base."""
         return self._index.term_at(log_index)
 
     def entry_at(self, log_index: int) -> Entry:
-        """One record, from memory or from the disk."""
+        """Return one record, from the cache or from disk."""
         return self._log.entry_at(log_index)
 
     def bytes_of(self, log_index: int) -> int:
-        """Bytes of a record that is held."""
+        """Return the size in bytes of a retained record."""
         return self._log.length_at(log_index)
 
     def run_from(self, first: int, count_max: int, bytes_max: int) -> tuple[int, int]:
-        """How many records from `first` on fit into one message, at least one; returns (count, bytes)."""
+        """Return the (count, bytes) of the records from `first` onwards that fit the limits.
+
+        The count is at least 1.
+        """
         size, end = self._log.length_at(first), min(self._log.last_index + 1, first + count_max)
-        following = first + 1
-        while following < end:
-            length = self._log.length_at(following)
+        next_index = first + 1
+        while next_index < end:
+            length = self._log.length_at(next_index)
             if size + length > bytes_max:
                 break
-            size, following = size + length, following + 1
-        return following - first, size
+            size, next_index = size + length, next_index + 1
+        return next_index - first, size
 
     def on_durable(self, became_durable: Callable[[], None], failed: Callable[[EngineStopped], None]) -> None:
-        """Register who is told of each finished group, and of a disk that failed."""
+        """Register the callbacks for a completed write batch and for a disk failure."""
         self._log.on_durable, self._log.on_failure = became_durable, failed
 
     def write_soon(self) -> None:
-        """Hand what was appended to the disk's thread."""
+        """Start writing and syncing the appended records."""
         self._log.start_sync()
 
     def forget_to(self, log_index: int, keep_bytes: int) -> None:
-        """Forget records up to `log_index`, but keep the newest `keep_bytes`."""
+        """Discard records up to `log_index`, but retain at least the newest `keep_bytes`."""
         spare_bytes, step_bytes = self._index.payload_bytes - keep_bytes, min(FORGET_STEP_BYTES, keep_bytes + 1)
-        if spare_bytes < step_bytes:  # asked ten times a second: nothing is looked up in vain
+        if spare_bytes < step_bytes:  # return before any lookup, because this runs ten times per second
             return
         log_index = min(log_index, self._index.fits_in(spare_bytes))
         if log_index > self._index.base_index and self._index.bytes_to(log_index) >= step_bytes:
             self._log.forget_to(log_index)
 
     def restart_at(self, log_index: int, term: int) -> None:
-        """Begin anew behind a snapshot."""
+        """Discard all records and continue after a snapshot's index and term."""
         self._log.reset(log_index, term)
 
     def close(self) -> None:
-        """Sync and release the folder."""
+        """Sync the log and release the folder lock."""
         self._log.close()
 
-    # What the library calls.
+    # Methods that PySyncObj calls.
 
     def add(self, command: Buffer, idx: int, term: int, checksum: int | None = None) -> None:
-        """Append one record."""
+        """Append a record, whose index `idx` must directly follow the last one."""
         if idx != self._index.last_index + 1:
             raise EngineStopped(
                 ExitCode.FAILED, f"record {idx} was to follow {self._index.last_index}: report this as a bug"
@@ -124,7 +127,7 @@ class LibraryLog(Journal):  # type: ignore[misc]
         self._log.append(term, command, checksum)
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803
-        """Drop what another leader overwrites; never what is committed."""
+        """Truncate the records that a new leader overwrites. Raises `EngineStopped` if any of them is committed."""
         log_index = self._log.base_index + entryFrom
         if log_index <= self._commit_index():
             raise EngineStopped(
@@ -135,15 +138,15 @@ class LibraryLog(Journal):  # type: ignore[misc]
         self._log.truncate_from(log_index)
 
     def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N802, N803
-        """Never: see `forget_to`."""
+        """Raise `EngineStopped`, because only `discard_through` may trim the log."""
         raise EngineStopped(ExitCode.FAILED, "the Raft library wants to trim the log: report this as a bug")
 
     def clear(self) -> None:
-        """Never: a log that does not fit is refused at the start (flaw 9)."""
+        """Raise `EngineStopped`, because the log must never be cleared (flaw 9)."""
         raise EngineStopped(ExitCode.FAILED, "the Raft library wants to clear the log: report this as a bug")
 
     def __getitem__(self, item: int | slice) -> Row | list[Row]:
-        """Rows by position from the base."""
+        """Return the row or rows at a list position, where position 0 is the base."""
         if item == -1:
             return NO_COMMAND, self._index.last_index, self._index.last_term
         if isinstance(item, slice):
@@ -151,7 +154,7 @@ class LibraryLog(Journal):  # type: ignore[misc]
         return self._row(item)
 
     def __len__(self) -> int:
-        """Records held, and the base."""
+        """Return the number of retained records, plus one for the base."""
         return self._index.last_index - self._index.base_index + 1
 
     def _row(self, position: int) -> Row:
@@ -159,27 +162,27 @@ class LibraryLog(Journal):  # type: ignore[misc]
         return NO_COMMAND, log_index, self._index.term_at(log_index)
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
-        """Not kept: after a start, what the store has applied is what is known to be committed."""
+        """Do nothing. After a restart, the store's applied index serves as the known commit index."""
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
-        """See `setRaftCommitIndex`."""
+        """Return the base index, because the commit index is not persisted."""
         return self._log.base_index
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
-        """Durable when this returns: before any message that depends on it leaves."""
+        """Persist the term and vote before returning, so that they are durable before any dependent message is sent."""
         self._log.save_vote(term, votedForNodeId)
 
     def getCurrentTerm(self) -> int:  # noqa: N802
-        """The term."""
+        """Return the persisted term."""
         return self._log.term
 
     def getVotedForNodeId(self) -> str | None:  # noqa: N802
-        """Whom this replica voted for in it."""
+        """Return the replica that this one voted for in the current term, or None."""
         return self._log.voted_for
 
     def onOneSecondTimer(self) -> None:  # noqa: N802
-        """Called by the library's tick about once a second."""
+        """Run the log's idle maintenance. PySyncObj calls this about once per second."""
         self._log.rest()
 
     def _destroy(self) -> None:
-        """Closing is `close`."""
+        """Do nothing, because `close` releases the log."""

@@ -1,8 +1,10 @@
-"""Reads that need no record: a majority says that this replica still leads (ReadIndex, Ongaro's thesis §6.4).
+"""Linearizable reads without a log record (ReadIndex, Ongaro's thesis §6.4).
 
-What is committed is noted when somebody asks. Then voters get a heartbeat and, right behind it on the same connection,
-a question whose answer brings its number back. A voter that has seen a later term says so before it answers. So once a
-majority has answered, nobody else led until then, and what was noted is all that anybody was told.
+1. The leader notes its commit index when a read arrives.
+2. It sends the voters a heartbeat, followed on the same connection by a numbered clock request.
+3. A voter that has seen a later term reports that term before it responds to the clock request.
+4. After a majority has responded, no other leader can have existed when the read arrived. The noted index therefore
+   covers every acknowledged write, and the read proceeds once that index is delivered.
 """
 
 from collections.abc import Callable
@@ -17,27 +19,27 @@ from engine.replication.raft.voters import Electorate
 
 
 class Confirmed(NamedTuple):
-    """A round that is over."""
+    """A completed ReadIndex round: the confirmed commit index and the callbacks of the waiting reads."""
 
     log_index: int
     callbacks: tuple[Proposed, ...]
 
 
 class _Round(NamedTuple):
-    """All who wait for one answer."""
+    """A ReadIndex round in progress, shared by all reads that were waiting when it began."""
 
     log_index: int
-    """What was committed when the last of them asked."""
+    """The commit index when the round began."""
     callbacks: tuple[Proposed, ...]
     numbers: set[int]
-    """Of the questions."""
+    """The numbers of the clock requests sent in this round."""
     confirmed: set[str]
-    """The voters that have answered one."""
+    """The voters that have responded to a request of this round."""
     asked_at_s: float
 
 
 class Confirming:
-    """One per replica; in use while it leads. One round at a time: whoever comes meanwhile goes with the next."""
+    """Confirms leadership for linearizable reads. One round runs at a time, and later reads join the next round."""
 
     def __init__(
         self,
@@ -48,59 +50,62 @@ class Confirming:
         electorate: Electorate,
         now: Callable[[], float],
     ) -> None:
-        """Nobody waits yet."""
+        """Start with no round in progress."""
         self._core, self._wal, self._sender, self._clocks = core, wal, sender, clocks
         self._electorate, self._now = electorate, now
         self._round: _Round | None = None
 
     @property
     def is_busy(self) -> bool:
-        """Whether a round is under way."""
+        """Whether a round is in progress."""
         return self._round is not None
 
     def can_begin(self) -> bool:
-        """Whether something of this term is committed, and enough voters can be asked."""
+        """Return whether a record of the current term is committed and a majority of voters can be queried."""
         commit_index = self._core.commit_index
         if commit_index < self._wal.base_index or self._wal.term_at(commit_index) != self._core.term:
             return False
         return self._electorate.may_campaign and self._electorate.is_majority(1 + len(self._askable()))
 
     def begin(self, callbacks: tuple[Proposed, ...]) -> None:
-        """Ask the quicker voters first, as for a single record."""
+        """Start a round, querying only the fastest voters if they form a majority with the leader."""
         self._round = _Round(self._core.commit_index, callbacks, set(), set(), self._now())
-        first = [peer for peer in self._askable() if peer in self._sender.quick_voters]
-        self._ask(first if self._electorate.is_majority(1 + len(first)) else self._askable())
+        fastest = [peer for peer in self._askable() if peer in self._sender.quick_voters]
+        self._ask(fastest if self._electorate.is_majority(1 + len(fastest)) else self._askable())
 
     def step(self) -> None:
-        """Once a tick: ask again, and everybody, if a round was under way at the last one and still lacks answers."""
-        one = self._round
-        if one is not None and one.asked_at_s < self._now() and not self._is_confirmed(one):
+        """Query all voters again if an earlier round is still unconfirmed. Call this once per tick."""
+        current = self._round
+        if current is not None and current.asked_at_s < self._now() and not self._is_confirmed(current):
             self._ask(self._askable())
 
     def answered(self, peer: str, number: int) -> None:
-        """A peer brought the number of a question back."""
+        """Count a peer's clock response if its number belongs to the current round."""
         if self._round is not None and number in self._round.numbers:
             self._round.confirmed.add(peer)
 
     def take_confirmed(self, applied_index: int) -> Confirmed | None:
-        """Return a round once it is over, and all up to its log index is handed over."""
-        one = self._round
-        if one is None or applied_index < one.log_index or not self._is_confirmed(one):
+        """Finish and return the current round if it is confirmed and its log index has been delivered."""
+        current = self._round
+        if current is None or applied_index < current.log_index or not self._is_confirmed(current):
             return None
         self._round = None
-        return Confirmed(one.log_index, one.callbacks)
+        return Confirmed(current.log_index, current.callbacks)
 
     def give_up(self) -> tuple[Proposed, ...]:
-        """This replica no longer leads; return who waited."""
-        one, self._round = self._round, None
-        return () if one is None else one.callbacks
+        """Cancel the current round, for example after losing leadership, and return its callbacks."""
+        current, self._round = self._round, None
+        return () if current is None else current.callbacks
 
     def _is_confirmed(self, one: _Round) -> bool:
         return self._electorate.is_majority(1 + len(one.confirmed.intersection(self._electorate.others)))
 
     def _askable(self) -> list[str]:
-        """Return the voters that know the question. One that came back without its memory is no voter, and says so with
-        its first ack: before that, nobody is."""
+        """Return the voters whose responses can confirm leadership.
+
+        A peer counts only after it has acknowledged as a voter on the current connection, because it may have
+        reconnected with an empty disk.
+        """
         others = self._electorate.others
         return [peer for peer in others if self._sender.has_heard_voter(peer) and self._clocks.can_ask(peer)]
 

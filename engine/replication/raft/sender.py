@@ -1,9 +1,9 @@
-"""The leader's side of replication: bounded windows, appends, heartbeats, and what counts towards a quorum.
+"""The leader's side of replication: send windows, appends, heartbeats and the durable quorum index.
 
-The library would slice its whole log for every node and send again what is still on its way with every ack. Here each
-follower has a window of bytes sent and not acknowledged; it is filled once a turn, but for what `precedence` puts off.
-The library always counts the leader's own copy, so it is shown matches no further than a *durable* quorum goes (flaw
-6).
+PySyncObj would slice its whole log for every follower and resend in-flight records after every acknowledgement. Here
+each follower has a bounded window of unacknowledged bytes, which is filled once per turn unless `FastQuorum` defers it.
+PySyncObj always counts the leader's own copy, even before it is durable, so the match indexes that it sees are capped
+at the durable quorum index (flaw 6).
 """
 
 import asyncio
@@ -21,30 +21,33 @@ from engine.replication.transport.frames import APPEND_BYTES_MAX, APPEND_RECORDS
 from engine.replication.transport.messages import Ack, Append, Promote
 from engine.replication.transport.transport import Transport
 
-# Who gets a single record first: as many followers as a quorum needs, the quicker ones; the others with the next
-# heartbeat.
-#
-# On a machine that replicas share, a follower for whom nobody waits takes the processor from those for whom somebody
-# does, and writing several records at once takes it hardly more than one. Records that come close behind each other,
-# and bulk, go to all at once.
+# Under light load, a single small record goes first to only the fastest followers that a quorum needs. The others
+# receive it with the next heartbeat. If replicas share a machine, this leaves the CPU to the followers that the commit
+# is waiting for, and the others write several records for almost the cost of one. Large records and records in quick
+# succession go to all followers at once.
 
 LONE_BYTES_MAX: Final = LOG_RECORD_BYTES_TARGET
-"""A larger record is bulk, and goes to all at once: more of it mostly follows, and followers have much to apply."""
+"""Largest record that may go to the fastest followers first.
+
+A larger record indicates bulk load, so it goes to all followers at once to keep them from lagging.
+"""
 PUT_OFF_BYTES_MAX: Final = 512 << 10
-"""Once single records of more than this have gone to some first, the next one goes to all, with what they lack: a
-heartbeat brings one message, and who gets no more than that must not fall behind."""
+"""After this many bytes have been deferred, the next record goes to all followers along with their backlog.
+
+A heartbeat carries only one append, so the deferred followers would otherwise fall behind.
+"""
 FIRST_S_MAX: Final = 0.01
-"""If the record is not committed by then, the others get it too,"""
+"""Longest wait for a commit before a deferred record is sent to the remaining followers."""
 FIRST_S_MIN: Final = 0.002
-"""or after less, but no less than this, where"""
+"""Shortest wait for a commit before a deferred record is sent to the remaining followers."""
 USUAL_MULTIPLE: Final = 3
-"""so many times what such records take was less: one follower's disk that stalls holds up nobody."""
+"""The deferral lasts this multiple of the average response time, so one stalled disk barely delays a commit."""
 USUAL_RECORDS: Final = 16
-"""What they take is averaged over about so many."""
+"""Approximate number of records over which the response time is averaged."""
 
 
 class Precedence:
-    """One per replica; in use while it leads."""
+    """Selects the fastest followers that complete a quorum, and briefly defers sending to the others."""
 
     def __init__(
         self,
@@ -55,10 +58,12 @@ class Precedence:
         turn_soon: Callable[[], None],
         now: Callable[[], float],
     ) -> None:
-        """`call_later(seconds, callback, log_index)` is the loop's; `turn_soon` asks for a turn, in which what is put
-        off no longer is sent."""
+        """`call_later(seconds, callback, log_index)` sets a timer.
+
+        `turn_soon` requests a turn to send deferred records.
+        """
         self.first: tuple[str, ...] = ()
-        """The quicker followers, as many as commit a record together with this replica."""
+        """The fastest followers, just enough to form a quorum with the leader."""
         self.elect(peers)
         self._commit_index, self._call_later, self._turn_soon, self._now = commit_index, call_later, turn_soon, now
         self._first_known_index = 0
@@ -66,33 +71,35 @@ class Precedence:
         self._sent_at_s = 0.0
         self._looks: asyncio.TimerHandle | None = None
         self._usual_s = FIRST_S_MAX
-        """How long a quicker follower takes to answer."""
+        """Moving average of the fastest follower's response time, in seconds."""
 
     def elect(self, peers: Collection[str]) -> None:
-        """These, and this replica, make up quorums from now on."""
+        """Set the peers that vote together with this replica, and reset their ranking."""
         self._order = tuple(sorted(peers))
         self._needed = (len(self._order) + 1) // 2
         self.first = self._order[: self._needed]
 
     def begin_term(self) -> None:
-        """What another term left makes nobody wait longer than others."""
+        """Clear any deferral that is left from an earlier term."""
         self._until_index = self._first_known_index = 0
 
     def holds(self, peer: str, log_index: int, last_index: int) -> None:
-        """A voter acknowledged all up to `log_index`; the log ends at `last_index`. Whoever is first is quicker."""
+        """Record a voter's acknowledgement. The first voter to acknowledge `last_index` is ranked fastest."""
         if log_index == last_index > self._first_known_index:
             self._first_known_index = last_index
             if log_index == self._until_index:
-                took_s = min(self._now() - self._sent_at_s, FIRST_S_MAX)
-                self._usual_s += (took_s - self._usual_s) / USUAL_RECORDS
+                response_s = min(self._now() - self._sent_at_s, FIRST_S_MAX)
+                self._usual_s += (response_s - self._usual_s) / USUAL_RECORDS
             if peer in self.first:
                 return
             self._order = (peer, *(other for other in self._order if other != peer))
             self.first = self._order[: self._needed]
 
     def put_off(self, last_index: int, size: int) -> None:
-        """Let the others wait for all up to `last_index`, a record of `size` bytes, unless they wait for much; all
-        before it is committed."""
+        """Defer the record at `last_index` (`size` bytes) for the slower followers, unless too much is deferred.
+
+        All earlier records must be committed.
+        """
         if last_index <= self._until_index:
             return
         self._put_off_bytes += size
@@ -102,11 +109,11 @@ class Precedence:
         self._until_index, self._sent_at_s = last_index, self._now()
         wait_s = min(max(USUAL_MULTIPLE * self._usual_s, FIRST_S_MIN), FIRST_S_MAX)
         if self._looks is not None:
-            self._looks.cancel()  # or it would wake this process for nothing
+            self._looks.cancel()  # avoid a needless wake-up
         self._looks = self._call_later(wait_s, self._look_after, last_index)
 
     def puts_off(self, peer: str, last_index: int) -> bool:
-        """Return whether a follower is to wait for what the log holds now."""
+        """Return whether sending the records up to `last_index` to this follower is currently deferred."""
         return last_index <= self._until_index and peer not in self.first
 
     def _look_after(self, log_index: int) -> None:
@@ -116,14 +123,14 @@ class Precedence:
 
 
 class Sent(NamedTuple):
-    """One append on its way: its last record and its bytes."""
+    """An unacknowledged append, described by its last log index and its size in bytes."""
 
     last_index: int
     size: int
 
 
 class Run(NamedTuple):
-    """The records of one append, as it describes them."""
+    """The consecutive records of one append, as parallel lists in the form that `Append` needs."""
 
     first: int
     terms: list[int]
@@ -136,34 +143,34 @@ NO_RUN: Final = Run(0, [], [], [], [])
 
 
 class Follower:
-    """What the leader knows of one peer in this term."""
+    """The leader's replication state for one follower in the current term."""
 
     def __init__(self, next_index: int) -> None:
-        """Nothing yet; `next_index` is the next record to send to it."""
+        """Start with nothing acknowledged. `next_index` is the next record to send."""
         self.next_index = next_index
         self.match_index = 0
         self.told_index = 0
-        """Up to where it was told what is committed."""
+        """The commit index most recently sent to the follower."""
         self.learner = False
         self.answered = False
-        """Whether it did, as a voter, since the library was last shown what is known."""
+        """Whether the follower has responded as a voter since PySyncObj's last tick."""
         self.window: deque[Sent] = deque()
         self.window_bytes = 0
 
     def forget_window(self) -> None:
-        """Nothing is on its way any more."""
+        """Clear the window of unacknowledged appends."""
         self.window.clear()
         self.window_bytes = 0
 
     def acknowledged(self, log_index: int) -> None:
-        """All up to `log_index` is durable there."""
+        """Record that the follower has made all records up to `log_index` durable, and free its window."""
         self.match_index = max(self.match_index, log_index)
         while self.window and self.window[0].last_index <= log_index:
             self.window_bytes -= self.window.popleft().size
 
 
 class Sender:
-    """One per replica; does something only while it leads."""
+    """Sends records and heartbeats to the followers and computes the quorum index. Active only on the leader."""
 
     def __init__(
         self,
@@ -177,7 +184,7 @@ class Sender:
         precedence: Precedence,
         electorate: Electorate,
     ) -> None:
-        """`behind(peer)` is called for a follower that needs records which the log has dropped."""
+        """`behind(peer)` is called when a follower needs records that the log has already discarded."""
         self._core = core
         self._wal = wal
         self._transport = transport
@@ -187,16 +194,16 @@ class Sender:
         self._precedence = precedence
         self._electorate = electorate
         self._voters: tuple[str, ...] = ()
-        """But for this replica."""
+        """The voters other than this replica."""
         self._run = NO_RUN
         self._told_index = 0
         self.quorum_index = 0
-        """Up to here a quorum, this replica included, holds everything on its disks."""
+        """The highest log index that is durable on a majority of the voters."""
         self.followers: dict[str, Follower] = {}
         self.count_on(electorate.others)
 
     def count_on(self, voters: Collection[str]) -> None:
-        """These peers, and this replica, make up quorums from now on."""
+        """Set the peers that vote together with this replica, and recompute the quorum index."""
         for peer in self._core.nodes:
             if peer not in self.followers:
                 self.followers[peer] = Follower(self._wal.last_index + 1)
@@ -205,20 +212,22 @@ class Sender:
         self.count_copies()
 
     def begin_term(self) -> None:
-        """This replica was just elected: nothing is known of anyone."""
+        """Reset the state of all followers after this replica has been elected."""
         self._run, self.quorum_index = NO_RUN, 0
         self._precedence.begin_term()
         for peer in self.followers:
             self.followers[peer] = Follower(self._wal.last_index + 1)
 
     def connection_changed(self, peer: str) -> None:
-        """What was on its way to `peer` is lost. What it held counts again once it says so: it may come back with
-        another disk, in the same term."""
+        """Reset a follower's window and match index after it connects or disconnects.
+
+        Its earlier acknowledgements no longer count, because it may return with a different disk in the same term.
+        """
         self.followers[peer] = Follower(self.followers[peer].next_index)
         self.count_copies()
 
     def send_records(self) -> None:
-        """Fill every window: the end of a turn. A single record goes to the quicker followers first."""
+        """Fill every follower's send window. A single small record goes to the fastest followers first."""
         last_index = self._wal.last_index
         if self._is_lone(last_index):
             self._precedence.put_off(last_index, self._wal.bytes_of(last_index))
@@ -229,28 +238,28 @@ class Sender:
         self._tell_commitment()
 
     def send_heartbeats(self) -> None:
-        """Records where there are any for the window, an empty append elsewhere."""
+        """Send each follower the next records that fit its window, or an empty append."""
         state_hash, last_index = self._newest_hash(), self._wal.last_index
         for peer in list(self._transport.peers()):
             if not self._send_next(peer, last_index, state_hash):
                 self._send_append(peer, 0, state_hash)
 
     def send_heartbeat(self, peer: str) -> None:
-        """Let one follower say whether it knows a later term."""
+        """Send one follower an empty append, which makes it report any later term."""
         self._send_append(peer, 0, (0, b""))
 
     @property
     def quick_voters(self) -> tuple[str, ...]:
-        """The quicker followers, as many as decide together with this replica."""
+        """The fastest followers, just enough to form a quorum with the leader."""
         return self._precedence.first
 
     def has_heard_voter(self, peer: str) -> bool:
-        """Whether a peer has answered as a voter by the connection that there is now, in this term."""
+        """Return whether a peer has acknowledged as a voter in this term and on its current connection."""
         follower = self.followers[peer]
         return follower.match_index > 0 and not follower.learner
 
     def acknowledged(self, peer: str, ack: Ack) -> None:
-        """A follower answered in this term."""
+        """Update a follower's state from an acknowledgement of the current term."""
         follower = self.followers[peer]
         follower.learner = ack.learner
         follower.answered |= not ack.learner
@@ -267,12 +276,12 @@ class Sender:
             self.count_copies()
 
     def holds_snapshot(self, peer: str, log_index: int) -> None:
-        """A follower installed a snapshot: go on behind it."""
+        """Resume replication after `log_index` for a follower that has installed a snapshot."""
         self.followers[peer].forget_window()
         self.followers[peer].next_index = min(log_index, self._wal.last_index) + 1
 
     def count_copies(self) -> None:
-        """Find out how far a durable quorum is."""
+        """Recompute `quorum_index` from the durable index of each voter."""
         followers = self.followers
         copies = [0 if followers[peer].learner else followers[peer].match_index for peer in self._voters]
         copies.append(self._wal.durable_index)
@@ -280,7 +289,7 @@ class Sender:
         self.quorum_index = copies[len(copies) // 2]
 
     def before_tick(self) -> None:
-        """Show the library who answered, and each match, but none beyond what a durable quorum has reached."""
+        """Report recent responses and match indexes to PySyncObj, capping each match at the quorum index."""
         for peer, follower in self.followers.items():
             match_index = 0 if follower.learner else follower.match_index
             self._core.show_match(peer, min(match_index, self.quorum_index))
@@ -289,42 +298,45 @@ class Sender:
                 self._core.heard_from(peer)
 
     def ack_changes_nothing(self, peer: str, ack: Ack) -> bool:
-        """Whether nothing follows from an ack that was taken: nothing to commit, and nothing to send."""
+        """Return whether a processed acknowledgement leaves nothing to commit and nothing to send."""
         is_plain = ack.success and not ack.reset and not ack.learner
         is_sent = self.followers[peer].next_index > self._wal.last_index
         return is_plain and is_sent and self.quorum_index <= self._core.commit_index
 
     def most_advanced(self, peers: Collection[str]) -> str | None:
-        """The voter among `peers` that holds most: whom to hand over to."""
+        """Return the voter among `peers` with the highest match index, or None if there is no voter."""
         voters = [peer for peer in peers if peer in self._voters and not self.followers[peer].learner]
         return max(voters, key=lambda peer: self.followers[peer].match_index, default=None)
 
     def has_all(self, peer: str) -> bool:
-        """Whether a follower holds the whole log."""
+        """Return whether a follower has acknowledged the whole log."""
         return not self.lacks(peer)
 
     def lacks(self, peer: str) -> int:
-        """How many records of the log a follower is not known to hold."""
+        """Return how many records a follower has not acknowledged yet."""
         return self._wal.last_index - self.followers[peer].match_index
 
-    # Within.
+    # Private methods.
 
     def _tell_commitment(self) -> None:
-        """Let followers apply bulk as soon as it is committed, where nothing was sent that says so. Of other records
-        they hear with the next one or heartbeat: telling them would cost as much as the record itself."""
+        """Send the new commit index immediately if a large record has just committed, so that followers can apply it.
+
+        For small records the next append or heartbeat carries the index, because an extra message would cost as much as
+        the record itself.
+        """
         commit_index = self._core.commit_index
         if self._told_index == commit_index:
             return
         self._told_index = commit_index
         if commit_index <= self._wal.base_index or self._wal.bytes_of(commit_index) <= LONE_BYTES_MAX:
-            return  # what the log has dropped was told long ago
+            return  # a discarded record was announced long ago, and a small one can wait
         for peer in list(self._transport.peers()):
             follower = self.followers[peer]
             if follower.told_index < commit_index < follower.next_index:
                 self._send_append(peer, 0, (0, b""))
 
     def _is_lone(self, last_index: int) -> bool:
-        """Whether one small record is new, and the quicker followers hold all before it."""
+        """Return whether exactly one small record is uncommitted and the fastest followers have all earlier ones."""
         if last_index != self._core.commit_index + 1 or self._wal.bytes_of(last_index) > LONE_BYTES_MAX:
             return False
         for peer in self._precedence.first:
@@ -334,14 +346,14 @@ class Sender:
         return True
 
     def _promote(self, peer: str, follower: Follower) -> None:
-        """A learner that holds all that a quorum without it has committed in this term may vote."""
+        """Promote a learner that has every committed record, if the latest commit belongs to the current term."""
         commit_index = self._core.commit_index
         if follower.match_index >= commit_index and self._wal.term_at(commit_index) == self._core.term:
             self._electorate.tell(peer)
             self._transport.send(peer, Promote(self._core.term, commit_index))
 
     def _send_next(self, peer: str, last_index: int, state_hash: tuple[int, bytes] = (0, b"")) -> bool:
-        """Send one append with records, if there are any and the window has room."""
+        """Send one append if the follower needs records and its window has room. Return whether one was sent."""
         wal, follower = self._wal, self.followers[peer]
         first = follower.next_index
         if first > last_index:
@@ -362,25 +374,28 @@ class Sender:
         return True
 
     def _send_append(self, peer: str, count: int, state_hash: tuple[int, bytes]) -> None:
-        """Without a known record before it (a snapshot is due), the append is a heartbeat that will be rejected."""
+        """Send an append of `count` records, or a heartbeat if `count` is 0.
+
+        A follower that needs a snapshot does not have the preceding record, so it will reject the heartbeat.
+        """
         wal, core = self._wal, self._core
         previous = max(self.followers[peer].next_index - 1, wal.base_index)
-        run = self._run_of(previous + 1, count)
+        batch = self._run_of(previous + 1, count)
         self.followers[peer].told_index = core.commit_index
-        described = (run.terms, run.lengths, run.checksums)
-        message = Append(core.term, core.commit_index, previous, wal.term_at(previous), *described, *state_hash)
-        self._transport.send(peer, message, run.payload)
+        record_fields = (batch.terms, batch.lengths, batch.checksums)
+        message = Append(core.term, core.commit_index, previous, wal.term_at(previous), *record_fields, *state_hash)
+        self._transport.send(peer, message, batch.payload)
 
     def _run_of(self, first: int, count: int) -> Run:
-        """The records of one append; followers that are equally far share it."""
+        """Return `count` records starting at `first`. The result is cached for followers at the same index."""
         if (first, count) != (self._run.first, len(self._run.terms)):
-            self._run = run = Run(first, [], [], [], [])
+            self._run = batch = Run(first, [], [], [], [])
             for log_index in range(first, first + count):
                 _, term, record, checksum = self._wal.entry_at(log_index)
-                run.terms.append(term)
-                run.lengths.append(len(record))
-                run.checksums.append(checksum)
-                run.payload.append(record)
-            if count > 1 and sum(run.lengths) < count * JOIN_BYTES_MAX:
-                run.payload[:] = [b"".join(run.payload)]
+                batch.terms.append(term)
+                batch.lengths.append(len(record))
+                batch.checksums.append(checksum)
+                batch.payload.append(record)
+            if count > 1 and sum(batch.lengths) < count * JOIN_BYTES_MAX:
+                batch.payload[:] = [b"".join(batch.payload)]
         return self._run

@@ -1,42 +1,47 @@
-"""Every bound and timeout of replication, named once, units last."""
+"""The timeouts and size limits of Raft replication."""
 
 from typing import Final, NamedTuple
 
 from engine.replication.transport.frames import SNAPSHOT_PIECE_BYTES
 
 TICK_S: Final = 0.02
-"""Timers are looked at this often; everything else happens in the turn in which its cause arrived."""
+"""Interval at which Raft's timers are checked. Messages and proposals are handled without waiting for a tick."""
 
 
 class RaftSettings(NamedTuple):
-    """What an operator may tune; the defaults suit replicas within one region."""
+    """Raft timeouts and limits, chosen for replicas within one region.
+
+    An operator can set only `retained_bytes_min` and `retained_bytes_max`, through `log_retained_bytes_min` and
+    `log_retained_bytes_max` under `limits` in cluster.yml. The other values are fixed in production, and only tests
+    override them.
+    """
 
     election_s_min: float = 0.15
     election_s_max: float = 0.3
-    """A follower that hears no leader for a random time between the two asks whether it may campaign."""
+    """Upper bound of the random election timeout, after which a follower without a leader starts a pre-vote."""
     heartbeat_s: float = 0.03
     leader_fallback_s: float = 0.6
-    """A leader that no quorum answers for this long steps down."""
+    """A leader steps down if no quorum has responded for this long."""
     transfer_s_max: float = 0.6
-    """A leader that hands over stops proposing for at most this long."""
+    """Longest time for which a leadership transfer may pause proposals."""
     own_disk_lag_s_max: float = 0.4
-    """A leader whose own disk takes this much longer than a quorum's hands over: nothing is applied here meanwhile."""
+    """A leader transfers leadership if its own disk lags the quorum by this long, because it cannot apply meanwhile."""
     window_bytes_max: int = 8 << 20
-    """Sent to one follower and not yet acknowledged."""
+    """Maximum bytes sent to one follower and not yet acknowledged."""
     proposals_max: int = 8192
-    """Proposed here and not yet committed; a barrier counts as one."""
+    """Maximum number of uncommitted proposals. A waiting barrier counts as one."""
     proposal_bytes_max: int = 64 << 20
     cached_bytes_max: int = 16 << 20
-    """Records kept in memory once applied, so that followers close behind need no disk."""
+    """Bytes of durable records cached in memory, so that slightly lagging followers are served without disk reads."""
     retained_bytes_min: int = 64 << 20
-    """The log keeps at least this much below what the store has synced, for followers that come back."""
+    """Minimum bytes of log retained even after the store has synced them, for followers that reconnect."""
     retained_bytes_max: int = 1 << 30
-    """Beyond this a follower that is still needed for nothing else is left behind: it gets a snapshot."""
+    """Above this log size, records are no longer retained for a lagging follower, which then needs a snapshot."""
     snapshot_piece_bytes: int = SNAPSHOT_PIECE_BYTES
-    """Of a snapshot in one message."""
+    """Bytes of a snapshot sent in one message."""
     snapshot_window_bytes: int = 2 << 20
-    """Pieces of a snapshot on their way to one follower."""
+    """Maximum unacknowledged snapshot bytes per follower."""
     snapshot_retry_s: float = 0.5
-    """Unanswered for this long, a piece is sent again."""
+    """A snapshot piece is resent if the transfer makes no progress for this long."""
     hashes_max: int = 4096
-    """Remembered (log index, state hash) pairs, to compare with the leader's."""
+    """Number of (log index, state hash) pairs kept for comparison with the leader's."""

@@ -1,12 +1,13 @@
-"""Snapshots between replicas: made by the service, moved in checked pieces, installed whole or not at all.
+"""Transfers a snapshot of the store to a follower that needs records which the log has discarded.
 
-The leader asks the service for a snapshot when a follower needs records that the log has dropped, and streams the file
-in pieces with a checksum each, a bounded number of bytes on their way. Every ack names the next offset that is wanted,
-so a lost piece or connection costs what was on its way, and a restart of either side, or another leader, a repetition.
-The follower checks the whole file's BLAKE3 digest before the service may install it.
+1. The leader asks the service to write a snapshot file.
+2. It streams the file in checksummed pieces, with a bounded number of bytes in flight.
+3. Each acknowledgement names the next offset that the follower needs. A lost piece or connection costs only the bytes
+   in flight. A restart of either side, or a new leader, restarts the transfer.
+4. The follower verifies the BLAKE3 digest of the whole file, and the service installs it atomically.
 
-Log, store and snapshots share a disk, and the snapshot is what gives way, on either side: before room becomes short for
-what is posted, and before the log that is kept behind it takes more than another one would.
+The log, the store and snapshots share one disk. Either side abandons the snapshot before it would take the space needed
+for new writes. The leader also abandons it if the log retained for it outgrows a new snapshot.
 """
 
 import asyncio
@@ -30,91 +31,96 @@ from engine.replication.transport.messages import SnapshotAck, SnapshotPiece
 from engine.replication.transport.transport import Transport
 
 LOOK_EVERY_S: Final = 1.0
-"""How often to look whether there is still room for what is there."""
+"""Interval between checks that the disk still has room for the current snapshot."""
 AWAY_S_MAX: Final = 60.0
-"""A follower that has not answered for so long begins anew when it is back: until then the file is kept, and the log
-behind it."""
+"""The leader abandons a transfer, and releases its file and retained log, after this long without a response."""
 LONG_S: Final = 60.0
-"""A snapshot that arrives within this time is waited for, however long the log becomes."""
+"""A transfer is not abandoned for log growth until its snapshot is at least this old."""
 ROOM_AGAIN_S: Final = 30.0
-"""How long a leader without room for a snapshot waits before it looks again: its group needs it more."""
+"""Initial delay before the leader tries another snapshot after a lack of disk space on either side."""
 
 REFUSED_S_MAX: Final = 20.0
-"""A follower that has taken nothing of a snapshot for so long has no room for it: the file goes, and the log that is
-kept behind it."""
+"""A follower that accepts no snapshot bytes for this long is assumed to have no room, and its transfer is dropped."""
 REFUSED_AGAIN_S_MAX: Final = 600.0
-"""Each time that pause doubles before another one is made, up to this."""
+"""Upper limit of the delay between snapshot attempts, which doubles after each abandoned attempt."""
 
 log = logging.getLogger(__name__)
 
 
 class Snapshot(NamedTuple):
-    """A finished, synced snapshot file of the store."""
+    """A complete, synced snapshot file of the store."""
 
     path: Path
     log_index: int
-    """The last log index applied in it; at or above the index that the store had synced when it was asked for."""
+    """The last log index applied in the snapshot.
+
+    It is at least the store's synced index at the time of the request.
+    """
     term: int
-    """The term of that record."""
+    """The term of the record at `log_index`."""
     size: int
     digest: bytes
-    """BLAKE3 of the whole file."""
+    """The BLAKE3 digest of the whole file."""
 
 
 class SnapshotStore(Protocol):
-    """What the service gives: its store as a file, and a file as its store. Called on the loop; the work belongs in a
-    thread."""
+    """The service's interface for creating and installing snapshots.
+
+    The methods are called on the event loop, so implementations must do slow work on a thread.
+    """
 
     async def make(self) -> Snapshot:
-        """Write a snapshot into a file of its own, synced. Raises `EngineStopped` if that cannot be: DISK_FULL with
-        nothing left of it."""
+        """Write and sync a new snapshot file.
+
+        Raises `EngineStopped` on failure. After DISK_FULL, no partial file is left behind.
+        """
 
     async def install(self, path: Path, index: int, term: int) -> None:
-        """Replace the store by the checked file; durable when this returns. `apply` is not called meanwhile."""
+        """Durably replace the store with the verified file. `apply` is not called during the installation."""
 
     def discard(self, snapshot: Snapshot) -> None:
-        """A snapshot made is no longer needed: remove its file."""
+        """Delete the file of a snapshot that is no longer needed."""
 
     def lacks_room(self, size: int) -> str:
-        """Return why no snapshot of so many bytes can be collected, one sentence; empty: it can."""
+        """Return the reason why a snapshot of `size` bytes does not fit on disk, or an empty string if it fits."""
 
     def must_go(self) -> str:
-        """Return why what is there of snapshots has to go, one sentence; empty: it may stay."""
+        """Return the reason why snapshot files must be deleted now, or an empty string if they may stay."""
 
     def incoming(self) -> Path:
-        """Where to collect a snapshot that arrives: in the data folder, on the same file system as the store."""
+        """Return the path at which an incoming snapshot is assembled. It must be on the store's file system."""
 
 
 class SnapshotFiles(Protocol):
-    """Plain file access; the simulation has its own."""
+    """File access for snapshots. The simulation provides its own implementation."""
 
     def read(self, path: Path, offset: int, size: int) -> bytes:
-        """Read a piece."""
+        """Read up to `size` bytes at `offset`."""
 
     def write(self, path: Path, offset: int, data: Buffer) -> None:
-        """Write a piece; offset 0 begins the file anew."""
+        """Write `data` at `offset`. Writing at offset 0 starts a new file."""
 
     async def finish(self, path: Path) -> bytes:
-        """Sync the file and return the BLAKE3 digest of the whole."""
+        """Sync the file and return its BLAKE3 digest."""
 
     def remove(self, path: Path) -> None:
-        """Remove it if it is there."""
+        """Delete the file if it exists."""
 
 
 class Transfer:
-    """One snapshot on its way to one follower."""
+    """The progress of sending one snapshot to one follower."""
 
     def __init__(self, now_s: float) -> None:
-        """At the beginning of the file."""
+        """Start at offset 0 of the snapshot file."""
         self.acknowledged = 0
         self.sent = 0
         self.moved_at_s = self.answered_at_s = now_s
         self.offered_at_s: float | None = None
-        """When its first piece was sent."""
+        """When the first piece was sent, or None before that."""
 
 
 class SnapshotSender:
-    """The leader's side."""
+    """Creates snapshots on the leader and streams them to the followers that need one."""
 
     def __init__(
         self,
@@ -127,7 +133,7 @@ class SnapshotSender:
         stop: Callable[[EngineStopped], None],
         ready: Callable[[], None],
     ) -> None:
-        """`ready()` is called when a snapshot has been made, so that a turn begins to send it."""
+        """`ready()` is called after a snapshot has been created, to request the turn that starts sending it."""
         self._store = store
         self._files = files
         self._transport = transport
@@ -138,14 +144,14 @@ class SnapshotSender:
         self._snapshot: Snapshot | None = None
         self._making: asyncio.Task[None] | None = None
         self._making_from_index = 0
-        """The log's base when the snapshot that is being made was asked for: it will stand there, or behind."""
+        """The log's base index when the pending snapshot was requested. The snapshot will be at or after this index."""
         self._transfers: dict[str, Transfer] = {}
         self._make_at_s, self._pause_s = 0.0, ROOM_AGAIN_S
-        """Not before, for lack of room here or there, and how long after the next one that nobody takes."""
+        """The earliest time for the next snapshot, and the delay to apply after the next abandoned attempt."""
         self._look_at_s = self._made_at_s = 0.0
 
     def needed(self, peer: str, base_index: int) -> None:
-        """A follower is behind the log, whose oldest known record is at `base_index`."""
+        """Start a transfer to a follower that needs records at or below `base_index`, creating a snapshot if needed."""
         usable = self._snapshot is not None and self._snapshot.log_index >= base_index
         if peer not in self._transfers and (usable or self._making is not None):
             self._transfers[peer] = Transfer(self._now())
@@ -155,37 +161,41 @@ class SnapshotSender:
             self._making = asyncio.get_running_loop().create_task(self._make())
 
     def step(self, log_bytes: int) -> None:
-        """Once a tick: let the snapshot give way where it, and the log that is kept behind it, take too much room;
-        log_bytes: of the whole log."""
+        """Abandon the snapshot if it and the log retained for it use too much disk. Call this once per tick.
+
+        `log_bytes` is the size of the whole log.
+        """
         now_s = self._now()
         if now_s < self._look_at_s or (self._making is None and self._snapshot is None):
             return
         self._look_at_s = now_s + LOOK_EVERY_S
-        why = self._store.must_go()
-        if not why and self._snapshot is not None:
-            is_long = log_bytes > self._snapshot.size + self._settings.retained_bytes_max
-            is_long &= now_s - self._made_at_s > LONG_S
-            why = "the log grows faster than it arrives" if is_long else ""
-        if why:
-            log.warning("the snapshot for replica %s gives way: %s", " and ".join(self._transfers), why)
+        reason = self._store.must_go()
+        if not reason and self._snapshot is not None:
+            log_is_too_large = log_bytes > self._snapshot.size + self._settings.retained_bytes_max
+            log_is_too_large &= now_s - self._made_at_s > LONG_S
+            reason = "the log is growing faster than the snapshot is transferred" if log_is_too_large else ""
+        if reason:
+            log.warning("abandoned the snapshot for replica %s: %s", " and ".join(self._transfers), reason)
             self._make_at_s, self._pause_s = now_s + self._pause_s, min(2 * self._pause_s, REFUSED_AGAIN_S_MAX)
             self.end_term()
 
     def held_index(self) -> int | None:
-        """While a snapshot is in use, the log keeps what follows it, and while one is being made what will: else that
-        would be dropped before it is made, and so with the next one, for as long as the load goes on."""
+        """Return the index after which the log must be retained for the current or pending snapshot, or None.
+
+        Without this, sustained load would trim the records after each snapshot before the follower could use it.
+        """
         if self._snapshot is not None:
             return self._snapshot.log_index
         return None if self._making is None else self._making_from_index
 
     def send_pieces(self, term: int) -> None:
-        """Fill each transfer's window: the end of a turn."""
+        """Fill the send window of every transfer. Call this at the end of a turn."""
         for peer, transfer in list(self._transfers.items()):
             if self._snapshot is not None:
                 self._fill(peer, transfer, self._snapshot, term)
 
     def acknowledged(self, peer: str, ack: SnapshotAck) -> int | None:
-        """A follower wants more; returns the snapshot's index if it holds it now."""
+        """Process a follower's acknowledgement. Return the snapshot's log index if the follower has installed it."""
         snapshot, transfer = self._snapshot, self._transfers.get(peer)
         if snapshot is None or transfer is None or ack.index != snapshot.log_index:
             return None
@@ -197,29 +207,33 @@ class SnapshotSender:
         if ack.offset != transfer.acknowledged:
             transfer.acknowledged, transfer.moved_at_s = ack.offset, self._now()
             transfer.sent = max(transfer.sent, ack.offset)
-            if not ack.offset:  # it lost what it had, and is offered all of it anew
+            if not ack.offset:  # the follower lost its partial file, so start from the beginning
                 transfer.sent, transfer.offered_at_s = 0, self._now()
         return None
 
     def connection_changed(self, peer: str) -> None:
-        """What was on its way to this peer is lost, and sent again: once it is back, it says where to go on."""
+        """Rewind a peer's transfer to the last acknowledged offset, because in-flight pieces are lost on
+        reconnection.
+        """
         self._make_at_s, self._pause_s = 0.0, ROOM_AGAIN_S
         if (transfer := self._transfers.get(peer)) is not None:
             transfer.sent = transfer.acknowledged
 
     def end_term(self) -> None:
-        """Nobody is to get it, as this replica no longer leads. It may soon need a snapshot itself, for which its store
-        must not be in use."""
+        """Cancel all transfers and delete the snapshot, for example after losing leadership.
+
+        A former leader may soon need to install a snapshot itself, which requires that its store is not being copied.
+        """
         if self._making is not None:
             self._making.cancel()
         self._transfers.clear()
         self._discard()
 
     def close(self) -> None:
-        """Stop making snapshots."""
+        """Cancel all snapshot work at shutdown."""
         self.end_term()
 
-    # Within.
+    # Private methods.
 
     async def _make(self) -> None:
         try:
@@ -227,8 +241,8 @@ class SnapshotSender:
         except EngineStopped as stopped:
             if stopped.code is not ExitCode.DISK_FULL:
                 return self._stop(stopped)
-            whom = " and ".join(self._transfers)
-            log.warning("replica %s waits for a snapshot, for which this one has no room: %s", whom, stopped)
+            followers = " and ".join(self._transfers)
+            log.warning("replica %s waits for a snapshot, for which this one has no room: %s", followers, stopped)
             self._make_at_s = self._now() + ROOM_AGAIN_S
             return self._transfers.clear()
         finally:
@@ -241,7 +255,7 @@ class SnapshotSender:
 
     def _fill(self, peer: str, transfer: Transfer, snapshot: Snapshot, term: int) -> None:
         now = self._now()
-        if transfer.offered_at_s is None:  # while the file was made there was nothing to answer
+        if transfer.offered_at_s is None:  # start the timeouts only once the file exists
             transfer.offered_at_s = transfer.answered_at_s = now
         if now - transfer.answered_at_s > AWAY_S_MAX:
             return self._drop(peer)
@@ -249,7 +263,8 @@ class SnapshotSender:
             self._make_at_s, self._pause_s = now + self._pause_s, min(2 * self._pause_s, REFUSED_AGAIN_S_MAX)
             return self._drop(peer)
         if now - transfer.moved_at_s > self._settings.snapshot_retry_s:
-            # Who has all is asked by the last byte whether it is installed, or has to be sent again.
+            # If the follower has the whole file, resending the last byte makes it report whether it has installed the
+            # snapshot or needs it again.
             transfer.sent, transfer.moved_at_s = min(transfer.acknowledged, snapshot.size - 1), now
         while (
             transfer.sent < snapshot.size
@@ -273,7 +288,7 @@ class SnapshotSender:
 
 
 class Incoming(NamedTuple):
-    """Which snapshot is being collected."""
+    """Identifies the snapshot that a follower is receiving."""
 
     log_index: int
     index_term: int
@@ -282,7 +297,7 @@ class Incoming(NamedTuple):
 
 
 class SnapshotReceiver:
-    """The follower's side."""
+    """Assembles, verifies and installs a snapshot on a follower."""
 
     def __init__(
         self,
@@ -294,8 +309,11 @@ class SnapshotReceiver:
         installed: Callable[[int, int], None],
         now: Callable[[], float],
     ) -> None:
-        """`begin_install(index, term)` notes it durably and stops `apply`, or returns False if the snapshot is of no
-        use any more; `installed(index, term)` restarts the log behind it."""
+        """Store the callbacks that bracket an installation.
+
+        `begin_install(index, term)` records the installation durably and pauses `apply`, or returns False if the
+        snapshot is no longer needed. `installed(index, term)` restarts the log after the snapshot.
+        """
         self._store = store
         self._files = files
         self._stop = stop
@@ -309,11 +327,11 @@ class SnapshotReceiver:
 
     @property
     def busy(self) -> bool:
-        """Whether a snapshot is being checked or installed."""
+        """Whether a snapshot is being verified or installed."""
         return self._finishing is not None
 
     def piece(self, piece: SnapshotPiece, payload: memoryview) -> SnapshotAck:
-        """Take one piece; returns what to tell the leader. Raises `FrameRefused` if it was damaged on the way."""
+        """Store one piece and return the acknowledgement. Raises `FrameRefused` if the piece is corrupt."""
         if crc32c(payload) != piece.checksum or piece.offset + len(payload) > piece.size:
             raise FrameRefused(f"a piece of the snapshot at {piece.index} was damaged on the way")
         self._heard_at_s = self._now()
@@ -322,16 +340,16 @@ class SnapshotReceiver:
         return SnapshotAck(piece.term, piece.index, self._wanted, installed=False)
 
     def step(self) -> None:
-        """Once a tick: what nobody has sent more of for long does not stay."""
+        """Delete a partial snapshot whose sender has been silent for too long. Call this once per tick."""
         if self._incoming and self._finishing is None and self._now() - self._heard_at_s > 2 * AWAY_S_MAX:
             self._forget()
 
     def close(self) -> None:
-        """Stop; what was collected is collected again."""
+        """Cancel any verification or installation. After a restart, the snapshot is transferred again."""
         if self._finishing is not None:
             self._finishing.cancel()
 
-    # Within.
+    # Private methods.
 
     def _collect(self, piece: SnapshotPiece, payload: memoryview) -> None:
         incoming = Incoming(piece.index, piece.index_term, piece.size, piece.digest)
@@ -339,8 +357,8 @@ class SnapshotReceiver:
             self._incoming, self._wanted = incoming, 0
         if piece.offset != self._wanted or (not piece.offset and self._lacks_room(piece.size)):
             return
-        if piece.offset and (why := self._store.must_go()):
-            log.warning("what this replica has of a snapshot gives way: %s", why)
+        if piece.offset and (reason := self._store.must_go()):
+            log.warning("discarded a partly received snapshot: %s", reason)
             self._forget()
             return
         self._files.write(self._store.incoming(), piece.offset, payload)
@@ -353,8 +371,8 @@ class SnapshotReceiver:
         self._files.remove(self._store.incoming())
 
     def _lacks_room(self, size: int) -> bool:
-        before, self._lacks = self._lacks, self._store.lacks_room(size)
-        if self._lacks and not before:
+        previous_reason, self._lacks = self._lacks, self._store.lacks_room(size)
+        if self._lacks and not previous_reason:
             log.warning("this replica is far behind, and has no room for a snapshot: %s", self._lacks)
         return bool(self._lacks)
 
@@ -363,9 +381,9 @@ class SnapshotReceiver:
             await self._check_and_install(incoming)
         except EngineStopped as stopped:
             self._stop(stopped)
-        except Exception as error:  # the store may be gone: nothing here would go on, and nobody would know
-            words = f"a snapshot could not be installed ({error!r}): look at the disk, and start this replica again"
-            self._stop(EngineStopped(ExitCode.FAILED, words))
+        except Exception as error:  # the store may be unusable, so stop instead of hanging silently
+            message = f"a snapshot could not be installed ({error!r}): look at the disk, and start this replica again"
+            self._stop(EngineStopped(ExitCode.FAILED, message))
         finally:
             self._finishing = None
             self._forget()
@@ -373,7 +391,9 @@ class SnapshotReceiver:
     async def _check_and_install(self, incoming: Incoming) -> None:
         path = self._store.incoming()
         if await self._files.finish(path) != incoming.digest:
-            log.warning("the snapshot at %d does not fit its digest: it is collected again", incoming.log_index)
+            log.warning(
+                "the snapshot at %d does not match its digest and will be transferred again", incoming.log_index
+            )
             return
         if self._begin_install(incoming.log_index, incoming.index_term):
             await self._store.install(path, incoming.log_index, incoming.index_term)
@@ -391,11 +411,14 @@ def _piece(snapshot: Snapshot, term: int, offset: int, data: bytes) -> SnapshotP
     return SnapshotPiece(term, snapshot.log_index, snapshot.term, snapshot.size, snapshot.digest, offset, crc32c(data))
 
 
-# Installing a snapshot: noted durably before it begins, so that a crash in its midst is finished at the next start.
+# Installing a snapshot. The installation is recorded durably first, so that the next start can finish it after a crash.
 
 
 class Installer:
-    """While `active`, nothing is applied, appended, or voted for."""
+    """Coordinates the Raft state with a snapshot installation.
+
+    While `active`, nothing is applied, appended or voted on.
+    """
 
     def __init__(
         self,
@@ -406,7 +429,7 @@ class Installer:
         backlog: Backlog,
         turn_soon: Callable[[], None],
     ) -> None:
-        """One per replica."""
+        """Start with no installation in progress."""
         self._core = core
         self._wal = wal
         self._membership = membership
@@ -416,14 +439,16 @@ class Installer:
         self.active = False
 
     def holds(self, log_index: int, term: int) -> bool:
-        """Whether a snapshot at this record would bring nothing new: the record is here, or lies below the base."""
+        """Return whether a snapshot at this index and term is unnecessary, because this replica already has that
+        record.
+        """
         wal = self._wal
         if log_index <= max(wal.base_index, self._core.applied_index):
             return True
         return log_index <= wal.last_index and wal.term_at(log_index) == term
 
     def begin(self, log_index: int, term: int) -> bool:
-        """Note the installation, unless the log has caught up meanwhile."""
+        """Durably record the start of an installation. Return False if the log has caught up in the meantime."""
         if self.holds(log_index, term):
             return False
         self._membership.note_installation(Installation(log_index, term))
@@ -431,7 +456,7 @@ class Installer:
         return True
 
     def finish(self, log_index: int, term: int) -> None:
-        """The store is the snapshot now, durably: let the log begin behind it."""
+        """Restart the log after the snapshot, once the snapshot has durably replaced the store."""
         self._wal.restart_at(log_index, term)
         self._core.restarted_at(log_index)
         self._hashes.forget()
@@ -441,57 +466,60 @@ class Installer:
         self._turn_soon()
 
 
-# Followers that have just installed a snapshot, and lack what was logged while it was on its way.
-#
-# Under load that may be more than the log keeps. Dropped at once, it would take another snapshot, as large, and the
-# next one after that: for as long as the load goes on, the follower would never be up.
+# Catching up after a snapshot. A follower still needs the records that were logged during the transfer, and under load
+# these may exceed the normal retention. If they were discarded, the follower would need one snapshot after another and
+# never catch up.
 
 GROWTH_MAX: Final = 2
-"""The log may become so many times as long meanwhile: who is slower than the load is left behind again."""
+"""Factor by which the log may grow while a follower catches up. A follower slower than the load loses its retention."""
 STILL_S_MAX: Final = 20.0
-"""Nothing is kept for one that takes nothing for so long."""
+"""Records are no longer retained for a catching-up follower that makes no progress for this long."""
 
 
 class _Late(NamedTuple):
-    """One of them."""
+    """The progress and retention limits of one follower that is catching up after a snapshot."""
 
     match_index: int
     level_index: int
-    """Once it holds all up to here, it is as any other follower."""
+    """The log index at which the follower counts as caught up and normal retention applies again."""
     log_bytes_max: int
     moved_at_s: float
 
 
 class CatchingUp:
-    """One per replica; in use while it leads."""
+    """Retains log records on the leader for followers that are catching up after a snapshot."""
 
     def __init__(self, wal: LibraryLog, sender: Sender, settings: RaftSettings, now: Callable[[], float]) -> None:
-        """Nobody is late yet."""
+        """Start with no follower catching up."""
         self._wal, self._sender, self._settings, self._now = wal, sender, settings, now
         self._late: dict[str, _Late] = {}
 
     def installed(self, peer: str, log_index: int) -> None:
-        """A follower holds a snapshot, and goes on behind it."""
+        """Start retaining the records after `log_index` for a follower that has installed a snapshot."""
         bytes_max = GROWTH_MAX * self._wal.log_bytes + self._settings.retained_bytes_max
         self._late[peer] = _Late(log_index, self._wal.last_index, bytes_max, self._now())
 
     def forget(self, peer: str) -> None:
-        """Its connection ended."""
+        """Stop retaining records for a follower that has disconnected."""
         self._late.pop(peer, None)
 
     def end_term(self) -> None:
-        """This replica no longer leads."""
+        """Stop retaining records for all followers after losing leadership."""
         self._late.clear()
 
     def held_index(self) -> int | None:
-        """Return up to where all of them hold everything: the log keeps what follows; None if nobody is late."""
-        self._late = {peer: one for peer, late in self._late.items() if (one := self._now_is(peer, late)) is not None}
-        return min((late.match_index for late in self._late.values()), default=None)
+        """Return the lowest match index of the catching-up followers, after which the log must be retained, or None."""
+        self._late = {
+            peer: updated
+            for peer, follower in self._late.items()
+            if (updated := self._now_is(peer, follower)) is not None
+        }
+        return min((follower.match_index for follower in self._late.values()), default=None)
 
     def _now_is(self, peer: str, late: _Late) -> _Late | None:
-        """Return how far one is by now; None if nothing more is kept for it."""
+        """Return a follower's updated progress, or None if it has caught up, stalled or exceeded the size limit."""
         match_index, now_s = self._sender.followers[peer].match_index, self._now()
         if match_index > late.match_index:
             late = late._replace(match_index=match_index, moved_at_s=now_s)
-        is_over = late.match_index >= late.level_index or self._wal.log_bytes > late.log_bytes_max
-        return None if is_over or now_s - late.moved_at_s > STILL_S_MAX else late
+        is_finished = late.match_index >= late.level_index or self._wal.log_bytes > late.log_bytes_max
+        return None if is_finished or now_s - late.moved_at_s > STILL_S_MAX else late

@@ -1,15 +1,15 @@
-"""Which replicas decide in a group, and how that changes while it runs.
+"""Tracks which replicas of a group are voters, and lets that set change while the group runs.
 
-`cluster.yml` names the replicas that take part. Each gets all records; only the **voters** among them elect, and count
-towards a quorum. They are changed one at a time, so that any majority before and any after share a replica, and are no
-part of the log: each replica keeps the latest set that it heard of, durably, and acts by it at once. Of two sets the
-later one counts, by the term of the leader that made it, then by its number.
+Every replica in `cluster.yml` receives all records, but only **voters** elect leaders and count towards a quorum.
+Voters are added or removed one at a time, so that any old majority overlaps any new majority. The voter set is not
+stored in the log. Each replica durably stores the newest set that it has received and uses it immediately. Sets are
+ordered by the term of the leader that created them, and then by their number.
 
-* A replica grants its vote only to one whose set is no older than its own.
-* A leader makes the next set only once a majority of the present one has that set, as of the leader's own term, and
-  holds all that was ever committed (`changing.py`).
+* A replica votes only for a candidate whose set is at least as new as its own.
+* A leader creates the next set only after a majority of the current set has stored that set in the leader's term and
+  has every committed record (`membership_change.py`).
 
-So a set that a deposed leader made can win no election any more once another leader has made one.
+A set created by a deposed leader therefore cannot win an election after a later leader has created one.
 """
 
 from collections.abc import Callable, Collection
@@ -27,55 +27,56 @@ VOTERS_FILE: Final = "voters"
 
 
 class Voters(msgspec.Struct, array_like=True, frozen=True):
-    """A set of voters."""
+    """A versioned set of voters, as stored in the `voters` file."""
 
     term: int
-    """Of the leader that made it, or took it over."""
+    """The term of the leader that created or reissued this set."""
     number: int
-    """How many changes there were; 0: those of the group's birth."""
+    """The number of membership changes so far, or 0 for the group's initial voters."""
     members: tuple[str, ...]
-    """Ascending."""
+    """The voters' replica ids in ascending order."""
 
     @property
     def age(self) -> tuple[int, int]:
-        """What two sets are compared by."""
+        """The (term, number) pair by which voter sets are ordered. A higher pair is newer."""
         return self.term, self.number
 
 
 class _Said(NamedTuple):
-    """What a peer said last of the set that it has, and its own term then."""
+    """The voter set version that a peer last reported, and the peer's term at that time."""
 
     age: tuple[int, int]
     term: int
 
 
 def read_voters(storage: IdentityStorage, identity: Identity) -> Voters | None:
-    """Return what a folder knows of its group's voters; None if it is new.
+    """Return the voter set stored in a folder, or None if the folder is new.
 
-    A folder of a release that knew no changes has none written down: its voters are all that it ever met.
+    Releases without membership changes wrote no voter file. For their folders, the file is created from this replica
+    and all its known peers.
     """
     data = storage.read_file(VOTERS_FILE)
     if data is not None:
         body = data[CHECKSUM_BYTES:]
         if crc32c(body) == int.from_bytes(data[:CHECKSUM_BYTES], "little"):
             return msgspec.msgpack.decode(body, type=Voters)
-        words = "the file that names the group's voters is damaged: replace this replica, or restore its folder"
-        raise EngineStopped(ExitCode.DATA_DAMAGED, words)
+        message = "the file that names the group's voters is damaged: replace this replica, or restore its folder"
+        raise EngineStopped(ExitCode.DATA_DAMAGED, message)
     if not identity.voter:
         return None
-    found = Voters(0, 0, tuple(sorted({identity.replica, *identity.peers})))
-    write_voters(storage, found)
-    return found
+    voters = Voters(0, 0, tuple(sorted({identity.replica, *identity.peers})))
+    write_voters(storage, voters)
+    return voters
 
 
 def write_voters(storage: IdentityStorage, voters: Voters) -> None:
-    """Remember them, durably."""
+    """Durably store the voter set with a checksum."""
     body = msgspec.msgpack.encode(voters)
     storage.replace_file(VOTERS_FILE, crc32c(body).to_bytes(CHECKSUM_BYTES, "little") + body)
 
 
 class Electorate:
-    """One per replica."""
+    """Holds the current voter set, persists changes to it and exchanges it with peers."""
 
     def __init__(
         self,
@@ -86,7 +87,9 @@ class Electorate:
         named: Collection[str],
         term: Callable[[], int],
     ) -> None:
-        """voters: see `read_voters`; named: the replicas of `cluster.yml`; `term` is this replica's own."""
+        """`voters` comes from `read_voters`, `named` lists the replicas in cluster.yml, and `term()` is the
+        local term.
+        """
         self._storage, self._membership, self._transport, self._term = storage, membership, transport, term
         self._voters, self.named = voters, tuple(sorted(named))
         self.replica = membership.identity.replica
@@ -95,49 +98,53 @@ class Electorate:
 
     @property
     def voters(self) -> Voters:
-        """The latest set that is known here: for a group that is being born, all replicas."""
+        """The newest known voter set. During bootstrap, this is all configured replicas."""
         return self._voters or Voters(0, 0, self.named)
 
     @property
     def others(self) -> tuple[str, ...]:
-        """The voters but for this replica."""
-        return tuple(one for one in self.voters.members if one != self.replica)
+        """The voters other than this replica."""
+        return tuple(voter for voter in self.voters.members if voter != self.replica)
 
     @property
     def may_campaign(self) -> bool:
-        """Whether this replica is a voter that remembers its votes."""
+        """Whether this replica is in the voter set and is not a learner."""
         return self._membership.voter and self.replica in self.voters.members
 
     @property
     def is_known(self) -> bool:
-        """Whether this folder was there at its group's birth, or was told who votes."""
+        """Whether this replica knows the voters, because it took part in the bootstrap or received the set from
+        a peer.
+        """
         return self._voters is not None or self._membership.voter
 
     @property
     def has_older(self) -> bool:
-        """Whether a voter of an older version is connected."""
+        """Whether a voter of an older release without membership changes is connected."""
         peers = self._transport.peers()
-        return any(one in peers and not self._membership.changes_voters(one) for one in self.others)
+        return any(voter in peers and not self._membership.changes_voters(voter) for voter in self.others)
 
     def is_majority(self, count: int) -> bool:
-        """Whether so many voters decide."""
+        """Return whether `count` voters form a majority."""
         return 2 * count > len(self.voters.members)
 
     def on_change(self, changed: Callable[[], None]) -> None:
-        """Call this whenever the voters are others, or may be."""
+        """Register a callback that runs whenever a voter set is adopted."""
         self._listeners.append(changed)
 
     def begin_term(self) -> None:
-        """This replica was elected: what leaders before it made, and few heard of, is older from now on."""
+        """Reissue a changed voter set after an election, to supersede sets that earlier leaders only partly
+        distributed.
+        """
         if self.voters.number:
             self.take_over()
 
     def take_over(self) -> None:
-        """Let the present set be one of this leader's term."""
+        """Reissue the current voter set under this leader's term."""
         self.adopt(msgspec.structs.replace(self.voters, term=self._term()))
 
     def adopt(self, voters: Voters) -> None:
-        """Act by these from now on, if they are later than what is known."""
+        """Persist, use and broadcast `voters` if it is newer than the current set."""
         if not self.is_known or voters.age > self.voters.age:
             write_voters(self._storage, voters)
             self._voters = voters
@@ -145,44 +152,47 @@ class Electorate:
                 changed()
             self.tell_all()
 
-    # What peers say.
+    # Exchanging voter sets with peers.
 
     def tell(self, peer: str, *, asks: bool = False) -> None:
-        """Say what is known here, to a peer that understands it; `asks` for what is known there."""
+        """Send the current voter set to a peer that supports it. With `asks`, request the peer's set in return."""
         if self._membership.changes_voters(peer):
-            known = self.voters if self.is_known else Voters(0, 0, ())
-            message = VotersTold(self._term(), known.term, known.number, list(known.members), asks)
+            voters = self.voters if self.is_known else Voters(0, 0, ())
+            message = VotersTold(self._term(), voters.term, voters.number, list(voters.members), asks)
             self._transport.send(peer, message)
 
     def tell_all(self, *, asks: bool = False) -> None:
-        """Say it to everybody."""
+        """Send the current voter set to all connected peers."""
         for peer in list(self._transport.peers()):
             self.tell(peer, asks=asks)
 
     def heard(self, peer: str, told: VotersTold) -> None:
-        """A peer said what it knows."""
+        """Adopt a peer's voter set if it is newer, and respond if the peer requested that or has an older set."""
         voters = Voters(told.made_in, told.number, tuple(told.members))
-        if voters.members:  # a new folder knows of none
+        if voters.members:  # a new folder reports an empty set
             self._said[peer] = _Said(voters.age, told.term)
             self.adopt(voters)
         if told.asks or voters.age < self.voters.age:
             self.tell(peer)
 
     def forget(self, peer: str) -> None:
-        """A connection began or ended: the peer may have another folder now."""
+        """Discard a peer's report after it connects or disconnects, because it may return with a different folder."""
         self._said.pop(peer, None)
 
     def trusts(self, candidate: str) -> bool:
-        """Whether a candidate knows of all changes that are known here."""
-        said = self._said.get(candidate)
-        is_trusted = (said.age if said else (0, 0)) >= self.voters.age
+        """Return whether a candidate's voter set is at least as new as this replica's.
+
+        If not, send it the newer set.
+        """
+        report = self._said.get(candidate)
+        is_trusted = (report.age if report else (0, 0)) >= self.voters.age
         if not is_trusted:
             self.tell(candidate, asks=True)
         return is_trusted
 
     @property
     def is_settled(self) -> bool:
-        """Whether a majority has the present set, as of this replica's own term."""
+        """Whether a majority has confirmed the current voter set in this replica's term."""
         term, age = self._term(), self.voters.age
-        agreed = [one for one in self.others if self._said.get(one) == _Said(age, term)]
+        agreed = [voter for voter in self.others if self._said.get(voter) == _Said(age, term)]
         return age[0] == term and self.is_majority(len(agreed) + 1)

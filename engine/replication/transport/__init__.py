@@ -1,1 +1,1 @@
-"""Frames over sockets between the replicas of one group."""
+"""The TCP transport and wire format that the replicas of one group use to exchange Raft messages."""

@@ -1,7 +1,7 @@
-"""One socket between two replicas: frames in, frames out. A thin mechanical shell; who may speak is not decided here.
+"""Sends and receives frames on one socket between two replicas. The transport decides which peers are allowed.
 
-A large frame is received straight into the buffer in which its records will live; small ones are copied out of a
-fixed buffer. Before the peer has introduced itself, nothing larger than a hello is kept.
+A large frame is received directly into the buffer that will hold its records. Small frames are copied out of a fixed
+buffer. Until the handshake completes, frames larger than `HELLO_BYTES_MAX` are refused.
 """
 
 import asyncio
@@ -24,41 +24,45 @@ from engine.replication.transport.messages import AnyMessage
 
 RECEIVE_BYTES: Final = 64 << 10
 WRITE_BUFFER_BYTES: Final = 8 << 20
-"""More than this not yet taken by the kernel, and the peer counts as not writable."""
+"""A peer counts as not writable while more than this many bytes are waiting to be passed to the kernel."""
 LARGE_FRAME_BYTES: Final = RECEIVE_BYTES // 2
 JOIN_BYTES_MAX: Final = 4096
-"""Smaller buffers are joined before a write; larger ones go as they are."""
+"""Buffers smaller than this are concatenated before a write. Larger ones are not copied."""
 STRANGER: Final = "let nobody but this group's replicas, all of one release, reach the peer port"
 DAMAGED: Final = "it is dialled again; if this goes on, check the network and the memory of both machines"
 
 
 class Owner(Protocol):
-    """What a connection tells its transport."""
+    """The callbacks through which a `PeerConnection` reports events to its transport."""
 
     def made(self, connection: "Connection") -> None:
-        """The socket is open."""
+        """Handle a newly opened socket."""
 
     def greeted(self, connection: "Connection", message: AnyMessage) -> None:
-        """The first frame arrived."""
+        """Handle a frame that arrived before the peer was accepted, which should be its `Hello`."""
 
     def received(self, connection: "Connection", message: AnyMessage, payload: memoryview) -> None:
-        """A later frame arrived."""
+        """Handle a frame from an accepted peer."""
 
     def drained(self, connection: "Connection") -> None:
-        """Its write buffer has room again."""
+        """Handle a write buffer that has room again."""
 
     def refused(self, connection: "Connection", reason: str) -> None:
-        """The connection is being closed for `reason`."""
+        """Report that the connection is being closed because of `reason`."""
 
     def lost(self, connection: "Connection") -> None:
-        """The socket is closed."""
+        """Handle a closed socket."""
 
 
 class Connection(asyncio.BufferedProtocol):
-    """`dialled` is the replica that we called, None for a connection that we accepted; `peer` is set once accepted."""
+    """The asyncio protocol for one connection to another replica.
+
+    `dialled` is the replica that this side called, or None for an incoming connection. `peer` is set after the
+    handshake succeeds.
+    """
 
     def __init__(self, owner: Owner, dialled: str | None) -> None:
-        """Made by the loop's connection factory."""
+        """Create the protocol object for a socket that is not connected yet."""
         self.dialled = dialled
         self.peer: str | None = None
         self.paused = False
@@ -73,36 +77,36 @@ class Connection(asyncio.BufferedProtocol):
         self._outgoing: list[Buffer] = []
         self._closing = False
 
-    # Called by the loop.
+    # Callbacks from asyncio.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin."""
+        """Configure the new socket and notify the owner."""
         self._socket = cast(asyncio.Transport, transport)
         self.heard_at_s = self._now()
         self._socket.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self._owner.made(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End."""
+        """Discard unsent frames and notify the owner."""
         self._closing = True
         self._outgoing.clear()
         self._owner.lost(self)
 
     def pause_writing(self) -> None:
-        """The write buffer is full."""
+        """Mark the connection as not writable, because its write buffer is full."""
         self.paused = True
 
     def resume_writing(self) -> None:
-        """There is room again."""
+        """Mark the connection as writable again and notify the owner."""
         self.paused = False
         self._owner.drained(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Where the next bytes go."""
+        """Return the buffer into which asyncio should receive the next bytes."""
         return self._small[self._filled :] if self._large is None else self._large[self._large_filled :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Bytes arrived."""
+        """Process the frames that the received bytes complete, and close the connection if one is invalid."""
         self.heard_at_s = self._now()
         try:
             if self._large is None:
@@ -113,20 +117,20 @@ class Connection(asyncio.BufferedProtocol):
         except FrameRefused as refused:
             self.refuse(f"{refused}; {STRANGER if self.peer is None else DAMAGED}")
 
-    # Called by the transport.
+    # Methods that the transport calls.
 
     def say(self, message: AnyMessage) -> None:
-        """Send one message at once: greetings and pings."""
+        """Send a handshake message or ping immediately."""
         self.write(encode_frame(message), ())
         self.flush()
 
     def write(self, head: bytes, payload: Sequence[Buffer]) -> None:
-        """Queue one frame until `flush`."""
+        """Queue one frame until the next `flush`."""
         self._outgoing.append(head)
         self._outgoing.extend(payload)
 
     def flush(self) -> None:
-        """Hand what is queued to the socket: one write."""
+        """Pass all queued frames to the socket in one write."""
         if not self._outgoing or self._socket is None:
             return
         outgoing, self._outgoing = self._outgoing, []
@@ -134,42 +138,42 @@ class Connection(asyncio.BufferedProtocol):
             self._socket.writelines(joined(outgoing))
 
     def refuse(self, reason: str) -> None:
-        """Close, with one sentence in the log."""
+        """Log `reason` and close the connection."""
         if not self._closing:
             self._owner.refused(self, reason)
             self.close()
 
     def close(self) -> None:
-        """Close once what was written has left."""
+        """Close the socket after its buffered data has been sent."""
         self._closing = True
         if self._socket is not None:
             self._socket.close()
 
     def abort(self) -> None:
-        """Close now."""
+        """Close the socket immediately, discarding buffered data."""
         self._closing = True
         if self._socket is not None:
             self._socket.abort()
 
     @property
     def is_open(self) -> bool:
-        """Whether the socket has opened and nobody has closed it."""
+        """Whether the socket is connected and is not being closed."""
         return self._socket is not None and not self._closing
 
     def raw_socket(self) -> socket.socket | None:
-        """The socket, to set options on."""
+        """Return the underlying socket for setting options, or None before it is connected."""
         return None if self._socket is None else self._socket.get_extra_info("socket")
 
     def remote(self) -> str:
-        """The other end's address, for people."""
+        """Return the remote host's address for log messages."""
         name = None if self._socket is None else self._socket.get_extra_info("peername")
         return str(name[0]) if isinstance(name, tuple) else "a closed socket"
 
     def certificate(self) -> Mapping[str, Any]:
-        """The peer's certificate under TLS, else an empty mapping."""
+        """Return the peer's TLS certificate, or an empty mapping without TLS."""
         return {} if self._socket is None else self._socket.get_extra_info("peercert") or {}
 
-    # Within.
+    # Private methods.
 
     def _take_frames(self) -> None:
         start = 0
@@ -186,10 +190,10 @@ class Connection(asyncio.BufferedProtocol):
         return self._keep_rest(start)
 
     def _keep_rest(self, start: int) -> None:
-        rest = self._filled - start
-        if start and rest:
-            self._small[:rest] = bytes(self._small[start : self._filled])
-        self._filled = rest
+        remaining = self._filled - start
+        if start and remaining:
+            self._small[:remaining] = bytes(self._small[start : self._filled])
+        self._filled = remaining
 
     def _begin_large(self, start: int, end: int) -> None:
         self._large = memoryview(bytearray(end - start))
@@ -213,7 +217,7 @@ class Connection(asyncio.BufferedProtocol):
 
 
 def joined(buffers: list[Buffer]) -> list[Buffer]:
-    """Join neighbouring small buffers: a system call per buffer costs more than the copy."""
+    """Concatenate adjacent small buffers, because copying them is cheaper than writing each separately."""
     result: list[Buffer] = []
     small: list[Buffer] = []
     for buffer in buffers:

@@ -1,15 +1,15 @@
-"""Frames between replicas: a checked msgpack header, then raw record bytes. No pickle, no compression.
+"""The frame format between replicas: a checksummed msgpack header followed by raw record bytes.
 
-A frame on the wire, little-endian::
+A frame has these fields, in little-endian order:
 
-    length    u32   bytes behind this prefix: header and payload together
-    checksum  u32   CRC-32C of the header, seeded with `length`, so that a wrong length is noticed too
-    header    u16   bytes of the header
-    header          one message below, msgpack array whose first item is its tag
-    payload         raw bytes: the records of an `Append`, the piece of a `SnapshotPiece`, else none
+- length (u32): the size of the header and payload together.
+- checksum (u32): the CRC-32C of the header, seeded with the length so that a corrupt length is detected too.
+- header length (u16).
+- header: one message from `messages`, as a msgpack array whose first item is its tag.
+- payload: the records of an `Append` or the data of a `SnapshotPiece`. Other messages have none.
 
-Records keep the checksum that their leader gave them; it travels in the header, is checked once on arrival, and is
-the one that the receiver's log stores. Whatever does not parse raises `FrameRefused`; nobody unpickles anything.
+Each record keeps the checksum that the leader computed. The receiver verifies it once and stores it in its own log.
+Invalid input raises `FrameRefused`. Frames are never pickled or compressed.
 """
 
 import struct
@@ -23,20 +23,20 @@ from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.replication.transport.messages import AnyMessage, Append
 
 Buffer = bytes | bytearray | memoryview
-"""What may hold record bytes."""
+"""Any buffer type that can hold record bytes."""
 PREFIX: Final = struct.Struct("<IIH")
 APPEND_RECORDS_MAX: Final = 512
 APPEND_BYTES_MAX: Final = 1 << 20
-"""Records of one `Append` together, unless a single record is larger."""
+"""Maximum total size of the records in one `Append`. A single larger record is sent on its own."""
 SNAPSHOT_PIECE_BYTES: Final = 256 << 10
 HEADER_BYTES_MAX: Final = 60_000
 FRAME_BYTES_MAX: Final = APPEND_BYTES_MAX + LOG_RECORD_BYTES_MAX + HEADER_BYTES_MAX
 HELLO_BYTES_MAX: Final = 2048
-"""A peer that has not introduced itself may not make us keep more than this."""
+"""Maximum frame size before the handshake, which limits the memory that an unknown peer can consume."""
 
 
 class FrameRefused(ValueError):
-    """The bytes are no frame of this protocol: one sentence for the log, and the connection is closed."""
+    """The received bytes are not a valid frame. The message is logged and the connection is closed."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -44,7 +44,7 @@ _decoder: msgspec.msgpack.Decoder[AnyMessage] = msgspec.msgpack.Decoder(AnyMessa
 
 
 class Record(NamedTuple):
-    """One received record of an `Append`, its checksum verified."""
+    """A record received in an `Append`, whose checksum has been verified."""
 
     data: Buffer
     log_index: int
@@ -53,7 +53,7 @@ class Record(NamedTuple):
 
 
 class Prefix(NamedTuple):
-    """A parsed prefix: bytes behind it, checksum of the header, bytes of the header."""
+    """The fixed-size start of a frame: the length of the remainder, the header's checksum and the header's length."""
 
     length: int
     checksum: int
@@ -61,14 +61,14 @@ class Prefix(NamedTuple):
 
 
 def encode_frame(message: AnyMessage, payload: Sequence[Buffer] = ()) -> bytes:
-    """Return prefix and header; the payload follows as it is, so that no record is copied here."""
+    """Encode a frame's prefix and header. The caller sends the payload separately, so that it is not copied."""
     header = _encode(message)
     length = len(header) + sum(map(len, payload))
     return PREFIX.pack(length, crc32c(header, length), len(header)) + header
 
 
 def parse_prefix(view: Buffer, offset: int, length_max: int) -> Prefix:
-    """Read a prefix at `offset`; raise `FrameRefused` where its lengths cannot be."""
+    """Parse the frame prefix at `offset`. Raises `FrameRefused` if its lengths are invalid."""
     prefix = Prefix(*PREFIX.unpack_from(view, offset))
     if prefix.length > length_max:
         raise FrameRefused(f"a frame of {prefix.length} bytes is over the limit of {length_max}")
@@ -78,7 +78,7 @@ def parse_prefix(view: Buffer, offset: int, length_max: int) -> Prefix:
 
 
 def decode_header(header: Buffer, prefix: Prefix) -> AnyMessage:
-    """Check and read a header; raise `FrameRefused` for anything that is not a message."""
+    """Verify and decode a frame header. Raises `FrameRefused` unless it is a valid message."""
     if crc32c(header, prefix.length) != prefix.checksum:
         raise FrameRefused("a frame's checksum does not fit: not a peer of this engine, or damaged on the way")
     try:
@@ -88,7 +88,7 @@ def decode_header(header: Buffer, prefix: Prefix) -> AnyMessage:
 
 
 def decode_frame(frame: Buffer, length_max: int = FRAME_BYTES_MAX) -> tuple[AnyMessage, memoryview]:
-    """Read one whole frame into its message and a view of its payload."""
+    """Decode a complete frame into its message and a view of its payload."""
     view = memoryview(frame)
     if len(view) < PREFIX.size:
         raise FrameRefused(f"a frame of {len(view)} bytes is shorter than its prefix")
@@ -100,7 +100,7 @@ def decode_frame(frame: Buffer, length_max: int = FRAME_BYTES_MAX) -> tuple[AnyM
 
 
 def split_records(append: Append, payload: memoryview) -> list[Record]:
-    """Cut the payload into its records and check each; raise `FrameRefused` if one does not fit its checksum."""
+    """Split an append's payload into records. Raises `FrameRefused` if a length or checksum does not match."""
     if not len(append.lengths) == len(append.terms) == len(append.checksums) <= APPEND_RECORDS_MAX:
         raise FrameRefused("an append does not describe its records")
     if sum(append.lengths) != len(payload):

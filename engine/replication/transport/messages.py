@@ -1,68 +1,71 @@
-"""What replicas say to each other: one msgspec struct per message, arrays on the wire."""
+"""The messages that replicas exchange. Each is a msgspec struct that is encoded as an array."""
 
 from typing import Annotated, Final
 
 import msgspec
 
 PROTOCOL_VERSION: Final = 1
-"""A peer that speaks another version is refused by name; a rolling change would raise it by one and speak both."""
+"""The peer protocol version. Other versions are refused, so a release that raises it must support both."""
 HELLO_TEXT_MAX: Final = 256
 COMPARES_CLOCKS: Final = b"clk1"
-"""The end of `Hello.boot` where the sender knows `ClockRequest`. Releases before it close a connection on which comes a
-message or a field that they do not know; that nonce is the only part of a hello that they do not look at."""
+"""Feature tag at the end of `Hello.boot`, which shows that the sender supports `ClockRequest`.
+
+Older releases close the connection on an unknown message or field. `boot` is the only part of a `Hello` that they do
+not inspect, so features are advertised there.
+"""
 CHANGES_VOTERS: Final = b"vot1"
-"""Likewise before that end, where the sender knows `VotersTold`."""
+"""Feature tag for `VoterAnnouncement`. It precedes the clock tag in `Hello.boot`."""
 TELLS_ADDRESSES: Final = b"adr1"
-"""Likewise before that, where it knows `AddressesTold`."""
+"""Feature tag for `AddressAnnouncement`. It precedes the voter tag in `Hello.boot`."""
 TELLS_APPLIED: Final = b"apl1"
-"""Likewise before that, where it knows `Applied`. No room is left: later releases add fields to that message."""
+"""Feature tag for `ReplicaProgress`. It fills `Hello.boot`, so later features must add fields to that message."""
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 Text = Annotated[str, msgspec.Meta(max_length=HELLO_TEXT_MAX)]
 Address = Annotated[str, msgspec.Meta(max_length=300)]
-"""host:port; no host has a longer name."""
+"""A "host:port" string, with a length limit that allows any valid host name."""
 Nonce = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 Digest = Annotated[bytes, msgspec.Meta(max_length=64)]
 
 
 class Message(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
-    """What every message is: an array on the wire; never changed once made."""
+    """Base class of all peer messages. A message must not be modified after it is created."""
 
 
 class Hello(Message, tag=1):
-    """The first frame of each side. Who is not in the static membership goes no further."""
+    """The first frame that each side sends. A sender that is not a configured member of the group is refused."""
 
     protocol: Count
     cluster: Text
     group: Count
     replica: Text
     incarnation: Nonce
-    """Drawn when the data folder was made: a wiped replica comes back with another one."""
+    """A random id chosen when the data folder was created. A wiped replica returns with a different one."""
     made_at_ns: Count
-    """When that was, by the clock of its machine: of two folders of one name, peers keep to the younger."""
+    """When the data folder was created, by its machine's clock. A replacement must be newer than its predecessor."""
     boot: Nonce
-    """Drawn at each start of the process, but for its end: see `COMPARES_CLOCKS`."""
+    """The sender's feature tags (see `CLOCKS_FEATURE_TAG`). Older releases fill the unused part with random bytes."""
     replaces: bool
-    """An operator made this folder to stand in for a lost one of the same name."""
+    """Whether an operator created this folder to replace a lost one with the same replica name."""
     blank: bool
-    """Neither a term nor a record was ever stored here."""
+    """Whether the sender has never stored a term or a record."""
 
 
 class Refusal(Message, tag=2):
-    """The answer to a `Hello` that is not accepted; `incarnation` echoes it."""
+    """The response to a rejected `Hello`. `incarnation` echoes the value from that `Hello`."""
 
     reason: Text
     incarnation: Nonce
     wiped: bool
-    """The peer remembers another data folder under this name."""
+    """Whether the refusing peer knows a different data folder under the same replica name."""
 
 
 class Ping(Message, tag=3):
-    """Says that the sender is alive on a connection without traffic."""
+    """A keepalive that shows the sender is running, even if the connection has no other traffic."""
 
 
 class Append(Message, tag=4):
-    """The leader's records behind `previous_index`, or a heartbeat without any."""
+    """Raft's AppendEntries: the leader's records that follow `previous_index`, or a heartbeat if there are none."""
 
     term: Count
     commit_index: Count
@@ -76,24 +79,28 @@ class Append(Message, tag=4):
 
 
 class Ack(Message, tag=5):
-    """Everything before `next_index` is durable here (`success`), or: send from `next_index` on (`reset`)."""
+    """A follower's response to an `Append`.
+
+    With `success`, all records before `next_index` are durable on the follower. With `reset`, the leader must resend
+    from `next_index`.
+    """
 
     term: Count
     next_index: Count
     reset: bool
     success: bool
     learner: bool
-    """Counts for the flow of records, not towards a quorum."""
+    """Whether the sender is a learner, whose acknowledgements control the send window but count towards no quorum."""
 
 
 class StaleTerm(Message, tag=6):
-    """The sender of an `Append` is behind: its follower has seen `term`."""
+    """Informs an outdated leader that the follower has seen the later `term`."""
 
     term: Count
 
 
 class VoteRequest(Message, tag=7):
-    """A campaign, as in Raft §5.2."""
+    """A candidate's request for a vote (Raft §5.2)."""
 
     term: Count
     last_index: Count
@@ -107,7 +114,7 @@ class Vote(Message, tag=8):
 
 
 class PreVoteRequest(Message, tag=9):
-    """Would you vote for me in `term`? Changes nothing on either side (Ongaro's thesis §9.6)."""
+    """Asks whether the receiver would vote for the sender in `term`, without changing state (Ongaro's thesis §9.6)."""
 
     term: Count
     round: Count
@@ -116,7 +123,7 @@ class PreVoteRequest(Message, tag=9):
 
 
 class PreVote(Message, tag=10):
-    """The answer; `term` is the answerer's own."""
+    """The response to a `PreVoteRequest`. `term` is the responder's current term."""
 
     term: Count
     round: Count
@@ -124,13 +131,13 @@ class PreVote(Message, tag=10):
 
 
 class TimeoutNow(Message, tag=11):
-    """The leader hands over: campaign at once (thesis §3.10)."""
+    """The leader's request that a follower campaign immediately, to transfer leadership (Ongaro's thesis §3.10)."""
 
     term: Count
 
 
 class Promote(Message, tag=12):
-    """The leader lets a learner know that it holds all that was committed without it: it may vote from now on."""
+    """The leader's notice that a learner may become a voter, because it has all records committed up to `index`."""
 
     term: Count
     index: Count
@@ -141,19 +148,19 @@ class SnapshotPiece(Message, tag=13):
 
     term: Count
     index: Count
-    """The snapshot stands at this log index ..."""
+    """The last log index that the snapshot contains."""
     index_term: Count
-    """... and the record there has this term."""
+    """The term of the record at `index`."""
     size: Count
     digest: Digest
-    """BLAKE3 of the whole file."""
+    """The BLAKE3 digest of the whole snapshot file."""
     offset: Count
     checksum: Count
-    """CRC-32C of the payload."""
+    """The CRC-32C of this piece's payload."""
 
 
 class SnapshotAck(Message, tag=14):
-    """Which offset to send next; `installed` ends the transfer."""
+    """A follower's request for the snapshot bytes at `offset`. `installed` ends the transfer."""
 
     term: Count
     index: Count
@@ -162,14 +169,14 @@ class SnapshotAck(Message, tag=14):
 
 
 class ClockRequest(Message, tag=15):
-    """What do your clocks show? Only for peers that said `COMPARES_CLOCKS`."""
+    """Requests a peer's clock readings. It is sent only to peers that advertised `CLOCKS_FEATURE_TAG`."""
 
     asked_ns: Count
-    """When, by the asker's steady clock: the answer brings it back."""
+    """The send time on the requester's monotonic clock, which the response echoes."""
 
 
 class ClockAnswer(Message, tag=16):
-    """See `interface.ClockReading`."""
+    """The response to a `ClockRequest`, with the fields of `interface.ClockReading`."""
 
     asked_ns: Count
     wall_ns: Count
@@ -177,34 +184,37 @@ class ClockAnswer(Message, tag=16):
 
 
 class VotersTold(Message, tag=17):
-    """The voters that the sender knows (see `raft.voters`). Only for peers that said `CHANGES_VOTERS`."""
+    """The sender's voter set (see `raft.voters`). It is sent only to peers that advertised `VOTERS_FEATURE_TAG`."""
 
     term: Count
-    """The sender's own."""
+    """The sender's current term."""
     made_in: Count
-    """The term of the leader that made this set."""
+    """The term of the leader that created this voter set."""
     number: Count
     members: list[Text]
     asks: bool
-    """And what do you know?"""
+    """Whether the receiver should respond with its own voter set."""
 
 
 class AddressesTold(Message, tag=18):
-    """Where the sender serves (see `interface.KnownAddresses`). Only for peers that said `TELLS_ADDRESSES`."""
+    """The sender's service addresses. It is sent only to peers that advertised `ADDRESSES_FEATURE_TAG`."""
 
     addresses: list[Address]
-    """Later releases may say more."""
+    """The addresses as "host:port" strings. Later releases may append more entries."""
 
 
 class Applied(Message, tag=19, forbid_unknown_fields=False):
-    """The sender's state has everything up to here. Only for peers that said `TELLS_APPLIED`."""
+    """The sender's applied index and health. It is sent only to peers that advertised `PROGRESS_FEATURE_TAG`."""
 
     log_index: Count
     grade: Count = 0
     trouble: str = ""
-    """Both as `interface.Trouble`."""
+    """The message of the sender's `interface.ReplicaHealth`, whose severity is in `grade`."""
     unconfirmed_ms: Count = 0
-    """Right before a leader's `ClockAnswer`, where the two are no majority: for so long another one may have led."""
+    """Milliseconds since a majority last confirmed the sending leader, during which another leader may have existed.
+
+    A leader sends this just before a `ClockResponse` if it and the receiver do not form a majority.
+    """
     format_level: Count = 0
     """The sender's `interface.FORMAT_LEVEL`. Earlier releases neither send nor read it."""
 

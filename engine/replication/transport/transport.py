@@ -1,10 +1,9 @@
-"""Connections between the replicas of one group, on asyncio (flaws 13, 17 and 18 of PySyncObj's own transport).
+"""Maintains the connections between a group's replicas. It replaces PySyncObj's transport (flaws 13, 17 and 18).
 
-Static membership: of each pair, the replica with the greater id dials the other, which dials it too once it has been
-away for long: one that was moved is known by its new address only to those started since. Each side's first frame is
-its `Hello`; the `Handshake` says who may stay. Everyone else is refused with one logged sentence. Given SSL contexts,
-both ends speak TLS; binding is the caller's choice and loopback by default. What is sent leaves at the end of the
-loop's turn, in one write per peer.
+In each pair of replicas, the one with the greater id connects to the other. The other also connects after
+`REVERSE_DIAL_DELAY_S`, because a peer that was started earlier may not know a moved replica's new address. Each side
+first sends a `Hello`, and the `Handshake` accepts or refuses it. Refusals are logged. Connections use TLS if SSL
+contexts are given. Queued messages are sent at the end of each turn, in one write per peer.
 """
 
 import asyncio
@@ -21,97 +20,100 @@ from postingengine.certificates import why
 
 GREETING_S_MAX: Final = 2.0
 GREETING_CONNECTIONS_MAX: Final = 64
-"""Accepted connections that have not introduced themselves yet."""
+"""Maximum number of open connections that have not completed the handshake."""
 DIAL_S_MAX: Final = 1.0
 DIAL_PAUSE_S: Final = 0.05
 DIAL_PAUSE_REFUSED_S: Final = 1.0
 DIAL_BACK_S: Final = 2.0
-"""How long a replica waits for one that should dial it, before it dials by itself, and from try to try."""
+"""How long the replica with the lesser id waits before each of its own attempts to connect."""
 PING_EVERY_S: Final = 0.5
 SILENCE_S_MAX: Final = 3.0
-"""A connection on which nothing arrives for this long is dead, whatever TCP believes."""
+"""A connection that receives nothing for this long is closed, even if TCP still considers it open."""
 
 log = logging.getLogger(__name__)
 
 
 class Address(NamedTuple):
-    """Where a replica listens."""
+    """The host and port on which a replica listens for its peers."""
 
     host: str
     port: int
 
     def __str__(self) -> str:
-        """As cluster.yml has it."""
+        """Format the address as it is written in cluster.yml."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 class PeerSecurity(NamedTuple):
-    """mTLS for the peer port. `authorise` gets the peer's certificate (as `getpeercert()` gives it) and the replica id
-    that its hello claims, and returns whether they fit."""
+    """Mutual TLS settings for the peer port.
+
+    `authorise` receives the peer's certificate (from `getpeercert()`) and the replica id claimed in its `Hello`, and
+    returns whether they match.
+    """
 
     server: ssl.SSLContext
     client: ssl.SSLContext | None
-    """None: in plain text, which the others still take."""
+    """The context for outgoing connections, or None to connect in plain text while the peers still accept that."""
     authorise: Callable[[Mapping[str, Any], str], bool]
     takes_plain: bool = False
 
 
 class Receiver(Protocol):
-    """What the transport tells the log. All on the loop's thread."""
+    """The callbacks through which the transport reports events to the log. They run on the event loop."""
 
     def connected(self, peer: str) -> None:
-        """A peer's connection was accepted on both sides."""
+        """Handle a peer whose handshake has succeeded."""
 
     def disconnected(self, peer: str) -> None:
-        """It ended."""
+        """Handle the end of a peer's connection."""
 
     def drained(self, peer: str) -> None:
-        """It is writable again."""
+        """Handle a peer's connection becoming writable again."""
 
     def received(self, peer: str, message: AnyMessage, payload: memoryview) -> None:
-        """A message arrived; raises `FrameRefused` if its payload is not what it says."""
+        """Handle a peer's message. Raises `FrameRefused` if the payload does not match the header."""
 
 
 class Handshake(Protocol):
-    """Who we are, and who may be a peer."""
+    """Introduces this replica to its peers and decides which peers to accept."""
 
     def hello(self) -> Hello:
-        """Introduce this replica."""
+        """Build the `Hello` that introduces this replica."""
 
     def judge(self, hello: Hello) -> Refusal | None:
-        """Return why the sender of `hello` may not stay, or None."""
+        """Return a refusal if the sender of `hello` must not connect, or None to accept it."""
 
     def refused(self, peer: str, refusal: Refusal) -> None:
-        """A peer did not accept us."""
+        """Handle a peer's refusal of this replica."""
 
 
 class Transport(Protocol):
-    """What the log asks of the network; the simulation has one of its own."""
+    """The network interface that the Raft log uses. The simulation provides its own implementation."""
 
     async def start(self, receiver: Receiver, handshake: Handshake) -> None:
-        """Listen and dial. Raises `EngineStopped` if the address is taken."""
+        """Start listening and connecting to peers. Raises `EngineStopped` if the address is in use."""
 
     def peers(self) -> Collection[str]:
-        """Replica ids connected now."""
+        """Return the ids of the currently connected peers."""
 
     def send(self, peer: str, message: AnyMessage, payload: Sequence[Buffer] = ()) -> None:
-        """Queue one message for a connected peer; without a connection it is lost, as on any network."""
+        """Queue a message for a peer. The message is dropped if the peer is not connected."""
 
     def writable(self, peer: str) -> bool:
-        """False while the peer's write buffer is full."""
+        """Return whether the peer is connected and its write buffer has room."""
 
     def drop(self, peer: str) -> None:
-        """End the connection to a peer, if there is one: it dials again, or we do."""
+        """Abort any connection to a peer. One of the two sides will reconnect."""
 
     def flush(self) -> None:
-        """Write what was queued: the end of a turn."""
+        """Send all queued messages. Call this at the end of a turn."""
 
     async def stop(self) -> None:
-        """Close everything. Idempotent."""
+        """Close the listener and all connections. Idempotent."""
 
 
 class AsyncioTransport:
-    """The real one."""
+    """Implements `Transport` with asyncio TCP sockets and optional TLS."""
 
     def __init__(
         self,
@@ -120,8 +122,10 @@ class AsyncioTransport:
         bind: Address | None = None,
         security: PeerSecurity | None = None,
     ) -> None:
-        """`addresses`: of all replicas of the group, this one included, as they are at any time; `bind` where it
-        differs from our own."""
+        """`addresses` is a live mapping of all replicas in the group, including this one.
+
+        `bind` overrides the address on which this replica listens.
+        """
         self.replica = replica
         self._addresses = addresses
         self._bind = bind or addresses[replica]
@@ -135,7 +139,7 @@ class AsyncioTransport:
         self._stopped = False
 
     async def start(self, receiver: Receiver, handshake: Handshake) -> None:
-        """See `Transport`."""
+        """Listen on the peer port, connect to every peer and start sending pings."""
         self._receiver, self._handshake = receiver, handshake
         self._loop = asyncio.get_running_loop()
         tls, takes_plain = (
@@ -148,33 +152,33 @@ class AsyncioTransport:
         self._ping()
 
     def peers(self) -> Collection[str]:
-        """See `Transport`."""
+        """Return the ids of the currently connected peers."""
         return self._connections.keys()
 
     def send(self, peer: str, message: AnyMessage, payload: Sequence[Buffer] = ()) -> None:
-        """See `Transport`."""
+        """Queue a message for a peer, or drop it if the peer is not connected."""
         connection = self._connections.get(peer)
         if connection is not None:
             connection.write(encode_frame(message, payload), payload)
 
     def writable(self, peer: str) -> bool:
-        """See `Transport`."""
+        """Return whether the peer is connected and its write buffer has room."""
         connection = self._connections.get(peer)
         return connection is not None and not connection.paused
 
     def drop(self, peer: str) -> None:
-        """See `Transport`."""
+        """Abort any connection to a peer."""
         connection = self._connections.get(peer)
         if connection is not None:
             connection.abort()
 
     def flush(self) -> None:
-        """See `Transport`."""
+        """Send the queued messages of every connection."""
         for connection in self._connections.values():
             connection.flush()
 
     async def stop(self) -> None:
-        """See `Transport`."""
+        """Stop pinging and connecting, and close the listener and all connections."""
         self._stopped = True
         if self._pinging is not None:
             self._pinging.cancel()
@@ -187,10 +191,10 @@ class AsyncioTransport:
             self._server.close()
             await self._server.wait_closed()
 
-    # What connections report.
+    # Callbacks from connections.
 
     def made(self, connection: Connection) -> None:
-        """A socket is open: it must introduce itself in time. The dialling side speaks first."""
+        """Start the handshake timeout for a new socket. The connecting side sends its `Hello` first."""
         if len(self._greeting) >= GREETING_CONNECTIONS_MAX:
             return connection.refuse(f"too many connections have not introduced themselves; {STRANGER}")
         self._greeting.add(connection)
@@ -201,7 +205,7 @@ class AsyncioTransport:
         return None
 
     def greeted(self, connection: Connection, message: AnyMessage) -> None:
-        """The first frame arrived: a `Hello` that we accept, or the end of this connection."""
+        """Accept the peer if its first frame is a valid `Hello`, and otherwise close the connection."""
         if isinstance(message, Refusal) and connection.dialled is not None:
             return self._refused_by(connection, connection.dialled, message)
         if not isinstance(message, Hello):
@@ -213,7 +217,10 @@ class AsyncioTransport:
         return self._accept(connection, message.replica)
 
     def received(self, connection: Connection, message: AnyMessage, payload: memoryview) -> None:
-        """A message of an accepted peer. One that we let in may still refuse us: the dialling side judges last."""
+        """Pass an accepted peer's message to the receiver.
+
+        A refusal can still arrive here, because the connecting side validates the handshake last.
+        """
         if connection.peer is None or isinstance(message, Ping):
             return
         if isinstance(message, Refusal):
@@ -222,12 +229,12 @@ class AsyncioTransport:
             self._receiver.received(connection.peer, message, payload)
 
     def drained(self, connection: Connection) -> None:
-        """The write buffer has room again."""
+        """Notify the receiver that a peer's write buffer has room again."""
         if connection.peer is not None:
             self._receiver.drained(connection.peer)
 
     def lost(self, connection: Connection) -> None:
-        """A socket closed, for whatever reason."""
+        """Remove a closed connection and schedule a reconnection."""
         self._greeting.discard(connection)
         self._forget(connection)
         peer = connection.dialled or connection.peer
@@ -235,11 +242,11 @@ class AsyncioTransport:
             self._dial_soon(peer, 0.0 if connection.peer is not None else DIAL_PAUSE_REFUSED_S)
 
     def refused(self, connection: Connection, reason: str) -> None:
-        """Log the one sentence; the same sentence about the same host is not repeated."""
+        """Log why a connection was refused, unless the same reason was just logged for that host."""
         host = connection.remote()
         self._tell(host, f"refused a connection with {host}: {reason}")
 
-    # Within.
+    # Private methods.
 
     def _refused_by(self, connection: Connection, peer: str, refusal: Refusal) -> None:
         self._tell(peer, f"replica {peer} refused this one: {refusal.reason}")
@@ -248,10 +255,10 @@ class AsyncioTransport:
 
     def _judge(self, connection: Connection, hello: Hello) -> Refusal | None:
         if connection.dialled is not None and hello.replica != connection.dialled:
-            found = (
+            reason = (
                 f"expected replica {connection.dialled}, found {hello.replica[:80]!r}: check its address in cluster.yml"
             )
-            return Refusal(found, hello.incarnation, False)
+            return Refusal(reason, hello.incarnation, False)
         if not self._is_authorised(connection, hello.replica):
             return Refusal(
                 f"its certificate does not stand for replica {hello.replica}"[:200], hello.incarnation, False
@@ -259,22 +266,25 @@ class AsyncioTransport:
         return self._handshake.judge(hello)
 
     def _is_authorised(self, connection: Connection, replica: str | None = None) -> bool:
-        """Whether a certificate stands for a replica, else for its own peer: it may have been revoked since."""
+        """Return whether the connection's certificate is valid for `replica`, or by default for its accepted peer.
+
+        Accepted peers are checked repeatedly, because a certificate can be revoked.
+        """
         peer = replica or connection.peer
         return self._security is None or peer is None or self._security.authorise(connection.certificate(), peer)
 
     def _forget(self, connection: Connection) -> None:
-        """A connection counts no longer, if it still did."""
+        """Unregister a connection and report the disconnect, if it is still the peer's current connection."""
         peer = connection.peer
         if peer is not None and self._connections.get(peer) is connection:
             del self._connections[peer]
             self._receiver.disconnected(peer)
 
     def _accept(self, connection: Connection, peer: str) -> None:
-        before = self._connections.get(peer)
-        if before is not None:
-            before.abort()
-            self._forget(before)  # not `lost`: dialling again would replace this one in turn, for ever
+        previous = self._connections.get(peer)
+        if previous is not None:
+            previous.abort()
+            self._forget(previous)  # do not reconnect, or the two sides would replace connections endlessly
         self._greeting.discard(connection)
         if connection.dialled is None:
             connection.say(self._handshake.hello())
@@ -288,8 +298,8 @@ class AsyncioTransport:
             connection.refuse(f"it did not introduce itself in time; {STRANGER}")
 
     def _dial_soon(self, peer: str, pause_s: float = 0.0) -> None:
-        before = self._dialing.get(peer)
-        if not self._stopped and peer not in self._connections and (before is None or before.done()):
+        previous_task = self._dialing.get(peer)
+        if not self._stopped and peer not in self._connections and (previous_task is None or previous_task.done()):
             self._dialing[peer] = self._loop.create_task(self._dial(peer, pause_s))
 
     async def _dial(self, peer: str, pause_s: float) -> None:
@@ -307,7 +317,7 @@ class AsyncioTransport:
             except ssl.SSLError as error:
                 self._tell(peer, f"there is no connection to replica {peer}: {why(error)}")
             except (OSError, TimeoutError):
-                connection.abort()  # the deadline may pass just after the socket has opened
+                connection.abort()  # the timeout can expire just after the socket has opened
             if connection.is_open or peer in self._connections:
                 return
 

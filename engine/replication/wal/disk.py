@@ -1,8 +1,8 @@
-"""The few calls by which the log touches a disk, and how their failures end the process.
+"""The file system calls that the log makes, with each failure converted to a fatal `EngineStopped`.
 
-Everything the log writes goes through one `Disk`, so that a simulation can put in its place a disk that forgets
-unsynced bytes and tears writes. Methods block; they may be called from the event loop's thread or from the log's own. A
-refused sync is never retried: the kernel may have dropped the pages, and would report success the next time.
+All writes go through one `Disk`, so that a simulation can substitute a disk that loses unsynced bytes and tears writes.
+The methods block, and may be called from the event loop or the log's worker thread. A failed sync is never retried,
+because the kernel may have dropped the dirty pages and would report success the next time.
 """
 
 import errno
@@ -18,16 +18,15 @@ from engine.exit_codes import EngineStopped, ExitCode
 Bytes = bytes | bytearray | memoryview
 
 BUFFERS_PER_WRITE_MAX: Final = 1024
-"""IOV_MAX of Linux."""
+"""The most buffers that one `pwritev` call accepts (IOV_MAX on Linux)."""
 _FULL: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
 
 
 class Disk:
-    """The real one. A simulated disk derives from it and replaces every method; descriptors are then its own
-    numbers."""
+    """Access to the real file system. A simulated disk overrides every method and issues its own descriptors."""
 
     def make_folder(self, folder: Path) -> None:
-        """Create the folder, and those above it, so that they survive a power cut."""
+        """Create the folder and any missing parents, and sync them so that they survive a power failure."""
         if folder.is_dir():
             return
         self.make_folder(folder.parent)
@@ -38,14 +37,14 @@ class Disk:
         self.sync_folder(folder.parent)
 
     def names(self, folder: Path) -> list[str]:
-        """Names in the folder, sorted."""
+        """Return the sorted names of the entries in the folder."""
         try:
             return sorted(path.name for path in folder.iterdir())
         except OSError as error:
             raise _stopped(error, f"cannot list the folder {folder}") from error
 
     def lock(self, path: Path) -> int:
-        """Hold the folder of this file for the life of the descriptor; raise FOLDER_IN_USE if another holds it."""
+        """Lock the file exclusively until the returned descriptor is closed. Raises FOLDER_IN_USE if it is locked."""
         descriptor = self.open(path, create=True)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -58,7 +57,7 @@ class Disk:
         return descriptor
 
     def open(self, path: Path, *, create: bool = False) -> int:
-        """Open for reading and writing."""
+        """Open a file for reading and writing, and return its descriptor."""
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
         try:
             return os.open(path, flags, 0o600)
@@ -66,22 +65,22 @@ class Disk:
             raise _stopped(error, f"cannot open {path}") from error
 
     def close(self, descriptor: int) -> None:
-        """Close; nothing is synced."""
+        """Close a descriptor without syncing it."""
         os.close(descriptor)
 
     def size(self, descriptor: int) -> int:
-        """Bytes of the file."""
+        """Return the file's size in bytes."""
         return os.fstat(descriptor).st_size
 
     def allocate(self, descriptor: int, length: int) -> None:
-        """Reserve `length` bytes from 0, so that later writes need no space and no change of size."""
+        """Preallocate the first `length` bytes, so that later writes need no new space and do not change the size."""
         try:
             os.posix_fallocate(descriptor, 0, length)
         except OSError as error:
             raise _stopped(error, f"cannot reserve {length} bytes for the log") from error
 
     def pread(self, descriptor: int, length: int, offset: int) -> bytes:
-        """Read up to `length` bytes; fewer only at the end of the file."""
+        """Read `length` bytes at `offset`, or fewer at the end of the file."""
         parts: list[bytes] = []
         try:
             while length > 0 and (part := os.pread(descriptor, length, offset)):
@@ -94,7 +93,7 @@ class Disk:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def pwrite(self, descriptor: int, buffers: Sequence[Bytes], offset: int) -> None:
-        """Write all the buffers, one after another, from `offset`."""
+        """Write all buffers consecutively, starting at `offset`."""
         for first in range(0, len(buffers), BUFFERS_PER_WRITE_MAX):
             part = buffers[first : first + BUFFERS_PER_WRITE_MAX]
             expected = sum(map(len, part))
@@ -107,14 +106,14 @@ class Disk:
             offset += expected
 
     def sync(self, descriptor: int) -> None:
-        """Return once the file's bytes and size are durable; any failure ends the process with SYNC_FAILED."""
+        """Make the file's contents and size durable. Raises SYNC_FAILED on any error."""
         try:
             os.fdatasync(descriptor)
         except OSError as error:
             raise _sync_failed(error) from error
 
     def sync_folder(self, folder: Path) -> None:
-        """Return once the names in the folder are durable."""
+        """Make the folder's entries durable."""
         try:
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
@@ -125,26 +124,26 @@ class Disk:
             raise _sync_failed(error) from error
 
     def rename(self, old: Path, new: Path) -> None:
-        """Give a file another name, replacing what had it."""
+        """Rename a file, replacing any file that has the new name."""
         try:
             old.rename(new)
         except OSError as error:
             raise _stopped(error, f"cannot rename {old} to {new.name}") from error
 
     def remove(self, path: Path) -> None:
-        """Remove a file."""
+        """Delete a file."""
         try:
             path.unlink()
         except OSError as error:
             raise _stopped(error, f"cannot remove {path}") from error
 
     def random_u32(self) -> int:
-        """A number that nobody outside can guess (see the salt in `segment_format`)."""
+        """Return an unpredictable 32-bit number for the log's salt (see `segment_format`)."""
         return secrets.randbits(32)
 
 
 def _write_rest(descriptor: int, rest: bytes, offset: int) -> None:
-    """A short write is legal, if rare: go on where it ended."""
+    """Write the bytes that remain after a short write."""
     while rest:
         written = os.pwrite(descriptor, rest, offset)
         rest, offset = rest[written:], offset + written

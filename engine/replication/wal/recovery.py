@@ -1,22 +1,23 @@
-"""Read a log back from its segments: what it holds, where it ends, and whether something durable is damaged.
+"""Rebuilds a log from its segments at startup, and distinguishes a torn tail from corruption.
 
-**Torn tail or corruption.** The log's thread has one group of writes under way at a time, and issues the next only
-after the fdatasync of the one before has succeeded. So when the power goes, everything before the last group is on the
-disk whole, and of the last group any part may be there, in any order: a sound record behind a bad one proves nothing by
-itself. What does prove something is the `synced_to` that each record carries: the position at which its own group
-starts. All before that position was durable when the record was written. Recovery therefore reads records in order up
-to the first that is not sound, at position P, and searches everything behind P for sound record headers:
+Only one write batch is in flight at a time, and the next starts after its fdatasync has succeeded. After a power
+failure, every batch but the last is complete. Any subset of the last batch may be on disk, so a valid record after an
+invalid one does not prove corruption. The proof comes from `synced_to`, the position at which a record's batch starts,
+because everything before that position was durable when the record was written.
 
-- if one of them says `synced_to > P`, then P was durable and is damaged now: DATA_DAMAGED, nothing is written;
-- otherwise nothing behind P was ever acknowledged *on the evidence of the disk*: the tail is torn and the log ends at
-  P.
+Recovery reads records in order up to the first invalid one, at position P. It then searches everything after P for
+valid record headers:
 
-What is left undecided is damage within the very last group, when no later write tells of it. A MARK, written when the
-log rests or closes, narrows that to the last second under load; and the owner of the log compares its end with what its
-store has applied. After a torn tail that left sound records behind P, the log goes on in a new segment with another
-seed, so that none of them can come back. Before a recovered tail counts as durable, its last group is written again,
-byte for byte, and synced: a process that died of a failed sync may have left pages that the kernel calls clean and the
-disk never had.
+- If one has `synced_to > P`, then P was durable and is now corrupt. Recovery raises DATA_DAMAGED and writes nothing.
+- Otherwise the disk has no evidence that anything from P onwards was acknowledged. The tail is torn, and the log ends
+  at P.
+
+Corruption within the very last batch looks like a torn tail. Two measures narrow this gap: the log writes a MARK record
+when it is idle or closing, and its owner checks that the log reaches the store's applied index.
+
+If valid records remain after a torn tail, the log continues in a new segment with a different CRC seed, so that they
+can never reappear. The last batch is also rewritten and synced before it counts as durable, because a failed sync may
+have left pages that the kernel considers clean but never wrote.
 """
 
 from array import array
@@ -51,60 +52,60 @@ from engine.replication.wal.segment_format import (
 )
 from engine.replication.wal.segments import SegmentFiles
 
-# Where each entry of the log stands on disk, and its term: 12 bytes of memory an entry, whatever their number.
-#
-# Entries lie in chunks that know their payload bytes, so that nothing here takes longer the more entries there are.
+# The in-memory index of each entry's disk position and term, which uses 12 bytes per entry. Entries are kept in chunks
+# with payload totals, so that no operation has to visit every entry.
 
 CHUNK_ENTRIES: Final = 1 << 14
 
 
 class _Chunk:
-    """So many entries behind one another; the first and the last chunk may have fewer."""
+    """The positions and lengths of up to `CHUNK_ENTRIES` consecutive log entries."""
 
     __slots__ = ("lengths", "payload_bytes", "places")
 
     def __init__(self) -> None:
         self.places, self.lengths = array("Q"), array("I")
         self.payload_bytes = 0
-        """Of those that are still held."""
+        """The total payload size of the chunk's entries that are still retained."""
 
 
 class EntryIndex:
-    """Entries `first_index .. last_index`, without gaps; the base is the index just before, whose term is known too.
+    """Maps each log index from `first_index` to `last_index` to its disk position, length and term.
 
-    Places are positions as `segment_format.position_of` makes them. Terms never fall along the log, so they are
-    kept as runs: (first index of the run, term).
+    The base is the index just before `first_index`, and its term is known too. Positions are encoded by
+    `segment_format.pack_position`. Terms never decrease along the log, so they are stored as runs of (first index,
+    term).
     """
 
     def __init__(self, base_index: int = 0, base_term: int = 0, *, chunk_entries: int = CHUNK_ENTRIES) -> None:
-        """Empty, after the base."""
+        """Create an empty index whose first entry will follow `base_index`."""
         self._chunk_entries = chunk_entries
         self.reset(base_index, base_term)
 
     def reset(self, base_index: int, base_term: int) -> None:
-        """Forget everything and go on after `base_index`."""
+        """Discard all entries and continue after `base_index`."""
         self.base_index, self.base_term = base_index, base_term
         self.last_index = base_index
-        """The highest index held, or the base if none is."""
+        """The highest retained index, or the base index if the log is empty."""
         self._chunks = [_Chunk()]
         self._begins = base_index + 1
-        """The index that the first place of the first chunk is of; it may be forgotten."""
+        """The log index of the first slot of the first chunk. That entry may already be discarded."""
         self._run_starts: list[int] = []
         self._run_terms: list[int] = []
         self.payload_bytes = 0
 
     @property
     def first_index(self) -> int:
-        """The lowest index held, or the next one if none is."""
+        """The lowest retained index, or the next index to append if the log is empty."""
         return self.base_index + 1
 
     @property
     def last_term(self) -> int:
-        """Term at `last_index`."""
+        """The term at `last_index`."""
         return self._run_terms[-1] if self.last_index > self.base_index else self.base_term
 
     def append(self, term: int, position: int, length: int) -> int:
-        """Add the entry after the last; return its index."""
+        """Add an entry at the end and return its log index."""
         index = self.last_index = self.last_index + 1
         if not self._run_terms or self._run_terms[-1] != term:
             self._run_starts.append(index)
@@ -119,7 +120,7 @@ class EntryIndex:
         return index
 
     def place(self, index: int) -> tuple[int, int]:
-        """Return (position of the record's header, payload bytes); raise IndexError if it is not held."""
+        """Return an entry's (header position, payload length). Raises IndexError if it is not retained."""
         if not self.base_index < index <= self.last_index:
             raise IndexError(f"log index {index} is not held: the log has {self.first_index} to {self.last_index}")
         number, slot = divmod(index - self._begins, self._chunk_entries)
@@ -127,17 +128,17 @@ class EntryIndex:
         return chunk.places[slot], chunk.lengths[slot]
 
     def term_at(self, index: int) -> int:
-        """Term of an entry, or of the base; raise IndexError elsewhere."""
+        """Return the term of a retained entry or of the base. Raises IndexError for any other index."""
         starts = self._run_starts
         if starts and starts[-1] <= index <= self.last_index:
-            return self._run_terms[-1]  # the newest term: nearly every question
+            return self._run_terms[-1]  # fast path: most lookups are in the newest term
         if index == self.base_index:
             return self.base_term
         self.place(index)
         return self._run_terms[bisect_right(self._run_starts, index) - 1]
 
     def truncate_from(self, index: int) -> None:
-        """Drop the entries from `index` on; the base itself stays."""
+        """Discard the entries from `index` onwards. The base is never discarded."""
         index = max(index, self.base_index + 1)
         number, slot = divmod(index - self._begins, self._chunk_entries)
         for chunk in self._chunks[number + 1 :]:
@@ -145,17 +146,17 @@ class EntryIndex:
         del self._chunks[number + 1 :]
         if number < len(self._chunks):
             chunk = self._chunks[number]
-            gone = sum(chunk.lengths[slot:])
+            discarded_bytes = sum(chunk.lengths[slot:])
             del chunk.places[slot:], chunk.lengths[slot:]
-            chunk.payload_bytes -= gone
-            self.payload_bytes -= gone
+            chunk.payload_bytes -= discarded_bytes
+            self.payload_bytes -= discarded_bytes
         self.last_index = min(self.last_index, index - 1)
         while self._run_starts and self._run_starts[-1] >= index:
             self._run_starts.pop()
             self._run_terms.pop()
 
     def forget_to(self, index: int) -> None:
-        """Drop the entries up to `index`, which is held and becomes the base."""
+        """Discard the entries up to and including `index`, which must be retained and becomes the new base."""
         term = self.term_at(index)
         number, slot = divmod(index + 1 - self._begins, self._chunk_entries)
         for chunk in self._chunks[:number]:
@@ -166,9 +167,9 @@ class EntryIndex:
             self.base_index = self._begins - 1
         if self._chunks:
             chunk = self._chunks[0]
-            gone = sum(chunk.lengths[self.base_index + 1 - self._begins : slot])
-            chunk.payload_bytes -= gone
-            self.payload_bytes -= gone
+            discarded_bytes = sum(chunk.lengths[self.base_index + 1 - self._begins : slot])
+            chunk.payload_bytes -= discarded_bytes
+            self.payload_bytes -= discarded_bytes
         else:
             self._chunks.append(_Chunk())
         runs = bisect_right(self._run_starts, index) - 1
@@ -177,8 +178,10 @@ class EntryIndex:
         self.base_index, self.base_term = index, term
 
     def fits_in(self, bytes_max: int) -> int:
-        """Return the highest index up to which the entries held have no more than `bytes_max` together; the base if not
-        even the first fits."""
+        """Return the highest index up to which the retained entries total at most `bytes_max`.
+
+        Returns the base index if even the first entry is larger.
+        """
         index = self.base_index
         for chunk in self._chunks:
             if chunk.payload_bytes > bytes_max:
@@ -189,7 +192,7 @@ class EntryIndex:
         return index
 
     def bytes_to(self, index: int) -> int:
-        """Return how many bytes the entries have together up to `index`, which is held."""
+        """Return the total payload size of the retained entries up to and including `index`."""
         number, slot = divmod(index + 1 - self._begins, self._chunk_entries)
         if number == len(self._chunks):
             return self.payload_bytes
@@ -200,7 +203,7 @@ class EntryIndex:
 
 
 class Dropped(NamedTuple):
-    """What recovery left out behind the end of the log: writes that no sync had confirmed."""
+    """The number and size of the unconfirmed records that recovery discarded after the end of the log."""
 
     records: int
     bytes: int
@@ -208,26 +211,26 @@ class Dropped(NamedTuple):
 
 @dataclass
 class RecoveredLog:
-    """The log as its segments tell it."""
+    """The state of a log as rebuilt from its segments."""
 
     index: EntryIndex
     term: int
     voted_for: str | None
     end: int
-    """Position of the first byte that does not belong to the log."""
+    """The position just after the last valid record."""
     numbers: list[int]
-    """Segments that belong to it, ascending; empty for a log that never began."""
+    """The numbers of the log's segments in ascending order, or empty if the log was never started."""
     dropped: Dropped
     bytes_read: int
 
     @property
     def began(self) -> bool:
-        """False for an empty folder: a new log, or a wiped one."""
+        """Whether the log has any segment. This is false for a new or wiped folder."""
         return bool(self.numbers)
 
     @property
     def torn(self) -> bool:
-        """Sound records stand behind the end, so the log must go on in another segment."""
+        """Whether valid records remain after the end of the log, so that writing must continue in a new segment."""
         return self.dropped.records > 0
 
 
@@ -235,27 +238,30 @@ class _Segment(NamedTuple):
     number: int
     header: SegmentHeader
     start: StartOfSegment | None
-    """None if its first record is not sound: prepared and not used, or torn, or damaged."""
+    """The segment's START record, or None if the segment is an unused spare, torn or corrupt."""
 
 
 def recover(files: SegmentFiles) -> RecoveredLog:
-    """Read the segments of a folder; raise CLUSTER_MISMATCH, DATA_DAMAGED or DATA_MISSING. Writes only what it read."""
+    """Rebuild the log from its segments, and rewrite its last batch unchanged to make that batch durable.
+
+    Raises `EngineStopped` with CLUSTER_MISMATCH, DATA_DAMAGED or DATA_MISSING.
+    """
     segments = [_segment(files, number) for number in files.open_all()]
     if segments:
         files.salt = segments[-1].header.salt
         if any(segment.header.salt != files.salt for segment in segments):
             raise _damaged(f"{files.folder} mixes the segments of two logs")
-    chain = _chain(segments)
-    if not chain and segments and segments[-1].number > 1:
-        # Only the very first segment may be without a sound first record: when its making was cut short.
+    sequence = _chain(segments)
+    if not sequence and segments and segments[-1].number > 1:
+        # Only the first segment can be without a valid START record, if a crash interrupted its creation.
         raise _damaged(f"{files.path_of(segments[-1].number)} is damaged at byte {SEGMENT_HEADER_BYTES}")
     reader = _Reader()
-    end, bytes_read = _read_chain(files, chain, reader)
+    end, bytes_read = _read_chain(files, sequence, reader)
     dropped = _judge_tail(files, segments, end)
-    kept = [segment.number for segment in chain if segment.number <= place_of(end)[0]]
+    segment_numbers = [segment.number for segment in sequence if segment.number <= place_of(end)[0]]
     reader.finish(files)
-    _store_again(files, kept, reader.last_synced_to, end)
-    return RecoveredLog(reader.index, reader.term, reader.voted_for, end, kept, dropped, bytes_read)
+    _store_again(files, segment_numbers, reader.last_synced_to, end)
+    return RecoveredLog(reader.index, reader.term, reader.voted_for, end, segment_numbers, dropped, bytes_read)
 
 
 def _segment(files: SegmentFiles, number: int) -> _Segment:
@@ -287,61 +293,66 @@ def _start_of(files: SegmentFiles, header: SegmentHeader) -> StartOfSegment | No
 
 
 def _chain(segments: list[_Segment]) -> list[_Segment]:
-    """The segments of the log, ascending: from the newest whose way back, START by START, is whole."""
+    """Return the log's segments in ascending order, ending at the newest one whose START links are all valid."""
     by_number = {segment.number: segment for segment in segments}
     for newest in reversed(segments):
-        chain = _way_back(by_number, newest.number)
-        if chain:
-            return chain[::-1]
+        sequence = _way_back(by_number, newest.number)
+        if sequence:
+            return sequence[::-1]
     return []
 
 
 def _way_back(by_number: dict[int, _Segment], number: int) -> list[_Segment]:
-    """Follow each START to the segment before, down to the oldest that is there; empty if one has no sound START.
+    """Follow START records back from segment `number` to the oldest existing segment.
 
-    That one, and all behind it, is a torn group that spanned segments, or damage: the search behind the end tells.
+    Returns an empty list if a segment has no valid START. The cause is either a torn batch that spanned segments or
+    corruption, and `_check_tail` determines which.
     """
-    chain: list[_Segment] = []
+    sequence: list[_Segment] = []
     while number in by_number:
         segment = by_number[number]
         if segment.start is None:
             return []
-        chain.append(segment)
+        sequence.append(segment)
         number = place_of(segment.start.previous)[0]
-    return chain
+    return sequence
 
 
 def _read_chain(files: SegmentFiles, chain: list[_Segment], reader: "_Reader") -> tuple[int, int]:
-    """Apply every record in order; return where the log ends, and how much was read."""
+    """Replay every valid record in order, and return the end position and the number of bytes read."""
     end, bytes_read = position_of(1, SEGMENT_HEADER_BYTES), 0
-    for place, segment in enumerate(chain):
-        following = chain[place + 1].start if place + 1 < len(chain) else None
-        limit = place_of(following.previous)[1] if following is not None else segment.header.segment_bytes
-        stopped = SEGMENT_HEADER_BYTES
+    for index, segment in enumerate(chain):
+        next_start = chain[index + 1].start if index + 1 < len(chain) else None
+        limit = place_of(next_start.previous)[1] if next_start is not None else segment.header.segment_bytes
+        end_offset = SEGMENT_HEADER_BYTES
         for offset, header, payload in _records(files, segment, limit):
             reader.take(position_of(segment.number, offset), header, payload)
-            stopped = offset + size_on_disk(header.length)
-        end, bytes_read = position_of(segment.number, stopped), bytes_read + stopped
-        if stopped != limit:
+            end_offset = offset + size_on_disk(header.length)
+        end, bytes_read = position_of(segment.number, end_offset), bytes_read + end_offset
+        if end_offset != limit:
             break
     return end, bytes_read
 
 
 def _records(files: SegmentFiles, segment: _Segment, limit: int) -> Iterator[tuple[int, RecordHeader, memoryview]]:
-    """Yield (offset, header, payload) of sound records up to the first that is not, or `limit`."""
+    """Yield (offset, header, payload) for each record, until `limit` or the first invalid record."""
     read, offset = partial(files.read, segment.number), SEGMENT_HEADER_BYTES
     while offset < limit:
-        data, found = sound_records(read, offset, limit, segment.header.seed)
-        for at, header in found:
-            yield offset + at, header, memoryview(data)[at + RECORD_HEADER_BYTES :][: header.length]
-        if not found:
+        data, records = sound_records(read, offset, limit, segment.header.seed)
+        for record_offset, header in records:
+            yield (
+                offset + record_offset,
+                header,
+                memoryview(data)[record_offset + RECORD_HEADER_BYTES :][: header.length],
+            )
+        if not records:
             return
-        at, header = found[-1]
-        offset += at + size_on_disk(header.length)
+        record_offset, header = records[-1]
+        offset += record_offset + size_on_disk(header.length)
 
 
 def _judge_tail(files: SegmentFiles, segments: list[_Segment], end: int) -> Dropped:
-    """Search everything behind the end; raise DATA_DAMAGED if any record there proves that more was durable."""
+    """Count the valid records after `end`. Raises DATA_DAMAGED if one proves that data at `end` was durable."""
     records, size = 0, 0
     end_number, end_offset = place_of(end)
     for segment in segments:
@@ -356,14 +367,15 @@ def _judge_tail(files: SegmentFiles, segments: list[_Segment], end: int) -> Drop
 
 
 def _headers_from(files: SegmentFiles, segment: _Segment, first: int) -> Iterator[RecordHeader]:
-    """Yield every sound record header of a segment from an offset on."""
+    """Yield every valid record header in a segment, starting at offset `first`."""
     for start in range(first, segment.header.segment_bytes, PIECE_BYTES):
-        data = files.read(segment.number, start, PIECE_BYTES + RECORD_HEADER_BYTES - 1)  # one may lie across two pieces
+        # a header may span two reads
+        data = files.read(segment.number, start, PIECE_BYTES + RECORD_HEADER_BYTES - 1)
         yield from (header for _, header in headers_after(data, 0, segment.header.seed))
 
 
 def _store_again(files: SegmentFiles, numbers: list[int], first: int, end: int) -> None:
-    """Write the last group again, byte for byte, and sync it."""
+    """Rewrite the last batch with identical bytes, and sync it."""
     first_number, first_offset = place_of(first)
     end_number, end_offset = place_of(end)
     for number in (number for number in numbers if number >= first_number):
@@ -383,20 +395,20 @@ def _damaged(what: str) -> EngineStopped:
 
 
 class _Reader:
-    """Builds the log's state from its records, one after another."""
+    """Rebuilds the entry index, term and vote by replaying log records in order."""
 
     def __init__(self) -> None:
         self.index = EntryIndex()
         self.term = 0
         self.voted_for: str | None = None
         self.last_synced_to = 0
-        # What the log was allowed to forget. The index may begin above it until all is read: the segments between are
-        # gone.
+        # The base up to which the log was allowed to discard. During replay, the entry index may start above it,
+        # because older segments have been deleted.
         self._base_index, self._base_term = 0, 0
         self._began = False
 
     def take(self, position: int, header: RecordHeader, payload: memoryview) -> None:
-        """Apply one sound record."""
+        """Apply one valid record to the recovered state."""
         self.last_synced_to = header.synced_to
         kind = header.kind
         if kind == RecordKind.ENTRY:
@@ -416,7 +428,7 @@ class _Reader:
             raise _damaged(f"the log has a record of unknown kind {kind}")
 
     def finish(self, files: SegmentFiles) -> None:
-        """Check that nothing is missing before the first entry."""
+        """Raise DATA_MISSING if any entry between the recorded base and the first recovered entry is missing."""
         require(
             self._base_index >= self.index.base_index,
             ExitCode.DATA_MISSING,

@@ -1,4 +1,4 @@
-"""Reading the log's finished segments again beside the process that writes it: each record must be what it was."""
+"""Verifies the checksums of completed log segments while the log is in use, to detect disk corruption early."""
 
 import os
 from collections.abc import Iterator
@@ -18,24 +18,24 @@ from engine.replication.wal.segment_format import (
 
 
 def read_again(folder: Path) -> Iterator[int]:
-    """Check the segments that the log has left, piece by piece; yield the bytes of each.
+    """Verify each completed segment piece by piece, yielding the number of bytes checked after each piece.
 
-    Raises `EngineStopped` (DATA_DAMAGED) with the place of the damage. A segment that the log forgets meanwhile is
-    left out.
+    Raises `EngineStopped(DATA_DAMAGED)` with the location of any corruption. A segment that the log discards during the
+    check is skipped.
     """
-    for path, following in pairwise(sorted(folder.glob("segment-*"))):
+    for path, next_path in pairwise(sorted(folder.glob("segment-*"))):
         try:
-            limit = _left_at(path, following)
+            limit = _left_at(path, next_path)
             with path.open("rb", buffering=0) as file:
                 yield from _pieces(path, file.fileno(), limit)
         except FileNotFoundError:
             continue
-        except OSError as error:  # a sector that the disk cannot read
+        except OSError as error:  # for example, an unreadable sector
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{path} cannot be read ({error.strerror})") from error
 
 
 def _left_at(path: Path, following: Path) -> int:
-    """Return the offset at which the log left a segment for the next one; 0 if it is still there."""
+    """Return the offset at which a segment's records end, or 0 if the log has not moved on to the next segment."""
     with following.open("rb", buffering=0) as file:
         head = os.pread(file.fileno(), SEGMENT_HEADER_BYTES + START_BYTES_MAX, 0)
     header = decode_segment_header(head)
@@ -48,23 +48,25 @@ def _pieces(path: Path, descriptor: int, limit: int) -> Iterator[int]:
     header = decode_segment_header(os.pread(descriptor, SEGMENT_HEADER_BYTES, 0))
     offset = SEGMENT_HEADER_BYTES
     while offset < limit:
-        sound = 0 if header is None else _sound_bytes(descriptor, offset, limit, header.seed)
-        if not sound:
+        valid_bytes = 0 if header is None else _sound_bytes(descriptor, offset, limit, header.seed)
+        if not valid_bytes:
             if _is_gone(path, descriptor):
                 return
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{path} is damaged at byte {offset}")
-        offset += sound
-        yield sound
+        offset += valid_bytes
+        yield valid_bytes
 
 
 def _sound_bytes(descriptor: int, offset: int, limit: int, seed: int) -> int:
-    """Return how many bytes of sound records begin at an offset, about a piece of them; 0 if the first is not."""
-    _, found = sound_records(lambda at, length: os.pread(descriptor, length, at), offset, limit, seed)
-    return sum(size_on_disk(record.length) for _, record in found)
+    """Return the size of the valid records in about one read at `offset`, or 0 if the first record is invalid."""
+    _, records = sound_records(
+        lambda read_offset, length: os.pread(descriptor, length, read_offset), offset, limit, seed
+    )
+    return sum(size_on_disk(record.length) for _, record in records)
 
 
 def _is_gone(path: Path, descriptor: int) -> bool:
-    """Whether the log has forgotten a segment, whose file may be in use again."""
+    """Return whether the log has discarded this segment, in which case its file may have been recycled."""
     try:
         return path.stat().st_ino != os.fstat(descriptor).st_ino
     except FileNotFoundError:

@@ -1,19 +1,19 @@
-"""The bytes of a log segment. Format version 1, little-endian.
+"""The on-disk format of a log segment (version 1, little-endian).
 
-A segment is one preallocated file: a header of 128 bytes, then records, each on a multiple of 8::
+A segment is a preallocated file with a 128-byte header, followed by records aligned to 8 bytes.
 
-    segment header   see `SEGMENT`: magic, version, group, segment number, salt, bytes, cluster id, replica, CRC-32C
-    record header    48 bytes, see `RECORD`: magic, CRC-32C of the 40 bytes that follow, CRC-32C of the payload, payload
-                     bytes, kind, index, term, synced-to position
-    payload          opaque, padded with zeros to a multiple of 8
+- The segment header (`SEGMENT`) holds the magic, version, group, segment number, salt, file size, cluster id, replica
+  name and a CRC-32C.
+- A record header has 48 bytes (`RECORD_LEAD` and `RECORD_BODY`): magic, CRC-32C of the next 40 bytes, CRC-32C of the
+  payload, payload length, kind, index, term and `synced_to` position.
+- The payload is opaque, and is padded with zeros to a multiple of 8 bytes.
 
-The CRC of a record header starts from `seed`: the log's salt plus the segment's number. A recycled file keeps the bytes
-of an older segment; another starting value never yields the same CRC over the same bytes, so none of them can pass for
-a record of this segment. The salt is random and stays in the folder, so that no caller can place bytes in a transfer
-that would pass for a record header when recovery looks for one behind a torn write.
+A record header's CRC is seeded with the log's salt plus the segment number. A recycled file still contains records of
+an older segment, but they fail the check because a different seed always gives a different CRC. The salt is random and
+never leaves the folder, so a client cannot embed bytes in a transfer that recovery would mistake for a record header.
 
-*synced to*: the position from which the group of writes that a record belongs to starts. That group was issued only
-after all before it was durable, so a valid record proves that every byte before its `synced_to` was once on the disk.
+`synced_to` is the position at which the record's write batch starts. A batch is written only after all earlier batches
+are durable, so a valid record proves that every byte before its `synced_to` was once on disk.
 """
 
 import struct
@@ -30,20 +30,21 @@ SEGMENT_MAGIC: Final = b"PE-LOG\r\n"
 RECORD_MAGIC: Final = b"\xf1REC"
 
 SEGMENT: Final = struct.Struct("<8sIIIIQ16s64s12x")
-"""magic, version, group, segment number, salt, bytes of the file, cluster id, replica (UTF-8, zero-padded),
-reserved."""
+"""Segment header layout: magic, version, group, segment number, salt, file size, cluster id, replica name (UTF-8,
+zero-padded) and reserved bytes.
+"""
 SEGMENT_HEADER_BYTES: Final = 128
 RECORD_BODY: Final = struct.Struct("<IIHHIQQQ")
-"""payload CRC, payload bytes, kind, 0, 0, index, term, synced to."""
+"""Layout of a record header's body: payload CRC, payload length, kind, two zero fields, index, term, `synced_to`."""
 RECORD_LEAD: Final = struct.Struct("<4sI")
-"""magic, CRC-32C of the body, seeded."""
+"""Layout of a record header's first 8 bytes: the magic, and the seeded CRC-32C of the header's body."""
 RECORD_HEADER_BYTES: Final = 48
 PIECE_BYTES: Final = 128 << 10
-"""Of a segment, read at once: for each page of a larger one, the system would be asked for memory anew."""
+"""Bytes read from a segment at once. A larger buffer would need fresh pages from the kernel for every read."""
 START: Final = struct.Struct("<QQQ")
-"""Payload of a START record, before the vote: where the previous segment ended, last index before it, current term."""
+"""Layout of a START payload: the previous segment's end position, the last index and the term. The vote follows."""
 START_BYTES_MAX: Final = 4096
-"""Enough for the first record of a segment."""
+"""A read size that always covers a segment's START record."""
 REPLICA_BYTES_MAX: Final = 64
 SEGMENT_NUMBER_MAX: Final = (1 << 32) - 1
 _U32: Final = (1 << 32) - 1
@@ -54,37 +55,36 @@ if SEGMENT.size + 4 != SEGMENT_HEADER_BYTES or RECORD_LEAD.size + RECORD_BODY.si
 
 
 class RecordKind(IntEnum):
-    """What a record does to the log. On disk: append members, never renumber."""
+    """The type of a record in a segment. The values are stored on disk, so never renumber them."""
 
     ENTRY = 1
-    """Index, term, payload: one record of the replicated log."""
+    """An entry of the replicated log, with its index, term and payload."""
     META = 2
-    """Term, and the vote as payload: durable before a vote leaves this replica."""
+    """The current term, with the vote as payload. It must be durable before the vote is sent."""
     TRUNCATE = 3
-    """Everything from index on is gone: another leader overwrote it."""
+    """Removes all entries from the index onwards, because a new leader has overwritten them."""
     BASE = 4
-    """Everything up to index (whose term it names) may be forgotten: the store has synced it."""
+    """Discards all entries up to the index, because the store has synced them. It also stores that index's term."""
     START = 5
-    """First record of a segment: base index and term, and in the payload all that older segments would tell."""
+    """The first record of a segment. It repeats the base, term and vote, so that older segments can be deleted."""
     MARK = 6
-    """Nothing but its `synced_to`: written when the log rests or closes, so that damage before it is told from a torn
-    tail."""
+    """An empty record written when the log is idle or closing. Its `synced_to` proves that earlier data was durable."""
     RESET = 7
-    """Everything is gone, and the log goes on after index: a snapshot took its place."""
+    """Discards all entries and continues after the index, because a snapshot has replaced them."""
 
 
 class Identity(NamedTuple):
-    """Whose log it is; a folder of another is refused."""
+    """The cluster, group and replica that own a log. A folder with a different owner is refused."""
 
     cluster_id: str
-    """32 hexadecimal digits."""
+    """The cluster id, as 32 hexadecimal digits."""
     group: int
     replica: str
-    """Up to 64 bytes of UTF-8."""
+    """The replica's name, at most 64 bytes in UTF-8."""
 
 
 class SegmentHeader(NamedTuple):
-    """A decoded segment header; `seed` starts the CRC of its records' headers."""
+    """A decoded segment header."""
 
     version: int
     identity: Identity
@@ -94,7 +94,7 @@ class SegmentHeader(NamedTuple):
 
     @property
     def seed(self) -> int:
-        """What the CRC of every record header in this segment starts from."""
+        """The initial CRC value for every record header in this segment."""
         return seed_of(self.salt, self.number)
 
 
@@ -110,37 +110,37 @@ class RecordHeader(NamedTuple):
 
 
 class StartOfSegment(NamedTuple):
-    """The payload of a START record."""
+    """The decoded payload of a START record."""
 
     previous: int
-    """Position at which the log leaves the previous segment; 0 in the first."""
+    """The position at which the previous segment's records end, or 0 in the first segment."""
     last_index: int
     term: int
     voted_for: str | None
 
 
 def seed_of(salt: int, number: int) -> int:
-    """Another one for each segment of a log: see the module."""
+    """Return the CRC seed of a segment, which differs for every segment of a log."""
     return (salt + number) & _U32
 
 
 def position_of(number: int, offset: int) -> int:
-    """A place in the log as one number that grows with it: segment in the high half, offset in the low one."""
+    """Combine a segment number (high 32 bits) and an offset (low 32 bits) into a position that grows with the log."""
     return number << 32 | offset
 
 
 def place_of(position: int) -> tuple[int, int]:
-    """Return (segment number, offset), the inverse of `position_of`."""
+    """Split a position into (segment number, offset)."""
     return position >> 32, position & _U32
 
 
 def size_on_disk(length: int) -> int:
-    """Bytes of a record with a payload of `length`, header and padding included."""
+    """Return the size of a record with `length` payload bytes, including its header and padding."""
     return RECORD_HEADER_BYTES + (length + 7 & ~7)
 
 
 def encode_segment_header(header: SegmentHeader) -> bytes:
-    """Return its 128 bytes; raise ValueError if the identity does not fit."""
+    """Encode a 128-byte segment header. Raises ValueError if the cluster id or replica name does not fit."""
     replica = header.identity.replica.encode()
     cluster = bytes.fromhex(header.identity.cluster_id)
     if len(replica) > REPLICA_BYTES_MAX or len(cluster) != 16:
@@ -159,7 +159,7 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
 
 
 def decode_segment_header(data: Bytes) -> SegmentHeader | None:
-    """Return the header, or None if the bytes are not one; versions are for the caller to judge."""
+    """Decode a segment header, or return None if it is invalid. The caller must check the version."""
     if len(data) < SEGMENT_HEADER_BYTES or data[:8] != SEGMENT_MAGIC:
         return None
     body = data[: SEGMENT.size]
@@ -171,14 +171,14 @@ def decode_segment_header(data: Bytes) -> SegmentHeader | None:
 
 
 def encode_record_header(seed: int, header: RecordHeader) -> bytes:
-    """Return the 48 bytes that stand before the payload."""
+    """Encode the 48-byte header that precedes a record's payload."""
     payload_crc, length, kind, index, term, synced_to = header
     body = RECORD_BODY.pack(payload_crc, length, kind, 0, 0, index, term, synced_to)
     return RECORD_LEAD.pack(RECORD_MAGIC, crc32c(body, seed)) + body
 
 
 def decode_record_header(data: Bytes, offset: int, seed: int) -> RecordHeader | None:
-    """Return the header at `offset`, or None if magic or CRC do not fit there."""
+    """Decode the record header at `offset`, or return None if its magic or CRC is wrong."""
     start = offset + RECORD_LEAD.size
     end = offset + RECORD_HEADER_BYTES
     if end > len(data) or data[offset : offset + 4] != RECORD_MAGIC:
@@ -190,58 +190,61 @@ def decode_record_header(data: Bytes, offset: int, seed: int) -> RecordHeader | 
 
 
 def decode_record(data: Bytes, offset: int, seed: int) -> RecordHeader | None:
-    """Return the header at `offset` if the whole record is sound, payload included."""
+    """Return the record header at `offset` if both the header and the payload are valid, or else None."""
     header = decode_record_header(data, offset, seed)
     start = offset + RECORD_HEADER_BYTES
     if header is None or start + header.length > len(data):
         return None
-    sound = crc32c(memoryview(data)[start : start + header.length]) == header.payload_crc
-    return header if sound else None
+    is_valid = crc32c(memoryview(data)[start : start + header.length]) == header.payload_crc
+    return header if is_valid else None
 
 
 def sound_records(
     read: Callable[[int, int], bytes], offset: int, limit: int, seed: int
 ) -> tuple[bytes, list[tuple[int, RecordHeader]]]:
-    """Return a piece of a segment, as `read(offset, length)` gives it, with the sound records that it begins with and
-    where each stands in it; none if the first is not sound, or ends behind `limit`."""
+    """Read a piece of a segment with `read(offset, length)`, and return it with its leading valid records.
+
+    Each record is given as (offset within the piece, header). The list is empty if the first record is invalid or
+    extends past `limit`.
+    """
     data = read(offset, min(PIECE_BYTES, limit - offset))
     first = decode_record_header(data, 0, seed)
     if first is not None and len(data) < RECORD_HEADER_BYTES + first.length <= limit - offset:
         data = read(offset, RECORD_HEADER_BYTES + first.length)
-    found, at = list[tuple[int, RecordHeader]](), 0
-    while (header := decode_record(data, at, seed)) is not None:
-        end = at + size_on_disk(header.length)
+    records, record_offset = list[tuple[int, RecordHeader]](), 0
+    while (header := decode_record(data, record_offset, seed)) is not None:
+        end = record_offset + size_on_disk(header.length)
         if end > limit - offset:
             break
-        found.append((at, header))
-        at = end
-    return data, found
+        records.append((record_offset, header))
+        record_offset = end
+    return data, records
 
 
 def headers_after(data: bytes, offset: int, seed: int) -> Iterator[tuple[int, RecordHeader]]:
-    """Yield (offset, header) of every sound record header from `offset` on, whatever stands between them."""
-    at = data.find(RECORD_MAGIC[:1], offset)  # a search for one byte flies over zeros, of which most of a tail is
-    at = data.find(RECORD_MAGIC, at) if at >= 0 else at
-    while at >= 0:
-        header = decode_record_header(data, at, seed) if at % 8 == 0 else None
+    """Yield (offset, header) for every valid record header from `offset` onwards, skipping any other bytes."""
+    candidate = data.find(RECORD_MAGIC[:1], offset)  # a one-byte search skips the mostly zero tail quickly
+    candidate = data.find(RECORD_MAGIC, candidate) if candidate >= 0 else candidate
+    while candidate >= 0:
+        header = decode_record_header(data, candidate, seed) if candidate % 8 == 0 else None
         if header is not None:
-            yield at, header
-        at = data.find(RECORD_MAGIC, at + 1)
+            yield candidate, header
+        candidate = data.find(RECORD_MAGIC, candidate + 1)
 
 
 def encode_start(start: StartOfSegment) -> bytes:
-    """Return the payload of a START record."""
+    """Encode the payload of a START record."""
     return START.pack(start.previous, start.last_index, start.term) + encode_vote(start.voted_for)
 
 
 def decode_start(payload: Bytes) -> StartOfSegment:
-    """Inverse of `encode_start`."""
+    """Decode the payload of a START record."""
     previous, last_index, term = START.unpack_from(payload)
     return StartOfSegment(previous, last_index, term, decode_vote(payload[START.size :]))
 
 
 def start_in(data: bytes, seed: int) -> StartOfSegment | None:
-    """Return what a segment's first record says; `data` begins with it. None if that is not sound."""
+    """Decode the START record at the beginning of `data`, or return None if there is no valid one."""
     record = decode_record(data, 0, seed)
     if record is None or record.kind != RecordKind.START:
         return None
@@ -249,10 +252,10 @@ def start_in(data: bytes, seed: int) -> StartOfSegment | None:
 
 
 def encode_vote(voted_for: str | None) -> bytes:
-    """The replica voted for in this term, as bytes; none for nobody."""
+    """Encode the id of the replica that received this term's vote. No vote is encoded as empty bytes."""
     return (voted_for or "").encode()
 
 
 def decode_vote(payload: Bytes) -> str | None:
-    """Inverse of `encode_vote`."""
+    """Decode a vote, returning None if no vote was cast."""
     return bytes(payload).decode() or None

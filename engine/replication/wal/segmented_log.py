@@ -1,8 +1,8 @@
-"""The write-ahead log of a replica: append-only segments, group fdatasync, bounded memory.
+"""A replica's write-ahead log, with append-only segments, group commit and a bounded cache.
 
-Everything here is called on the event loop's thread and returns at once, but for the calls that say that they block.
-Writing goes group by group: `start_sync` hands everything appended so far to the worker, unless a group is under way;
-then it goes with the next, by itself. A record may be acknowledged once `durable_index` has reached it.
+Call these methods on the event loop. They return immediately unless their docstring says that they block. `start_sync`
+passes all appended records to the worker as one write batch. If a batch is already in flight, the next one starts
+automatically when it finishes. A record may be acknowledged once `durable_index` has reached it.
 """
 
 from collections.abc import Callable
@@ -34,13 +34,13 @@ from engine.replication.wal.segment_format import (
 from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT, SegmentFiles, Write, room_of
 from engine.replication.worker import ImmediateWorker, Worker
 
-# The end of the log: where the next record goes, and the group of writes that is being filled.
+# The tail of the log, where the next write batch is assembled.
 
 _PADDING: Final = tuple(bytes(count) for count in range(8))
 
 
 class Opening(NamedTuple):
-    """What a segment says at its start, so that all older ones can be dropped whole."""
+    """The log state repeated at the start of each segment, so that older segments can be deleted."""
 
     base_index: int
     base_term: int
@@ -50,34 +50,34 @@ class Opening(NamedTuple):
 
 
 class Group:
-    """What is written and synced together. All before `start` is durable once it is under way."""
+    """Records that are written and synced together. Everything before `start` is durable before they are written."""
 
     def __init__(self, start: int, serial: int) -> None:
-        """An empty one."""
+        """Create an empty batch that begins at position `start`."""
         self.start, self.serial = start, serial
         self.writes: list[Write] = []
         self.last_index = 0
-        """The last entry that is durable with the group; falls if it is truncated meanwhile."""
+        """The last log index that this batch makes durable. It is lowered if the log is truncated during the write."""
         self.drop_below = 0
-        """Segments below this one may go once the group is durable."""
+        """Segments with a lower number may be recycled after this batch is durable."""
 
 
 class Tail:
-    """Places records one behind another and across segments; nothing here touches the disk."""
+    """Assigns disk positions to new records and collects them into write batches. It never writes to disk itself."""
 
     def __init__(self, files: SegmentFiles, end: int, opening: Callable[[], Opening]) -> None:
-        """`opening` is asked whenever a segment begins."""
+        """`opening()` supplies the log state for the START record of each new segment."""
         self._files, self._opening = files, opening
         self.position = end
-        """Where the next record goes."""
+        """The position at which the next record will be written."""
         self._enter(place_of(end)[0])
         self._record_bytes_max = room_of(files.segment_bytes) - size_on_disk(START.size + REPLICA_BYTES_MAX)
         self.group = Group(end, 1)
 
     def put(self, kind: RecordKind, index: int, term: int, payload: Bytes = b"", payload_crc: int = 0) -> int:
-        """Add one record to the group, in the next segment if it does not fit here; return its position.
+        """Add a record to the current batch and return its position, starting a new segment if necessary.
 
-        Raises ValueError if it fits into no segment.
+        Raises ValueError if the record is too large for a segment.
         """
         size = size_on_disk(len(payload))
         if self.position + size > self._segment_end:
@@ -87,7 +87,7 @@ class Tail:
         return self._place(RecordHeader(payload_crc, len(payload), kind, index, term, self.group.start), payload, size)
 
     def begin_segment(self, number: int, previous: int) -> None:
-        """Go on in another segment; `previous` is the position at which the log leaves the one before."""
+        """Start segment `number` with a START record. `previous` is the end position of the preceding segment."""
         self.position = position_of(number, SEGMENT_HEADER_BYTES)
         self._enter(number)
         base_index, base_term, last_index, term, voted_for = self._opening()
@@ -97,18 +97,18 @@ class Tail:
         self._place(header, payload, size_on_disk(len(payload)))
 
     def hand_over(self, last_index: int) -> Group:
-        """Return the group, which is to be written now, and begin the next."""
-        group = self.group
-        group.last_index = last_index
-        self.group = Group(self.position, group.serial + 1)
-        return group
+        """Return the current batch for writing, and start a new one."""
+        batch = self.group
+        batch.last_index = last_index
+        self.group = Group(self.position, batch.serial + 1)
+        return batch
 
     def _enter(self, number: int) -> None:
         self.number, self._seed = number, self._files.seed_of(number)
         self._segment_end = position_of(number, self._bytes_of(number))
 
     def _bytes_of(self, number: int) -> int:
-        """Of the file if there is one: an older setting may have made it."""
+        """Return a segment's size. An existing file may have been created with a different size setting."""
         return self._files.size(number) if number in self._files.descriptors else self._files.segment_bytes
 
     def _place(self, header: RecordHeader, payload: Bytes, size: int) -> int:
@@ -125,50 +125,50 @@ class Tail:
         return position
 
 
-# The youngest entries of the log, in memory: bounded by bytes, never giving up one that is not on the disk yet.
+# The cache of recent entries. It is bounded in bytes, but never evicts an entry that is not yet durable.
 
 
 class RecordCache:
-    """Records by index, with their CRC-32C; the oldest durable ones leave first."""
+    """Caches recent records and their CRC-32C by log index, evicting the oldest durable records first."""
 
     def __init__(self, bytes_max: int) -> None:
-        """`bytes_max` bounds the durable records kept."""
+        """`bytes_max` limits the cache size, except that records stay cached until they are durable."""
         self.bytes_max = bytes_max
         self.bytes = 0
         self._records: dict[int, tuple[Bytes, int]] = {}
         self._oldest = 0
 
     def get(self, index: int) -> tuple[Bytes, int] | None:
-        """Return (record, CRC-32C), or None if it must be read from the disk."""
+        """Return (record, CRC-32C), or None if the record is not cached."""
         return self._records.get(index)
 
     def put(self, index: int, record: Bytes, crc: int) -> None:
-        """Keep the record that was just appended."""
+        """Cache the record that was just appended."""
         if not self._records:
             self._oldest = index
         self._records[index] = (record, crc)
         self.bytes += len(record)
 
     def evict(self, durable_index: int) -> None:
-        """Let go of the oldest, up to `durable_index`, until the bound holds."""
+        """Evict the oldest records, up to `durable_index`, until the cache is within its size limit."""
         while self.bytes > self.bytes_max and self._oldest <= durable_index and self._records:
             self._drop(self._oldest)
             self._oldest += 1
 
     def truncate_from(self, index: int) -> None:
-        """Drop the records from `index` on."""
+        """Remove the records from `index` onwards."""
         last = self._oldest + len(self._records) - 1
-        for gone in range(max(index, self._oldest), last + 1):
-            self._drop(gone)
+        for removed_index in range(max(index, self._oldest), last + 1):
+            self._drop(removed_index)
 
     def forget_to(self, index: int) -> None:
-        """Drop the records up to `index`."""
+        """Remove the records up to and including `index`."""
         while self._oldest <= index and self._records:
             self._drop(self._oldest)
             self._oldest += 1
 
     def clear(self) -> None:
-        """Drop all."""
+        """Remove all cached records."""
         self._records.clear()
         self.bytes = 0
 
@@ -177,48 +177,48 @@ class RecordCache:
 
 
 CACHE_BYTES_DEFAULT: Final = 16 << 20
-"""Durable records kept in memory; older ones are read back from the disk on demand."""
+"""Default size of the record cache. Older records are read from disk on demand."""
 _LOCK: Final = "lock"
 
 
 class Entry(NamedTuple):
-    """One record of the log."""
+    """A log entry with its index, term, payload and checksum."""
 
     log_index: int
     term: int
     record: Bytes
     crc: int
-    """CRC-32C of the record."""
+    """The CRC-32C of `record`."""
 
 
 class SegmentedLog:
-    """One replica's write-ahead log. Make it with `SegmentedLog.open`.
+    """One replica's write-ahead log. Create it with `SegmentedLog.open`.
 
-    Raises `EngineStopped` (DISK_FULL, SYNC_FAILED, DATA_DAMAGED) from any method that touches the disk or comes after a
-    failure; a failure in the worker also goes to `on_failure`, once. The process must end then.
+    Any method that touches the disk, or writes after a failure, may raise `EngineStopped` (DISK_FULL, SYNC_FAILED or
+    DATA_DAMAGED). A failure in the worker is also reported once to `on_failure`. The process must then exit.
     """
 
     def __init__(
         self, files: SegmentFiles, recovered: RecoveredLog, worker: Worker, lock: int, cache_bytes: int
     ) -> None:
-        """Use `open`."""
+        """Initialize the log from recovered state. Callers should use `open` instead."""
         self._files, self._worker, self._lock = files, worker, lock
         self.recovered = recovered
         self.index: EntryIndex = recovered.index
-        """What the log holds: places, lengths and terms."""
+        """The disk position, length and term of every retained entry."""
         self._cache = RecordCache(cache_bytes)
         self.term, self.voted_for = recovered.term, recovered.voted_for
         self._tail = Tail(files, recovered.end, self._opening)
         self._oldest_number = min(recovered.numbers, default=self._tail.number)
         self._in_flight: Group | None = None
         self.durable_index = self.index.last_index
-        """Entries up to here are on the disk for certain; falls when the log is truncated below it."""
+        """The highest index that is certainly on disk. It decreases if the log is truncated below it."""
         self._marked = 0
         self._spare_wanted, self._spare_failed = False, False
         self._blocking, self._closed = False, False
         self.failure: EngineStopped | None = None
         self.on_durable: Callable[[], None] = lambda: None
-        """Called on the loop after each group; `durable_index` and `durable_serial` have moved."""
+        """Called on the event loop after each write batch, once `durable_index` and `durable_serial` are updated."""
         self.on_failure: Callable[[EngineStopped], None] = lambda _: None
         self.durable_serial = 0
 
@@ -233,9 +233,10 @@ class SegmentedLog:
         segment_bytes: int = SEGMENT_BYTES_DEFAULT,
         cache_bytes: int = CACHE_BYTES_DEFAULT,
     ) -> "SegmentedLog":
-        """Lock the folder and recover what it holds, or begin a log in it. Blocks; may run in any thread.
+        """Lock the folder and recover its log, or create a new log there. This blocks, and may run on any thread.
 
-        Raises FOLDER_IN_USE, CLUSTER_MISMATCH, DATA_DAMAGED, DATA_MISSING, DISK_FULL or SYNC_FAILED.
+        Raises `EngineStopped` with FOLDER_IN_USE, CLUSTER_MISMATCH, DATA_DAMAGED, DATA_MISSING, DISK_FULL or
+        SYNC_FAILED.
         """
         disk = disk or Disk()
         disk.make_folder(folder)
@@ -251,68 +252,68 @@ class SegmentedLog:
             raise
         return log
 
-    # -- what the log holds
+    # Reading the log.
 
     @property
     def base_index(self) -> int:
-        """The index just before the first entry; its term is `term_at(base_index)`."""
+        """The index just before the first retained entry. `term_at` still returns its term."""
         return self.index.base_index
 
     @property
     def first_index(self) -> int:
-        """The lowest index held; `last_index + 1` if none is."""
+        """The lowest retained index, or `last_index + 1` if the log is empty."""
         return self.index.first_index
 
     @property
     def last_index(self) -> int:
-        """The highest index, durable or not; `base_index` if none is held."""
+        """The highest index, which may not be durable yet, or `base_index` if the log is empty."""
         return self.index.last_index
 
     @property
     def last_term(self) -> int:
-        """Term at `last_index`."""
+        """The term at `last_index`."""
         return self.index.last_term
 
     @property
     def appended_serial(self) -> int:
-        """Number of the group that the last append went to: durable once `durable_serial` reaches it."""
+        """The serial number of the batch with the latest write, which is durable once `durable_serial` reaches it."""
         return self._tail.group.serial if self._tail.group.writes else self._tail.group.serial - 1
 
     @property
     def payload_bytes(self) -> int:
-        """Bytes of all entries held: what compaction by bytes looks at."""
+        """The total payload size of all retained entries, which log retention is based on."""
         return self.index.payload_bytes
 
     @property
     def cached_bytes(self) -> int:
-        """Bytes of the entries in memory."""
+        """The total size of the entries cached in memory."""
         return self._cache.bytes
 
     @property
     def disk_full(self) -> bool:
-        """True while no segment could be made ahead: refuse new work; about one segment is left for what must be."""
+        """Whether there was no space for a spare segment. Refuse new work then, because at most one segment remains."""
         return self._spare_failed
 
     def term_at(self, index: int) -> int:
-        """Term of an entry or of the base; raises IndexError elsewhere."""
+        """Return the term of a retained entry or of the base. Raises IndexError for any other index."""
         return self.index.term_at(index)
 
     def length_at(self, index: int) -> int:
-        """Bytes of an entry's record; raises IndexError if it is not held."""
+        """Return an entry's payload size. Raises IndexError if the entry is not retained."""
         return self.index.place(index)[1]
 
     def entry_at(self, index: int) -> Entry:
-        """Return one entry, from memory or from the disk (then it blocks, and its checksums are verified)."""
+        """Return an entry. On a cache miss, this blocks to read it from disk and verifies its checksums."""
         cached = self._cache.get(index)
         record, crc = cached if cached is not None else self._read(index)
         return Entry(index, self.index.term_at(index), record, crc)
 
-    # -- changing it
+    # Changing the log.
 
     def append(self, term: int, record: Bytes, crc: int | None = None) -> int:
-        """Append one entry, not yet durable; return its index. `crc`, if known, is the CRC-32C of `record`.
+        """Append an entry without syncing it, and return its index. `crc` is the CRC-32C of `record`, if known.
 
-        The buffer must not change afterwards. Raises ValueError if it does not fit into a segment.
+        The caller must not modify the buffer afterwards. Raises ValueError if the record is too large for a segment.
         """
         if crc is None:
             crc = crc32c(record)
@@ -323,7 +324,7 @@ class SegmentedLog:
         return index
 
     def truncate_from(self, index: int) -> None:
-        """Drop the entries from `index` on (another leader overwrites them); raises ValueError at or below the base."""
+        """Remove the entries from `index` onwards. Raises ValueError if `index` is at or below the base."""
         if index <= self.base_index:
             raise ValueError(f"cannot truncate from {index}: records up to {self.base_index} are forgotten")
         if index > self.last_index:
@@ -332,14 +333,14 @@ class SegmentedLog:
         self.index.truncate_from(index)
         self._cache.truncate_from(index)
         self.durable_index = min(self.durable_index, index - 1)
-        if self._in_flight is not None:  # what it writes of the dropped entries must not count as durable
+        if self._in_flight is not None:  # the batch in flight must not mark removed entries as durable
             self._in_flight.last_index = min(self._in_flight.last_index, index - 1)
 
     def forget_to(self, index: int) -> None:
-        """Drop the entries up to `index`, which becomes the base. Segments that hold nothing else go once that is
-        durable.
+        """Discard the entries up to and including `index`, which becomes the new base.
 
-        No effect at or below the base; raises ValueError above the last index.
+        Segments with no retained entry are recycled after the new base is durable. The call has no effect at or below
+        the base, and raises ValueError above the last index.
         """
         if index <= self.base_index:
             return
@@ -352,11 +353,11 @@ class SegmentedLog:
         self.start_sync()
 
     def frees_segments(self, index: int) -> bool:
-        """True if `forget_to(index)` would let at least one segment go; below that it only costs a record."""
+        """Return whether `discard_through(index)` would free at least one segment."""
         return self.base_index < index <= self.last_index and self._needed_above(index) > self._oldest_number
 
     def reset(self, index: int, term: int) -> None:
-        """Drop everything and go on after `index`: a snapshot, or a restored store, took the log's place. Blocks."""
+        """Discard all entries and continue after `index`, following a snapshot or a restore. Blocks."""
         self._write(RecordKind.RESET, index, term)
         self.index.reset(index, term)
         self._cache.clear()
@@ -367,27 +368,28 @@ class SegmentedLog:
         self.sync_now()
 
     def save_vote(self, term: int, voted_for: str | None) -> None:
-        """Make term and vote durable, before any message that depends on them leaves. Blocks."""
+        """Persist the term and vote, which must happen before any message that depends on them is sent. Blocks."""
         payload = encode_vote(voted_for)
         self.term, self.voted_for = term, voted_for
         self._write(RecordKind.META, 0, term, payload, crc32c(payload))
         self.sync_now()
 
-    # -- durability
+    # Durability.
 
     def start_sync(self) -> None:
-        """Hand everything appended so far to the worker; if a group is under way, it goes with the next by itself.
+        """Pass all appended records to the worker as one batch. If a batch is in flight, they follow automatically.
 
-        The worker may write a small group at once: `on_durable` is then called from inside."""
+        The worker may write a small batch inline, in which case `on_durable` runs inside this call.
+        """
         if self._in_flight is not None or not self._tail.group.writes:
             return
-        group = self._in_flight = self._tail.hand_over(self.index.last_index)
+        batch = self._in_flight = self._tail.hand_over(self.index.last_index)
         self._worker.submit(
-            lambda: self._files.write(group.writes), self._group_over, brief=self._files.writes_briefly(group.writes)
+            lambda: self._files.write(batch.writes), self._group_over, brief=self._files.writes_briefly(batch.writes)
         )
 
     def sync_now(self) -> None:
-        """Return once everything appended is durable. Blocks; `on_durable` is called later, not from inside."""
+        """Block until all appended records are durable. `on_durable` runs later, never inside this call."""
         self._blocking = True
         try:
             while self._in_flight is not None or self._tail.group.writes:
@@ -398,7 +400,7 @@ class SegmentedLog:
             self._blocking = False
 
     def rest(self) -> None:
-        """Call about once a second: marks the end of a log that rests, and tries again for a spare segment."""
+        """Write a MARK record if the log is idle, and retry a failed spare segment. Call this about once per second."""
         if self._in_flight is None and not self._tail.group.writes and self._marked != self._tail.position:
             self._write(RecordKind.MARK, 0, 0)
             self._marked = self._tail.position
@@ -407,7 +409,7 @@ class SegmentedLog:
             self._want_spare()
 
     def close(self) -> None:
-        """Sync, mark the end, release the folder. Blocks; idempotent; after a failure it only releases."""
+        """Sync the log, write a final MARK and unlock the folder. After a failure, only unlock. Blocks; idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -421,10 +423,12 @@ class SegmentedLog:
             self._files.close()
             self._files.disk.close(self._lock)
 
-    # -- inside
+    # Private methods.
 
     def _begin(self) -> None:
-        """Get ready to append: in place, or in a new segment if what stands behind the end could pass for records."""
+        """Prepare for appending, in a new segment if valid records from a torn batch remain after the end of
+        the log.
+        """
         recovered, files = self.recovered, self._files
         numbers = list(files.descriptors)
         if not numbers:
@@ -433,10 +437,10 @@ class SegmentedLog:
             self._tail.begin_segment(max(numbers) + 1, recovered.end)
         elif not recovered.began:
             self._tail.begin_segment(self._tail.number, 0)
-        begun = self._tail.hand_over(self.last_index)
-        files.write(begun.writes)
-        self.durable_serial = begun.serial
-        files.recycle([n for n in numbers if n not in recovered.numbers and n != self._tail.number])
+        first_batch = self._tail.hand_over(self.last_index)
+        files.write(first_batch.writes)
+        self.durable_serial = first_batch.serial
+        files.recycle([number for number in numbers if number not in recovered.numbers and number != self._tail.number])
 
     def _opening(self) -> Opening:
         base, base_term = self.index.base_index, self.index.base_term
@@ -460,20 +464,20 @@ class SegmentedLog:
         return data[RECORD_HEADER_BYTES:], header.payload_crc
 
     def _needed_above(self, index: int) -> int:
-        """The lowest segment that holds an entry above `index`."""
+        """Return the number of the oldest segment that is needed for the entries after `index`."""
         if index == self.last_index:
             return self._tail.number
         return place_of(self.index.place(index + 1)[0])[0]
 
     def _group_over(self, failure: EngineStopped | None) -> None:
-        group = self._in_flight
-        if failure is not None or group is None:
+        batch = self._in_flight
+        if failure is not None or batch is None:
             self._fail(failure)
             return
         self._in_flight = None
-        self.durable_index, self.durable_serial = group.last_index, group.serial
+        self.durable_index, self.durable_serial = batch.last_index, batch.serial
         self._cache.evict(self.durable_index)
-        self._drop(group.drop_below)
+        self._drop(batch.drop_below)
         self.start_sync()
         if not self._spare_failed:
             self._want_spare()
@@ -495,7 +499,7 @@ class SegmentedLog:
             self._want_spare()
 
     def _want_spare(self) -> None:
-        """Have the next segment made ahead of need, so that no group waits for it."""
+        """Create the next segment in the background, so that no write batch has to wait for it."""
         number = self._tail.number + 1
         if not self._spare_wanted and number not in self._files.descriptors:
             self._spare_wanted = True
@@ -508,7 +512,7 @@ class SegmentedLog:
             self._fail(failure)
 
     def _fail(self, failure: EngineStopped | None) -> None:
-        """Nothing is retried: what the disk holds is no longer known."""
+        """Record the first failure and report it. Nothing is retried, because the disk's contents are now unknown."""
         if self.failure is None and failure is not None:
             self.failure = failure
             self._worker.call_soon(lambda: self.on_failure(failure))

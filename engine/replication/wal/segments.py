@@ -1,8 +1,8 @@
-"""The segment files of one log: made ahead of need, written in groups, recycled whole.
+"""Creates, writes and recycles the segment files of one log.
 
-Names in the folder: `segment-<number>` holds records; `scrap-<number>` is an old segment that waits to be used again;
-`new` is one in the making. A file gets a segment's name only once its header and size are durable, so that a segment
-with a damaged header is damage, never an accident of a crash.
+In the log folder, `segment-<number>` holds records, `scrap-<number>` is an old segment that is waiting to be reused,
+and `new` is a segment being created. A file is renamed to `segment-<number>` only after its header and size are
+durable. An invalid segment header therefore always indicates corruption and cannot result from a crash.
 """
 
 from collections.abc import Iterable, Sequence
@@ -23,12 +23,14 @@ from engine.replication.wal.segment_format import (
 
 SEGMENT_BYTES_DEFAULT: Final = 64 << 20
 SCRAPS_MAX: Final = 1
-"""Old segments kept to be used again: their blocks are allocated and written, so a sync of new bytes there is cheaper.
-With the spare that is ready, one is enough to never allocate while the store keeps up."""
+"""Number of old segment files kept for reuse. Syncing is cheaper in blocks that have been written before.
+
+Together with the spare segment, one file is enough to avoid all allocation while the store keeps up.
+"""
 JOIN_BYTES_MAX: Final = 4096
-"""Buffers that are smaller than this on average are joined before a write; larger ones go to the kernel as they are."""
+"""Buffers whose average size is below this are concatenated before a write. Larger ones are not copied."""
 BRIEF_WRITE_BYTES_MAX: Final = 64 << 10
-"""A write up to this size takes less time than its sync."""
+"""Largest write that may run on the event loop. Up to this size, the write takes less time than its sync."""
 
 _SEGMENT: Final = "segment-"
 _SCRAP: Final = "scrap-"
@@ -36,7 +38,7 @@ _NEW: Final = "new"
 
 
 class Write(NamedTuple):
-    """Buffers that follow each other on disk."""
+    """Buffers to write consecutively at one offset of one segment."""
 
     number: int
     offset: int
@@ -44,17 +46,20 @@ class Write(NamedTuple):
 
 
 class SegmentFiles:
-    """Open descriptors by segment number. Methods that write run on the log's thread; `read` also on the loop's."""
+    """The open segment files of one log.
+
+    Writes run through the log's worker, and `read` also runs on the event loop.
+    """
 
     def __init__(self, disk: Disk, folder: Path, identity: Identity, segment_bytes: int) -> None:
-        """`segment_bytes` is the size of segments made from now on; nothing is opened yet."""
+        """`segment_bytes` is the size of newly created segments. No file is opened yet."""
         self.disk, self.folder, self.identity, self.segment_bytes = disk, folder, identity, segment_bytes
         self.salt = 0
         self.descriptors: dict[int, int] = {}
         self._scraps: list[str] = []
 
     def open_all(self) -> list[int]:
-        """Open what the folder holds; return the segments' numbers, ascending."""
+        """Open all segments, delete any half-created one, and return the segment numbers in ascending order."""
         for name in self.disk.names(self.folder):
             if name.startswith(_SEGMENT) and name[len(_SEGMENT) :].isdigit():
                 self.descriptors[int(name[len(_SEGMENT) :])] = self.disk.open(self.folder / name)
@@ -65,19 +70,19 @@ class SegmentFiles:
         return sorted(self.descriptors)
 
     def seed_of(self, number: int) -> int:
-        """What the CRC of every record header in a segment starts from."""
+        """Return the initial CRC value for the record headers in a segment."""
         return seed_of(self.salt, number)
 
     def size(self, number: int) -> int:
-        """Bytes of a segment's file, which an older setting may have made."""
+        """Return the size of a segment's file, which may differ from the current `segment_bytes` setting."""
         return self.disk.size(self.descriptors[number])
 
     def path_of(self, number: int) -> Path:
-        """Where a segment stands."""
+        """Return the path of a segment's file."""
         return self.folder / f"{_SEGMENT}{number:010d}"
 
     def ensure(self, number: int) -> None:
-        """Make the segment if it is not there: durable header, size and name before the first record is written."""
+        """Create the segment unless it exists. Its header, size and name are durable when this returns."""
         if number in self.descriptors:
             return
         if number > SEGMENT_NUMBER_MAX:
@@ -92,8 +97,8 @@ class SegmentFiles:
         self.descriptors[number] = descriptor
 
     def write(self, writes: Sequence[Write]) -> None:
-        """Write one group and sync it: when this returns, all of it is durable."""
-        written: dict[int, None] = {}  # each once, in order
+        """Write and sync one batch. All of it is durable when this returns."""
+        written: dict[int, None] = {}  # used as an ordered set
         for number, offset, buffers in writes:
             self.ensure(number)
             self.disk.pwrite(self.descriptors[number], _joined(buffers), offset)
@@ -102,14 +107,16 @@ class SegmentFiles:
             self.disk.sync(self.descriptors[number])
 
     def writes_briefly(self, writes: Sequence[Write]) -> bool:
-        """Whether a group is one small write into a segment that exists."""
-        one = writes[0]
+        """Return whether a batch is a single small write to an existing segment."""
+        first = writes[0]
         return (
-            len(writes) == 1 and one.number in self.descriptors and sum(map(len, one.buffers)) <= BRIEF_WRITE_BYTES_MAX
+            len(writes) == 1
+            and first.number in self.descriptors
+            and sum(map(len, first.buffers)) <= BRIEF_WRITE_BYTES_MAX
         )
 
     def read(self, number: int, offset: int, length: int) -> bytes:
-        """Read from a segment; DATA_MISSING if its file is not there."""
+        """Read from a segment. Raises DATA_MISSING if its file does not exist."""
         descriptor = self.descriptors.get(number)
         if descriptor is None:
             raise EngineStopped(
@@ -118,9 +125,9 @@ class SegmentFiles:
         return self.disk.pread(descriptor, length, offset)
 
     def recycle(self, numbers: Iterable[int]) -> None:
-        """Take segments out of the log; keep a few as scrap, remove the rest."""
-        gone = [number for number in numbers if number in self.descriptors]
-        for number in gone:
+        """Remove segments from the log, keeping up to `RECYCLED_FILES_MAX` files for reuse and deleting the others."""
+        existing = [number for number in numbers if number in self.descriptors]
+        for number in existing:
             self.disk.close(self.descriptors.pop(number))
             if len(self._scraps) < SCRAPS_MAX:
                 scrap = f"{_SCRAP}{number:010d}"
@@ -128,18 +135,19 @@ class SegmentFiles:
                 self._scraps.append(scrap)
             else:
                 self.disk.remove(self.path_of(number))
-        if gone:
-            # Before a scrap gets a new header, its old name must be gone for good.
+        if existing:
+            # The rename must be durable before the file gets a new header, or a crash could leave that header under the
+            # old name.
             self.disk.sync_folder(self.folder)
 
     def close(self) -> None:
-        """Close every descriptor; nothing is synced."""
+        """Close all descriptors without syncing them."""
         for descriptor in self.descriptors.values():
             self.disk.close(descriptor)
         self.descriptors.clear()
 
     def _scrap_as(self, new: Path) -> int | None:
-        """Open a scrap of the right size under another name, if there is one."""
+        """Rename a recycled file of the right size to `new` and return its descriptor, or None if there is none."""
         while self._scraps:
             path = self.folder / self._scraps.pop()
             descriptor = self.disk.open(path)
@@ -162,7 +170,7 @@ class SegmentFiles:
 
 
 def room_of(segment_bytes: int) -> int:
-    """Bytes for records in one segment."""
+    """Return the bytes available for records in a segment of the given size."""
     return segment_bytes - SEGMENT_HEADER_BYTES
 
 

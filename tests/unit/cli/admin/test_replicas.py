@@ -31,7 +31,7 @@ def test_a_change_that_does_not_go_on_ends_and_can_be_repeated() -> None:
 
 
 def test_a_change_is_not_said_to_be_made_while_it_waits() -> None:
-    stuck = ChangeReplicasResponse(replicas=["a", "b"], waits_for="a majority to take note of who votes")
+    stuck = ChangeReplicasResponse(replicas=["a", "b"], waits_for="a majority to acknowledge the set of voters")
     assert run("replicas", {**LED, "ChangeReplicas": stuck}, "b", "a", *DEADLINE) == ("", ExitCode.REFUSED)
 
 

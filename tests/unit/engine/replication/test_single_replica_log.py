@@ -171,7 +171,7 @@ async def test_records_of_one_turn_are_applied_in_the_order_of_proposal(replica:
 
 async def test_more_records_than_the_bound_are_refused_as_full(replica: Replica) -> None:
     answers = [replica.propose(b"rec") for _ in range(LIMITS.in_flight_records_max)]
-    with pytest.raises(NotProposed, match="8 records wait") as refused:
+    with pytest.raises(NotProposed, match="8 records are waiting") as refused:
         replica.propose(b"rec")
     assert refused.value.full
     await asyncio.gather(*answers)
@@ -180,7 +180,7 @@ async def test_more_records_than_the_bound_are_refused_as_full(replica: Replica)
 
 async def test_more_bytes_than_the_bound_are_refused_as_full(replica: Replica) -> None:
     answers = [replica.propose(bytes(2000)), replica.propose(bytes(2000))]
-    with pytest.raises(NotProposed, match="4000 bytes wait") as refused:
+    with pytest.raises(NotProposed, match="4000 bytes are waiting") as refused:
         replica.propose(bytes(2000))
     assert refused.value.full
     await asyncio.gather(*answers)

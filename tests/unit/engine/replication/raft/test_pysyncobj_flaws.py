@@ -208,7 +208,7 @@ def test_raft_row_10_a_snapshot_that_does_not_fit_its_digest_is_not_installed(be
     with caplog.at_level(logging.WARNING):
         bench.receive("b", piece, data)
         bench.run(0.5)
-    assert "does not fit its digest" in caplog.text
+    assert "does not match its digest" in caplog.text
     assert bench.store.kept.log_index == 0
     assert bench.log.status().last_index == 0
     assert not [ack for ack in bench.told(SnapshotAck) if ack.installed]

@@ -77,7 +77,7 @@ def test_a_replica_that_is_new_in_the_file_follows_and_counts_nowhere(leader):
 
 
 def test_a_replica_gets_its_vote_once_a_majority_knows_who_votes_and_then_counts(leader):
-    assert leader.log.change_voters(ALL).waits_for == "a majority to take note of who votes"
+    assert leader.log.change_voters(ALL).waits_for == "a majority to acknowledge the set of voters"
     agree(leader, "b")
     assert leader.log.change_voters(ALL).voters == ALL
     assert leader.log.change_voters(ALL).waits_for
