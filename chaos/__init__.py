@@ -1,8 +1,8 @@
-"""For who breaks a cluster by their own means: a workload, its history, and a judge of what the cluster answered.
+"""Black-box fault testing of a running cluster, as used by `posting-engine chaos`.
 
-workload/    asks any running cluster, by the public client alone
-breaking/    breaks a cluster in every way that it has to survive, or runs the tester's own commands
-history.py   what was asked and what was answered, a line each
-judge/       says from the history alone which promise was broken; imports nothing of the engine or its client
-report/      lines, JSON and a page with a timeline
+- `workload` sends requests to any running cluster through the public client.
+- `fault_injection` injects faults into a local cluster, or runs the tester's own fault commands.
+- `history` records every request and response in a JSON Lines file.
+- `judge` checks the history against the ledger's promises. It imports nothing from the engine or the client.
+- `report` presents the result as text, as JSON and as an HTML page with a timeline.
 """

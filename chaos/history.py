@@ -1,25 +1,25 @@
-"""The history of a run: a line of JSON for each call, written before it is sent, and one for its answer.
+"""Reads and writes a run's history: a JSON Lines file with one line per request and one per response.
 
-The first line says what the run is, and names its accounts. Every other one has `n`, the call's number, and `at`,
-nanoseconds of one steady clock that begins with the run. Of a call:
+The first line identifies the run and its accounts. A request is written before it is sent. Requests and responses have
+`n`, the call's number, and `at`, nanoseconds on a monotonic clock that starts with the run. A request also has:
 
-    do       post, balances, own, stale, past, holds, statement or events
-    by       the workload that asked
-    through  the number of the server that was asked first
-    legs     of a post: its transfers, which take effect together or not at all (`Leg`)
-    names    of a read: the accounts, or the ids of holds
-    time     of a read of the past: nanoseconds since 1970
+- `do`: the operation, which is post, balances, own, stale, past, holds, statement or events.
+- `by`: the scenario that made the call.
+- `through`: the number of the server that was tried first.
+- `legs`: for a post, the transfers that take effect together or not at all (`RecordedLeg`).
+- `names`: for a read, the account names or reservation ids.
+- `time`: for a historical read, nanoseconds since 1970.
 
-An answer has `told`, or `fault`, and then `unknown`: whether what was asked may have taken effect all the same. Of long
-answers `page` lines come first. A call without an answer was cut off with the run.
+A response has either `told` (the result), or `fault` and `unknown` (whether the request may still have taken effect). A
+long result is preceded by `page` lines. A request without a response was interrupted by the end of the run.
 
-A line with `over` says that callers have stopped: from then on only what had no answer is asked for, and the books. It
-has `cut` where the run was cut off before: then calls may have been sent that the file lacks.
+A line with `over` marks the end of the load. Only retries and the final reads follow it. It also has `cut` if the run
+was interrupted, in which case the file may be missing requests that were sent.
 
-Whoever breaks the cluster may add lines of their own, `{"note": "killed a"}`: they count from the line before them. One
-of `--break` has a `kind`, by which reports count it; `REMARK` and `UNMENDED` are no faults.
+A tester may append notes such as `{"note": "killed a"}`, which take the time of the preceding line. Notes from the
+fault injector have a `kind`, by which reports group them. `REMARK` and `UNREPAIRED` notes are not faults.
 
-A line that makes no sense is skipped. Calls are numbered without gaps, so that a history knows which it lacks.
+Unparseable lines are skipped. Calls are numbered consecutively, so that missing calls can be detected.
 """
 
 import fcntl
@@ -33,54 +33,54 @@ from typing import Any, Final, NamedTuple
 
 FORMAT: Final = 1
 STRAY_BYTES_MAX: Final = 60
-"""Kept of a line that makes no sense."""
+"""How many bytes of an unparseable line are kept for the report."""
 POST: Final = "post"
 BALANCES: Final = "balances"
 OWN: Final = "own"
-"""Balances that include at least what this caller's server was answered."""
+"""The operation that reads balances which include at least the writes made through the same client."""
 STALE: Final = "stale"
-"""Balances as some replica had them."""
+"""The operation that reads possibly stale balances from any replica."""
 PAST: Final = "past"
 HOLDS: Final = "holds"
 STATEMENT: Final = "statement"
 EVENTS: Final = "events"
 REMARK: Final = ""
-"""The kind of a note that says more of a fault."""
+"""The kind of a note that adds details to a fault."""
 UNMENDED: Final = "unmended"
-"""That of one which says what could not be broken, or not be mended."""
+"""The kind of a note that reports a fault that could not be injected or repaired."""
 
 
 class Leg(NamedTuple):
-    """One transfer. Amounts are minor units."""
+    """One transfer as recorded in the history. Amounts are in minor units."""
 
     id: str
-    """32 hexadecimal digits."""
+    """The transfer id, as 32 hexadecimal digits."""
     kind: str
-    """POST, RESERVE, COMMIT or RELEASE."""
+    """The transfer kind: POST, RESERVE, COMMIT or RELEASE."""
     debit: str
-    """An account, by its name in the first line."""
+    """The debit account's name, as listed in the history's first line."""
     credit: str
     amount: int
     of: str = ""
-    """The hold that a COMMIT or RELEASE follows."""
+    """For a COMMIT or RELEASE, the id of the reservation."""
     expires_s: int = 0
     keep_rest: bool = False
 
 
 class Told(NamedTuple):
-    """The answer to a leg."""
+    """The cluster's response to one leg of a post."""
 
     outcome: str
     timestamp: int
-    """When the engine booked it, nanoseconds since 1970."""
+    """When the engine booked the transfer, in nanoseconds since 1970."""
     group: int
     position: int | None
-    """In that group's journal."""
+    """The transfer's position in the journal of `group`."""
     replayed: bool
 
 
 class Held(NamedTuple):
-    """What an account has, as one read told it."""
+    """An account's balance as returned by one read."""
 
     debits: int
     credits: int
@@ -88,48 +88,51 @@ class Held(NamedTuple):
     credits_reserved: int
     available: int
     overdraft: int | None = None
-    """How far below zero it might go. None: not told, or it was split, and `available` is reckoned by its buckets."""
+    """How far below zero the account may go.
+
+    This is None if it was not recorded, or if the account was split and `available` was computed from its buckets.
+    """
     stale_ms: int | None = None
-    """Of a stale read, how old it was at most."""
+    """For a stale read, the reported upper bound on its age."""
 
 
 class PastHeld(NamedTuple):
-    """What an account had at a past time."""
+    """An account's balance at a past time, as returned by a historical read."""
 
     debits: int
     credits: int
     as_of: int
-    """Until when the answer knows everything, nanoseconds since 1970."""
+    """The time up to which the response is complete, in nanoseconds since 1970."""
 
 
 class HoldState(NamedTuple):
-    """How far a hold is."""
+    """A reservation's state and remaining amount, as returned by one read."""
 
     state: str
-    """OPEN, COMMITTED, RELEASED or EXPIRED; NONE: it never took effect."""
+    """OPEN, COMMITTED, RELEASED or EXPIRED, or NONE if the reservation never took effect."""
     remaining: int
 
 
 class Line(NamedTuple):
-    """One line of a statement."""
+    """One line of an account statement."""
 
     id: str
     side: str
-    """DEBIT or CREDIT."""
+    """The account's side of the transfer: DEBIT or CREDIT."""
     amount: int
     balance: int
-    """Credits less debits behind this line."""
+    """The running balance (credits minus debits) after this line."""
     timestamp: int
     group: int
     position: int
-    """In the journal of the account's group, which says in what order the account changed."""
+    """The position in the journal of the account's group, which gives the order of the account's changes."""
 
 
 class Event(NamedTuple):
-    """What somebody was told who follows the run's accounts."""
+    """An event received by a subscriber to the run's accounts."""
 
     id: str
-    """Of the transfer; of an EXPIRE, the hold's."""
+    """The transfer's id, or the reservation's id for an EXPIRE event."""
     kind: str
     outcome: str
     amount: int
@@ -139,18 +142,18 @@ class Event(NamedTuple):
 
 
 class Account(NamedTuple):
-    """One account of the run."""
+    """An account that the run created, with its limits."""
 
     id: str
     is_limited: bool = False
-    """It may not have less than nothing."""
+    """Whether the account's balance must never be negative."""
     day_max: int = 0
-    """The most that may leave it in a day; 0: no limit."""
+    """The account's daily debit limit in minor units, or 0 for no limit."""
 
 
 @dataclass(slots=True)
 class Call:
-    """One call and what became of it."""
+    """One request to the cluster, with its response or failure."""
 
     number: int
     do: str
@@ -162,34 +165,34 @@ class Call:
     time: int = 0
     answered_ns: int | None = None
     told: Any = None
-    """None without an answer; for a post `Told` by leg, for a read what its kind gives by name."""
+    """The result, or None if there was none. It has one item per leg, name, statement line or event."""
     fault: str = ""
     unknown: bool = True
     pages: list[Any] = field(default_factory=list)
 
 
 class Note(NamedTuple):
-    """What somebody did to the cluster."""
+    """A note in the history about a fault, written by the injector or by the tester."""
 
     at_ns: int
     text: str
     kind: str | None = None
-    """By which faults are counted, `REMARK` or `UNMENDED`. None: somebody wrote it by hand."""
+    """The fault type, `REMARK` or `UNREPAIRED`. It is None for a note that the tester appended by hand."""
 
 
 class Stray(NamedTuple):
-    """A line that is no part of a history as a run writes it."""
+    """A line of the history file that could not be parsed and was skipped."""
 
     line: int
     text: str
-    """Its beginning."""
+    """The first `SKIPPED_LINE_BYTES_MAX` bytes of the line."""
     is_of_run: bool
-    """Whether it is a damaged one of the run's own."""
+    """Whether the line looks like a corrupted request or response, rather than text that a tester added."""
 
 
 @dataclass(slots=True)
 class History:
-    """A whole run, as its file has it."""
+    """The parsed contents of a run's history file."""
 
     run: str
     accounts: dict[str, Account]
@@ -198,39 +201,45 @@ class History:
     ledger: int = 0
     notes: list[Note] = field(default_factory=list)
     over_ns: int | None = None
-    """When callers stopped; None: the run was cut off before."""
+    """When the load ended, or None if the run was interrupted before that."""
     is_cut: bool = True
-    """Whether calls may have been sent that it lacks."""
+    """Whether the run was interrupted, so that the history may be missing requests that were sent."""
     lost: list[range] = field(default_factory=list)
-    """The numbers of calls whose line is missing."""
+    """The ranges of call numbers whose request lines are missing."""
     strays: list[Stray] = field(default_factory=list)
 
     @property
     def is_whole(self) -> bool:
-        """Whether nothing that the run wrote is lost, but for its end."""
-        return not self.lost and not any(one.is_of_run for one in self.strays)
+        """Whether no line that the run wrote is missing or corrupt, apart from a truncated end."""
+        return not self.lost and not any(line.is_of_run for line in self.strays)
 
     @property
     def ended_ns(self) -> int:
-        """When its last call was asked or answered."""
+        """The time of the last request or response, in nanoseconds since the start of the run."""
         return max((call.answered_ns or call.asked_ns for call in self.calls), default=0)
 
 
 class HistoryBroken(ValueError):
-    """A file is no history; the text says where."""
+    """The file cannot be used as a history. The message gives the reason."""
 
 
 class Writer:
-    """Writes each line at once: whoever kills this process finds all that was sent. One at a time writes a file."""
+    """Appends lines to a history without buffering, so that the file is complete even if the process is killed.
+
+    A file lock allows only one writer at a time.
+    """
 
     def __init__(self, path: Path) -> None:
-        """Make the file, which must be new."""
+        """Create the history file, which must not exist yet."""
         self._open(path, os.O_CREAT | os.O_EXCL)
         self._calls = 0
 
     @classmethod
     def going_on(cls, path: Path) -> "tuple[Writer, History]":
-        """Go on with a history, and return it; raises `HistoryBroken`, also while its run goes on."""
+        """Reopen a history for appending, and return the writer and the parsed history.
+
+        Raises `InvalidHistory` if the file is invalid or another process is still writing to it.
+        """
         writer = cls.__new__(cls)
         writer._open(path, 0)
         try:
@@ -246,7 +255,7 @@ class Writer:
 
     def _open(self, path: Path, begun: int) -> None:
         self._torn_at: int | None = None
-        """Where a last line begins that was cut off: it would break the next one."""
+        """The offset of an incomplete last line, which must be truncated before the next line is appended."""
         self._file = os.open(path, os.O_RDWR | os.O_APPEND | begun, 0o644)
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -255,17 +264,17 @@ class Writer:
             raise HistoryBroken(f"{path} is still being written: wait until its run has ended") from None
 
     def __enter__(self) -> "Writer":
-        """Write until the block ends."""
+        """Return this writer for use in a `with` block."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close the file."""
+        """Close the file and release its lock."""
         os.close(self._file)
 
     def begin(self, run: str, accounts: dict[str, Account], *, began_at: str, ledger: int) -> None:
-        """Write the first line."""
-        named = {name: _named(one) for name, one in accounts.items()}
-        self._write({"chaos": FORMAT, "run": run, "began_at": began_at, "ledger": ledger, "accounts": named})
+        """Write the header line, which identifies the run and its accounts."""
+        encoded_accounts = {name: _named(account) for name, account in accounts.items()}
+        self._write({"chaos": FORMAT, "run": run, "began_at": began_at, "ledger": ledger, "accounts": encoded_accounts})
 
     def ask(
         self,
@@ -278,7 +287,7 @@ class Writer:
         names: Iterable[str] = (),
         time: int = 0,
     ) -> int:
-        """Note a call before it is sent; return its number."""
+        """Record a request before it is sent, and return its call number."""
         self._calls += 1
         line: dict[str, Any] = {"n": self._calls, "at": at_ns, "do": do, "by": by, "through": through}
         if do == POST:
@@ -291,53 +300,53 @@ class Writer:
         return self._calls
 
     def answer(self, number: int, at_ns: int, told: object) -> None:
-        """Note what a call was told."""
+        """Record the successful response to a call."""
         self._write({"n": number, "at": at_ns, "told": told})
 
     def note(self, at_ns: int, text: str, kind: str | None = None) -> None:
-        """Note what is done to the cluster."""
+        """Record a note about a fault."""
         self._write({"at": at_ns, "note": text} | ({} if kind is None else {"kind": kind}))
 
     def over(self, at_ns: int, *, is_cut: bool = False) -> None:
-        """Note that callers have stopped; `is_cut`: as somebody ended the run."""
+        """Record the end of the load. `is_cut` marks a run that was interrupted."""
         self._write({"at": at_ns, "over": True} | ({"cut": True} if is_cut else {}))
 
     def page(self, number: int, page: object) -> None:
-        """Note a part of a long answer."""
+        """Record one page of a long response."""
         self._write({"n": number, "page": page})
 
     def fail(self, number: int, at_ns: int, fault: str, *, unknown: bool) -> None:
-        """Note that a call has no answer."""
+        """Record that a call failed. `unknown` means that the request may still have taken effect."""
         self._write({"n": number, "at": at_ns, "fault": fault, "unknown": unknown})
 
     def _write(self, line: dict[str, Any]) -> None:
         if self._torn_at is not None:
             os.ftruncate(self._file, self._torn_at)
             self._torn_at = None
-        left = memoryview(json.dumps(line, separators=(",", ":")).encode() + b"\n")
-        while left:
-            left = left[os.write(self._file, left) :]
+        remaining = memoryview(json.dumps(line, separators=(",", ":")).encode() + b"\n")
+        while remaining:
+            remaining = remaining[os.write(self._file, remaining) :]
 
 
 def _named(account: Account) -> dict[str, Any]:
-    """Earlier judges know no limits over time, and can read all histories without them."""
+    """Encode an account, omitting a zero `day_max` so that older releases can still read the history."""
     return {name: value for name, value in account._asdict().items() if value or name != "day_max"}
 
 
 def read_history(path: Path) -> History:
-    """Read a run; raises `HistoryBroken`, and OSError. A last line that was cut off is left out."""
+    """Parse a history file, ignoring an incomplete last line. Raises `InvalidHistory` or OSError."""
     strays: list[Stray] = []
     lines = _lines(path, strays)
-    first = next(lines, (0, b"", {}))[2]
-    if first.get("chaos") != FORMAT:
+    header = next(lines, (0, b"", {}))[2]
+    if header.get("chaos") != FORMAT:
         raise HistoryBroken(f"{path} is no history of this version: its first line does not say so")
     try:
-        accounts = {name: Account(**one) for name, one in first["accounts"].items()}
-        history = History(first["run"], accounts, [], first["began_at"], first["ledger"], strays=strays)
+        accounts = {name: Account(**fields) for name, fields in header["accounts"].items()}
+        history = History(header["run"], accounts, [], header["began_at"], header["ledger"], strays=strays)
     except (AttributeError, KeyError, TypeError) as error:
         raise HistoryBroken(f"{path}, line 1: a field is missing or wrong: {error!r}") from error
     calls: dict[int, Call] = {}
-    last_ns = asked = 0
+    last_ns = highest_call = 0
     for number, text, line in lines:
         try:
             at_ns, call = int(line.get("at", last_ns)), int(line.get("n", 0))
@@ -354,30 +363,30 @@ def read_history(path: Path) -> History:
         except (AttributeError, KeyError, TypeError, ValueError):
             strays.append(_stray(number, text))
         else:
-            last_ns, asked = at_ns, max(asked, call)
+            last_ns, highest_call = at_ns, max(highest_call, call)
     history.calls += calls.values()
-    numbers = [0, *sorted(calls), asked + 1]
-    history.lost = [range(one + 1, later) for one, later in pairwise(numbers) if later > one + 1]
+    numbers = [0, *sorted(calls), highest_call + 1]
+    history.lost = [range(earlier + 1, later) for earlier, later in pairwise(numbers) if later > earlier + 1]
     return history
 
 
 def _short(leg: Leg) -> dict[str, Any]:
-    """Leave out what a leg does not say."""
+    """Encode a leg, omitting empty fields other than the amount."""
     return {name: value for name, value in leg._asdict().items() if value or name == "amount"}
 
 
 def _lines(path: Path, strays: list[Stray]) -> Iterator[tuple[int, bytes, dict[str, Any]]]:
-    """Yield each line's number, text and object; add what is none to `strays`."""
+    """Yield (line number, bytes, JSON object) for each line, and add lines that are not objects to `strays`."""
     with path.open("rb") as file:
         for number, line in enumerate(file, 1):
             if not line.endswith(b"\n"):
                 return
             try:
-                found = json.loads(line)
+                parsed = json.loads(line)
             except ValueError:
-                found = None
-            if isinstance(found, dict):
-                yield number, line, found
+                parsed = None
+            if isinstance(parsed, dict):
+                yield number, line, parsed
             else:
                 strays.append(_stray(number, line))
 
@@ -401,7 +410,7 @@ def _call(number: int, line: dict[str, Any]) -> Call:
 
 
 _MARK: Final = b'{"n":'
-"""How the line of a call begins; what a tester wrote without an end stands before it."""
+"""The prefix of every request and response line. A tester's note without a newline may precede it."""
 _KINDS: Final = {
     POST: Told,
     BALANCES: Held,
@@ -418,7 +427,7 @@ _PAGED: Final = (STATEMENT, EVENTS)
 def _answer(call: Call, line: dict[str, Any]) -> None:
     kind = _KINDS[call.do]
     if "page" in line:
-        call.pages += [kind(*one) for one in line["page"]]
+        call.pages += [kind(*fields) for fields in line["page"]]
         return
     answered_ns = line["at"]
     if "fault" in line:
@@ -426,7 +435,7 @@ def _answer(call: Call, line: dict[str, Any]) -> None:
     elif call.do not in _PAGED and len(line["told"]) != len(call.legs or call.names):
         raise ValueError("it does not answer what was asked")
     elif call.do not in _PAGED:
-        call.told, call.unknown = [kind(*one) for one in line["told"]], False
-    elif line["told"] == len(call.pages):  # else a part is lost, and it counts as not answered
+        call.told, call.unknown = [kind(*fields) for fields in line["told"]], False
+    elif line["told"] == len(call.pages):  # if a page is missing, the call counts as unanswered
         call.told, call.unknown = call.pages, False
     call.answered_ns = answered_ns

@@ -1,8 +1,8 @@
-"""Breaks a cluster in every way that it has to survive, one replica of a group at a time, and mends what it broke.
+"""Injects faults into a cluster, at most one per group at a time, and repairs each fault afterwards.
 
-breaker.py      what is broken when: shifting mixtures, and quiet in between
-processes.py    kills and freezes processes, or runs the tester's own commands
-folders.py      empties data folders, and flips bits in them
-machines.py     machines of their own for processes, whose network can be cut
-bad_machine.py  disks and clocks that fail at a word
+- `injector` schedules the faults in changing mixtures, with quiet periods in between.
+- `processes` kills and freezes processes, and runs the tester's own commands.
+- `folders` deletes data folders and flips bits in them.
+- `machines` puts processes into network namespaces, so that they can be partitioned.
+- `bad_machine` simulates failing disks and wrong clocks.
 """

@@ -1,10 +1,10 @@
-/* Lets one machine's disk and clock fail at a word: loaded by LD_PRELOAD, told by a small shared file.
+/* An LD_PRELOAD library that simulates disk and clock faults for the processes of one machine.
  *
- * BAD_MACHINE   the file, `struct troubles`; bad_machine.py writes it
+ * The environment variable BAD_MACHINE names a shared file that holds a `struct troubles`. bad_machine.py writes it.
  *
- * What is changed is what a process hears of its machine, in calls through libc: the time of day, how a sync ends and
- * how long it takes, and whether a file may grow. Steady clocks go on, and what had room before is written, as it is on
- * a real machine.
+ * The library intercepts libc calls to change the wall clock, the duration and result of a sync, and whether a file
+ * may grow. As on a real machine, monotonic clocks are unaffected, and a full disk still accepts writes to space that
+ * is already allocated.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -26,7 +26,7 @@
 #include <unistd.h>
 
 #define SECOND 1000000000ll
-/* A time later than this counts from 1970; steady clocks count from the machine's start. */
+/* A larger value is a wall-clock time, because monotonic clocks count from boot. */
 #define YEARS_S 1000000000ll
 
 struct troubles {
@@ -51,18 +51,18 @@ __attribute__((constructor)) static void find_troubles(void) {
 #define REAL(name) ((__typeof__(&name))real(#name))
 static void *real(const char *name) { return dlsym(RTLD_NEXT, name); }
 
-/* -- the time of day */
+/* Wall clock. */
 
-static struct timespec moved(struct timespec time, int64_t by_ns) {
+static struct timespec shift_time(struct timespec time, int64_t by_ns) {
     int64_t ns = time.tv_nsec + by_ns % SECOND;
     time.tv_sec += by_ns / SECOND + (ns < 0 ? -1 : ns / SECOND);
     time.tv_nsec = ns < 0 ? ns + SECOND : ns % SECOND;
     return time;
 }
 
-/* The kernel waits by the true clock for a time that was reckoned by the wrong one. */
-static struct timespec truly(const struct timespec *until) {
-    return until->tv_sec > YEARS_S ? moved(*until, -troubles->clock_ahead_ns) : *until;
+/* Convert a deadline computed from the skewed clock to the real clock, which the kernel waits on. */
+static struct timespec to_real_deadline(const struct timespec *until) {
+    return until->tv_sec > YEARS_S ? shift_time(*until, -troubles->clock_ahead_ns) : *until;
 }
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
@@ -71,7 +71,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     int failed = next(clock, time);
     int64_t ahead_ns = troubles->clock_ahead_ns;
     if (!failed && ahead_ns && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE))
-        *time = moved(*time, ahead_ns);
+        *time = shift_time(*time, ahead_ns);
     return failed;
 }
 
@@ -90,24 +90,24 @@ time_t time(time_t *into) {
     return now.tv_sec;
 }
 
-/* glibc keeps an older function of this name, which `dlsym` would find. */
+/* Request the versioned symbol, because `dlsym` would find an obsolete glibc function with this name. */
 int pthread_cond_timedwait(pthread_cond_t *restrict condition, pthread_mutex_t *restrict mutex,
                            const struct timespec *restrict until) {
     static __typeof__(&pthread_cond_timedwait) next;
     if (!next) next = (__typeof__(next))dlvsym(RTLD_NEXT, "pthread_cond_timedwait", "GLIBC_2.3.2");
     if (!next) next = REAL(pthread_cond_timedwait);
-    struct timespec time = truly(until);
+    struct timespec time = to_real_deadline(until);
     return next(condition, mutex, &time);
 }
 
 int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict until) {
     static __typeof__(&sem_timedwait) next;
     if (!next) next = REAL(sem_timedwait);
-    struct timespec time = truly(until);
+    struct timespec time = to_real_deadline(until);
     return next(semaphore, &time);
 }
 
-/* gRPC's locks call the kernel by this. */
+/* gRPC's locks make their futex calls through `syscall`. */
 long syscall(long number, ...) {
     static long (*next)(long, ...);
     if (!next) next = (long (*)(long, ...))real("syscall");
@@ -118,15 +118,15 @@ long syscall(long number, ...) {
     va_end(rest);
     struct timespec time;
     if (number == SYS_futex && a[3] && (a[1] & FUTEX_CMD_MASK) == FUTEX_WAIT_BITSET && (a[1] & FUTEX_CLOCK_REALTIME)) {
-        time = truly((const struct timespec *)a[3]);
+        time = to_real_deadline((const struct timespec *)a[3]);
         a[3] = (long)&time;
     }
     return next(number, a[0], a[1], a[2], a[3], a[4], a[5]);
 }
 
-/* -- syncs */
+/* Slow and failing syncs. */
 
-static int synced(int (*sync)(int), int file) {
+static int sync_with_faults(int (*sync)(int), int file) {
     if (troubles->sync_delay_us) usleep((useconds_t)troubles->sync_delay_us);
     if (troubles->sync_error) {
         errno = troubles->sync_error;
@@ -135,12 +135,12 @@ static int synced(int (*sync)(int), int file) {
     return sync(file);
 }
 
-int fsync(int file) { return synced(REAL(fsync), file); }
-int fdatasync(int file) { return synced(REAL(fdatasync), file); }
+int fsync(int file) { return sync_with_faults(REAL(fsync), file); }
+int fdatasync(int file) { return sync_with_faults(REAL(fdatasync), file); }
 
-/* -- room */
+/* Full disk. */
 
-/* Whether a write must fail: it would make a file longer on a full disk. */
+/* Return whether a write must fail because it would extend a file on a full disk. */
 static int lacks_room(int file, int64_t end) {
     struct stat status;
     if (!troubles->is_full || fstat(file, &status) || !S_ISREG(status.st_mode) || end <= status.st_size) return 0;
@@ -148,13 +148,13 @@ static int lacks_room(int file, int64_t end) {
     return 1;
 }
 
-static int64_t place_of(int file) {
+static int64_t write_offset(int file) {
     struct stat status;
     if (fcntl(file, F_GETFL) & O_APPEND) return fstat(file, &status) ? 0 : status.st_size;
     return lseek(file, 0, SEEK_CUR);
 }
 
-static int64_t length_of(const struct iovec *parts, int count) {
+static int64_t total_length(const struct iovec *parts, int count) {
     int64_t length = 0;
     for (int i = 0; i < count; i++) length += (int64_t)parts[i].iov_len;
     return length;
@@ -163,13 +163,13 @@ static int64_t length_of(const struct iovec *parts, int count) {
 ssize_t write(int file, const void *data, size_t size) {
     static __typeof__(&write) next;
     if (!next) next = REAL(write);
-    return troubles->is_full && lacks_room(file, place_of(file) + (int64_t)size) ? -1 : next(file, data, size);
+    return troubles->is_full && lacks_room(file, write_offset(file) + (int64_t)size) ? -1 : next(file, data, size);
 }
 
 ssize_t writev(int file, const struct iovec *parts, int count) {
     static __typeof__(&writev) next;
     if (!next) next = REAL(writev);
-    return troubles->is_full && lacks_room(file, place_of(file) + length_of(parts, count)) ? -1
+    return troubles->is_full && lacks_room(file, write_offset(file) + total_length(parts, count)) ? -1
                                                                                            : next(file, parts, count);
 }
 
@@ -182,14 +182,14 @@ PWRITE(pwrite64)
 
 #define PWRITEV(name)                                                                                      \
     ssize_t name(int file, const struct iovec *parts, int count, off_t at) {                               \
-        return lacks_room(file, at + length_of(parts, count)) ? -1 : syscall(SYS_pwritev, file, parts, count, at, 0l); \
+        return lacks_room(file, at + total_length(parts, count)) ? -1 : syscall(SYS_pwritev, file, parts, count, at, 0l); \
     }
 PWRITEV(pwritev)
 PWRITEV(pwritev64)
 
 #define PWRITEV2(name)                                                                    \
     ssize_t name(int file, const struct iovec *parts, int count, off_t at, int flags) {   \
-        if (lacks_room(file, at + length_of(parts, count))) return -1;                    \
+        if (lacks_room(file, at + total_length(parts, count))) return -1;                    \
         return syscall(SYS_pwritev2, file, parts, count, at, 0l, flags);                  \
     }
 PWRITEV2(pwritev2)
@@ -200,7 +200,7 @@ PWRITEV2(pwritev64v2)
 TRUNCATE(ftruncate)
 TRUNCATE(ftruncate64)
 
-/* These two return the error itself. */
+/* These functions return the error number instead of setting errno. */
 #define ALLOCATE(name)                                                \
     int name(int file, off_t at, off_t length) {                      \
         static int (*next)(int, off_t, off_t);                        \

@@ -1,7 +1,7 @@
-"""A machine whose disk and clock fail at a word.
+"""Simulates disk and clock faults for the processes of one machine.
 
-`bad_machine.c`, compiled where it is needed, is loaded into each process of that machine, and reads a small file that
-is shared with `BadMachine`: what is written there counts at once, for whatever runs there now or later.
+`bad_machine.c` is compiled on demand and loaded into each process with LD_PRELOAD. It reads a small memory-mapped
+control file that `FaultyMachine` writes. A change takes effect immediately, in running and future processes.
 """
 
 import errno
@@ -20,58 +20,58 @@ from chaos.fault_injection.processes import LASTS_S, place_of
 SOURCE: Final = Path(__file__).with_suffix(".c")
 COMPILE_S_MAX: Final = 60.0
 CLOCK_S: Final = (0.5, 5.0, 60.0, 3600.0)
-"""How far a clock is set ahead or back: groups follow up to ten seconds."""
+"""The offsets, in either direction, by which a clock is skewed. Groups follow a skew of up to ten seconds."""
 SYNC_MS: Final = (5, 50, 500)
 NS_PER_S: Final = 10**9
 _TROUBLES: Final = struct.Struct("<qqii")
 
 
 class Troubles(NamedTuple):
-    """What is wrong with a machine; nothing, by default."""
+    """The disk and clock faults of one machine. The defaults describe a healthy machine."""
 
     clock_ahead_ns: int = 0
     sync_delay_us: int = 0
     sync_error: int = 0
-    """The `errno` with which every sync fails."""
+    """The `errno` with which every sync fails, or 0 if syncs succeed."""
     is_full: bool = False
-    """No file may grow."""
+    """Whether the disk is full, so that no file can grow."""
 
 
 class BadMachine:
-    """One machine; sound at first."""
+    """Controls the simulated disk and clock faults of one machine, which starts out healthy."""
 
     def __init__(self, library: Path, told: Path) -> None:
-        """`library`: as `compiled` made it; `told`: the file that is to be shared."""
+        """`library` is the result of `compile_fault_library`, and `control_file` is the file shared with it."""
         self._library, self._told = library.resolve(), told.resolve()
         self.have(Troubles())
 
     @property
     def environment(self) -> dict[str, str]:
-        """What the environment of its processes needs from their start."""
+        """The environment variables with which the machine's processes must be started."""
         return {"LD_PRELOAD": str(self._library), "BAD_MACHINE": str(self._told)}
 
     def have(self, troubles: Troubles) -> None:
-        """Have these troubles from now on, and no others."""
-        # Never a new file: processes have this one mapped.
+        """Replace the machine's current faults with `faults`."""
+        # Overwrite the file in place, because running processes have it mapped.
         with self._told.open("r+b" if self._told.exists() else "wb") as file:
             file.write(_TROUBLES.pack(*troubles))
 
 
 def compiled(folder: Path) -> Path:
-    """Compile the library into a folder; raises RuntimeError, saying why, where that cannot be."""
+    """Compile the preload library into `folder` and return its path. Raises RuntimeError if that fails."""
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
         raise RuntimeError("no C compiler (cc) is installed")
     library = folder / "bad_machine.so"
     command = [compiler, "-shared", "-fPIC", "-O2", "-o", str(library), str(SOURCE), "-ldl"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=COMPILE_S_MAX, check=False)
-    if done.returncode:
-        raise RuntimeError(f"{SOURCE.name} does not compile here: {done.stderr.strip()[:200]}")
+    result = subprocess.run(command, capture_output=True, text=True, timeout=COMPILE_S_MAX, check=False)
+    if result.returncode:
+        raise RuntimeError(f"{SOURCE.name} does not compile here: {result.stderr.strip()[:200]}")
     return library
 
 
 def disk_and_clock_faults(bad: Mapping[str, BadMachine], replace: Replace, rng: random.Random) -> Iterator[Fault]:
-    """`bad`: the machine of each node."""
+    """Yield the disk and clock faults for each node. `machines` maps each node's name to its machine."""
     for name, machine in bad.items():
 
         def slow() -> Troubles:

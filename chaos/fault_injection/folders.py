@@ -1,4 +1,4 @@
-"""Data folders that are emptied or damaged below a running replica, which is then replaced."""
+"""Faults that delete or corrupt a running replica's data folder and then replace the replica."""
 
 import os
 import random
@@ -12,7 +12,7 @@ from chaos.fault_injection.injector import Do, Fault, Hurt
 from chaos.fault_injection.processes import LASTS_S, Processes, place_of, send
 
 Replace = Callable[[str], Awaitable[str]]
-"""Does for a node what an operator does who has lost its folder; returns what went wrong, or nothing."""
+"""Replaces a node that lost its folder, as an operator would. Returns an error message or an empty string."""
 
 PAGE_BYTES: Final = 4096
 TRIES: Final = 1000
@@ -21,7 +21,7 @@ TRIES: Final = 1000
 def folder_faults(
     folders: Mapping[str, Path], processes: Processes, replace: Replace, rng: random.Random
 ) -> Iterator[Fault]:
-    """`folders`: of each node, by its name."""
+    """Yield the data folder faults for each node. `folders` maps each node's name to its data folder."""
     for name, folder in folders.items():
 
         def empty(_: Hurt, folder: Path = folder) -> str:
@@ -29,36 +29,36 @@ def folder_faults(
             return ""
 
         def flip(hurt: Hurt, folder: Path = folder) -> str:
-            if found := flip_bit(folder, rng):
-                hurt.tell(found)
-            return "" if found else "nothing is written there"
+            if location := flip_bit(folder, rng):
+                hurt.tell(location)
+            return "" if location else "the data folder contains no data to corrupt"
 
         yield Fault("empty the folder of", name, place_of(name), _lose(name, empty, processes, replace, rng))
         yield Fault("flip a bit of", name, place_of(name), _lose(name, flip, processes, replace, rng))
 
 
 def flip_bit(folder: Path, rng: random.Random) -> str:
-    """Change one bit of what a data folder holds, where something is written; return where."""
+    """Flip one bit of a random nonzero byte in a data folder. Return its location, or "" if there is no data."""
     files = sorted(path for path in folder.rglob("*") if path.is_file() and path.stat().st_size)
     for _ in range(TRIES if files else 0):
         path = rng.choice(files)
         with path.open("r+b", buffering=0) as file:
             page = rng.randrange(max(1, path.stat().st_size // PAGE_BYTES)) * PAGE_BYTES
-            written = [at for at, byte in enumerate(os.pread(file.fileno(), PAGE_BYTES, page)) if byte]
-            if written:
-                at = page + rng.choice(written)
-                (byte,) = os.pread(file.fileno(), 1, at)
-                os.pwrite(file.fileno(), bytes([byte ^ 1 << rng.randrange(8)]), at)
-                return f"{path.relative_to(folder.parents[1])}, byte {at}"
+            nonzero_offsets = [offset for offset, byte in enumerate(os.pread(file.fileno(), PAGE_BYTES, page)) if byte]
+            if nonzero_offsets:
+                offset = page + rng.choice(nonzero_offsets)
+                (byte,) = os.pread(file.fileno(), 1, offset)
+                os.pwrite(file.fileno(), bytes([byte ^ 1 << rng.randrange(8)]), offset)
+                return f"{path.relative_to(folder.parents[1])}, byte {offset}"
     return ""
 
 
 def _lose(name: str, damage: Callable[[Hurt], str], processes: Processes, replace: Replace, rng: random.Random) -> Do:
     async def lose(hurt: Hurt) -> str:
-        """Damage the folder, let the node start with what is left, and replace it."""
-        failed = damage(hurt)
+        """Damage the folder, kill the node so that it restarts on the damaged data, and then replace it."""
+        error_message = damage(hurt)
         send(processes().get(name), signal.SIGKILL)
         await hurt.rest(rng.choice(LASTS_S))
-        return await replace(name) or failed
+        return await replace(name) or error_message
 
     return lose

@@ -1,4 +1,4 @@
-"""Does one fault after another: a few kinds for a while, then quiet until the cluster is whole, then other kinds."""
+"""Schedules faults in rounds. Each round mixes a few kinds of fault and ends with a quiet period for recovery."""
 
 import asyncio
 import random
@@ -9,47 +9,47 @@ from typing import Final, NamedTuple
 from chaos.history import REMARK, UNMENDED
 
 EVERYTHING: Final = ""
-"""The place of what may befall any process: nothing else is broken meanwhile."""
+"""The scope of a fault that may affect any process. No other fault runs at the same time."""
 KINDS_AT_ONCE: Final = 3
 FAULTS_A_MIXTURE: Final = 6
 QUIET: Final = 2.0
-"""How long nothing is broken between two mixtures, in times from fault to fault."""
+"""Length of the quiet period between rounds, as a multiple of the mean interval between faults."""
 WHOLE_S_MAX: Final = 60.0
 LOOK_S: Final = 0.25
 
 
 class Hurt(NamedTuple):
-    """What a fault may ask of who does it."""
+    """The services that the injector provides to a running fault."""
 
     rest: Callable[[float], Awaitable[None]]
-    """Lets the fault last so many seconds; no longer than the cluster is to be broken."""
+    """Sleeps for the given number of seconds, but returns early when fault injection ends."""
     tell: Callable[[str], None]
-    """Adds to the history what exactly it does."""
+    """Adds a remark with details of the fault to the history."""
 
 
 Do = Callable[[Hurt], Awaitable[str]]
-"""Does a fault and mends it; returns what went wrong with that, or nothing."""
+"""Injects one fault and undoes it. Returns an error message, or an empty string on success."""
 
 
 class Fault(NamedTuple):
-    """Something that can be done to a cluster, and that mends it again."""
+    """A fault that can be injected into one target, together with the action that injects and undoes it."""
 
     kind: str
-    """What it does, as reports count it."""
+    """The name of the fault type, such as "kill", by which reports group faults."""
     victim: str
     place: str
-    """In which only one fault at a time may be: a group, the routers, or `EVERYTHING`."""
+    """The scope in which only one fault may be active at a time: a group, the routers or `CLUSTER_SCOPE`."""
     do: Do
 
     def __str__(self) -> str:
-        """Say it as the history has it."""
+        """Describe the fault as it appears in the history, for example "kill node 0/a"."""
         return f"{self.kind} {self.victim}".rstrip()
 
 
 Note = Callable[[str, str], None]
-"""Is told what is done to the cluster, and of which kind that is, as in `chaos.history.Note`."""
+"""Callback that records a note's text and kind in the history (see `chaos.history.HistoryNote`)."""
 Lacks = Callable[[str], Awaitable[str]]
-"""Says what a place lacks to be whole, or nothing."""
+"""Returns the reason why a scope has not recovered, or an empty string if it is healthy."""
 
 
 async def _lacks_nothing(_: str) -> str:
@@ -57,28 +57,29 @@ async def _lacks_nothing(_: str) -> str:
 
 
 class Breaker:
-    """Breaks a cluster until `end`."""
+    """Injects random faults into a cluster until `end` is called."""
 
     def __init__(
         self, faults: Sequence[Fault], every_s: float, rng: random.Random, lacks: Lacks = _lacks_nothing
     ) -> None:
-        """`every_s`: the mean time from one fault to the next; `lacks`: asked before a place is broken again."""
+        """`every_s` is the mean interval between faults. `check_health` must pass before a scope gets another fault."""
         self._faults, self._every_s, self._rng, self._lacks = faults, every_s, rng, lacks
         self._over = asyncio.Event()
         self._under_way: dict[asyncio.Task[None], str] = {}
-        """With the place of each."""
+        """The running fault tasks, each with its scope."""
 
     def end(self) -> None:
-        """Begin no other fault, and mend what is broken."""
+        """Stop starting new faults, and make the active ones undo themselves."""
         self._over.set()
 
     async def go_on(self, note: Note) -> None:
-        """Break until `end`, and until all is mended; `note` is told of each fault before it is done."""
+        """Inject faults until `end` is called and all are undone. `note` records each fault before it starts."""
         kinds = list(dict.fromkeys(fault.kind for fault in self._faults))
         deck: list[str] = []
         try:
             while kinds and not self._over.is_set():
-                while len(deck) < min(KINDS_AT_ONCE, len(kinds)):  # each kind has its turn
+                # draw from a shuffled deck, so every kind is used
+                while len(deck) < min(KINDS_AT_ONCE, len(kinds)):
                     deck += self._rng.sample(kinds, len(kinds))
                 mixture, deck = deck[:KINDS_AT_ONCE], deck[KINDS_AT_ONCE:]
                 for number in range(FAULTS_A_MIXTURE):
@@ -88,12 +89,12 @@ class Breaker:
                 await self._pause(self._every_s * QUIET)
             await self._until(lambda: not self._under_way)
         finally:
-            for one in self._under_way:
-                one.cancel()
+            for task in self._under_way:
+                task.cancel()
             await asyncio.gather(*self._under_way, return_exceptions=True)
 
     async def _begin(self, kind: str, note: Note) -> None:
-        """Do a fault of this kind as soon as its place is whole."""
+        """Start a fault of this kind as soon as one of its scopes is free."""
         faults = [fault for fault in self._faults if fault.kind == kind]
         await self._until(lambda: self._over.is_set() or any(self._is_free(fault.place) for fault in faults))
         if not self._over.is_set():
@@ -117,20 +118,20 @@ class Breaker:
     async def _do(self, fault: Fault, note: Note) -> None:
         note(str(fault), fault.kind)
         try:
-            failed = await fault.do(Hurt(self._pause, lambda words: note(f"{fault}: {words}", REMARK)))
+            error_message = await fault.do(Hurt(self._pause, lambda remark: note(f"{fault}: {remark}", REMARK)))
         except (OSError, RuntimeError) as error:
-            failed = str(error)
-        if failed:
-            note(f"{fault}: {failed}", UNMENDED)
-        lacking = await self._still_lacking(fault.place)
-        if lacking:
-            note(f"{fault}: {WHOLE_S_MAX:g} s later {lacking}", UNMENDED)
+            error_message = str(error)
+        if error_message:
+            note(f"{fault}: {error_message}", UNMENDED)
+        problem = await self._still_lacking(fault.place)
+        if problem:
+            note(f"{fault}: {WHOLE_S_MAX:g} s later {problem}", UNMENDED)
 
     async def _still_lacking(self, place: str) -> str:
-        """Wait until a place is whole; return what it lacks in the end."""
-        end_s, lacking = asyncio.get_running_loop().time() + WHOLE_S_MAX, "?"
-        while lacking and asyncio.get_running_loop().time() < end_s:
-            lacking = await self._lacks(place)
-            if lacking:
+        """Wait up to `RECOVERY_S_MAX` for a scope to recover. Return the remaining problem, or an empty string."""
+        end_s, problem = asyncio.get_running_loop().time() + WHOLE_S_MAX, "?"
+        while problem and asyncio.get_running_loop().time() < end_s:
+            problem = await self._lacks(place)
+            if problem:
                 await asyncio.sleep(LOOK_S)
-        return lacking
+        return problem

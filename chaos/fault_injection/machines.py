@@ -1,7 +1,7 @@
-"""Machines on this one: network namespaces, joined by a switch in one more, whose cables can be cut.
+"""Simulates separate machines with network namespaces that are joined by a virtual switch.
 
-What is cut here is silent: nothing resets a connection, as nothing does when a machine loses its power. Needs root and
-iproute2; all is gone once the namespaces are.
+A partition drops packets silently and resets no connection, just like a machine that loses power. This requires root
+and iproute2. Deleting the namespaces removes every change.
 """
 
 import asyncio
@@ -18,16 +18,16 @@ from chaos.fault_injection.processes import LASTS_S, place_of
 NETWORK: Final = "10.77.0."
 IP_S_MAX: Final = 60.0
 NOBODY: Final = "02:00:00:00:00:01"
-"""A hardware address that no machine has."""
+"""An unused MAC address. Packets that are sent to it are lost."""
 
 
 class Machines:
-    """Machines by name, each with an address on the same network."""
+    """A set of named network namespaces, each with an address on the same virtual network."""
 
     def __init__(self, names: Iterable[str], here: str | None = None) -> None:
-        """Make the namespaces; raises RuntimeError, saying why, where that cannot be.
+        """Create the namespaces. Raises RuntimeError with the reason if that is not possible.
 
-        `here`: the machine that this process is on, whose namespace is there already, and nobody else's.
+        `here` names the machine that this process runs on. Its namespace must already exist and be private.
         """
         self.names, self._here = tuple(names), here
         self._switch = f"pe{os.getpid()}-switch"
@@ -38,36 +38,36 @@ class Machines:
             raise
 
     def address(self, name: str) -> str:
-        """Return a machine's address, without a port."""
+        """Return a machine's IP address."""
         return f"{NETWORK}{self.names.index(name) + 1}"
 
     def on(self, name: str) -> list[str]:
-        """Return the words before a command that make it run on a machine."""
+        """Return the command prefix that runs a program on the named machine."""
         return [] if name == self._here else ["ip", "netns", "exec", self._namespace(name)]
 
     def cut(self, name: str) -> None:
-        """Nothing gets to a machine or from it any more."""
+        """Drop all traffic to and from a machine."""
         _ip("-n", self._switch, "link", "set", f"to-{name}", "down")
 
     def mute(self, name: str) -> None:
-        """Nothing gets from a machine to the others any more; it still hears them."""
+        """Drop a machine's outgoing traffic. It still receives traffic from the others."""
         for other in self.names:
             self._aim(name, other, NOBODY)
 
     def deafen(self, name: str) -> None:
-        """Nothing gets to a machine any more; the others still hear it."""
+        """Drop a machine's incoming traffic. The others still receive its traffic."""
         for other in self.names:
             self._aim(other, name, NOBODY)
 
     def mend(self, name: str) -> None:
-        """Undo whatever was done to a machine."""
+        """Restore all traffic to and from a machine."""
         _ip("-n", self._switch, "link", "set", f"to-{name}", "up")
         for other in self.names:
             self._aim(name, other, self._hardware[other])
             self._aim(other, name, self._hardware[name])
 
     def close(self) -> None:
-        """End the namespaces; what still runs in them has no network then."""
+        """Delete the namespaces. Processes that still run in them lose their network."""
         for namespace in (self._switch, *map(self._namespace, self.names)):
             subprocess.run(["ip", "netns", "del", namespace], capture_output=True, check=False, timeout=IP_S_MAX)
 
@@ -101,27 +101,27 @@ class Machines:
         return f"pe{os.getpid()}-{name}"
 
     def _aim(self, sender: str, receiver: str, hardware: str) -> None:
-        """Have a machine send what is for another one to a hardware address."""
+        """Make `sender` address its packets for `receiver` to the given MAC address."""
         if sender != receiver:
             neighbour = (self.address(receiver), "lladdr", hardware, "dev", "eth0", "nud", "permanent")
             _ip("-n", self._namespace(sender), "neighbour", "replace", *neighbour)
 
 
 def _ip(*words: str) -> None:
-    # In a session of its own: Ctrl-C must leave no cable cut.
-    done = subprocess.run(
+    # Use a separate session, so that Ctrl-C cannot interrupt the command and leave a partition in place.
+    result = subprocess.run(
         ["ip", *words], capture_output=True, text=True, check=False, timeout=IP_S_MAX, start_new_session=True
     )
-    if done.returncode:
-        raise RuntimeError(f"no network namespaces here: 'ip {' '.join(words)}' says {done.stderr.strip()!r}")
+    if result.returncode:
+        raise RuntimeError(f"no network namespaces here: 'ip {' '.join(words)}' says {result.stderr.strip()!r}")
 
 
 def network_faults(machines: Machines, nodes: Mapping[str, str], rng: random.Random) -> Iterator[Fault]:
-    """`nodes`: the machine of each."""
+    """Yield the network partition faults for each node. `nodes` maps each node's name to its machine."""
     for name, machine in nodes.items():
-        ways = {"cut off": machines.cut, "mute": machines.mute, "deafen": machines.deafen}
-        for kind, way in ways.items():
-            yield Fault(kind, name, place_of(name), _cut(machines, machine, way, rng))
+        partitions = {"cut off": machines.cut, "mute": machines.mute, "deafen": machines.deafen}
+        for kind, partition in partitions.items():
+            yield Fault(kind, name, place_of(name), _cut(machines, machine, partition, rng))
 
 
 def _cut(machines: Machines, machine: str, way: Callable[[str], None], rng: random.Random) -> Do:

@@ -1,4 +1,4 @@
-"""Kills and freezes processes, and runs commands of the tester's own."""
+"""Faults that kill or freeze a process, or run a shell command supplied by the tester."""
 
 import asyncio
 import os
@@ -11,38 +11,38 @@ from typing import Final
 from chaos.fault_injection.injector import EVERYTHING, Do, Fault, Hurt
 
 Processes = Callable[[], Mapping[str, int]]
-"""Names those of a cluster that run now (`node 0/a`, `router 0`), with their process ids."""
+"""Returns the process ids of a cluster's running processes by name, such as `node 0/a` or `router 0`."""
 
 COMMAND_S_MAX: Final = 120.0
 ENDING_S_MAX: Final = 5.0
-"""What a command has to mend what it broke, once it is told to end."""
+"""How long a fault command has to undo its fault after SIGTERM, before it receives SIGKILL."""
 LOOK_S: Final = 0.05
 NOT_THERE: Final = "it does not run, or belongs to another user"
 LASTS_S: Final = (0.2, 1.0, 5.0)
-"""How long a fault lasts: shorter than an election takes, about as long, and far longer."""
+"""The possible durations of a fault: shorter than an election, about as long, and much longer."""
 
 
 def place_of(process: str) -> str:
-    """Return where only one fault at a time may be: the group of a node, or all routers."""
+    """Return a process's fault scope, which is its group for a node and "routers" for a router."""
     role, _, name = process.partition(" ")
     return f"group {name.partition('/')[0]}" if role == "node" else "routers"
 
 
 def process_faults(processes: Processes, rng: random.Random) -> Iterator[Fault]:
-    """Kill and freeze each process that runs now."""
+    """Yield a kill fault and a freeze fault for each process that is currently running."""
     for name in processes():
         yield Fault("kill", name, place_of(name), _kill(processes, name))
         yield Fault("freeze", name, place_of(name), _freeze(processes, name, rng))
 
 
 def command_faults(commands: Sequence[str]) -> Iterator[Fault]:
-    """Run each command; what it breaks is the tester's affair."""
+    """Yield a fault for each shell command. Its effect is unknown, so it never overlaps with another fault."""
     for command in commands:
         yield Fault(command, "", EVERYTHING, _command(command))
 
 
 def send(process: int | None, what: signal.Signals) -> bool:
-    """Whether it got the signal."""
+    """Send a signal to a process, and return whether it was delivered."""
     if process is not None:
         with suppress(ProcessLookupError, PermissionError):
             os.kill(process, what)
@@ -73,28 +73,30 @@ def _freeze(processes: Processes, name: str, rng: random.Random) -> Do:
 
 def _command(command: str) -> Do:
     async def run(hurt: Hurt) -> str:
-        """Run it in a shell, in a session of its own, so that it can be ended with all that it started."""
-        started = await asyncio.create_subprocess_shell(
+        """Run the command in its own session, so that it can be stopped together with its child processes."""
+        process = await asyncio.create_subprocess_shell(
             command, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.DEVNULL, start_new_session=True
         )
         is_done = False
-        ended, over = asyncio.ensure_future(started.wait()), asyncio.ensure_future(hurt.rest(2 * COMMAND_S_MAX))
+        exited, load_ended = asyncio.ensure_future(process.wait()), asyncio.ensure_future(hurt.rest(2 * COMMAND_S_MAX))
         try:
-            done, _ = await asyncio.wait((ended, over), timeout=COMMAND_S_MAX, return_when=asyncio.FIRST_COMPLETED)
-            is_done = ended in done
+            done, _ = await asyncio.wait(
+                (exited, load_ended), timeout=COMMAND_S_MAX, return_when=asyncio.FIRST_COMPLETED
+            )
+            is_done = exited in done
             if is_done:
-                return f"it ended with {started.returncode}" if started.returncode else ""
-            _send_all(started.pid, signal.SIGTERM)  # by which it may mend what it broke
+                return f"it ended with {process.returncode}" if process.returncode else ""
+            _send_all(process.pid, signal.SIGTERM)  # let the command undo its fault
             for _ in range(round(ENDING_S_MAX / LOOK_S)):
-                if not _send_all(started.pid, 0):
+                if not _send_all(process.pid, 0):
                     break
                 await asyncio.sleep(LOOK_S)
         finally:
-            over.cancel()
+            load_ended.cancel()
             if not is_done:
-                _send_all(started.pid, signal.SIGKILL)
-            await ended
-        if over in done:
+                _send_all(process.pid, signal.SIGKILL)
+            await exited
+        if load_ended in done:
             return "it still ran when the load ended, and was ended: mend what it had broken, if it did not"
         return f"it ran for more than {COMMAND_S_MAX:g} s, and was ended"
 
@@ -102,7 +104,7 @@ def _command(command: str) -> Do:
 
 
 def _send_all(session: int, what: int) -> bool:
-    """Whether anything of a session still ran."""
+    """Send a signal to a session's process group, and return whether any of its processes still existed."""
     with suppress(ProcessLookupError):
         os.killpg(session, what)
         return True

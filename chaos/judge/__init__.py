@@ -1,8 +1,9 @@
-"""Judges a history by what callers were told. Imports the standard library and `chaos.history`, nothing else.
+"""Checks a history against the ledger's promises, using only the standard library and `chaos.history`.
 
-It never searches for an order in which all calls could have happened. It uses what the client promises: each payment
-happened between its first call and its first answer, sums only grow, and journals have places and times. So it takes
-seconds for a hundred thousand calls, and never calls broken what could have been right.
+The checker never searches for an order in which all calls could have happened. It relies on three guarantees instead: a
+payment takes effect between its first request and its first response, an account's debit and credit totals only grow,
+and journals assign positions and timestamps. Checking 100,000 calls therefore takes seconds. A violation is reported
+only if no valid execution could explain the responses.
 """
 
 from chaos.judge.promises import Finding, Promise

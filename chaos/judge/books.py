@@ -1,7 +1,7 @@
-"""The accounts' statements have each payment that took effect, once on either side, at one time, and nothing else.
+"""Checks that the final statements contain each successful payment once per side, and nothing else.
 
-The judge needs all of them, read once everything had been answered; the last one of each account counts. What was told
-of past moments during the run must be what they say.
+The check needs a statement for every account, read after all payments were answered. The last statement of each account
+is used. Historical reads made during the run must agree with these statements.
 """
 
 from bisect import bisect_right
@@ -13,15 +13,15 @@ from chaos.judge.promises import Findings, Promise
 
 
 def judge_books(facts: Facts, findings: Findings) -> None:
-    """Judge every account's last statement, then what was told of the past."""
+    """Check every account's final statement against the payments, balance reads and historical reads."""
     last = {call.names[0]: call for call in facts.reads(STATEMENT)}
     missing = sorted(facts.history.accounts.keys() - last.keys())
     if missing:
         findings.unseen.append(f"{len(missing)} accounts have no statement, {missing[0]} for example")
     lines = {name: _Lines(name, call) for name, call in last.items()}
-    for one in lines.values():
-        _is_sound(facts, one, findings)
-        _was_within_limit(facts, one, findings)
+    for statement in lines.values():
+        _is_sound(facts, statement, findings)
+        _was_within_limit(facts, statement, findings)
     _states(facts, lines, findings)
     moved = [(payment, leg) for payment in facts.payments if payment.took_effect for leg in filter(moves, payment.legs)]
     for payment, leg in moved:
@@ -32,23 +32,24 @@ def judge_books(facts: Facts, findings: Findings) -> None:
         if any(payment.known_ns >= lines[name].asked_ns for name in lines.keys() & {leg.debit, leg.credit})
     ]
     if late:
-        words = f"{len(late)} transfers were answered after the statements had been read, {late[0].id} for example"
-        findings.unseen.append(f"{words}: whether they are kept, nobody looked")
+        message = f"{len(late)} transfers were answered after the statements had been read, {late[0].id} for example"
+        findings.unseen.append(f"{message}: whether they were kept could not be checked")
     _past(facts, lines, findings)
 
 
 class _Lines:
-    """One account's statement."""
+    """One account's final statement, indexed by transfer id."""
 
     def __init__(self, name: str, call: Call) -> None:
         self.name, self.asked_ns, self.answered_ns = name, call.asked_ns, call.answered_ns or 0
         self.lines: list[Line] = call.told
-        self.by_id: dict[str, Line] = {one.id: one for one in self.lines}
+        self.by_id: dict[str, Line] = {line.id: line for line in self.lines}
 
     def states(self) -> list[tuple[int, int]]:
-        """Return the sums of both sides, debits first, as they were after each line was booked, and before the first.
+        """Return the (debits, credits) totals before the first line and after each line, in journal order.
 
-        Times order a statement, its group's journal the account's life. What several groups had has no such order.
+        A statement is sorted by timestamp, but the account changed in journal order. The result is meaningless for an
+        account whose lines come from several groups.
         """
         ordered = sorted(self.lines, key=lambda line: line.position)
         debits = accumulate((line.amount * (line.side == "DEBIT") for line in ordered), initial=0)
@@ -57,7 +58,7 @@ class _Lines:
 
 
 def _is_sound(facts: Facts, one: _Lines, findings: Findings) -> None:
-    """Each line is a payment that may have taken effect; and they add up."""
+    """Check that each line is a unique transfer that may have taken effect, and that the running balance adds up."""
     balance, seen = 0, set[str]()
     for line in one.lines:
         if line.id in seen:
@@ -65,16 +66,16 @@ def _is_sound(facts: Facts, one: _Lines, findings: Findings) -> None:
         seen.add(line.id)
         balance += line.amount if line.side == "CREDIT" else -line.amount
         if balance != line.balance:
-            words = (
-                f"the statement of {one.name} has {line.balance} behind {line.id}, and its lines add up to {balance}"
+            message = (
+                f"the statement of {one.name} has {line.balance} after {line.id}, and its lines add up to {balance}"
             )
-            findings.add(Promise.MONEY, words, one.answered_ns)
+            findings.add(Promise.MONEY, message, one.answered_ns)
             balance = line.balance
         _was_asked(facts, one, line, findings)
 
 
 def _was_within_limit(facts: Facts, one: _Lines, findings: Findings) -> None:
-    """A limited account never has less than nothing, unless somebody let it."""
+    """Check that a limited account was never overdrawn, unless it was given an overdraft during the run."""
     is_limited = facts.history.accounts[one.name].is_limited and one.name not in facts.spread | facts.overdrafts
     for debits, credits in one.states() if is_limited else ():
         if debits > credits:
@@ -82,15 +83,18 @@ def _was_within_limit(facts: Facts, one: _Lines, findings: Findings) -> None:
 
 
 def _states(facts: Facts, lines: dict[str, _Lines], findings: Findings) -> None:
-    """Every balance that was read is one that the account had."""
-    known = {name: set(one.states()) for name, one in lines.items() if name not in facts.spread}
+    """Check that every balance that was read is one that the account's statement passes through."""
+    valid_totals = {name: set(statement.states()) for name, statement in lines.items() if name not in facts.spread}
     for call in chain.from_iterable(map(facts.reads, (BALANCES, OWN, STALE))):
-        for name, held in zip(call.names, call.told, strict=True):
-            if name not in known or (call.answered_ns or 0) > lines[name].asked_ns:
+        for name, balance in zip(call.names, call.told, strict=True):
+            if name not in valid_totals or (call.answered_ns or 0) > lines[name].asked_ns:
                 continue
-            if (held.debits, held.credits) not in known[name]:
-                words = f"a read of {name} had {held.credits} less {held.debits}, which it never had"
-                findings.add(Promise.READ, words, call.answered_ns or 0)
+            if (balance.debits, balance.credits) not in valid_totals[name]:
+                message = (
+                    f"a read of {name} returned credits {balance.credits} and debits {balance.debits}, which it "
+                    "never had"
+                )
+                findings.add(Promise.READ, message, call.answered_ns or 0)
 
 
 def _was_asked(facts: Facts, one: _Lines, line: Line, findings: Findings) -> None:
@@ -98,58 +102,63 @@ def _was_asked(facts: Facts, one: _Lines, line: Line, findings: Findings) -> Non
     if line.id in facts.lacking or not facts.history.is_whole:
         return
     if not payments:
-        findings.add(Promise.MONEY, f"{one.name} has {line.id}, which nobody ever sent", one.answered_ns)
+        findings.add(Promise.MONEY, f"{one.name} has {line.id}, which was never sent", one.answered_ns)
     elif not any(_names(leg, one.name, line) for payment in payments for leg in payment.legs):
-        words = f"{one.name} has {line.id} as {line.side}, which was sent to other accounts"
-        findings.add(Promise.MONEY, words, one.answered_ns)
+        message = f"{one.name} has {line.id} as {line.side}, which was sent to other accounts"
+        findings.add(Promise.MONEY, message, one.answered_ns)
     elif not any(payment.may_have for payment in payments):
-        words = f"{payments[0]} was told {payments[0].said}, and stands in the statement of {one.name}"
-        findings.add(Promise.OUTCOME, words, one.answered_ns)
+        message = f"{payments[0]} was answered with {payments[0].said}, but appears in the statement of {one.name}"
+        findings.add(Promise.OUTCOME, message, one.answered_ns)
 
 
 def _names(leg: Leg, account: str, line: Line) -> bool:
-    """Whether a line of an account may be of a transfer."""
+    """Return whether a statement line of `account` could have been produced by `leg`."""
     return leg.id == line.id and moves(leg) and account == (leg.debit if line.side == "DEBIT" else leg.credit)
 
 
 def _is_booked(payment: Payment, leg: Leg, lines: dict[str, _Lines], findings: Findings) -> None:
-    """Both sides have a transfer that was answered, with its amount, at the time that was told."""
-    told = (payment.told or [])[payment.legs.index(leg)]
-    books = [(lines[name], side) for name, side in ((leg.debit, "DEBIT"), (leg.credit, "CREDIT")) if name in lines]
-    books = [(book, side) for book, side in books if book.asked_ns > payment.known_ns]
-    without = [book for book, _ in books if leg.id not in book.by_id]
-    if without:
-        promise = Promise.KEPT if len(without) == len(books) else Promise.WHOLE
-        names = " and ".join(book.name for book in without)
-        findings.add(promise, f"{payment} was answered, and {leg.id} is not with {names}", without[0].answered_ns)
-    for book, side in books:
-        line = book.by_id.get(leg.id)
+    """Check that a posted leg is in both accounts' statements, with the right amount and the reported timestamp."""
+    result = (payment.told or [])[payment.legs.index(leg)]
+    statements = [(lines[name], side) for name, side in ((leg.debit, "DEBIT"), (leg.credit, "CREDIT")) if name in lines]
+    statements = [(statement, side) for statement, side in statements if statement.asked_ns > payment.known_ns]
+    incomplete = [statement for statement, _ in statements if leg.id not in statement.by_id]
+    if incomplete:
+        promise = Promise.KEPT if len(incomplete) == len(statements) else Promise.WHOLE
+        names = " and ".join(statement.name for statement in incomplete)
+        findings.add(
+            promise,
+            f"{payment} was acknowledged, but {leg.id} is missing from the statement of {names}",
+            incomplete[0].answered_ns,
+        )
+    for statement, side in statements:
+        line = statement.by_id.get(leg.id)
         if line is not None and (line.side, line.amount) != (side, leg.amount):
-            words = f"{payment} was answered, and {book.name} has {line.amount} of {leg.id} as {line.side}"
-            findings.add(Promise.MONEY, words, book.answered_ns)
-        elif line is not None and line.timestamp != told.timestamp:
-            words = f"{leg.id} was booked at {told.timestamp}, and {book.name} has it at {line.timestamp}"
-            findings.add(Promise.TIME, words, book.answered_ns)
+            message = f"{payment} was acknowledged, but {statement.name} has {line.amount} of {leg.id} as {line.side}"
+            findings.add(Promise.MONEY, message, statement.answered_ns)
+        elif line is not None and line.timestamp != result.timestamp:
+            message = f"{leg.id} was booked at {result.timestamp}, and {statement.name} has it at {line.timestamp}"
+            findings.add(Promise.TIME, message, statement.answered_ns)
 
 
 def _past(facts: Facts, lines: dict[str, _Lines], findings: Findings) -> None:
-    sums = {name: _by_time(one.lines) for name, one in lines.items()}
+    """Check that each historical read matches the final statement at the requested time."""
+    sums = {name: _by_time(statement.lines) for name, statement in lines.items()}
     for call in facts.reads(PAST):
-        for name, told in zip(call.names, call.told, strict=True):
-            if name not in sums or told.as_of < call.time:
+        for name, balance in zip(call.names, call.told, strict=True):
+            if name not in sums or balance.as_of < call.time:
                 continue
             times, debits, credits = sums[name]
-            at = bisect_right(times, call.time)
-            if (told.debits, told.credits) != (debits[at], credits[at]):
-                words = (
-                    f"{name} was told to have had {told.credits} less {told.debits} at {call.time},"
-                    f" and now has {credits[at]} less {debits[at]} at that time"
+            index = bisect_right(times, call.time)
+            if (balance.debits, balance.credits) != (debits[index], credits[index]):
+                message = (
+                    f"a read of {name} at time {call.time} returned credits {balance.credits} and debits "
+                    f"{balance.debits}, but the statement now has {credits[index]} and {debits[index]} at that time"
                 )
-                findings.add(Promise.PAST, words, call.answered_ns or 0)
+                findings.add(Promise.PAST, message, call.answered_ns or 0)
 
 
 def _by_time(lines: list[Line]) -> tuple[list[int], list[int], list[int]]:
-    """Return the times of a statement, and both sums before each and at the end."""
+    """Return a statement's sorted timestamps, and its debit and credit totals before each line and at the end."""
     ordered = sorted(lines, key=lambda line: line.timestamp)
     debits = accumulate((line.amount * (line.side == "DEBIT") for line in ordered), initial=0)
     credits = accumulate((line.amount * (line.side == "CREDIT") for line in ordered), initial=0)

@@ -1,8 +1,7 @@
-"""What follows from a history's calls: which payments took effect, and since when anybody knows.
+"""Derives from a history which payments took effect, and when each outcome became known.
 
-A payment is what was posted together: one transfer, or a chain. It was asked for once or often, under the same ids. It
-happened at some moment between the first time that it was sent and the first time that its outcome was told; nothing
-else is known of that moment, and nothing else is used.
+A payment is a single transfer or a chain, sent one or more times under the same ids. It took effect at some point
+between its first request and its first response. The checks assume nothing else about that point.
 """
 
 from bisect import bisect_left
@@ -20,59 +19,59 @@ REUSED: Final = "ID_REUSED_WITH_DIFFERENT_"
 
 @dataclass(slots=True)
 class Payment:
-    """One chain, mostly of one transfer."""
+    """A transfer or chain, with the responses to all attempts to post it."""
 
     legs: tuple[Leg, ...]
     asked_ns: int
     answers: list[tuple[int, list[Told]]] = field(default_factory=list)
-    """When, and what of each leg; in the order in which they came."""
+    """The (time, result per leg) of each response, in order of arrival."""
     is_open: bool = False
-    """Whether some call under these ids ended without an answer that denies it."""
+    """Whether any attempt ended with an unknown outcome, so that the payment may have taken effect."""
 
     @property
     def known_ns(self) -> int:
-        """When its outcome was first told."""
+        """When the first response arrived, or `NEVER` if there was none."""
         return self.answers[0][0] if self.answers else NEVER
 
     @property
     def told(self) -> list[Told] | None:
-        """What was told first."""
+        """The first response, with one result per leg, or None if there was none."""
         return self.answers[0][1] if self.answers else None
 
     @property
     def booked_ns(self) -> int:
-        """When the engine booked it, as was told first."""
+        """The booking timestamp in the first response, or `NEVER` if there was no response."""
         return self.answers[0][1][0].timestamp if self.answers else NEVER
 
     @property
     def took_effect(self) -> bool | None:
-        """None: nobody knows."""
+        """Whether the payment was posted, or None if its outcome is unknown."""
         if self.answers:
             return self.answers[0][1][0].outcome == POSTED
         return None if self.is_open else False
 
     @property
     def may_have(self) -> bool:
-        """Whether it took effect, for all that is known."""
+        """Whether the payment was posted or its outcome is unknown."""
         return self.took_effect is not False
 
     @property
     def said(self) -> str:
-        """What was told first of one that did not take effect, for sentences."""
-        return self.answers[0][1][0].outcome if self.answers else "that nothing was logged"
+        """The first reported outcome of a payment that did not take effect, worded for use in a finding."""
+        return self.answers[0][1][0].outcome if self.answers else "an error saying that nothing was logged"
 
     def __str__(self) -> str:
-        """Name it by its first id."""
+        """Describe the payment by its first leg."""
         first = self.legs[0]
         more = f", the first of {len(self.legs)}" if len(self.legs) > 1 else ""
         return f"{first.kind} {first.id} ({first.amount} from {first.debit} to {first.credit}{more})"
 
 
 class Facts:
-    """Of one history."""
+    """The payments, reads and account properties derived from one history."""
 
     def __init__(self, history: History) -> None:
-        """Put calls under the same ids together."""
+        """Group the history's posts into payments, and index them by transfer id and reservation id."""
         self.history = history
         payments: dict[tuple[Leg, ...], Payment] = {}
         for call in history.calls:
@@ -82,9 +81,9 @@ class Facts:
             payment.answers.sort(key=lambda answer: answer[0])
         self.payments = list(payments.values())
         self.by_id: dict[str, list[Payment]] = {}
-        """Whatever was ever asked for under an id."""
+        """For each transfer id, all distinct payments that used it."""
         self.followers: dict[str, list[tuple[Payment, Leg]]] = {}
-        """By hold: what was asked for to commit or release it."""
+        """For each reservation id, the legs that tried to commit or release it, with their payments."""
         for payment in self.payments:
             for leg in payment.legs:
                 self.by_id.setdefault(leg.id, []).append(payment)
@@ -92,48 +91,48 @@ class Facts:
                     self.followers.setdefault(leg.of, []).append((payment, leg))
 
         self.spread = {call.names[0] for call in self.reads(STATEMENT) if len({line.group for line in call.told}) > 1}
-        """Accounts that several groups had, one after another or each a part of it."""
+        """The accounts whose statement lines come from several groups, because they were split or moved."""
         self.overdrafts = {
             name
             for call in self.reads(BALANCES)
-            for name, held in zip(call.names, call.told, strict=True)
-            if held.overdraft
+            for name, balance in zip(call.names, call.told, strict=True)
+            if balance.overdraft
         }
-        """Accounts that somebody else let go below zero."""
+        """The accounts that were given an overdraft from outside the run."""
         booked = (line.id for call in self.reads(STATEMENT) for line in call.told)
         self.lacking = {id for id in booked if id not in self.by_id} if history.is_cut else set[str]()
-        """What the books have, and a history that was cut off has not."""
+        """The transfer ids that appear in statements but are missing from an interrupted history."""
 
     def reads(self, do: str) -> Iterable[Call]:
-        """The answered reads of a kind."""
+        """Return the calls of one operation that received a response."""
         return (call for call in self.history.calls if call.do == do and call.told is not None)
 
     def effective(self, id: str) -> Payment | None:
-        """Return the payment that took effect under an id."""
-        return next((one for one in self.by_id.get(id, ()) if one.took_effect), None)
+        """Return the payment that took effect under a transfer id, or None."""
+        return next((payment for payment in self.by_id.get(id, ()) if payment.took_effect), None)
 
     def leg(self, id: str) -> Leg | None:
-        """Return the transfer of an id, as it was first asked for."""
+        """Return the leg that first used a transfer id, or None if the id was never sent."""
         payments = self.by_id.get(id)
         return next((leg for leg in payments[0].legs if leg.id == id), None) if payments else None
 
 
 class Sums:
-    """Amounts with the time that each counts from: how much it is by any time."""
+    """A running total of timestamped amounts that can be queried at any time."""
 
     def __init__(self, dated: Iterable[tuple[int, int]]) -> None:
-        """Each a time and an amount."""
+        """`dated` yields (time in nanoseconds, amount) pairs in any order."""
         ordered = sorted(dated)
         self._times = [time for time, _ in ordered]
         self._totals: Sequence[int] = [0, *accumulate(amount for _, amount in ordered)]
 
     def before(self, time_ns: int) -> int:
-        """Return the sum of what counts from before a time."""
+        """Return the sum of the amounts whose time is before `time_ns`."""
         return self._totals[bisect_left(self._times, time_ns)]
 
 
 def moves(leg: Leg) -> bool:
-    """Whether it posts money, and does not only reserve or release it."""
+    """Return whether a leg moves money, rather than only reserving or releasing it."""
     return leg.kind in ("POST", "COMMIT")
 
 

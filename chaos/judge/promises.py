@@ -1,4 +1,4 @@
-"""What a ledger promises, and what the judge found broken or could not see."""
+"""The promises that a chaos run checks, and the collection of violations found in a history."""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -6,50 +6,53 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 SAMPLES_MAX: Final = 5
-"""Findings kept of each promise; the others are counted."""
+"""Maximum number of example violations kept per promise. Further violations are only counted."""
 
 
 class Promise(StrEnum):
-    """By the name that reports use; the worst to be broken first."""
+    """A guarantee that the checker verifies, most serious first.
 
-    KEPT = "what was answered is kept"
+    The JSON report uses the member's name, and the text report uses its value.
+    """
+
+    KEPT = "acknowledged transfers are never lost"
     ONCE = "nothing is posted twice"
-    OUTCOME = "each id has one outcome"
-    WHOLE = "all of it or nothing"
-    MONEY = "money is neither made nor lost"
-    SUMS = "what is told of an account or a hold adds up"
-    LIMIT = "no account has less than it may"
-    REFUSAL = "what is refused is refused for a reason"
-    HOLD = "a hold lasts as long as it was asked for"
-    READ = "a read has all that was answered before it"
-    PAST = "the past does not change"
-    TIME = "a transfer has one time"
-    ORDER = "what began later is booked later"
-    TOLD = "who follows is told everything, once and in order"
-    PLACE = "each event has a place of its own, for ever"
-    MARK = "what is told as known was known, and nothing else"
+    OUTCOME = "each id has one permanent outcome"
+    WHOLE = "transfers and chains are atomic"
+    MONEY = "money is neither created nor lost"
+    SUMS = "the amounts of an account or reservation add up"
+    LIMIT = "no account exceeds its limits"
+    REFUSAL = "every refusal has a valid reason"
+    HOLD = "a reservation lasts until it is committed, released or expired"
+    READ = "a read includes every write that its consistency level requires"
+    PAST = "historical balances never change"
+    TIME = "a transfer has one timestamp"
+    ORDER = "a transfer sent after another was acknowledged is booked after it"
+    TOLD = "subscribers receive every event, once and in order"
+    PLACE = "each event has a unique, permanent journal position"
+    MARK = "retries are flagged as replayed, and new transfers are not"
 
 
 class Finding(NamedTuple):
-    """One promise, broken once."""
+    """One violation of a promise."""
 
     promise: Promise
     sentence: str
     at_ns: int
-    """On the run's clock: when whoever was told so was told."""
+    """When the offending response arrived, in nanoseconds since the start of the run."""
 
 
 @dataclass
 class Findings:
-    """Of one judgement."""
+    """The violations and unverifiable conditions collected while checking one history."""
 
     broken: Counter[Promise] = field(default_factory=Counter)
     samples: list[Finding] = field(default_factory=list)
     unseen: list[str] = field(default_factory=list)
-    """What could not be judged, a sentence each."""
+    """One sentence for each condition that could not be verified."""
 
     def add(self, promise: Promise, sentence: str, at_ns: int) -> None:
-        """Note a broken promise."""
+        """Record a violation of a promise."""
         self.broken[promise] += 1
         if self.broken[promise] <= SAMPLES_MAX:
             self.samples.append(Finding(promise, sentence, at_ns))

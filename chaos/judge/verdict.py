@@ -1,4 +1,4 @@
-"""The judgement of a history: passed, broken, or unknown."""
+"""Runs all checks on a history and derives the verdict: passed, broken or unknown."""
 
 from collections.abc import Iterator
 from enum import StrEnum
@@ -16,7 +16,7 @@ from chaos.judge.reads import judge_reads
 
 
 class Verdict(StrEnum):
-    """In words that scripts may look for."""
+    """The overall result of a run. The values are stable, so that scripts can match them."""
 
     PASSED = "PASSED"
     BROKEN = "BROKEN"
@@ -24,50 +24,50 @@ class Verdict(StrEnum):
 
 
 class Judgement(NamedTuple):
-    """What the judge says, and why."""
+    """The verdict on a history, with the evidence for it."""
 
     verdict: Verdict
     broken: dict[Promise, int]
-    """How often each was broken, the worst first: in the order of `Promise`."""
+    """The number of violations per promise, most serious promise first."""
     samples: list[Finding]
-    """Some of each, in the order of the run."""
+    """Example violations of each broken promise, in chronological order."""
     unseen: list[str]
-    """What keeps a run from having passed, a sentence each."""
+    """One sentence for each condition that could not be verified and therefore prevents a pass."""
     facts: Facts
 
 
 def judge(history: History) -> Judgement:
-    """Judge a run by what its calls were told."""
+    """Check a history against the promises. If the history is incomplete, only the checks that remain valid run."""
     facts, findings = Facts(history), Findings()
-    looks = [judge_outcomes, judge_books, judge_order, judge_places, judge_marks, judge_events]
+    checks = [judge_outcomes, judge_books, judge_order, judge_places, judge_marks, judge_events]
     if not history.is_whole:
         findings.unseen += _lost(history)
-        looks = [judge_answers, judge_books]
+        checks = [judge_answers, judge_books]
     elif facts.lacking:
-        words = f"the history was cut off, and lacks {len(facts.lacking)} transfers that the books have"
-        findings.unseen.append(f"{words}: whether money was there for others, it does not tell")
+        message = f"the history was cut off, and lacks {len(facts.lacking)} transfers that the books have"
+        findings.unseen.append(f"{message}: balances, funds and reservations could not be checked")
     else:
-        looks += [judge_reads, judge_funds, judge_holds]
-    for look in looks:
-        look(facts, findings)
+        checks += [judge_reads, judge_funds, judge_holds]
+    for check in checks:
+        check(facts, findings)
     unknown = [payment for payment in facts.payments if payment.took_effect is None]
     if unknown:
-        words = f"{len(unknown)} payments were never answered, {unknown[0]} for example"
-        findings.unseen.insert(0, words)
+        message = f"{len(unknown)} payments were never answered, {unknown[0]} for example"
+        findings.unseen.insert(0, message)
     if not any(payment.took_effect for payment in facts.payments):
-        findings.unseen.append("no payment was ever answered as posted, so that nothing was tried")
+        findings.unseen.append("no payment was ever acknowledged as posted, so nothing was tested")
     verdict = Verdict.BROKEN if findings.broken else Verdict.UNKNOWN if findings.unseen else Verdict.PASSED
-    samples = sorted(findings.samples, key=lambda one: one.at_ns)
+    samples = sorted(findings.samples, key=lambda violation: violation.at_ns)
     broken = {promise: findings.broken[promise] for promise in Promise if promise in findings.broken}
     return Judgement(verdict, broken, samples, findings.unseen, facts)
 
 
 def _lost(history: History) -> Iterator[str]:
-    """Say what is lost of a history. What the cluster did with it, nobody can say: it is accused of nothing by that."""
+    """Describe the missing and corrupt lines of a history. They make the verdict unknown but are not violations."""
     calls = sum(numbers.stop - numbers.start for numbers in history.lost)
     if calls:
         first = f"call {history.lost[0].start}"
         yield f"the history lacks {first if calls == 1 else f'{calls} calls, {first} for example'}"
-    damaged = [one.line for one in history.strays if one.is_of_run]
+    damaged = [line.line for line in history.strays if line.is_of_run]
     if damaged:
         yield f"the history is damaged in {len(damaged)} lines, line {damaged[0]} for example"

@@ -1,1 +1,1 @@
-"""What came of a run: a few lines for people, JSON for programs, and a page with a timeline."""
+"""Presents the result of a chaos run as text, as JSON and as an HTML page with a timeline."""

@@ -1,4 +1,4 @@
-"""The page: verdict, figures, and a timeline of what was answered, how fast, and what was done to the cluster."""
+"""Builds the HTML report of a chaos run, with the verdict, the metrics and a timeline of responses and faults."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,7 +10,7 @@ from chaos.judge import Judgement, Verdict
 from chaos.report.plots import Axes, Band, Line, number_text, plot
 from chaos.report.summary import NS_PER_S, Summary, lines_of
 
-# What pages of reports and benchmarks share: a document of its own with tables and plots, with nothing to load.
+# HTML helpers shared with the benchmark reports. Each page is self-contained and loads no external resources.
 
 STYLE: Final = """
 body { font: 15px/1.5 system-ui, sans-serif; margin: 2rem auto; max-width: 62rem; padding: 0 1rem; color: #1f2937; }
@@ -22,7 +22,7 @@ td.number { text-align: right; font-variant-numeric: tabular-nums; } .void { col
 
 
 def document(title: str, verdict: str, parts: Iterable[str], *, sound: bool) -> str:
-    """Return the whole document. `sound`: whether its figures count, as the verdict says."""
+    """Return a complete HTML document. The verdict is highlighted in red unless `sound` is true."""
     return "\n".join(
         (
             f"<!doctype html><html lang='en'><head><meta charset='utf-8'><title>{escape(title)}</title>",
@@ -35,12 +35,12 @@ def document(title: str, verdict: str, parts: Iterable[str], *, sound: bool) -> 
 
 
 def named_values(rows: Mapping[str, object]) -> str:
-    """Return a table of names and values."""
+    """Return a two-column HTML table of names and values."""
     return table((), [(name, value) for name, value in rows.items()])
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Return a table whose first column has names, the others figures."""
+    """Return an HTML table with labels in the first column and right-aligned values in the others."""
     titles = "".join(f"<th>{escape(title)}</th>" for title in head)
     lines = (
         f"<tr><td>{escape(_text(name))}</td>"
@@ -58,58 +58,63 @@ def _text(value: object) -> str:
 
 
 STEPS_MAX: Final = 240
-"""Of the timeline."""
+"""Maximum number of time buckets in the timeline."""
 STEP_S_MIN: Final = 0.25
 BAND: Final = 1 / 400
-"""How wide a fault is drawn, of the whole."""
+"""Width of a fault's marker, as a fraction of the timeline."""
 
 
 def page_of(history: History, summary: Summary, judgement: Judgement) -> str:
-    """Return the whole document."""
+    """Return the HTML report of a run."""
     verdict = judgement.verdict
-    words = list(lines_of(summary, judgement))
-    figures = {
+    text_lines = list(lines_of(summary, judgement))
+    metrics = {
         name.replace("_", " "): value
         for name, value in vars(summary).items()
         if name not in ("faults", "unmended", "skipped")
     }
     faults = [
-        (f"{one.at_s:.1f} s", one.note, one.under_way, "for ever" if one.longest_wait_s is None else one.longest_wait_s)
-        for one in summary.faults
+        (
+            f"{fault.at_s:.1f} s",
+            fault.note,
+            fault.under_way,
+            "never answered" if fault.longest_wait_s is None else fault.longest_wait_s,
+        )
+        for fault in summary.faults
     ]
     parts = [
         "<h2>Timeline</h2>",
         *_timeline(history, summary),
         "<h2>Faults</h2>" if faults else "",
-        table(("when", "what", "payments under way", "longest wait, s"), faults) if faults else "",
-        "<h2>Figures</h2>",
-        named_values(figures),
-        "<h2>In words</h2>",
-        table((), [(line,) for line in words]),
+        table(("time", "fault", "payments in flight", "longest wait, s"), faults) if faults else "",
+        "<h2>Metrics</h2>",
+        named_values(metrics),
+        "<h2>Text report</h2>",
+        table((), [(line,) for line in text_lines]),
     ]
     return document(f"Chaos run {history.run}", verdict, parts, sound=verdict is Verdict.PASSED)
 
 
 def _timeline(history: History, summary: Summary) -> list[str]:
-    """Answers a second, and the longest that any of them took."""
+    """Return two plots over time: responses per second, and the latency of the slowest response."""
     step_s = max(STEP_S_MIN, summary.lasted_s / STEPS_MAX)
     answers, slowest, failed = Counter[int](), dict[int, float](), Counter[int]()
     for call in history.calls:
         if call.do == POST and call.answered_ns is not None:
-            at = int(call.answered_ns / NS_PER_S / step_s)
+            step = int(call.answered_ns / NS_PER_S / step_s)
             if call.told is None:
-                failed[at] += 1
+                failed[step] += 1
             else:
-                answers[at] += 1
-                slowest[at] = max(slowest.get(at, 0.0), (call.answered_ns - call.asked_ns) / NS_PER_S)
+                answers[step] += 1
+                slowest[step] = max(slowest.get(step, 0.0), (call.answered_ns - call.asked_ns) / NS_PER_S)
     steps = range(max([*answers, *failed], default=0) + 1)
     width_s = summary.lasted_s * BAND
-    bands = [Band("", one.at_s, one.at_s + width_s) for one in summary.faults]
+    bands = [Band("", fault.at_s, fault.at_s + width_s) for fault in summary.faults]
     rates = [
-        Line("answered", [(at * step_s, answers[at] / step_s) for at in steps]),
-        Line("without answer", [(at * step_s, failed[at] / step_s) for at in steps]),
+        Line("answered", [(step * step_s, answers[step] / step_s) for step in steps]),
+        Line("without answer", [(step * step_s, failed[step] / step_s) for step in steps]),
     ]
-    waits = [Line("slowest answer", [(at * step_s, slowest.get(at, 0.0)) for at in steps])]
+    waits = [Line("slowest answer", [(step * step_s, slowest.get(step, 0.0)) for step in steps])]
     return [
         plot(rates, Axes("seconds since the start", "posts a second", bands=bands)),
         plot(waits, Axes("seconds since the start", "seconds", bands=bands)),

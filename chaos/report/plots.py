@@ -1,4 +1,4 @@
-"""Plots as inline SVG: points and lines on two axes, drawn by the page's own text, with nothing to load."""
+"""Draws line charts as inline SVG, so that a report needs no scripts or external files."""
 
 import math
 from collections.abc import Sequence
@@ -13,21 +13,21 @@ TOP: Final = 14
 BOTTOM: Final = 42
 TICKS: Final = 6
 DOTS_MAX: Final = 10
-"""Of so few points each is seen: a line of one would be none."""
+"""A series with at most this many points also gets dot markers, because a single point draws no line."""
 COLOURS: Final = ("#0b6e99", "#c2410c", "#15803d", "#7e22ce", "#a16207", "#be123c")
 
 Point = tuple[float, float]
 
 
 class Line(NamedTuple):
-    """One named series."""
+    """A named series of (x, y) points."""
 
     name: str
     points: Sequence[Point]
 
 
 class Band(NamedTuple):
-    """A stretch of the x axis with a name."""
+    """A labelled range of the x axis, drawn as a shaded band."""
 
     name: str
     first: float
@@ -35,7 +35,7 @@ class Band(NamedTuple):
 
 
 class Axes(NamedTuple):
-    """What the axes show."""
+    """The axis labels of a chart, the scale of its y axis, and its shaded bands."""
 
     x: str
     y: str
@@ -44,7 +44,7 @@ class Axes(NamedTuple):
 
 
 class _Scale:
-    """From values to pixels."""
+    """Converts data values to pixel coordinates and chooses the axis ticks."""
 
     def __init__(self, lines: Sequence[Line], axes: Axes) -> None:
         xs = [x for line in lines for x, _ in line.points] or [0.0]
@@ -60,32 +60,32 @@ class _Scale:
             self.y_max = self.y_min * 10 if self.log else self.y_min + 1
 
     def x(self, value: float) -> float:
-        """Return the pixel of a value of x."""
+        """Return the horizontal pixel coordinate of an x value."""
         return LEFT + (WIDTH - LEFT - RIGHT) * (value - self.x_min) / (self.x_max - self.x_min)
 
     def y(self, value: float) -> float:
-        """Return the pixel of a value of y."""
-        low, high, at = self.y_min, self.y_max, value
+        """Return the vertical pixel coordinate of a y value."""
+        low, high, scaled = self.y_min, self.y_max, value
         if self.log:
-            low, high, at = math.log10(low), math.log10(high), math.log10(max(value, self.y_min))
-        return HEIGHT - BOTTOM - (HEIGHT - TOP - BOTTOM) * (at - low) / (high - low)
+            low, high, scaled = math.log10(low), math.log10(high), math.log10(max(value, self.y_min))
+        return HEIGHT - BOTTOM - (HEIGHT - TOP - BOTTOM) * (scaled - low) / (high - low)
 
     def y_ticks(self) -> list[float]:
-        """Return the values that get a line of the grid."""
+        """Return the y values at which grid lines are drawn."""
         if self.log:
             decades = range(round(math.log10(self.y_min)), round(math.log10(self.y_max)) + 1)
             return [10.0**decade for decade in decades]
         return [self.y_step * number for number in range(round(self.y_max / self.y_step) + 1)]
 
     def x_ticks(self) -> list[float]:
-        """Return the values of x that are written below."""
+        """Return the x values that are labelled on the axis."""
         step = _round_up((self.x_max - self.x_min) / TICKS)
         first = math.ceil(self.x_min / step)
         return [step * number for number in range(first, math.floor(self.x_max / step) + 1)]
 
 
 def plot(lines: Sequence[Line], axes: Axes) -> str:
-    """Draw lines; returns an <svg> element."""
+    """Draw the series as a line chart, and return the `<svg>` element."""
     scale = _Scale(lines, axes)
     parts = [f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(axes.y)}">']
     parts += [_band(scale, band) for band in axes.bands]
@@ -139,7 +139,7 @@ def _series(scale: _Scale, line: Line, number: int) -> str:
 
 
 def _round_up(value: float) -> float:
-    """Return the next number that is 1, 2 or 5 with zeros."""
+    """Round up to the nearest 1, 2 or 5 times a power of ten."""
     if value <= 0:
         return 1.0
     power = 10.0 ** math.floor(math.log10(value))
@@ -147,7 +147,7 @@ def _round_up(value: float) -> float:
 
 
 def number_text(value: float) -> str:
-    """Write a number as people read it: few digits, thousands apart."""
+    """Format a number with thousands separators, or with three significant digits if it is small and fractional."""
     if value == round(value) or abs(value) >= 100:
         return f"{value:,.0f}"
     return f"{value:.3g}"

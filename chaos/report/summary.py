@@ -1,4 +1,4 @@
-"""What happened in a run, in numbers; and the judge's words, for people and for programs."""
+"""Computes the statistics of a chaos run, and formats them with the verdict as text or JSON."""
 
 import math
 from collections import Counter
@@ -17,75 +17,84 @@ SKIPPED_TOLD_MAX: Final = 5
 
 @dataclass(frozen=True)
 class Fault:
-    """What somebody noted that they did, and what callers felt of it."""
+    """One noted fault and its effect on the payments around it."""
 
     at_s: float
     note: str
     kind: str
     under_way: int
-    """Payments that had been sent, and had no answer yet; then or a second later, where somebody noted it by hand."""
+    """The number of payments in flight at the time of the fault.
+
+    For a note written by hand, the count one second later is used if it is higher.
+    """
     longest_wait_s: float | None
-    """Of these and of those sent in the next second, from the fault on; None: some never had an answer."""
+    """The longest wait after the fault among payments in flight or sent within the next second.
+
+    This is None if one of those payments never received a response.
+    """
 
 
 @dataclass(frozen=True)
 class FaultKind:
-    """All faults of a kind."""
+    """Statistics for all faults of one kind."""
 
     kind: str
     times: int
     hit: int
-    """So many came while payments were under way."""
+    """The number of faults that occurred while payments were in flight."""
     median_wait_s: float
-    """Of the longest waits after each; infinite where some never had an answer."""
+    """The median of the faults' longest waits. A payment that never got a response counts as an infinite wait."""
     worst_wait_s: float
 
 
 @dataclass(frozen=True)
 class Summary:
-    """Of one run. Times are seconds."""
+    """The statistics of one run, with times in seconds. The field names are the keys of the JSON report."""
 
     run: str
     began_at: str
     lasted_s: float
     calls: int
     payments: int
-    """Transfers and chains, each once however often it was sent."""
+    """The number of distinct transfers and chains, not counting retries."""
     posted: int
     refused: int
     not_logged: int
-    """No call had an outcome, and each was told that nothing was logged."""
+    """The number of payments for which every attempt failed with an error saying that nothing was logged."""
     unanswered: int
     once_unknown: int
-    """Had a call that ended without word of what became of it."""
+    """The number of payments for which at least one attempt ended with an unknown outcome."""
     once_unknown_posted: int
     median_s: float
-    """From a payment's first call to its first answer, however often it was asked again."""
+    """The median time from a payment's first request to its first response, including retries."""
     p99_s: float
     worst_s: float
     longest_gap_s: float
-    """In which nothing was answered, while callers waited; until the load ended."""
+    """The longest period under load in which requests were waiting and none received a response."""
     longest_gap_at_s: float
     faults: list[Fault]
     unmended: list[str]
-    """What could not be broken, or not be mended in time."""
+    """Descriptions of the faults that could not be injected, or from which the cluster did not recover in time."""
     skipped: list[str]
-    """Lines of the history that are none of its own."""
+    """Descriptions of the history lines that could not be parsed."""
 
     @property
     def kinds(self) -> list[FaultKind]:
-        """The faults by kind, the most frequent first."""
+        """The fault statistics per kind, most frequent kind first."""
         counted = Counter(fault.kind for fault in self.faults)
-        return [_kind(kind, [one for one in self.faults if one.kind == kind]) for kind, _ in counted.most_common()]
+        return [
+            _kind(kind, [noted for noted in self.faults if noted.kind == kind]) for kind, _ in counted.most_common()
+        ]
 
 
 def summary_of(history: History, judgement: Judgement) -> Summary:
-    """Count."""
+    """Compute the statistics of a run from its history and check result."""
     payments = judgement.facts.payments
     ends = Counter(payment.took_effect if payment.answers else None for payment in payments)
     unknown = [payment for payment in payments if payment.is_open]
     never = sum(payment.took_effect is None for payment in payments)
-    waits = sorted((one.known_ns - one.asked_ns) / NS_PER_S for one in payments if one.answers) or [0.0]
+    answered = [payment for payment in payments if payment.answers]
+    waits = sorted((payment.known_ns - payment.asked_ns) / NS_PER_S for payment in answered) or [0.0]
     gap_s, gap_at_s = _longest_gap(history)
     return Summary(
         run=history.run,
@@ -106,35 +115,36 @@ def summary_of(history: History, judgement: Judgement) -> Summary:
         longest_gap_at_s=round(gap_at_s, LATENCY_DIGITS),
         faults=[_felt(note, payments) for note in history.notes if note.kind not in (REMARK, UNMENDED)],
         unmended=[note.text for note in history.notes if note.kind == UNMENDED],
-        skipped=[f"line {one.line}, {one.text!r}" for one in history.strays],
+        skipped=[f"line {line.line}, {line.text!r}" for line in history.strays],
     )
 
 
 def lines_of(summary: Summary, judgement: Judgement) -> Iterator[str]:
-    """Say it to people; the verdict last."""
-    one = summary
-    yield f"{one.payments} payments in {one.lasted_s:g} s: {one.posted} posted, {one.refused} refused"
-    if one.not_logged:
-        yield f"{one.not_logged} were turned away, and nothing of them was logged"
-    if one.once_unknown:
-        ends = f"asked again, {one.once_unknown_posted} turned out to be posted"
-        yield f"{one.once_unknown} had a call without an answer; {ends}, and {one.unanswered} stayed unknown"
-    yield f"answered after {one.median_s * 1000:.1f} ms (median), {one.p99_s:.3f} s (p99), {one.worst_s:.3f} s (worst)"
-    gap = f"{one.longest_gap_s:.3f} s, {one.longest_gap_at_s:.0f} s after the start"
+    """Yield the lines of the text report. The last line is the verdict."""
+    yield f"{summary.payments} payments in {summary.lasted_s:g} s: {summary.posted} posted, {summary.refused} refused"
+    if summary.not_logged:
+        yield f"{summary.not_logged} were rejected before being logged, so they moved no money"
+    if summary.once_unknown:
+        ends = f"retries showed that {summary.once_unknown_posted} were posted, {summary.unanswered} stayed unknown"
+        yield f"{summary.once_unknown} had an attempt with an unknown outcome; {ends}"
+    tail = f"{summary.p99_s:.3f} s (p99), {summary.worst_s:.3f} s (worst)"
+    yield f"answered after {summary.median_s * 1000:.1f} ms (median), {tail}"
+    gap = f"{summary.longest_gap_s:.3f} s, {summary.longest_gap_at_s:.0f} s after the start"
     yield f"longest time without any answer under load: {gap}"
-    if one.faults:
-        whole = _kind("", one.faults)
-        waits = _waits(whole)
-        yield f"{whole.times} faults noted, {whole.hit} of them hit payments under way; then somebody waited {waits}"
-    if len(kinds := one.kinds) > 1:
+    if summary.faults:
+        all_faults = _kind("", summary.faults)
+        waits = _waits(all_faults)
+        counts = f"{all_faults.times} faults noted, {all_faults.hit} of them hit payments in flight"
+        yield f"{counts}; longest wait after a fault: {waits}"
+    if len(kinds := summary.kinds) > 1:
         for kind in kinds:
             yield f"  {kind.kind}: {kind.times}, {kind.hit} hit; {_waits(kind)}"
-    for sentence in one.unmended:
+    for sentence in summary.unmended:
         yield f"not as planned: {sentence}"
-    for sentence in one.skipped[:SKIPPED_TOLD_MAX]:
-        yield f'skipped {sentence}: no run writes that, and notes are written {{"note": "killed a"}}'
-    if len(one.skipped) > SKIPPED_TOLD_MAX:
-        yield f"skipped {len(one.skipped) - SKIPPED_TOLD_MAX} more lines"
+    for sentence in summary.skipped[:SKIPPED_TOLD_MAX]:
+        yield f'skipped {sentence}: not a history line; write a note as {{"note": "killed a"}}'
+    if len(summary.skipped) > SKIPPED_TOLD_MAX:
+        yield f"skipped {len(summary.skipped) - SKIPPED_TOLD_MAX} more lines"
     for promise, times in judgement.broken.items():
         yield f"BROKEN {times} times: {promise}"
         for finding in judgement.samples:
@@ -146,13 +156,13 @@ def lines_of(summary: Summary, judgement: Judgement) -> Iterator[str]:
 
 
 def json_of(summary: Summary, judgement: Judgement) -> dict[str, object]:
-    """Say it to programs."""
+    """Return the JSON report as a dictionary."""
     return {
         "verdict": judgement.verdict,
         "broken": {promise.name: times for promise, times in judgement.broken.items()},
         "examples": [
-            {"promise": one.promise.name, "at_s": one.at_ns / NS_PER_S, "what": one.sentence}
-            for one in judgement.samples
+            {"promise": violation.promise.name, "at_s": violation.at_ns / NS_PER_S, "what": violation.sentence}
+            for violation in judgement.samples
         ],
         "unknown": judgement.unseen,
         **asdict(summary),
@@ -160,8 +170,8 @@ def json_of(summary: Summary, judgement: Judgement) -> dict[str, object]:
 
 
 def _kind(kind: str, faults: Sequence[Fault]) -> FaultKind:
-    waits = sorted(math.inf if one.longest_wait_s is None else one.longest_wait_s for one in faults)
-    return FaultKind(kind, len(faults), sum(one.under_way > 0 for one in faults), waits[len(waits) // 2], waits[-1])
+    waits = sorted(math.inf if fault.longest_wait_s is None else fault.longest_wait_s for fault in faults)
+    return FaultKind(kind, len(faults), sum(fault.under_way > 0 for fault in faults), waits[len(waits) // 2], waits[-1])
 
 
 def _waits(kind: FaultKind) -> str:
@@ -173,23 +183,25 @@ def _waits(kind: FaultKind) -> str:
 
 
 def _felt(note: Note, payments: list[Payment]) -> Fault:
-    # What was turned away has no answer, and needs none.
+    # Ignore payments that were rejected without being logged, because they are not waiting for a response.
     soon_ns = note.at_ns + NS_PER_S
-    waited = [one for one in payments if (one.answers or one.is_open) and one.known_ns > note.at_ns]
-    felt = [one for one in waited if one.asked_ns < soon_ns]
-    under_way = sum(one.asked_ns < note.at_ns for one in waited)
-    if note.kind is None:  # somebody wrote it by hand, a moment before or after
-        under_way = max(under_way, sum(one.known_ns > soon_ns for one in felt))
-    longest_s = max((one.known_ns - max(one.asked_ns, note.at_ns) for one in felt), default=0) / NS_PER_S
-    is_over = all(one.known_ns < NEVER for one in felt)
+    waited = [payment for payment in payments if (payment.answers or payment.is_open) and payment.known_ns > note.at_ns]
+    affected = [payment for payment in waited if payment.asked_ns < soon_ns]
+    under_way = sum(payment.asked_ns < note.at_ns for payment in waited)
+    if note.kind is None:  # a note written by hand may be slightly early or late
+        under_way = max(under_way, sum(payment.known_ns > soon_ns for payment in affected))
+    longest_s = (
+        max((payment.known_ns - max(payment.asked_ns, note.at_ns) for payment in affected), default=0) / NS_PER_S
+    )
+    all_answered = all(payment.known_ns < NEVER for payment in affected)
     at_s = round(note.at_ns / NS_PER_S, LATENCY_DIGITS)
     return Fault(
-        at_s, note.text, note.kind or note.text, under_way, round(longest_s, LATENCY_DIGITS) if is_over else None
+        at_s, note.text, note.kind or note.text, under_way, round(longest_s, LATENCY_DIGITS) if all_answered else None
     )
 
 
 def _longest_gap(history: History) -> tuple[float, float]:
-    """Return how long no caller got an answer though one waited, at most, and when that began."""
+    """Return the length and start time, in seconds, of the longest period with waiting requests and no response."""
     over_ns = history.ended_ns if history.over_ns is None else history.over_ns
     moments: list[tuple[int, bool]] = []
     for call in history.calls:
@@ -198,7 +210,7 @@ def _longest_gap(history: History) -> tuple[float, float]:
             moments.append((call.answered_ns, True))
     longest = at_ns = 0
     since_ns: int | None = None
-    for moment_ns, is_answer in sorted(one for one in moments if one[0] <= over_ns):
+    for moment_ns, is_answer in sorted(entry for entry in moments if entry[0] <= over_ns):
         if is_answer:
             if since_ns is not None and moment_ns - since_ns > longest:
                 longest, at_ns = moment_ns - since_ns, since_ns

@@ -1,1 +1,1 @@
-"""Asks a running cluster for whatever a bank asks, by the public client, and writes down all of it."""
+"""Generates a banking workload against a running cluster through the public client, and records every call."""

@@ -1,4 +1,4 @@
-"""Calls the cluster by the public client. The history has each call before it is sent, and its answer after."""
+"""Calls the cluster through the public client, recording each request before it is sent and each response after."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -34,7 +34,7 @@ Answer = TypeVar("Answer")
 NS_PER_S: Final = 10**9
 PAGE_LINES: Final = 4000
 FOLLOWED_S: Final = (0.5, 5.0, 20.0)
-"""How long somebody follows one server, before they go on elsewhere with the cursor that they were told."""
+"""The successive durations for which a subscriber uses one server before resuming on the next from its cursor."""
 PAUSE_S: Final = 0.5
 _CONSISTENCIES: Final = {
     BALANCES: Consistency.LINEARIZABLE,
@@ -44,7 +44,7 @@ _CONSISTENCIES: Final = {
 
 
 class Recorder:
-    """Of one run. Every method returns None where there was no answer."""
+    """Makes and records the calls of one run. A failed read returns None, and a failed post returns its `Fault`."""
 
     def __init__(
         self,
@@ -54,29 +54,31 @@ class Recorder:
         ledger: int,
         after_ns: int = 0,
     ) -> None:
-        """`servers`: clients of the same cluster, each of which asks another server first. `after_ns`: the run's time
-        now."""
+        """`servers` are clients of one cluster that each prefer a different server.
+
+        `after_ns` starts the run's clock.
+        """
         self.servers, self._writer, self._ledger = servers, writer, ledger
-        self._ids = {name: bytes.fromhex(one.id) for name, one in accounts.items()}
+        self._ids = {name: bytes.fromhex(account.id) for name, account in accounts.items()}
         self._loop = asyncio.get_running_loop()
         self._began_s = self._loop.time() - after_ns / NS_PER_S
         self.ends: dict[int, int] = {}
-        """By group: the last position that a payment was told to have."""
+        """Per group, the highest journal position in any response to a post."""
 
     def now_ns(self) -> int:
-        """Return the run's time."""
+        """Return the nanoseconds since the start of the run."""
         return int((self._loop.time() - self._began_s) * NS_PER_S)
 
     def note(self, text: str, kind: str) -> None:
-        """Note what is done to the cluster; `kind` as in `history.Note`."""
+        """Record a note about a fault. For `kind`, see `history.HistoryNote`."""
         self._writer.note(self.now_ns(), text, kind)
 
     def over(self) -> None:
-        """Note that callers have stopped."""
+        """Record the end of the load."""
         self._writer.over(self.now_ns())
 
     async def post(self, by: str, legs: Sequence[Leg], through: int, timeout_s: float) -> list[Told] | Fault:
-        """Post a transfer or a chain."""
+        """Post a transfer or chain through client number `through`, and return its results or its `Fault`."""
         transfers = [self._transfer(leg) for leg in legs]
         number = self._writer.ask(self.now_ns(), POST, by, through, legs=legs)
         try:
@@ -84,37 +86,40 @@ class Recorder:
         except Fault as fault:
             self._fail(number, fault)
             return fault
-        told = [Told(one.outcome.name, one.timestamp, one.group, one.position, one.replayed) for one in results]
-        self._writer.answer(number, self.now_ns(), told)
-        self.saw(told)
-        return told
+        leg_results = [
+            Told(result.outcome.name, result.timestamp, result.group, result.position, result.replayed)
+            for result in results
+        ]
+        self._writer.answer(number, self.now_ns(), leg_results)
+        self.saw(leg_results)
+        return leg_results
 
     def saw(self, told: Iterable[Told]) -> None:
-        """Know how far the journals are, at least."""
-        for one in told:
-            if one.position is not None:
-                self.ends[one.group] = max(one.position, self.ends.get(one.group, 0))
+        """Update the highest known journal position of each group from `results`."""
+        for result in told:
+            if result.position is not None:
+                self.ends[result.group] = max(result.position, self.ends.get(result.group, 0))
 
     async def balances(
         self, by: str, names: Sequence[str], through: int, timeout_s: float, do: str = BALANCES
     ) -> list[Held] | None:
-        """Read what accounts hold; `do`: BALANCES, OWN or STALE."""
+        """Read account balances. `do` selects the consistency level: BALANCES, OWN or STALE."""
 
         async def read() -> list[Held]:
-            ids, fresh = [self._ids[name] for name in names], _CONSISTENCIES[do]
-            found = await self.servers[through].accounts(ids, consistency=fresh, timeout_s=timeout_s)
-            return [_held(one) if one else Held(0, 0, 0, 0, 0) for one in found]
+            ids, consistency = [self._ids[name] for name in names], _CONSISTENCIES[do]
+            states = await self.servers[through].accounts(ids, consistency=consistency, timeout_s=timeout_s)
+            return [_held(state) if state else Held(0, 0, 0, 0, 0) for state in states]
 
         return await self._read(do, by, through, names, read)
 
     async def past(
         self, by: str, names: Sequence[str], time: int, through: int, timeout_s: float
     ) -> list[PastHeld] | None:
-        """Read what accounts held at a time, each by a call of its own."""
+        """Read the balances of accounts at a past time, with one concurrent request per account."""
 
         async def one(name: str) -> PastHeld:
-            found = await self.servers[through].balance_at(self._ids[name], time, timeout_s=timeout_s)
-            return PastHeld(found.debits_posted, found.credits_posted, found.read_at.as_of)
+            balance = await self.servers[through].balance_at(self._ids[name], time, timeout_s=timeout_s)
+            return PastHeld(balance.debits_posted, balance.credits_posted, balance.read_at.as_of)
 
         async def read() -> list[PastHeld]:
             return list(await asyncio.gather(*map(one, names)))
@@ -122,18 +127,19 @@ class Recorder:
         return await self._read(PAST, by, through, names, read, time)
 
     async def holds(self, by: str, ids: Sequence[str], through: int, timeout_s: float) -> list[HoldState] | None:
-        """Read how far holds are."""
+        """Read the state and remaining amount of reservations."""
 
         async def read() -> list[HoldState]:
-            found = await self.servers[through].transfers(map(bytes.fromhex, ids), timeout_s=timeout_s)
+            transfers = await self.servers[through].transfers(map(bytes.fromhex, ids), timeout_s=timeout_s)
             return [
-                HoldState(one.reservation_state.name, one.remaining) if one else HoldState("NONE", 0) for one in found
+                HoldState(transfer.reservation_state.name, transfer.remaining) if transfer else HoldState("NONE", 0)
+                for transfer in transfers
             ]
 
         return await self._read(HOLDS, by, through, ids, read)
 
     async def statement(self, by: str, name: str, through: int, timeout_s: float) -> int | None:
-        """Read an account's whole statement; return how many lines it has."""
+        """Read an account's complete statement, and return its number of lines."""
         number = self._writer.ask(self.now_ns(), STATEMENT, by, through, names=[name])
         count = 0
         pages = self.servers[through].statement_pages(self._ids[name], page_entries=PAGE_LINES, timeout_s=timeout_s)
@@ -141,15 +147,15 @@ class Recorder:
             async for page in pages:
                 lines = [
                     Line(
-                        one.transfer_id.hex(),
-                        one.side.name,
-                        one.amount,
-                        one.running_balance,
-                        one.timestamp,
-                        one.group,
-                        one.position,
+                        entry.transfer_id.hex(),
+                        entry.side.name,
+                        entry.amount,
+                        entry.running_balance,
+                        entry.timestamp,
+                        entry.group,
+                        entry.position,
                     )
-                    for one in page
+                    for entry in page
                 ]
                 self._writer.page(number, lines)
                 count += len(lines)
@@ -160,34 +166,39 @@ class Recorder:
         return count
 
     async def events(self, by: str, begin_ns: int, over: asyncio.Event) -> int | None:
-        """Follow the accounts from a time on until `over`, and until all is told that was answered by then; return how
-        many events there were."""
+        """Subscribe to the run's accounts from `begin_ns`, and return the number of events received.
+
+        The subscription ends after `over` is set and the stream has passed every acknowledged payment.
+        """
         number = self._writer.ask(self.now_ns(), EVENTS, by, names=self._ids, time=begin_ns)
         cursor: str | int = begin_ns
         count = 0
-        for server, lasts_s in zip(cycle(self.servers), cycle(FOLLOWED_S), strict=False):
-            leaves_s = self._loop.time() + lasts_s
+        for server, duration_s in zip(cycle(self.servers), cycle(FOLLOWED_S), strict=False):
+            switch_at_s = self._loop.time() + duration_s
             try:
-                async with aclosing(server.event_batches(cursor, accounts=self._ids.values(), refusals=True)) as told:
-                    async for batch in told:
+                async with aclosing(
+                    server.event_batches(cursor, accounts=self._ids.values(), refusals=True)
+                ) as batches:
+                    async for batch in batches:
                         cursor = batch.cursor
                         if batch:
-                            self._writer.page(number, [_event(one) for one in batch])
+                            self._writer.page(number, [_event(event) for event in batch])
                             count += len(batch)
                         if over.is_set() and self._has_ended(batch.places):
                             self._writer.answer(number, self.now_ns(), count)
                             return count
-                        if self._loop.time() > leaves_s:
+                        if self._loop.time() > switch_at_s:
                             break
             except Fault as fault:
-                if not fault.told.is_transient:  # once it has begun, it is refused the place that it was told
+                # a permanent error after the first batch means that a valid cursor was refused
+                if not fault.told.is_transient:
                     self._writer.fail(number, self.now_ns(), str(fault), unknown=cursor == begin_ns)
                     return None
                 await asyncio.sleep(PAUSE_S)
         return None
 
     def _has_ended(self, places: Mapping[int, Place]) -> bool:
-        """Whether events are told up to the last payment that was answered."""
+        """Return whether the stream has passed the last acknowledged payment in every group."""
         return all(group in places and places[group].position > end for group, end in self.ends.items())
 
     async def _read(
@@ -201,15 +212,15 @@ class Recorder:
     ) -> list[Answer] | None:
         number = self._writer.ask(self.now_ns(), do, by, through, names=names, time=time)
         try:
-            told = await read()
+            results = await read()
         except Fault as fault:
             self._fail(number, fault)
             return None
-        self._writer.answer(number, self.now_ns(), told)
-        return told
+        self._writer.answer(number, self.now_ns(), results)
+        return results
 
     def _fail(self, number: int, fault: Fault) -> None:
-        # A chain's fault has the ids of every leg whose outcome is unknown.
+        # A chain's fault lists the ids of all legs whose outcome is unknown.
         unknown = fault.outcome_unknown or bool(fault.ids)
         self._writer.fail(number, self.now_ns(), str(fault), unknown=unknown)
 

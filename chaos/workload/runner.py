@@ -1,4 +1,4 @@
-"""A run: accounts of its own, callers at a steady rate, then an answer for everything, and a last look at the books."""
+"""Drives a chaos run: creates accounts, generates load, retries unknown outcomes and reads the final state."""
 
 import asyncio
 import math
@@ -19,40 +19,40 @@ from postingengine import Account as NewAccount
 from postingengine import AccountFlag, AsyncClient, Limits
 
 SCENARIOS_MAX: Final = 300
-"""Under way at a time: while nothing is answered, no more are begun."""
+"""Maximum number of concurrent scenarios. No new ones start while the cluster is not responding."""
 ASKING_AGAIN: Final = 8
 UNANSWERED_MAX: Final = 5000
-"""With more payments without an answer, no new ones are sent."""
+"""No new scenarios start while this many payments have an unknown outcome."""
 PAUSE_S: Final = 0.05
 PAUSE_S_MAX: Final = 1.0
 TOLD_EVERY_S: Final = 5.0
 HOLDS_A_CALL: Final = 500
 STATEMENTS_AT_ONCE: Final = 16
-"""More than the accounts of a silent group or two, so that the others are read."""
+"""Number of statements read concurrently. It is high enough that an unresponsive group does not block the others."""
 ENDING: Final = 0.25
-"""The share of the time to settle in which callers may end what they began; and, last, that for the books."""
+"""The fraction of the settle time allowed for running scenarios to finish, and also reserved for the final reads."""
 LAST: Final = "last look"
 RUN_BYTES: Final = 4
-"""Of a run's name, which is its own whatever the seed: by that it would meet the accounts of the run before."""
+"""Random bytes in a run's name. They ignore the seed, so that a repeated run does not reuse earlier accounts."""
 
 
 class Plan(NamedTuple):
-    """What a run is to do."""
+    """The parameters of a chaos run."""
 
     ledger: int
     rate: float
-    """Scenarios begun a second; each is one to four calls."""
+    """Scenarios started per second. Each makes one to four calls."""
     seconds: float | None
-    """None: until stopped."""
+    """The duration of the load, or None to run until stopped."""
     settle_s: float
-    """How long the cluster has in the end to answer for everything."""
+    """The time allowed after the load for retries and the final reads."""
     seed: int
     day_max: int = 0
-    """Of each wallet, minor units; 0: none."""
+    """Each wallet's daily debit limit in minor units, or 0 for no limit."""
 
 
 class Progress(NamedTuple):
-    """How far a run is."""
+    """A periodic progress report: the elapsed time and the numbers of answered and unanswered payments."""
 
     elapsed_s: float
     answered: int
@@ -67,9 +67,9 @@ async def run(
     tell: Callable[[Progress], None],
     breaker: Breaker | None = None,
 ) -> None:
-    """Write the history of a run to a new file. Raises `Fault` if not even the accounts could be made.
+    """Run the workload and write its history to a new file. Raises `Fault` if the accounts cannot be created.
 
-    `breaker`: breaks the cluster under the load.
+    If `injector` is given, it injects faults during the load.
     """
     rng, name = random.Random(plan.seed), secrets.token_hex(RUN_BYTES)
     accounts = accounts_of(name, plan.day_max)
@@ -79,26 +79,26 @@ async def run(
         recorder = Recorder(servers, writer, accounts, plan.ledger)
         callers = Callers(recorder, accounts, rng)
         await callers.fund()
-        following = _Following(recorder, begin_ns)
-        telling = asyncio.create_task(_tell(recorder, callers, tell))
-        breaking = asyncio.create_task(breaker.go_on(recorder.note)) if breaker else None
+        subscriber = _Following(recorder, begin_ns)
+        progress_task = asyncio.create_task(_tell(recorder, callers, tell))
+        injection_task = asyncio.create_task(breaker.go_on(recorder.note)) if breaker else None
         try:
             end_s = await _play(recorder, callers, plan, stopped)
             if breaker is not None:
                 breaker.end()
-            await _look_last(recorder, callers, list(accounts), end_s, plan.settle_s * ENDING, following)
-            if breaking is not None:  # all is mended, then
-                await breaking
+            await _look_last(recorder, callers, list(accounts), end_s, plan.settle_s * ENDING, subscriber)
+            if injection_task is not None:  # wait until every fault is undone
+                await injection_task
         finally:
-            telling.cancel()
-            await following.close()
-            if breaking is not None:  # what it froze goes on
-                breaking.cancel()
-                await asyncio.gather(breaking, return_exceptions=True)
+            progress_task.cancel()
+            await subscriber.close()
+            if injection_task is not None:  # cancelling resumes any frozen process
+                injection_task.cancel()
+                await asyncio.gather(injection_task, return_exceptions=True)
 
 
 async def settle(servers: Sequence[AsyncClient], path: Path, settle_s: float, tell: Callable[[Progress], None]) -> None:
-    """Go on with a run that ended before all was answered: ask for that again, and look at the books."""
+    """Resume an unfinished run: retry the payments with unknown outcomes, and read the final state."""
     writer, history = Writer.going_on(path)
     facts = Facts(history)
     with writer:
@@ -106,79 +106,79 @@ async def settle(servers: Sequence[AsyncClient], path: Path, settle_s: float, te
             writer.over(history.ended_ns, is_cut=True)
         recorder = Recorder(servers, writer, history.accounts, history.ledger, history.ended_ns + NS_PER_S)
         for payment in facts.payments:
-            recorder.saw(told for _, answer in payment.answers for told in answer)
-        begun = next((call for call in history.calls if call.do == EVENTS), None)
-        following = _Following(recorder, begun.time) if begun else None
+            recorder.saw(result for _, answer in payment.answers for result in answer)
+        first_subscription = next((call for call in history.calls if call.do == EVENTS), None)
+        subscriber = _Following(recorder, first_subscription.time) if first_subscription else None
         callers = Callers(recorder, history.accounts, random.Random())
-        callers.unanswered.extend((LAST, one.legs) for one in facts.payments if one.took_effect is None)
-        callers.holds += [leg.id for one in facts.payments for leg in one.legs if leg.kind == "RESERVE"]
-        telling = asyncio.create_task(_tell(recorder, callers, tell))
+        callers.unanswered.extend((LAST, earlier.legs) for earlier in facts.payments if earlier.took_effect is None)
+        callers.holds += [leg.id for earlier in facts.payments for leg in earlier.legs if leg.kind == "RESERVE"]
+        progress_task = asyncio.create_task(_tell(recorder, callers, tell))
         try:
             end_s = asyncio.get_running_loop().time() + settle_s
-            await _look_last(recorder, callers, list(history.accounts), end_s, settle_s * ENDING, following)
+            await _look_last(recorder, callers, list(history.accounts), end_s, settle_s * ENDING, subscriber)
         finally:
-            telling.cancel()
-            if following is not None:
-                await following.close()
+            progress_task.cancel()
+            if subscriber is not None:
+                await subscriber.close()
 
 
 class _Following:
-    """Somebody who follows the run's accounts from the beginning, while it lasts; and, in the end, all of it again."""
+    """Subscribes to the run's accounts throughout the run, and reads all events a second time at the end."""
 
     def __init__(self, recorder: Recorder, begin_ns: int) -> None:
         self._recorder, self._begin_ns, self._over = recorder, begin_ns, asyncio.Event()
         self._live = asyncio.create_task(recorder.events("events", begin_ns, self._over))
 
     async def end(self) -> None:
-        """Return once all that was answered was told, both times."""
+        """Wait until both the live stream and a new stream from the start have passed every acknowledged payment."""
         self._over.set()
         await asyncio.gather(self._live, self._recorder.events(LAST, self._begin_ns, self._over))
 
     async def close(self) -> None:
-        """Follow no more."""
+        """Cancel the live subscription."""
         self._live.cancel()
         await asyncio.gather(self._live, return_exceptions=True)
 
 
 async def _open_accounts(server: AsyncClient, accounts: dict[str, Account], ledger: int) -> int:
-    """Return when the first of them was made, nanoseconds since 1970."""
+    """Create the run's accounts, and return the earliest creation time in nanoseconds since 1970."""
     limited = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
-    new = [
+    new_accounts = [
         NewAccount(
-            bytes.fromhex(one.id),
+            bytes.fromhex(account.id),
             ledger,
-            flags=limited if one.is_limited else AccountFlag.NONE,
-            debit_limits=Limits(day_max=one.day_max) if one.day_max else None,
+            flags=limited if account.is_limited else AccountFlag.NONE,
+            debit_limits=Limits(day_max=account.day_max) if account.day_max else None,
         )
-        for one in accounts.values()
+        for account in accounts.values()
     ]
-    made = (await server.create_accounts(new, timeout_s=PATIENT_S)).results()
-    return min(one.timestamp for one in made)
+    results = (await server.create_accounts(new_accounts, timeout_s=PATIENT_S)).results()
+    return min(result.timestamp for result in results)
 
 
 async def _play(recorder: Recorder, callers: Callers, plan: Plan, stopped: asyncio.Event) -> float:
-    """Begin scenarios at the rate, and ask again for what has no answer, until the time is over.
+    """Start scenarios at the planned rate and retry unknown outcomes, until the load ends.
 
-    Returns by when, on the loop's clock, all is to be answered.
+    Returns the deadline for settling, on the event loop's clock.
     """
-    loop, under_way = asyncio.get_running_loop(), set[asyncio.Task[None]]()
+    loop, running = asyncio.get_running_loop(), set[asyncio.Task[None]]()
     next_s = loop.time()
     end_s = math.inf if plan.seconds is None else next_s + plan.seconds
     async with asyncio.TaskGroup() as group:
-        again = [group.create_task(_ask_again(callers)) for _ in range(ASKING_AGAIN)]
+        retry_tasks = [group.create_task(_ask_again(callers)) for _ in range(ASKING_AGAIN)]
         while not stopped.is_set() and loop.time() < end_s:
-            if len(under_way) < SCENARIOS_MAX and len(callers.unanswered) < UNANSWERED_MAX:
+            if len(running) < SCENARIOS_MAX and len(callers.unanswered) < UNANSWERED_MAX:
                 task = group.create_task(callers.next())
-                under_way.add(task)
-                task.add_done_callback(under_way.discard)
+                running.add(task)
+                task.add_done_callback(running.discard)
             next_s = max(next_s + 1 / plan.rate, loop.time())
             await asyncio.sleep(next_s - loop.time())
         recorder.over()
         settled_s = loop.time() + plan.settle_s
-        if under_way:
-            await asyncio.wait(under_way, timeout=plan.settle_s * ENDING)
-        for one in [*again, *under_way]:
-            one.cancel()
+        if running:
+            await asyncio.wait(running, timeout=plan.settle_s * ENDING)
+        for pending in [*retry_tasks, *running]:
+            pending.cancel()
     return settled_s
 
 
@@ -197,9 +197,10 @@ async def _look_last(
     books_s: float,
     following: _Following | None,
 ) -> None:
-    """Ask until everything has its answer, then read it all. What is not told in time stays unknown.
+    """Retry until every payment has an outcome, then read the final balances, statements and events.
 
-    `books_s`: of the time until the end, what is left for the books whatever has no answer.
+    The last `final_reads_s` seconds before `end_s` are reserved for those reads. Anything unanswered by then stays
+    unknown.
     """
     with suppress(TimeoutError):
         async with asyncio.timeout_at(end_s - books_s):
@@ -214,10 +215,10 @@ async def _look_last(
 
 
 async def _ask_all(recorder: Recorder, callers: Callers) -> None:
-    """Ask until every payment has its answer, and every hold has ended."""
+    """Retry until every payment has an outcome, then wait until every reservation has ended."""
 
     async def answered() -> bool | None:
-        """Whether nothing is left to ask for."""
+        """Retry the unanswered payments. Return True if none is left, or None after a failure."""
         while callers.unanswered:
             if not await callers.ask_unanswered(PATIENT_S):
                 return None
@@ -227,10 +228,10 @@ async def _ask_all(recorder: Recorder, callers: Callers) -> None:
     left = list(callers.holds)
 
     async def ended() -> bool | None:
-        """Whether no hold is open any more."""
+        """Return True if no reservation is still open, and otherwise None."""
         for first in range(0, len(left), HOLDS_A_CALL):
             states = await recorder.holds(LAST, left[first : first + HOLDS_A_CALL], 0, PATIENT_S)
-            if states is None or any(one.state == "OPEN" for one in states):
+            if states is None or any(state.state == "OPEN" for state in states):
                 del left[:first]
                 return None
         return True
@@ -249,7 +250,7 @@ async def _read_statements(recorder: Recorder, names: Sequence[str]) -> None:
 
 
 async def _insist(ask: Callable[[], Awaitable[object]]) -> None:
-    """Ask until there is an answer."""
+    """Call `request` with exponential back-off until it returns something other than None."""
     pause_s = PAUSE_S
     while await ask() is None:
         await asyncio.sleep(pause_s)

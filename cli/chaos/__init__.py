@@ -1,2 +1,1 @@
-"""`posting-engine chaos --break`: the cluster of an `up` on this machine, as `chaos.fault_injection` breaks and
-mends it."""
+"""The `posting-engine chaos` command, and its adapters for injecting faults into a cluster on this machine."""

@@ -1,4 +1,4 @@
-"""A cluster that `up` runs on this machine, broken and mended as its operator would."""
+"""Finds, checks and repairs the processes of a local cluster that `posting-engine up` supervises."""
 
 import asyncio
 import json
@@ -27,45 +27,45 @@ from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDesc
 
 LOOK_S: Final = 0.1
 FOUND_S: Final = 3.0
-"""How long a replica that runs on a damaged folder may take to find that, before it is stopped."""
+"""How long a replica may keep running on a damaged folder before it is killed so that it can be replaced."""
 REPLACED_S_MAX: Final = 60.0
 RESTARTED_S_MAX: Final = 180.0
 ASK_S_MAX: Final = 3.0
 LAG_MAX: Final = 100
-"""In log records: under load a replica is always a few behind."""
+"""A replica counts as recovered if it lags by at most this many log records. Some lag is normal under load."""
 
 
 class RunningCluster:
-    """Of one folder; raises `EngineStopped` where no `up` runs it."""
+    """The cluster that `up` runs in one folder. Creating it raises `EngineStopped` if no `up` is running there."""
 
     def __init__(self, folder: Path) -> None:
-        """Find its supervisor."""
+        """Find the cluster's supervisor process, and load its configuration and credentials."""
         self._logs, self._path = folder / LOGS_FOLDER, folder / FILE_NAME
         supervisor = supervisor_of(self._logs)
         if supervisor is None:
-            words = f"no `posting-engine up` runs the cluster of {folder}: name its --folder, or break it by --fault"
-            raise EngineStopped(ExitCode.USAGE, words)
+            message = f"no `posting-engine up` runs the cluster of {folder}: name its --folder, or break it by --fault"
+            raise EngineStopped(ExitCode.USAGE, message)
         self._supervisor, self._config = supervisor, load_config(self._path)
         self._credentials = own_credentials(self._config)
         self.folders = {
-            f"node {group.group}/{one.id}": Path(one.folder)
+            f"node {group.group}/{replica.id}": Path(replica.folder)
             for group in self._config.groups
-            for one in group.replicas
-            if len(group.replicas) > 1  # nothing stands in for the data of one alone
+            for replica in group.replicas
+            if len(group.replicas) > 1  # a group's only replica cannot be replaced
         }
 
     def processes(self) -> dict[str, int]:
-        """Return what runs now, by name."""
+        """Return the process ids of the running nodes and routers by name."""
         return serving_processes(self._supervisor)
 
     def restart(self) -> Fault:
-        """Return the restart of everything, one process after the other."""
+        """Return the fault that performs a rolling restart of all processes."""
 
         async def restart_all(_: Hurt) -> str:
-            asked_ns = time.monotonic_ns()
+            requested_ns = time.monotonic_ns()
             send(self._supervisor, RELOAD)
             try:
-                await asyncio.to_thread(until_reloaded, self._logs, self._supervisor, asked_ns, RESTARTED_S_MAX)
+                await asyncio.to_thread(until_reloaded, self._logs, self._supervisor, requested_ns, RESTARTED_S_MAX)
             except EngineStopped as stopped:
                 return str(stopped)
             return ""
@@ -73,23 +73,23 @@ class RunningCluster:
         return Fault("restart all", "", EVERYTHING, restart_all)
 
     async def replace(self, node: str) -> str:
-        """Give up a node's folder, and have another one stand in for it; return what went wrong."""
+        """Delete a node's folder and run `replace` for it. Return an error message, or an empty string on success."""
         if not await self._until_down(node):
             return f"it does not stay down without its folder for {REPLACED_S_MAX:g} s"
         folder, (group, replica) = self.folders[node], node.removeprefix("node ").split("/")
         await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
-        words = ["replace", "--config", str(self._path), "--group", group, "--replica", replica]
-        done = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "cli", *words),
+        arguments = ["replace", "--config", str(self._path), "--group", group, "--replica", replica]
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "cli", *arguments),
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.PIPE,
-            start_new_session=True,  # Ctrl-C ends the load, not what is being mended
+            start_new_session=True,  # Ctrl-C must end the load but not the repair
         )
-        _, said = await done.communicate()
-        return said.decode(errors="replace").strip() if done.returncode else ""
+        _, stderr = await process.communicate()
+        return stderr.decode(errors="replace").strip() if process.returncode else ""
 
     async def _until_down(self, node: str) -> bool:
-        """Wait until `up` leaves a node down; one that runs on loses its folder, so that it must end."""
+        """Wait until `up` stops restarting a node. If the node keeps running, delete its folder and kill it."""
         for number in range(round(REPLACED_S_MAX / LOOK_S)):
             if self._stays_down(node):
                 return True
@@ -100,11 +100,13 @@ class RunningCluster:
         return False
 
     def _stays_down(self, node: str) -> bool:
-        told: dict[str, Any] = json.loads((self._logs / PROCESSES_FILE).read_bytes())
-        return any("stays_down" in one for one in told["nodes"] if f"node {one['group']}/{one['replica']}" == node)
+        status: dict[str, Any] = json.loads((self._logs / PROCESSES_FILE).read_bytes())
+        return any(
+            "stays_down" in entry for entry in status["nodes"] if f"node {entry['group']}/{entry['replica']}" == node
+        )
 
     async def lacks(self, place: str) -> str:
-        """Say what a place lacks to be whole."""
+        """Return the reason why a fault scope has not recovered, or an empty string if it is healthy."""
         wanted = {f"router {number}" for number in range(len(self._config.routers))} | self.folders.keys()
         missing = sorted(name for name in wanted - self.processes().keys() if place in (EVERYTHING, place_of(name)))
         if missing:
@@ -119,18 +121,22 @@ class RunningCluster:
                     groups = server.ask(server.admin.DescribeCluster, request).groups
             except EngineStopped as stopped:
                 return str(stopped)
-            found = (_lack_of(one) for one in groups if place in (EVERYTHING, f"group {one.group}"))
-            if lack := next(filter(None, found), ""):
-                return lack
+            problems = (_lack_of(group) for group in groups if place in (EVERYTHING, f"group {group.group}"))
+            if problem := next(filter(None, problems), ""):
+                return problem
         return ""
 
 
 def _lack_of(group: GroupDescription) -> str:
-    leader = next((one for one in group.replicas if one.replica == group.leader), None)
+    leader = next((replica for replica in group.replicas if replica.replica == group.leader), None)
     if leader is None:
-        return f"nobody leads group {group.group}"
-    found = (f"node {group.group}/{one.replica} {lack}" for one in group.replicas if (lack := _lack(one, leader)))
-    return next(found, "")
+        return f"group {group.group} has no leader"
+    problems = (
+        f"node {group.group}/{replica.replica} {problem}"
+        for replica in group.replicas
+        if (problem := _lack(replica, leader))
+    )
+    return next(problems, "")
 
 
 def _lack(one: ReplicaDescription, leader: ReplicaDescription) -> str:
@@ -143,15 +149,16 @@ def _lack(one: ReplicaDescription, leader: ReplicaDescription) -> str:
     return one.clock_warning or one.shortage or one.damage
 
 
-# Everything that `posting-engine chaos` may break of a cluster on this machine.
+# Building the set of faults for a run.
 
 
 def breaker_of(
     folder: Path | None, own: OwnCluster | None, commands: Sequence[str], every_s: float, seed: int
 ) -> Breaker | None:
-    """Return what breaks the cluster by itself; None if the tester does.
+    """Build the fault injector for a run, or return None if the tester injects faults by hand.
 
-    `folder`: of the cluster to break; None: by `commands` alone. `own`: its machines, if they are ours.
+    `folder` is the local cluster to attack, or None to run only `commands`. `sandbox` adds network, disk and clock
+    faults for a cluster that `--start` created.
     """
     rng = random.Random(seed)
     if folder is None:

@@ -1,4 +1,4 @@
-"""`posting-engine chaos`: load for a cluster that somebody breaks, and a judgement of what it answered."""
+"""`posting-engine chaos`: runs a workload while faults are injected, then checks the cluster's responses."""
 
 import asyncio
 import json
@@ -36,7 +36,7 @@ from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 
 Work = Callable[[Sequence[AsyncClient], asyncio.Event], Awaitable[None]]
-"""Asks by some clients; the event says that it is to end."""
+"""A workload that receives the clients and an event that signals it to stop."""
 
 LEDGER: Final = "CHAOS"
 SCALE: Final = 2
@@ -49,7 +49,7 @@ ENDS: Final = {
     Verdict.BROKEN: (ExitCode.CHECK_FAILED, "the cluster broke a promise: keep its folders and the history"),
     Verdict.UNKNOWN: (
         ExitCode.INCOMPLETE,
-        "not everything could be judged; `chaos settle` asks again for what had no answer",
+        "not everything could be checked; `chaos settle` retries the payments that had no response",
     ),
 }
 
@@ -60,7 +60,7 @@ settle_option = click.option(
     type=click.FloatRange(0),
     default=SETTLE_S_DEFAULT,
     show_default=True,
-    help="Seconds in which, in the end, all must be answered.",
+    help="Seconds allowed after the load for retries and the final reads.",
 )
 history_argument = click.argument("history", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 
@@ -79,43 +79,43 @@ history_argument = click.argument("history", type=click.Path(exists=True, dir_ok
     type=click.FloatRange(0.1, RATE_MAX),
     default=RATE_DEFAULT,
     show_default=True,
-    help="Payments, holds and reads begun a second.",
+    help="Scenarios (payments, reservations and reads) started per second.",
 )
 @click.option(
     "--history",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="The new file for what is asked and answered. [default: chaos-TIME.jsonl]",
+    help="New file that records every request and response. [default: chaos-TIME.jsonl]",
 )
-@click.option("--ledger", default=LEDGER, show_default=True, help="The ledger's code; made where the cluster lacks it.")
+@click.option("--ledger", default=LEDGER, show_default=True, help="Code of the ledger to use; created if missing.")
 @settle_option
 @click.option(
     "--break",
     "breaks",
     is_flag=True,
-    help="Break the `up` of --folder: kill, freeze and restart its processes, empty and damage data folders, and "
-    "replace those.",
+    help="Inject faults into the cluster that `up` runs in --folder: kill, freeze and restart its processes, "
+    "and delete, corrupt and replace its data folders. Use it only on a test cluster.",
 )
 @click.option(
     "--start",
     "own",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Start two groups of three replicas in this new folder, and break them: also their networks, disks and "
-    "clocks, as each has a machine of its own. What that lacks here is skipped, and named.",
+    help="Start two groups of three replicas in this new folder and inject faults, including network, disk "
+    "and clock faults. Faults that this machine cannot simulate are skipped and reported.",
 )
-@click.option("--seed", type=click.IntRange(0), help="The choices of another run, which said its seed.")
+@click.option("--seed", type=click.IntRange(0), help="Random seed, to repeat the choices of an earlier run.")
 @click.option(
     "--fault",
     "commands",
     multiple=True,
-    help="A shell command that breaks something, and gets SIGTERM if it still runs when the load ends; repeat it for "
-    "more, to be mixed.",
+    help="Shell command that injects a fault. It receives SIGTERM if it is still running when the load ends. "
+    "Repeat the option to mix several commands.",
 )
 @click.option(
     "--fault-every",
     type=click.FloatRange(0.1),
     default=FAULT_EVERY_S_DEFAULT,
     show_default=True,
-    help="Seconds from fault to fault, on average.",
+    help="Mean number of seconds between faults.",
 )
 @server_options
 @click.pass_context
@@ -135,13 +135,16 @@ def chaos(
     commands: tuple[str, ...],
     fault_every: float,
 ) -> None:
-    """Put a cluster under load while you break it, then judge whether it kept its promises.
+    """Check a cluster's guarantees under injected faults.
 
-    Kill it, freeze it, cut its network as you like, and have it whole again in the end. Accounts are new with each run.
-    It ends with 0 if all promises were kept, with CHECK_FAILED if one was broken, and with INCOMPLETE if that could not
-    be told.
+    Runs a workload on new accounts while you, --break, --start or --fault inject faults. Restore the cluster before the
+    run ends, so that every outcome can be checked.
 
-    A page with a timeline lies beside the history, and the same as JSON. Say there what you did, and when:
+    Exits with 0 if every promise was kept, with CHECK_FAILED if one was broken, and with INCOMPLETE if some could not
+    be checked.
+
+    An HTML report and a JSON report are written next to the history. To show a fault of your own on the timeline,
+    append a note when you inject it:
 
     echo '{"note": "killed a"}' >> HISTORY
     """
@@ -157,16 +160,23 @@ def chaos(
         move_to_own_network()
         target = Target(None, own, target.deadline, *(None,) * 4)
     with _stopped_early(path), ExitStack() as stack:
-        parts = stack.enter_context(own_cluster(own)) if own else None
-        breaker = breaker_of(target.folder if breaks or own else None, parts, commands, fault_every, seed)
+        sandbox = stack.enter_context(own_cluster(own)) if own else None
+        injector = breaker_of(target.folder if breaks or own else None, sandbox, commands, fault_every, seed)
         server = stack.enter_context(target.connect(AllGroupsServer))
-        for address in also:  # one that nobody is at would be passed over for the whole run
+        for address in also:  # otherwise a wrong address would go unnoticed for the whole run
             with target._replace(server=address).connect(AllGroupsServer) as other:
                 _require_same(server, other)
         plan = Plan(_ledger(server, ledger), rate, seconds, settle_s, seed, day_max)
-        begins = f"The cluster is being broken, by seed {seed}" if breaker else "Break the cluster now"
-        say(f"{begins}. {path} has what is asked and answered; Ctrl-C ends the load, and judges.")
-        _ask(server, [*also, *_routers(target)], path, lambda asked, over: run(asked, path, plan, over, _tell, breaker))
+        announcement = f"The cluster is being broken, by seed {seed}" if injector else "Break the cluster now"
+        say(
+            f"{announcement}. Requests and responses are recorded in {path}. Ctrl-C ends the load and starts the check."
+        )
+        _ask(
+            server,
+            [*also, *_routers(target)],
+            path,
+            lambda clients, stopped: run(clients, path, plan, stopped, _tell, injector),
+        )
     _judge(path, as_json=False)
 
 
@@ -175,11 +185,15 @@ def chaos(
 @settle_option
 @server_options
 def settle_later(target: Target, history: Path, settle_s: float) -> None:
-    """Ask for what a run never had an answer to, now that the cluster is whole, and judge its HISTORY then."""
+    """Finish an incomplete run and check it again.
+
+    Retries the payments in HISTORY that have no known outcome, and reads the final state. Run this after the cluster
+    has recovered.
+    """
     accounts = _read(history).accounts
     with _stopped_early(history), target.connect(AllGroupsServer) as server:
         _require_accounts(server, accounts)
-        _ask(server, _routers(target), history, lambda asked, _: settle(asked, history, settle_s, _tell))
+        _ask(server, _routers(target), history, lambda clients, _: settle(clients, history, settle_s, _tell))
     _judge(history, as_json=False)
 
 
@@ -187,41 +201,43 @@ def settle_later(target: Target, history: Path, settle_s: float) -> None:
 @history_argument
 @click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
 def judge_again(history: Path, as_json: bool) -> None:
-    """Judge the HISTORY of a run again, and write its report anew."""
+    """Check a HISTORY again and rewrite its reports."""
     _judge(history, as_json)
 
 
 def _require_same(server: Server, other: Server) -> None:
-    """Refuse a server that does not answer, or belongs to another cluster."""
-    first, second = (one.ask(one.admin.DescribeCluster, DescribeClusterRequest()) for one in (server, other))
+    """Raise `EngineStopped` if `other` is unreachable or belongs to a different cluster than `server`."""
+    first, second = (
+        connection.ask(connection.admin.DescribeCluster, DescribeClusterRequest()) for connection in (server, other)
+    )
     if first.cluster_id != second.cluster_id:
-        words = f"{other.address} serves another cluster than {server.address}: --also names routers of one"
-        raise EngineStopped(ExitCode.USAGE, words)
+        message = f"{other.address} serves another cluster than {server.address}: --also names routers of one"
+        raise EngineStopped(ExitCode.USAGE, message)
 
 
 def _require_accounts(server: Server, accounts: Mapping[str, Account]) -> None:
-    """Refuse a cluster that has none of a run's accounts: what it answers would be held against the run's own."""
-    request = GetAccountsRequest(ids=[bytes.fromhex(one.id) for one in accounts.values()])
-    told = server.ask(server.posting.GetAccounts, request).accounts
-    has_one = any(one.WhichOneof("answer") == "state" for one in told)
-    if not has_one and any(one.fault.code == NOT_FOUND for one in told):
-        words = f"{server.address} has none of the run's accounts, so it is another cluster: name the one of the run"
-        raise EngineStopped(ExitCode.USAGE, words)
+    """Refuse a cluster that has none of the run's accounts, because its responses would look like violations."""
+    request = GetAccountsRequest(ids=[bytes.fromhex(account.id) for account in accounts.values()])
+    responses = server.ask(server.posting.GetAccounts, request).accounts
+    has_account = any(response.WhichOneof("answer") == "state" for response in responses)
+    if not has_account and any(response.fault.code == NOT_FOUND for response in responses):
+        message = f"{server.address} has none of the run's accounts, so it is another cluster: name the one of the run"
+        raise EngineStopped(ExitCode.USAGE, message)
 
 
 @contextmanager
 def _stopped_early(path: Path) -> Iterator[None]:
-    """End as what could not be judged if Ctrl-C comes before the load, or behind it."""
+    """Exit with INCOMPLETE if Ctrl-C arrives before or after the workload runs."""
     try:
         yield
     except KeyboardInterrupt as stop:
-        words = f"`chaos judge {path}` judges what is there" if path.exists() else "no load had begun"
-        raise EngineStopped(ExitCode.INCOMPLETE, f"stopped: {words}") from stop
+        message = f"`chaos judge {path}` judges what is there" if path.exists() else "no load had begun"
+        raise EngineStopped(ExitCode.INCOMPLETE, f"stopped: {message}") from stop
 
 
 def _routers(target: Target) -> list[str]:
-    """Return all routers of the folder's cluster, if that is the one to be asked."""
-    return [] if target.server else [one.grpc for one in config_of(target.folder).routers]
+    """Return the addresses of all routers in the folder's cluster, or none if `--server` was given."""
+    return [] if target.server else [router.grpc for router in config_of(target.folder).routers]
 
 
 def _taken(path: Path) -> EngineStopped:
@@ -229,17 +245,17 @@ def _taken(path: Path) -> EngineStopped:
 
 
 def _ledger(server: Server, code: str) -> int:
-    """Return the ledger's number; make it where the cluster lacks it."""
-    known = next((one.number for one in server.ledgers.values() if one.code == code), None)
-    if known is not None:
-        return known
-    answer = server.ask(server.admin.AddLedger, add_request(Ledger(0, code, SCALE)))
-    require_in_use(answer)
-    return int(answer.ledger.ledger)
+    """Return the number of the ledger with this code, creating the ledger if it does not exist."""
+    existing = next((ledger.number for ledger in server.ledgers.values() if ledger.code == code), None)
+    if existing is not None:
+        return existing
+    response = server.ask(server.admin.AddLedger, add_request(Ledger(0, code, SCALE)))
+    require_in_use(response)
+    return int(response.ledger.ledger)
 
 
 def _ask(server: Server, others: Sequence[str], path: Path, work: Work) -> None:
-    """Work with a client for each server, and say in one sentence what went wrong with the history, if anything."""
+    """Run a workload with one client per server, and convert its errors to `EngineStopped`."""
     try:
         addresses = addresses_of(list(dict.fromkeys([server.address, *others])))
         asyncio.run(_work(addresses, server.shown, work))
@@ -253,14 +269,14 @@ def _ask(server: Server, others: Sequence[str], path: Path, work: Work) -> None:
             first = first.exceptions[0]
         if not isinstance(first, OSError):
             raise
-        words = f"{path} cannot be written ({first.strerror}); `chaos settle` goes on with what is there"
-        raise EngineStopped(ExitCode.FAILED, words) from error
+        message = f"{path} cannot be written ({first.strerror}); `chaos settle` continues from the recorded part"
+        raise EngineStopped(ExitCode.FAILED, message) from error
     except Fault as fault:
         raise EngineStopped(ExitCode.UNREACHABLE, f"the run could not begin: {fault}") from fault
 
 
 async def _work(addresses: Sequence[str], shown: Shown | None, work: Work) -> None:
-    """Work until that is done or Ctrl-C; a second one ends the waiting for answers, too."""
+    """Run a workload until it finishes. The first Ctrl-C ends the load, and a second also ends the settling."""
     stopped, loop = asyncio.Event(), asyncio.get_running_loop()
     running = asyncio.current_task()
 
@@ -269,12 +285,12 @@ async def _work(addresses: Sequence[str], shown: Shown | None, work: Work) -> No
             running.cancel()
         stopped.set()
 
-    for one in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(one, stop)
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(signal_number, stop)
     async with AsyncExitStack() as stack:
         clients = [
-            await stack.enter_async_context(AsyncClient([*addresses[at:], *addresses[:at]], credentials=shown))
-            for at in range(len(addresses))
+            await stack.enter_async_context(AsyncClient([*addresses[index:], *addresses[:index]], credentials=shown))
+            for index in range(len(addresses))
         ]
         try:
             await work(clients, stopped)
@@ -283,7 +299,7 @@ async def _work(addresses: Sequence[str], shown: Shown | None, work: Work) -> No
 
 
 def _tell(progress: Progress) -> None:
-    say(f"{progress.elapsed_s:.0f} s: {progress.answered} answered, {progress.unanswered} to be asked again")
+    say(f"{progress.elapsed_s:.0f} s: {progress.answered} answered, {progress.unanswered} waiting for a retry")
 
 
 def _read(path: Path) -> History:
@@ -294,23 +310,24 @@ def _read(path: Path) -> History:
 
 
 def _beside(path: Path, suffix: str) -> Path:
-    """Return the name of a part of the report, which is never that of the history."""
-    found = path.with_suffix(suffix)
-    return path.with_name(path.name + suffix) if found == path else found
+    """Return the path of a report file next to the history, never equal to the history's own path."""
+    report_path = path.with_suffix(suffix)
+    return path.with_name(path.name + suffix) if report_path == path else report_path
 
 
 def _judge(path: Path, as_json: bool) -> None:
+    """Check a history, write and print its reports, and raise `EngineStopped` unless it passed."""
     history = _read(path)
     judgement: Judgement = judge(history)
     summary = summary_of(history, judgement)
-    told = json_of(summary, judgement)
+    json_report = json_of(summary, judgement)
     try:
         _beside(path, ".html").write_text(page_of(history, summary, judgement))
-        _beside(path, ".json").write_text(json.dumps(told, indent=2))
+        _beside(path, ".json").write_text(json.dumps(json_report, indent=2))
     except OSError as error:
         click.echo(f"the report could not be written: {error}", err=True)
     if as_json:
-        print_json(told)
+        print_json(json_report)
     else:
         for line in lines_of(summary, judgement):
             say(line)

@@ -1,7 +1,7 @@
-"""A cluster of its own for `chaos --start`: each replica on a machine whose network, disk and clock can fail.
+"""Creates the sandbox cluster for `chaos --start`, in which each replica's network, disk and clock can fail.
 
-The machines are network namespaces within one that the whole command is moved to, so that nothing of them is seen
-outside, or left behind whatever ends it.
+The command first re-executes itself in private network and mount namespaces. The replicas' namespaces are nested inside
+those, so they are invisible to the host and disappear however the command ends.
 """
 
 import os
@@ -32,14 +32,14 @@ from engine.storage.files import folder_contents
 
 SHAPE: Final = Shape(groups=2, replicas=3, routers=2)
 HERE: Final = "callers"
-"""The machine of the routers, and of this process."""
+"""The name of the simulated machine that runs the routers and this process."""
 NETWORK: Final = "POSTING_ENGINE_CHAOS_NETWORK"
-"""In the environment of a command that has been moved: to a network of its own, or why it was not."""
+"""Environment variable that holds "own" after re-executing in a private network, or else the reason for failure."""
 OWN: Final = "own"
 MOVES: Final = (("unshare", "--net", "--mount"), ("unshare", "--user", "--map-root-user", "--net", "--mount"))
-"""As root, and as anybody else where the system lets them."""
+"""The `unshare` commands to try: first as root, then with a user namespace for unprivileged users."""
 MOUNT: Final = "mount -t tmpfs tmpfs /run"
-"""Names of namespaces are files there: others on this machine are not to see them."""
+"""Mounts a private /run, so that the namespace files created there are hidden from the host."""
 TRY: Final = " && ".join(
     (MOUNT, "ip netns add other", "ip link add switch type bridge", "ip link add name here type veth peer name there")
 )
@@ -57,79 +57,83 @@ _ADDRESS: Final = re.compile(r'"[\d.]+:')
 
 
 def machines_of(config: ClusterConfig) -> dict[str, str]:
-    """Return the name of each node's machine."""
+    """Return the name of each node's simulated machine, keyed by node name."""
     return {
-        f"node {one.group}/{replica.id}": f"{one.group}{replica.id}"
-        for one in config.groups
-        for replica in one.replicas
+        f"node {group.group}/{replica.id}": f"{group.group}{replica.id}"
+        for group in config.groups
+        for replica in group.replicas
     }
 
 
 class OwnCluster(NamedTuple):
-    """What can be broken of it beyond what any `up` offers."""
+    """The simulated machines of a sandbox cluster, which allow network, disk and clock faults."""
 
     nodes: Mapping[str, str]
-    """The machine of each."""
+    """The name of each node's simulated machine, keyed by node name."""
     machines: Machines | None
     bad: Mapping[str, BadMachine]
-    """By node; none where they cannot be had."""
+    """The disk and clock controller of each node, or empty if the preload library could not be compiled."""
 
     def faults(self, replace: Replace, rng: random.Random) -> Iterator[Fault]:
-        """Return what befalls a machine."""
+        """Yield the network, disk and clock faults that are available on this host."""
         if self.machines is not None:
             yield from network_faults(self.machines, self.nodes, rng)
         yield from disk_and_clock_faults(self.bad, replace, rng)
 
 
 def move_to_own_network() -> None:
-    """Begin this command anew in a network that nobody else has; where that cannot be, go on here."""
+    """Re-execute this command in a private network namespace. If that is not possible, note why and return."""
     if NETWORK in os.environ:
         return
-    said = ""
-    for move in MOVES:
+    reason = ""
+    for unshare in MOVES:
         try:
-            tried = subprocess.run([*move, "sh", "-c", TRY], capture_output=True, timeout=MOVED_S_MAX, check=False)
+            probe = subprocess.run([*unshare, "sh", "-c", TRY], capture_output=True, timeout=MOVED_S_MAX, check=False)
         except OSError as error:
-            said = f"{move[0]}: {error.strerror}"
+            reason = f"{unshare[0]}: {error.strerror}"
             break
-        if not tried.returncode:
+        if not probe.returncode:
             os.environ[NETWORK] = OWN
             sys.stdout.flush()
-            os.execvp(move[0], [*move, "sh", "-c", MOVE, "sh", sys.executable, "-m", "cli", *sys.argv[1:]])
-        said = said or tried.stderr.decode(errors="replace").strip()
-    os.environ[NETWORK] = said
+            os.execvp(unshare[0], [*unshare, "sh", "-c", MOVE, "sh", sys.executable, "-m", "cli", *sys.argv[1:]])
+        reason = reason or probe.stderr.decode(errors="replace").strip()
+    os.environ[NETWORK] = reason
 
 
 @contextmanager
 def own_cluster(folder: Path) -> Iterator[OwnCluster]:
-    """Run a cluster in a folder, which is new, or was made by this before. Say what cannot be broken, and why."""
+    """Run a sandbox cluster in a new folder or one from an earlier `--start`, reporting any unavailable faults."""
     logs = folder / LOGS_FOLDER
     if folder_contents(folder) and not (logs / HOSTS_FILE).exists():
-        raise EngineStopped(ExitCode.USAGE, f"{folder} has something in it, which would be broken: name a new folder")
+        raise EngineStopped(
+            ExitCode.USAGE, f"{folder} is not empty, and faults would damage its contents: name a new folder"
+        )
     logs.mkdir(parents=True, exist_ok=True)
     config = open_or_make(folder, DEFAULT_LEDGERS, SHAPE)
     nodes = machines_of(config)
     machines = _machines(list(nodes.values()))
     try:
         _put_on_machines(folder / FILE_NAME, machines)
-        bad = _bad_machines(logs, nodes)
+        faulty_machines = _bad_machines(logs, nodes)
         hosts = {
-            _file_name(name): Host(machines.on(machine) if machines else [], bad[name].environment if bad else {})
+            _file_name(name): Host(
+                machines.on(machine) if machines else [], faulty_machines[name].environment if faulty_machines else {}
+            )
             for name, machine in nodes.items()
         }
         (logs / HOSTS_FILE).write_bytes(msgspec.json.encode(hosts))
         with UpProcess(folder, "--hosts", str(logs / HOSTS_FILE)):
-            yield OwnCluster(nodes, machines, bad)
+            yield OwnCluster(nodes, machines, faulty_machines)
     finally:
         if machines is not None:
             machines.close()
 
 
 def _machines(names: Sequence[str]) -> Machines | None:
-    """Make a machine for each replica; say why not where that cannot be."""
+    """Create a network namespace for each replica, or print the reason and return None if that is not possible."""
     network = os.environ.get(NETWORK)
     if network != OWN:
-        say(f"Skipped: networks are neither cut nor one-way, as there are no network namespaces here: {network}")
+        say(f"Skipped: network faults, because network namespaces are not available here: {network}")
         return None
     try:
         return Machines([*names, HERE], here=HERE)
@@ -138,23 +142,23 @@ def _machines(names: Sequence[str]) -> Machines | None:
 
 
 def _bad_machines(folder: Path, nodes: Iterable[str]) -> dict[str, BadMachine]:
-    """Give each node a disk and a clock that can fail; say why not where that cannot be."""
+    """Create a disk and clock controller for each node, or print the reason and return none if that fails."""
     try:
         library = compiled(folder)
     except (OSError, RuntimeError) as error:
-        say(f"Skipped: disks are neither full, slow nor failing, and clocks right, as that cannot be had here: {error}")
+        say(f"Skipped: disk and clock faults, because the library that simulates them could not be built: {error}")
         return {}
     return {name: BadMachine(library, folder / f"{_file_name(name)}.troubles") for name in nodes}
 
 
 def _put_on_machines(path: Path, machines: Machines | None) -> None:
-    """Give each replica in a cluster.yml the address of its machine; and have routers split accounts."""
+    """Rewrite cluster.yml to give each replica its machine's address and to enable automatic account splitting."""
     group, lines = "", []
     for line in path.read_text().splitlines():
-        if found := _GROUP.match(line):
-            group = found[1]
-        if found := _REPLICA.match(line):
-            host = machines.address(f"{group}{found[1]}") if machines else LOOPBACK
+        if match := _GROUP.match(line):
+            group = match[1]
+        if match := _REPLICA.match(line):
+            host = machines.address(f"{group}{match[1]}") if machines else LOOPBACK
             lines.append(_ADDRESS.sub(f'"{host}:', line))
         else:
             lines.append(line)
@@ -163,5 +167,5 @@ def _put_on_machines(path: Path, machines: Machines | None) -> None:
 
 
 def _file_name(node: str) -> str:
-    """As `up` names it: `node-0-a`."""
+    """Convert a node name to the form that `up` uses for files, such as `node-0-a`."""
     return node.replace(" ", "-").replace("/", "-")

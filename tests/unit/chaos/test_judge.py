@@ -216,7 +216,7 @@ def test_a_hold_that_was_denied_and_is_there_is_named() -> None:
     denied.told, denied.unknown = None, False
     found = judged(denied, call(2, HOLDS, [HoldState("OPEN", 100)], names=(hold.id,)))
     assert list(found.broken) == [Promise.OUTCOME]
-    assert "was told that nothing was logged, and is OPEN" in found.samples[0].sentence
+    assert "was answered with an error saying that nothing was logged, but is OPEN" in found.samples[0].sentence
     assert not judged(denied, call(2, HOLDS, [HoldState("NONE", 0)], names=(hold.id,))).broken
 
 
@@ -269,9 +269,9 @@ def test_what_was_answered_after_the_last_look_at_the_books_has_not_passed() -> 
 def test_a_hold_that_nobody_looked_at_again_has_not_passed() -> None:
     hold = Leg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
     made = call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(hold,))
-    assert any("1 holds were never looked at" in one for one in judged(made).unseen)
+    assert any("1 holds were never read" in one for one in judged(made).unseen)
     seen = judged(made, call(2, HOLDS, [HoldState("EXPIRED", 0)], names=(hold.id,)))
-    assert not any("never looked at" in one for one in seen.unseen)
+    assert not any("never read" in one for one in seen.unseen)
 
 
 @pytest.mark.parametrize(("kind", "is_broken"), [("POST", False), ("COMMIT", True)])
@@ -348,7 +348,7 @@ def test_who_follows_and_is_told_no_end_accuses_nobody_unless_refused() -> None:
     posted = call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(PAYMENT,))
     found = judged(posted, following)
     assert not found.broken
-    assert any("who follows was not told all" in one for one in found.unseen)
+    assert any("a subscriber had not received all events" in one for one in found.unseen)
     following.fault, following.unknown = "past the end", False
     assert set(judged(posted, following).broken) == {Promise.TOLD}
 

@@ -44,7 +44,7 @@ def test_money_that_was_made_breaks_a_promise(tmp_path: Path) -> None:
     done = judged(history(tmp_path / "run.jsonl", amount=6))
     assert isinstance(done.exception, EngineStopped)
     assert done.exception.code is ExitCode.CHECK_FAILED
-    assert "BROKEN 1 times: money is neither made nor lost" in done.output
+    assert "BROKEN 1 times: money is neither created nor lost" in done.output
     assert done.output.splitlines()[-1] == "BROKEN"
 
 
