@@ -1,6 +1,7 @@
 """Computes the statistics of a chaos run, and formats them with the verdict as text or JSON."""
 
 import math
+import statistics
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
@@ -108,7 +109,7 @@ def summary_of(history: History, judgement: Judgement) -> Summary:
         unanswered=never,
         once_unknown=len(unknown),
         once_unknown_posted=sum(payment.took_effect is True for payment in unknown),
-        median_s=round(waits[len(waits) // 2], LATENCY_DIGITS),
+        median_s=round(statistics.median(waits), LATENCY_DIGITS),
         p99_s=round(waits[len(waits) * 99 // 100], LATENCY_DIGITS),
         worst_s=round(waits[-1], LATENCY_DIGITS),
         longest_gap_s=round(gap_s, LATENCY_DIGITS),
@@ -171,7 +172,9 @@ def json_of(summary: Summary, judgement: Judgement) -> dict[str, object]:
 
 def _kind(kind: str, faults: Sequence[Fault]) -> FaultKind:
     waits = sorted(math.inf if fault.longest_wait_s is None else fault.longest_wait_s for fault in faults)
-    return FaultKind(kind, len(faults), sum(fault.under_way > 0 for fault in faults), waits[len(waits) // 2], waits[-1])
+    return FaultKind(
+        kind, len(faults), sum(fault.under_way > 0 for fault in faults), statistics.median(waits), waits[-1]
+    )
 
 
 def _waits(kind: FaultKind) -> str:

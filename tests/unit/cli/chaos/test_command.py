@@ -165,3 +165,16 @@ def test_ctrl_c_before_the_load_is_no_bug(tmp_path: Path, monkeypatch: pytest.Mo
     done = CliRunner().invoke(posting_engine, ["chaos", "--history", str(tmp_path / "run.jsonl")])
     assert isinstance(done.exception, EngineStopped)
     assert (done.exception.code, str(done.exception)) == (ExitCode.INCOMPLETE, "stopped: no load had begun")
+
+
+def test_the_median_of_two_waits_is_their_mean(tmp_path: Path) -> None:
+    path, second_ns = tmp_path / "run.jsonl", 10**9
+    with Writer(path) as writer:
+        writer.begin("r", {name: Account(name * 32) for name in "ab"}, began_at="", ledger=7)
+        for position, (sent_s, wait_s) in enumerate([(10, 1), (20, 3)], 1):
+            number = writer.ask(sent_s * second_ns, POST, "payments", legs=[LEG._replace(id=f"0{position}" * 16)])
+            writer.note(sent_s * second_ns, "kill node 0/a", "kill")
+            writer.answer(number, (sent_s + wait_s) * second_ns, [Told("POSTED", position, 0, position, False)])
+    report = judged(path).output
+    assert "answered after 2000.0 ms (median)" in report
+    assert "longest wait after a fault: 2.000 s (median), 3.000 s (worst)" in report
