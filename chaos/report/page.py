@@ -15,6 +15,7 @@ from chaos.report.summary import NS_PER_S, Summary, lines_of
 STYLE: Final = """
 body { font: 15px/1.5 system-ui, sans-serif; margin: 2rem auto; max-width: 62rem; padding: 0 1rem; color: #1f2937; }
 svg { width: 100%; max-width: 800px; } svg text { font-size: 12px; fill: #374151; }
+pre { white-space: pre-wrap; }
 .grid { stroke: #e5e7eb; } .band { fill: #f3f4f6; stroke: #d1d5db; }
 table { border-collapse: collapse; } td, th { padding: .15rem .8rem .15rem 0; text-align: left; }
 td.number { text-align: right; font-variant-numeric: tabular-nums; } .void { color: #b91c1c; font-weight: bold; }
@@ -67,11 +68,11 @@ BAND: Final = 1 / 400
 def page_of(history: History, summary: Summary, judgement: Judgement) -> str:
     """Return the HTML report of a run."""
     verdict = judgement.verdict
-    text_lines = list(lines_of(summary, judgement))
+    text_report = "\n".join(lines_of(summary, judgement))
     metrics = {
         name.replace("_", " "): value
         for name, value in vars(summary).items()
-        if name not in ("faults", "unmended", "skipped")
+        if name not in ("faults", "refusals", "unmended", "skipped")
     }
     faults = [
         (
@@ -90,7 +91,7 @@ def page_of(history: History, summary: Summary, judgement: Judgement) -> str:
         "<h2>Metrics</h2>",
         named_values(metrics),
         "<h2>Text report</h2>",
-        table((), [(line,) for line in text_lines]),
+        f"<pre>{escape(text_report)}</pre>",
     ]
     return document(f"Chaos run {history.run}", verdict, parts, sound=verdict is Verdict.PASSED)
 

@@ -5,11 +5,13 @@ import statistics
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import Final
 
 from chaos.history import REMARK, UNMENDED, History, Note
-from chaos.judge import Judgement
+from chaos.judge import Judgement, Promise
 from chaos.judge.facts import NEVER, Payment
+from chaos.report.explanations import explain_fault, explain_refusal
 
 NS_PER_S: Final = 10**9
 LATENCY_DIGITS: Final = 4
@@ -60,6 +62,8 @@ class Summary:
     """The number of distinct transfers and chains, not counting retries."""
     posted: int
     refused: int
+    refusals: dict[str, int]
+    """The number of refused payments per outcome, most frequent first."""
     not_logged: int
     """The number of payments for which every attempt failed with an error saying that nothing was logged."""
     unanswered: int
@@ -105,6 +109,7 @@ def summary_of(history: History, judgement: Judgement) -> Summary:
         payments=len(payments),
         posted=ends[True],
         refused=ends[False],
+        refusals=_count_refusals(payments),
         not_logged=ends[None] - never,
         unanswered=never,
         once_unknown=len(unknown),
@@ -120,9 +125,26 @@ def summary_of(history: History, judgement: Judgement) -> Summary:
     )
 
 
-def lines_of(summary: Summary, judgement: Judgement) -> Iterator[str]:
-    """Yield the lines of the text report. The last line is the verdict."""
+def lines_of(summary: Summary, judgement: Judgement, page_path: Path | None = None) -> Iterator[str]:
+    """Yield the lines of the text report. The last line is the verdict.
+
+    `page_path` is the location of the HTML report, or None if there is none to mention.
+    """
+    yield from _format_statistics(summary)
+    yield "promises:"
+    for promise in Promise:
+        yield f"  {judgement.promise_status(promise):<14}  {promise}"
+    yield from _format_findings(judgement)
+    if page_path is not None:
+        yield f"report with a timeline: {page_path}"
+    yield str(judgement.verdict)
+
+
+def _format_statistics(summary: Summary) -> Iterator[str]:
+    """Yield the report's lines about payments, refusals, latency, faults and skipped history lines."""
     yield f"{summary.payments} payments in {summary.lasted_s:g} s: {summary.posted} posted, {summary.refused} refused"
+    for outcome, count in summary.refusals.items():
+        yield f"  {outcome}: {count}. {explain_refusal(outcome)}"
     if summary.not_logged:
         yield f"{summary.not_logged} were rejected before being logged, so they moved no money"
     if summary.once_unknown:
@@ -137,15 +159,19 @@ def lines_of(summary: Summary, judgement: Judgement) -> Iterator[str]:
         waits = _waits(all_faults)
         counts = f"{all_faults.times} faults noted, {all_faults.hit} of them hit payments in flight"
         yield f"{counts}; longest wait after a fault: {waits}"
-    if len(kinds := summary.kinds) > 1:
-        for kind in kinds:
-            yield f"  {kind.kind}: {kind.times}, {kind.hit} hit; {_waits(kind)}"
+    for kind in summary.kinds:
+        yield f"  {kind.kind}: {kind.times}, {kind.hit} hit; {_waits(kind)}"
+        yield f"    {explain_fault(kind.kind)}"
     for sentence in summary.unmended:
         yield f"not as planned: {sentence}"
     for sentence in summary.skipped[:SKIPPED_TOLD_MAX]:
         yield f'skipped {sentence}: not a history line; write a note as {{"note": "killed a"}}'
     if len(summary.skipped) > SKIPPED_TOLD_MAX:
         yield f"skipped {len(summary.skipped) - SKIPPED_TOLD_MAX} more lines"
+
+
+def _format_findings(judgement: Judgement) -> Iterator[str]:
+    """Yield the example violations of each broken promise, then the conditions that could not be verified."""
     for promise, times in judgement.broken.items():
         yield f"BROKEN {times} times: {promise}"
         for finding in judgement.samples:
@@ -153,13 +179,13 @@ def lines_of(summary: Summary, judgement: Judgement) -> Iterator[str]:
                 yield f"  {finding.at_ns / NS_PER_S:.3f} s: {finding.sentence}"
     for sentence in judgement.unseen:
         yield f"unknown: {sentence}"
-    yield str(judgement.verdict)
 
 
 def json_of(summary: Summary, judgement: Judgement) -> dict[str, object]:
     """Return the JSON report as a dictionary."""
     return {
         "verdict": judgement.verdict,
+        "promises": {promise.name: judgement.promise_status(promise) for promise in Promise},
         "broken": {promise.name: times for promise, times in judgement.broken.items()},
         "examples": [
             {"promise": violation.promise.name, "at_s": violation.at_ns / NS_PER_S, "what": violation.sentence}
@@ -168,6 +194,16 @@ def json_of(summary: Summary, judgement: Judgement) -> dict[str, object]:
         "unknown": judgement.unseen,
         **asdict(summary),
     }
+
+
+def _count_refusals(payments: Sequence[Payment]) -> dict[str, int]:
+    """Count the refused payments by outcome. A chain counts once, under the leg that caused its refusal."""
+    counts = Counter[str]()
+    for payment in payments:
+        if payment.told is not None and not payment.took_effect:
+            causes = (result.outcome for result in payment.told if result.outcome != "CHAIN_FAILED")
+            counts[next(causes, "CHAIN_FAILED")] += 1
+    return dict(counts.most_common())
 
 
 def _kind(kind: str, faults: Sequence[Fault]) -> FaultKind:

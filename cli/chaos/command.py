@@ -321,15 +321,17 @@ def _judge(path: Path, as_json: bool) -> None:
     judgement: Judgement = judge(history)
     summary = summary_of(history, judgement)
     json_report = json_of(summary, judgement)
+    page_path, written_page = _beside(path, ".html"), None
     try:
-        _beside(path, ".html").write_text(page_of(history, summary, judgement))
+        page_path.write_text(page_of(history, summary, judgement))
+        written_page = page_path
         _beside(path, ".json").write_text(json.dumps(json_report, indent=2))
     except OSError as error:
         click.echo(f"the report could not be written: {error}", err=True)
     if as_json:
         print_json(json_report)
     else:
-        for line in lines_of(summary, judgement):
+        for line in lines_of(summary, judgement, written_page):
             say(line)
     if judgement.verdict in ENDS:
         raise EngineStopped(*ENDS[judgement.verdict])

@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from chaos.history import POST, REMARK, STATEMENT, UNMENDED, Account, Leg, Line, Told, Writer
+from chaos.judge import Promise
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 
@@ -178,3 +179,55 @@ def test_the_median_of_two_waits_is_their_mean(tmp_path: Path) -> None:
     report = judged(path).output
     assert "answered after 2000.0 ms (median)" in report
     assert "longest wait after a fault: 2.000 s (median), 3.000 s (worst)" in report
+
+
+def promise_statuses(path: Path) -> dict[str, str]:
+    statuses: dict[str, str] = json.loads(judged(path, "--json").stdout)["promises"]
+    return statuses
+
+
+def test_the_report_lists_every_promise_and_claims_none_without_evidence(tmp_path: Path) -> None:
+    path = history(tmp_path / "run.jsonl")
+    statuses, lines = promise_statuses(path), [" ".join(line.split()) for line in judged(path).output.splitlines()]
+    assert {name for name, status in statuses.items() if status != "kept"} == {"SUMS", "HOLD", "READ", "PAST", "TOLD"}
+    assert set(statuses.values()) == {"kept", "not checked"}
+    for promise in Promise:
+        assert f"{statuses[promise.name]} {promise}" in lines
+
+
+def test_a_broken_promise_is_listed_as_broken(tmp_path: Path) -> None:
+    assert promise_statuses(history(tmp_path / "run.jsonl", amount=6))["MONEY"] == "broken"
+
+
+def test_no_promise_is_listed_as_kept_if_the_history_is_damaged(tmp_path: Path) -> None:
+    path = history(tmp_path / "run.jsonl")
+    with path.open("a") as file:
+        file.write('{"n":9,"at"\n')
+    statuses = promise_statuses(path)
+    assert (statuses["ONCE"], statuses["ORDER"]) == ("partly checked", "not checked")
+    assert "kept" not in statuses.values()
+
+
+def test_faults_and_refusals_are_explained_in_the_text_and_on_the_page(tmp_path: Path) -> None:
+    path = history(tmp_path / "run.jsonl")
+    with Writer.going_on(path)[0] as writer:
+        chain = writer.ask(50, POST, "chains", legs=[LEG._replace(id=digit * 32) for digit in "23"])
+        writer.answer(chain, 60, [Told(name, 18, 0, None, False) for name in ("CHAIN_FAILED", "INSUFFICIENT_FUNDS")])
+        writer.note(70, "mute node 0/a", "mute")
+    for report in (judged(path).output, (tmp_path / "run.html").read_text()):
+        assert "INSUFFICIENT_FUNDS: 1. The wallet had too little available." in report
+        assert "outgoing traffic was dropped" in report
+        assert "your own --fault command or note" in report
+    assert json.loads((tmp_path / "run.json").read_text())["refusals"] == {"INSUFFICIENT_FUNDS": 1}
+
+
+def test_the_path_of_the_page_is_printed_before_the_verdict(tmp_path: Path) -> None:
+    lines = judged(history(tmp_path / "run.jsonl")).stdout.splitlines()
+    assert lines[-2:] == [f"report with a timeline: {tmp_path / 'run.html'}", "PASSED"]
+
+
+def test_no_path_is_printed_if_the_page_cannot_be_written(tmp_path: Path) -> None:
+    (tmp_path / "run.html").mkdir()
+    result = judged(history(tmp_path / "run.jsonl"))
+    assert "the report could not be written" in result.stderr
+    assert "run.html" not in result.stdout

@@ -1,0 +1,50 @@
+"""Plain-language explanations of the faults and refusals that a chaos report lists."""
+
+from typing import Final
+
+from chaos.judge.facts import REUSED
+from chaos.judge.outcomes import SHUT
+
+FAULT_EXPLANATIONS: Final = {
+    "kill": "A node or router was killed with SIGKILL, and the supervisor restarted it.",
+    "freeze": "A node or router was paused with SIGSTOP and resumed later.",
+    "restart all": "Every process was restarted in turn, as in a rolling upgrade.",
+    "empty the folder of": "A replica's data folder was deleted, and the replica was killed and replaced.",
+    "flip a bit of": "One bit in a replica's data was flipped, and the replica was killed and replaced.",
+    "cut off": "All network traffic to and from a replica was dropped.",
+    "mute": "A replica's outgoing traffic was dropped, while it still received traffic.",
+    "deafen": "A replica's incoming traffic was dropped, while it could still send.",
+    "slow the disk of": "Every sync on a replica's disk was delayed.",
+    "fill the disk of": "A replica's disk was full, so none of its files could grow.",
+    "fail the disk of": "Every sync on a replica's disk failed, and the replica was then replaced.",
+    "set the clock of": "A replica's wall clock was set forward or back.",
+}
+"""The explanation of each built-in fault, keyed by the kind under which the history records it."""
+
+REFUSAL_EXPLANATIONS: Final = {
+    "INSUFFICIENT_FUNDS": "The wallet had too little available. The workload keeps balances low on purpose.",
+    "DEBIT_DAY_MAX_EXCEEDED": "The payment would have exceeded the account's daily limit (see --day-max).",
+    "RESERVATION_EXPIRED": "The reservation had expired. The workload commits some just before or after their expiry.",
+    "RESERVATION_ALREADY_COMMITTED": "The reservation was already committed. The workload tries to use some twice.",
+    "RESERVATION_ALREADY_RELEASED": "The reservation was already released. The workload tries to use some twice.",
+    "AMOUNT_EXCEEDS_RESERVATION": "The commit was larger than the reservation's remaining amount.",
+    "FOLLOWED_MISSING": "The reservation to commit or release had not taken effect.",
+    "CHAIN_ABORTED": "A cross-group transaction was aborted because of a deadlock or an unavailable group.",
+}
+"""The explanation of each refusal that the workload can provoke, apart from reused ids."""
+
+
+def explain_fault(kind: str) -> str:
+    """Return a sentence that says what a fault of this kind did to the cluster."""
+    return FAULT_EXPLANATIONS.get(kind, "This is your own --fault command or note.")
+
+
+def explain_refusal(outcome: str) -> str:
+    """Return a sentence that says what a refusal means and why it occurs in a chaos run."""
+    if outcome in REFUSAL_EXPLANATIONS:
+        return REFUSAL_EXPLANATIONS[outcome]
+    if outcome.startswith(REUSED):
+        return "The id already belonged to a different transfer. The workload reuses ids on purpose."
+    if outcome in SHUT:
+        return "The account was frozen, closed or limited from outside the run."
+    return "The workload should not cause this refusal. `posting-engine errors outcomes` describes it."

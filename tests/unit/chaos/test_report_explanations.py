@@ -1,0 +1,36 @@
+"""The report has an explanation for every built-in fault, and names only refusals that exist."""
+
+import random
+from pathlib import Path
+from unittest.mock import Mock
+
+from chaos.fault_injection.bad_machine import disk_and_clock_faults
+from chaos.fault_injection.folders import folder_faults
+from chaos.fault_injection.machines import network_faults
+from chaos.fault_injection.processes import process_faults
+from chaos.judge.outcomes import ENDED
+from chaos.report.explanations import FAULT_EXPLANATIONS, REFUSAL_EXPLANATIONS, explain_refusal
+from cli.chaos.cluster import RunningCluster
+from postingengine import Outcome
+
+
+def test_every_built_in_fault_is_explained(tmp_path: Path) -> None:
+    node, rng = "node 0/a", random.Random(1)
+    faults = [
+        *process_faults(Mock(return_value=[node]), rng),
+        *folder_faults({node: tmp_path}, Mock(), Mock(), rng),
+        *network_faults(Mock(), {node: "0a"}, rng),
+        *disk_and_clock_faults({node: Mock()}, Mock(), rng),
+        RunningCluster.restart(Mock()),
+    ]
+    assert {fault.kind for fault in faults} == FAULT_EXPLANATIONS.keys()
+
+
+def test_the_explained_refusals_exist_and_cover_those_of_reservations() -> None:
+    assert ENDED.keys() <= REFUSAL_EXPLANATIONS.keys() <= Outcome.__members__.keys()
+
+
+def test_other_refusals_are_explained_by_their_class() -> None:
+    assert "reuses ids" in explain_refusal("ID_REUSED_WITH_DIFFERENT_AMOUNT")
+    assert "outside the run" in explain_refusal("DEBIT_ACCOUNT_FROZEN")
+    assert "posting-engine errors" in explain_refusal("DAY_CLOSED")
