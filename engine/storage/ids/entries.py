@@ -1,26 +1,32 @@
-"""The two families of entries of the idempotency index, as u64 words; the first word orders them.
+"""Defines the two families of id index entries. An entry is a sequence of u64 words, sorted by its first word.
+
+An original transfer is a transfer that a dependent transfer (COMMIT, RELEASE or REVERSE) refers to.
 
 ==========  =======  ==============================================================================================
 family      words    meaning
 ==========  =======  ==============================================================================================
-`IDS`       0        fingerprint: seeded hash of the transfer's id, never 0
+`IDS`       0        fingerprint: a seeded hash of the transfer's id, never 0
             1        journal position of the stored row
-`FOLLOWED`  0        fingerprint of the id of the transfer that is followed
-            1,2      that id
-            3,4      sum of what was reversed of it; of a reservation, what its expiry gave back
-            5        position of its last follower << 8 | `Ended` as its followers leave it (0: a REVERSE)
-`FOLLOWED`  0        another fingerprint of the id of a reservation: `COMMITTED` added, modulo 2^64
-            1,2      that id
-            3,4      sum of what its COMMITs posted
-            5        position of the last one << 8
+`FOLLOWED`  0        fingerprint of the original transfer's id
+            1,2      the original transfer's id
+            3,4      total amount reversed; for a reservation, the amount that its expiry released
+            5        position of the latest dependent transfer << 8 | the resulting `Ended` value (0 for a REVERSE)
+`FOLLOWED`  0        fingerprint of a reservation's id plus `COMMITTED_KEY_OFFSET`, modulo 2^64
+            1,2      the reservation's id
+            3,4      total amount that the reservation's COMMITs posted
+            5        position of the latest COMMIT << 8
 ==========  =======  ==============================================================================================
 
-A transfer has one entry of `IDS`, for ever, and a cross-group transaction that was secured here another one, under the
-chain's id, for the first row of its COMMIT, HOLD or RELEASE. Those of `FOLLOWED` add up, however many there are for an
-id, and the greatest `Ended` tells how a reservation ended: there is at most one RELEASED or EXPIRED, and then it was
-not its COMMITs that ended it, whatever order they came in. What they posted has entries of its own, which engines that
-did not count it yet have not written. Only followers that took effect, in a group that runs them or decides, and EXPIRE
-rows, make one; REVERSEs where they are decided.
+Each transfer has one permanent `IDS` entry. A cross-group transaction that was prepared in this group has a second
+entry under the transaction id, which points to the first row of its COMMIT, HOLD or RELEASE step.
+
+An id may have any number of `FOLLOWED` entries. Their amounts add up, and the greatest `Ended` value says how a
+reservation ended. The order of the entries does not matter, because a reservation has at most one RELEASED or EXPIRED
+entry, and that entry overrides its COMMITs. Committed amounts have separate entries, which early releases did not
+write.
+
+A `FOLLOWED` entry is written for each EXPIRE row, and for each dependent transfer that took effect in a group that runs
+or decides it. A cross-group REVERSE gets an entry only in its coordinator.
 """
 
 from enum import IntEnum
@@ -48,17 +54,20 @@ from engine.storage.jit import BYTE, LAST_EFFECTIVE, SIXTEEN_BITS, entry, helper
 
 
 class Family(IntEnum):
-    """Format of the store: append members, never renumber."""
+    """The kinds of entry in the id index. The values are stored, so append new members and never renumber."""
 
     IDS = 1
     FOLLOWED = 2
 
 
 WIDTH: Final = {Family.IDS: 2, Family.FOLLOWED: 6}
-"""u64 words of one entry."""
+"""Number of u64 words in an entry of each family."""
 
 COMMITTED: Final = np.uint64(0x9E3779B97F4A7C15)
-"""Odd, and far from 0: no fingerprint with this added is that of the same id without."""
+"""Offset that turns a reservation's fingerprint into the key of its committed total.
+
+It is odd and far from 0, so the two keys of one id always differ.
+"""
 POSITION_SHIFT: Final = np.uint64(8)
 ENDED_MASK: Final = np.uint64(0xFF)
 
@@ -71,21 +80,21 @@ _FIRST_CALLER: Final = np.uint64(Kind.POST)
 _STEP_NONE: Final = np.uint64(Step.NONE)
 
 if frozenset(range(Kind.COMMIT, Kind.REVERSE + 1)) != FOLLOWERS or min(FOLLOWERS) != Kind.RESERVE + 1:
-    raise AssertionError("the followers are the kinds COMMIT to REVERSE, behind POST and RESERVE")
+    raise AssertionError("the dependent kinds must be COMMIT to REVERSE, directly after POST and RESERVE")
 
 
 @helper
 def fingerprint(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
-    """Hash an id; 0 is kept for "no entry"."""
+    """Hash a 128-bit id to a 64-bit index key. The result is never 0, because 0 marks an empty slot."""
     key = hash_id(low, high, seed)
     return key if key != ZERO else ONE
 
 
 @helper
 def committed_key(key: np.uint64) -> np.uint64:
-    """Return the fingerprint under which stands what was committed of a reservation; 0 is kept for "no entry"."""
-    other = key + COMMITTED
-    return other if other != ZERO else ONE
+    """Return the index key of a reservation's committed total, given its fingerprint. The result is never 0."""
+    shifted_key = key + COMMITTED
+    return shifted_key if shifted_key != ZERO else ONE
 
 
 @helper
@@ -95,7 +104,7 @@ def _has_own_id(kind: np.uint64) -> bool:
 
 @helper
 def _is_first(meta: np.uint64) -> bool:
-    """Whether a row is local, or of a step that may be the first of its chain here."""
+    """Return whether a row is a local transfer, or belongs to a step that can start a cross-group transaction here."""
     step = meta >> STEP_SHIFT
     return bool(step in (_STEP_NONE, STEP_RESERVE, STEP_DECIDE, STEP_ABORT))
 
@@ -104,30 +113,32 @@ def _is_first(meta: np.uint64) -> bool:
 def fingerprints(
     batch: Words, seed: np.uint64, own: npt.NDArray[np.uint64], followed: npt.NDArray[np.uint64]
 ) -> tuple[int, int]:
-    """Fill `own` and `followed`, shape (n,), with the fingerprints of a batch's ids, 0 where a kind has none of that
-    sort; return the numbers of followers and of CREATE_ACCOUNTs."""
-    followers, creates = 0, 0
+    """Compute the fingerprints of each row's own id and of its original transfer's id into two arrays of shape (n,).
+
+    A row whose kind has no such id gets 0. Returns the number of dependent transfers and of CREATE_ACCOUNT rows.
+    """
+    dependent_count, create_count = 0, 0
     for row in range(len(batch)):
         kind = (batch[row, 15] >> KIND_SHIFT) & BYTE
         own[row] = fingerprint(batch[row, 0], batch[row, 1], seed) if _has_own_id(kind) else ZERO
         followed[row] = ZERO
         if kind >= _FIRST_FOLLOWER and kind <= _LAST_FOLLOWER:
             followed[row] = fingerprint(batch[row, 8], batch[row, 9], seed)
-            followers += 1
-        creates += int(kind == KIND_CREATE_ACCOUNT)
-    return followers, creates
+            dependent_count += 1
+        create_count += int(kind == KIND_CREATE_ACCOUNT)
+    return dependent_count, create_count
 
 
 @entry("void(u8[:, ::1], u8, u8[::1])")
 def fingerprints_of(ids: Words, seed: np.uint64, keys: npt.NDArray[np.uint64]) -> None:
-    """Fill `keys`, shape (n,), with the fingerprints of ids of shape (n, 2)."""
-    for number in range(len(ids)):
-        keys[number] = fingerprint(ids[number, 0], ids[number, 1], seed)
+    """Fill `keys`, shape (n,), with the fingerprints of `ids`, shape (n, 2)."""
+    for index in range(len(ids)):
+        keys[index] = fingerprint(ids[index, 0], ids[index, 1], seed)
 
 
 @entry("i8(u8[:, ::1], u8, u8, u8[:, ::1])")
 def id_entries(rows: Words, first_position: np.uint64, seed: np.uint64, entries: Words) -> int:
-    """Write the `IDS` entries of one block's rows into `entries`, shape (>= k, 2); return their number."""
+    """Write the `IDS` entries for a block's k rows into `entries`, shape (>= k, 2), and return their count."""
     count = 0
     for row in range(len(rows)):
         if _has_own_id((rows[row, 15] >> KIND_SHIFT) & BYTE) and _is_first(rows[row, 15]):
@@ -139,24 +150,29 @@ def id_entries(rows: Words, first_position: np.uint64, seed: np.uint64, entries:
 
 @entry("i8(u8[:, ::1], u8, u8, u8[:, ::1])")
 def followed_entries(rows: Words, first_position: np.uint64, seed: np.uint64, entries: Words) -> int:
-    """Write the `FOLLOWED` entries of one block's rows, one for each follower that took effect and each EXPIRE, and for
-    each COMMIT a second one, into `entries`, shape (>= 2k, 6); return their number."""
+    """Write the `FOLLOWED` entries for a block's k rows into `entries`, shape (>= 2k, 6), and return their count.
+
+    Each EXPIRE and each dependent transfer that took effect gets one entry. A COMMIT gets a second entry for its
+    amount.
+    """
     count = 0
     for row in range(len(rows)):
         kind = (rows[row, 15] >> KIND_SHIFT) & BYTE
         outcome = (rows[row, 15] >> OUTCOME_SHIFT) & SIXTEEN_BITS
         step = rows[row, 15] >> STEP_SHIFT
-        expires = kind == KIND_EXPIRE
-        follows = kind >= _FIRST_FOLLOWER and kind <= _LAST_FOLLOWER and outcome >= ONE and outcome <= LAST_EFFECTIVE
+        is_expiry = kind == KIND_EXPIRE
+        is_dependent = (
+            kind >= _FIRST_FOLLOWER and kind <= _LAST_FOLLOWER and outcome >= ONE and outcome <= LAST_EFFECTIVE
+        )
         if step == STEP_RESERVE or (kind == KIND_REVERSE and step not in (_STEP_NONE, STEP_DECIDE)):
-            follows = False
-        if not expires and not follows:
+            is_dependent = False
+        if not is_expiry and not is_dependent:
             continue
-        low, high = (rows[row, 0], rows[row, 1]) if expires else (rows[row, 8], rows[row, 9])
+        low, high = (rows[row, 0], rows[row, 1]) if is_expiry else (rows[row, 8], rows[row, 9])
         entry = entries[count]
         entry[0], entry[1], entry[2], entry[3], entry[4] = fingerprint(low, high, seed), low, high, ZERO, ZERO
         ended = _COMMITTED
-        if expires:
+        if is_expiry:
             ended = _EXPIRED
             entry[3], entry[4] = rows[row, 6], rows[row, 7]
         elif kind == KIND_RELEASE:
@@ -167,9 +183,9 @@ def followed_entries(rows: Words, first_position: np.uint64, seed: np.uint64, en
         entry[5] = ((first_position + np.uint64(row)) << POSITION_SHIFT) | ended
         count += 1
         if ended == _COMMITTED:
-            posted = entries[count]
-            posted[0], posted[1], posted[2] = committed_key(entry[0]), low, high
-            posted[3], posted[4] = rows[row, 6], rows[row, 7]
-            posted[5] = (first_position + np.uint64(row)) << POSITION_SHIFT
+            committed_entry = entries[count]
+            committed_entry[0], committed_entry[1], committed_entry[2] = committed_key(entry[0]), low, high
+            committed_entry[3], committed_entry[4] = rows[row, 6], rows[row, 7]
+            committed_entry[5] = (first_position + np.uint64(row)) << POSITION_SHIFT
             count += 1
     return count

@@ -1,9 +1,11 @@
-"""Which ids were surely never seen: a blocked Bloom filter in memory, four bytes an id, grown by segments that double.
+"""An in-memory Bloom filter that rules out new ids without searching the id index.
 
-A key's block is one cache line of 512 bits, in which it sets one bit of each 64-bit word (a "split block" filter, as in
-Putze, Sanders, Singler: Cache-, Hash- and Space-Efficient Bloom Filters, 2007): one cache miss per segment and key. At
-16 keys a block, 0.002 % of the strangers to a full segment pass: each is looked for in every run, and on the disk where
-memory is short. The filter is rebuilt from the id runs at a start.
+The filter uses four bytes per id and grows by adding segments, each twice the size of the last. It is a split block
+Bloom filter (Putze, Sanders, Singler: Cache-, Hash- and Space-Efficient Bloom Filters, 2007). Each key maps to one
+512-bit cache line and sets one bit in each of its 64-bit words, so a lookup costs one cache miss per segment.
+
+At 16 keys per block, a full segment has a false positive rate of 0.002%. Each false positive costs a search of every
+run, which reads the disk if memory is scarce. Startup rebuilds the filter from the id runs.
 """
 
 import mmap
@@ -18,7 +20,10 @@ from engine.storage.jit import SHIFT_32, entry
 
 KEYS_PER_BLOCK: Final = 16
 FIRST_SEGMENT_KEYS: Final = 1 << 22
-"""Sixteen MiB, resident after the first few thousand ids. Five segments then hold 130 million ids."""
+"""Capacity of the filter's first segment, which takes 16 MiB. The first few thousand ids make all of it resident.
+
+Five segments hold 130 million ids.
+"""
 
 _WORDS: Final = 8
 _MIX: Final = np.uint64(0x9FB21C651E98DF25)
@@ -33,8 +38,10 @@ _HUGE_PAGE_BYTES: Final = 2 << 20
 
 _BLOCKS_A_PAGE: Final = mmap.PAGESIZE // (_WORDS * _WORD_BYTES)
 _PREPARED_ONE_IN: Final = 8
-"""While so small a part of a segment is free, the memory of the next one is asked for, a little with each key. Else the
-first record to use it would wait for all of it, on all replicas at once: 2 ms a mebibyte."""
+"""The next segment's memory is faulted in gradually once less than 1/8 of the current segment is free.
+
+Otherwise the first record to use the new segment would stall all replicas at once, for 2 ms per MiB.
+"""
 
 _SEGMENT: Final = "u8[:, ::1]"
 _KEYS: Final = "u8[::1]"
@@ -43,91 +50,91 @@ _KEYS: Final = "u8[::1]"
 @entry(f"void({_SEGMENT}, {_KEYS})")
 def _insert(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64]) -> None:
     blocks = np.uint64(len(segment))
-    touched = _NONE
+    preloaded = _NONE
     for start in range(0, len(keys), _AHEAD):
         end = min(start + _AHEAD, len(keys))
-        for number in range(start, end):  # as in `_probe`
-            touched |= segment[((keys[number] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
-        for number in range(start, end):
-            key = keys[number]
+        for index in range(start, end):  # Preload the cache lines, as `_probe` does.
+            preloaded |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
+        for index in range(start, end):
+            key = keys[index]
             block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
             bits = (key * _MIX) >> _FIRST_BITS
             for word in range(_WORDS):
                 segment[block, word] |= ONE << (bits & _BIT_MASK)
                 bits >>= _BITS
-    if touched == _NEVER:  # a stray bit is harmless too
+    if preloaded == _NEVER:  # Keeps the compiler from dropping the loads. An extra bit is harmless.
         segment[0, 0] |= ONE
 
 
 @entry(f"void({_SEGMENT}, {_KEYS}, b1[::1])")
 def _probe(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], maybe: npt.NDArray[np.bool_]) -> None:
     blocks = np.uint64(len(segment))
-    touched = _NONE
+    preloaded = _NONE
     for start in range(0, len(keys), _AHEAD):
         end = min(start + _AHEAD, len(keys))
-        # Touch the cache lines first: loads that nothing waits for overlap, so a probe costs half as much.
-        for number in range(start, end):
-            touched |= segment[((keys[number] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
-        for number in range(start, end):
-            key = keys[number]
+        # Preload the cache lines. Independent loads overlap in the processor, which halves the cost of a probe.
+        for index in range(start, end):
+            preloaded |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
+        for index in range(start, end):
+            key = keys[index]
             block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
             bits = (key * _MIX) >> _FIRST_BITS
-            missing = _NONE
+            missing_bits = _NONE
             for word in range(_WORDS):
-                missing |= ~(segment[block, word] >> (bits & _BIT_MASK)) & ONE
+                missing_bits |= ~(segment[block, word] >> (bits & _BIT_MASK)) & ONE
                 bits >>= _BITS
-            maybe[number] |= (missing == _NONE) & (key != _NONE)
-    if touched == _NEVER:  # keeps the compiler from dropping the loads; a stray `maybe` is harmless
+            maybe[index] |= (missing_bits == _NONE) & (key != _NONE)
+    if preloaded == _NEVER:  # Keeps the compiler from dropping the loads. A false positive is harmless.
         maybe[0] = True
 
 
 @entry(f"i8({_SEGMENT}, {_KEYS}, b1[::1])")
 def _meet(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], maybe: npt.NDArray[np.bool_]) -> int:
-    """As `_probe`, then insert the keys that were not there, while their blocks are at hand; return how many."""
+    """Mark the keys that may be in the segment and insert all keys in the same pass. Return how many keys were new."""
     blocks = np.uint64(len(segment))
-    touched, inserted = _NONE, 0
+    preloaded, inserted = _NONE, 0
     for start in range(0, len(keys), _AHEAD):
         end = min(start + _AHEAD, len(keys))
-        for number in range(start, end):  # as in `_probe`
-            touched |= segment[((keys[number] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
-        for number in range(start, end):
-            key = keys[number]
+        for index in range(start, end):  # Preload the cache lines, as `_probe` does.
+            preloaded |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
+        for index in range(start, end):
+            key = keys[index]
             if key == _NONE:
                 continue
             block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
             bits = (key * _MIX) >> _FIRST_BITS
-            missing = _NONE
+            missing_bits = _NONE
             for word in range(_WORDS):
                 bit = ONE << (bits & _BIT_MASK)
-                missing |= ~segment[block, word] & bit
+                missing_bits |= ~segment[block, word] & bit
                 segment[block, word] |= bit
                 bits >>= _BITS
-            inserted += int(missing != _NONE and not maybe[number])
-            maybe[number] |= missing == _NONE
-    if touched == _NEVER:  # as in `_insert`
+            inserted += int(missing_bits != _NONE and not maybe[index])
+            maybe[index] |= missing_bits == _NONE
+    if preloaded == _NEVER:  # Keeps the compiler from dropping the loads.
         segment[0, 0] |= ONE
     return inserted
 
 
 class IdFilter:
-    """A set of u64 keys (never 0) that forgets nothing and sometimes claims to hold what it does not."""
+    """A growable Bloom filter of nonzero u64 keys. It has occasional false positives and no false negatives."""
 
     def __init__(self, expected_keys: int = 0, first_segment_keys: int = FIRST_SEGMENT_KEYS) -> None:
-        """Begin with one segment that has room for `expected_keys` and half as many to come."""
+        """Allocate a first segment with room for at least 1.5 times `expected_keys`."""
         self._capacity = max(first_segment_keys, expected_keys + expected_keys // 2)
         self._segments = [_new_segment(self._capacity)]
         self._free = self._capacity
         self._next: npt.NDArray[np.uint64] | None = None
         self._prepared = 0
-        """Blocks of the next segment that are in memory."""
+        """Number of blocks of the next segment that have already been faulted into memory."""
 
     @property
     def segments(self) -> int:
-        """How many cache misses a probe costs."""
+        """The number of segments in the filter, which is also the number of cache misses per lookup."""
         return len(self._segments)
 
     def insert(self, keys: npt.NDArray[np.uint64]) -> None:
-        """Add keys, shape (n,)."""
+        """Add `keys`, shape (n,), to the filter, and grow the filter if it is full."""
         while len(keys) > self._free:
             _insert(self._segments[-1], keys[: self._free])
             keys = keys[self._free :]
@@ -138,32 +145,35 @@ class IdFilter:
         self._take(len(keys))
 
     def maybe(self, keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-        """Return the indices of those keys, shape (n,), that may have been inserted; the key 0 never was."""
-        maybe = np.zeros(len(keys), np.bool_)
+        """Return the indexes of the `keys`, shape (n,), that may be in the filter. The key 0 never matches."""
+        may_contain = np.zeros(len(keys), np.bool_)
         for segment in self._segments:
-            _probe(segment, keys, maybe)
-        return maybe.nonzero()[0]
+            _probe(segment, keys, may_contain)
+        return may_contain.nonzero()[0]
 
     def meet(self, keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-        """Return what `maybe` does, and insert the keys in the same pass: those that were there take no room."""
+        """Return the indexes of the keys that may already be in the filter, and insert the other keys in the
+        same pass.
+        """
         if len(keys) > self._free:
-            found = self.maybe(keys)
-            strangers = np.delete(keys, found)
-            self.insert(strangers[strangers != _NONE])
-            return found
-        maybe = np.zeros(len(keys), np.bool_)
+            candidates = self.maybe(keys)
+            new_keys = np.delete(keys, candidates)
+            self.insert(new_keys[new_keys != _NONE])
+            return candidates
+        may_contain = np.zeros(len(keys), np.bool_)
         for segment in self._segments[:-1]:
-            _probe(segment, keys, maybe)
-        self._take(_meet(self._segments[-1], keys, maybe))
-        return maybe.nonzero()[0]
+            _probe(segment, keys, may_contain)
+        self._take(_meet(self._segments[-1], keys, may_contain))
+        return may_contain.nonzero()[0]
 
     def _take(self, keys: int) -> None:
+        """Account for newly inserted keys, and fault in part of the next segment if the current one is nearly full."""
         self._free -= keys
-        if self._free < (last := self._capacity // _PREPARED_ONE_IN):
-            following = self._following()
-            due = len(following) * (last - self._free) // last
-            if due > self._prepared:
-                pages = following[self._prepared : due : _BLOCKS_A_PAGE, 0]
+        if self._free < (prefault_threshold := self._capacity // _PREPARED_ONE_IN):
+            next_segment = self._following()
+            blocks_due = len(next_segment) * (prefault_threshold - self._free) // prefault_threshold
+            if blocks_due > self._prepared:
+                pages = next_segment[self._prepared : blocks_due : _BLOCKS_A_PAGE, 0]
                 pages[:] = _NONE
                 self._prepared += len(pages) * _BLOCKS_A_PAGE
 
@@ -174,13 +184,16 @@ class IdFilter:
 
 
 def _new_segment(keys: int) -> npt.NDArray[np.uint64]:
-    """Make an empty segment, of huge pages where it fills some: every key is in another page, and a probe that must ask
-    the page tables for it, twice on a virtual machine, takes twice as long."""
-    words = -(-keys // KEYS_PER_BLOCK) * _WORDS
-    memory = mmap.mmap(-1, words * _WORD_BYTES + _HUGE_PAGE_BYTES, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    if hasattr(mmap, "MADV_HUGEPAGE") and words * _WORD_BYTES >= _HUGE_PAGE_BYTES:
+    """Allocate an empty filter segment, in huge pages if it is large enough.
+
+    Keys are spread over all pages, so with small pages nearly every probe walks the page tables and takes twice as
+    long. A virtual machine walks two sets of page tables.
+    """
+    word_count = -(-keys // KEYS_PER_BLOCK) * _WORDS
+    memory = mmap.mmap(-1, word_count * _WORD_BYTES + _HUGE_PAGE_BYTES, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    if hasattr(mmap, "MADV_HUGEPAGE") and word_count * _WORD_BYTES >= _HUGE_PAGE_BYTES:
         with suppress(OSError):  # A kernel without transparent huge pages rejects the hint with EINVAL.
             memory.madvise(mmap.MADV_HUGEPAGE)
-    whole: npt.NDArray[np.uint64] = np.frombuffer(memory, np.uint64)
-    first = -int(whole.ctypes.data) % _HUGE_PAGE_BYTES // _WORD_BYTES
-    return whole[first : first + words].reshape(-1, _WORDS)
+    all_words: npt.NDArray[np.uint64] = np.frombuffer(memory, np.uint64)
+    aligned_start = -int(all_words.ctypes.data) % _HUGE_PAGE_BYTES // _WORD_BYTES
+    return all_words[aligned_start : aligned_start + word_count].reshape(-1, _WORDS)

@@ -1,8 +1,6 @@
-"""The idempotency index: where in the journal each id is, and what became of the transfers that others follow.
+"""Looks up and adds ids in the id index, across the Bloom filter, the memtables and the sorted runs.
 
-Three tiers answer: a filter in memory says "surely new" for almost every new id; the newest entries are in hash tables
-in memory; older ones in sorted runs in LMDB, merged in the background. Everything derives from the journal: the runs
-say how far they reach (`covered_position`), and a start adds the rows behind it again. Used on the apply thread only.
+The package docstring explains the design. Use this module only on the apply thread, except for `find_possibly_stored`.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -39,17 +37,17 @@ from engine.storage.journal.step_rows import steps_of_block
 _ROOM: Final = 64
 _ROWS_TOGETHER: Final = 512
 _NEWEST_AT_START: Final = 16
-"""How much longer the runs are that a start makes: fewer have to be merged, and searched until they are."""
+"""Factor by which runs built during startup are larger than usual, so that fewer runs need searching and merging."""
 _NO_KEY: Final = np.uint64(0)
 _NO_KEYS: Final = np.empty(0, np.uint64)
 _LEG_MASK: Final = np.uint64((1 << int(STEP_SHIFT - LEG_SHIFT)) - 1)
 _STEP_BEHIND_LEG: Final = STEP_SHIFT - LEG_SHIFT
 _IS_FIRST: Final = np.isin(np.arange(len(Step)), [Step.RESERVE, Step.DECIDE, Step.ABORT])
-"""By step: whether it may be the first of its chain."""
+"""Lookup table by `Step` value: whether that step can start a cross-group transaction in this group."""
 
 
 class IdLimits(NamedTuple):
-    """Sizes; tests make them tiny to force runs and merges."""
+    """Size limits of the id index. Tests make them tiny to force runs and merges."""
 
     newest_entries: int = NEWEST_ENTRIES
     part_bytes: int = PART_BYTES
@@ -58,60 +56,62 @@ class IdLimits(NamedTuple):
 
 
 class Found(NamedTuple):
-    """Entries found for some keys, r of them."""
+    """The r index entries that matched the keys of one lookup."""
 
     numbers: npt.NDArray[np.int64]
-    """Shape (r,): which key."""
+    """Shape (r,): the index of the key that each entry matched."""
     entries: Words
-    """Shape (r, width)."""
+    """Shape (r, width): the matching entries."""
 
 
 class Named(NamedTuple):
-    """What a batch's records name; `numbers` are rows of the batch, the entries are of `IDS`."""
+    """The result of looking up the ids of a batch of n rows in the id index."""
 
     own: Found
-    """By their own ids."""
+    """The `IDS` entries that match the rows' own ids. `key_indexes` are row numbers in the batch."""
     followed: npt.NDArray[np.uint64]
-    """Shape (n,): fingerprints of the ids that they follow; empty if none does."""
+    """Shape (n,): the fingerprint of each row's original transfer. Empty if the batch has no dependent transfer."""
     creates: int
-    """CREATE_ACCOUNTs in the batch: their ids are not transfers'."""
+    """Number of CREATE_ACCOUNT rows in the batch. Their ids are account ids, which the index does not hold."""
     keys: npt.NDArray[np.uint64]
-    """Shape (n,): fingerprints of the records' own ids; 0 for kinds that have none."""
+    """Shape (n,): the fingerprint of each row's own id, or 0 for a kind of row that has no transfer id."""
     followers: int
-    """Records that follow another."""
+    """Number of dependent transfers (COMMIT, RELEASE or REVERSE) in the batch."""
 
 
 class Later(NamedTuple):
-    """Steps of chains that are on record already, s of them: COMMIT, HOLD and RELEASE."""
+    """The s COMMIT, HOLD and RELEASE steps in a block, which continue cross-group transactions prepared earlier."""
 
     chain_ids: Words
-    """Shape (s, 2)."""
+    """Shape (s, 2): the id of each step's transaction."""
     positions: npt.NDArray[np.uint64]
-    """Shape (s,): of the first row of each."""
+    """Shape (s,): the journal position of each step's first row."""
 
 
 class Followed(NamedTuple):
-    """What became of some transfers, n of them."""
+    """The combined effect of reversals, commits, releases and expiries on n original transfers."""
 
     reversed: Words
-    """Shape (n, 2): the sum of what was reversed; zero for reservations."""
+    """Shape (n, 2): the total amount reversed. Zero for reservations."""
     expired: Words
-    """Shape (n, 2): what a reservation's expiry gave back; zero for all else."""
+    """Shape (n, 2): the amount that a reservation's expiry released. Zero for other transfers."""
     ended: npt.NDArray[np.uint8]
-    """Shape (n,): `Ended` as its COMMITs, RELEASE or EXPIRE leave it, 0 without one."""
+    """Shape (n,): the `Ended` value set by a reservation's COMMIT, RELEASE or EXPIRE rows, or 0 if there are none."""
 
 
 RowsAt: TypeAlias = Callable[[npt.NDArray[np.uint64]], Words]
-"""Give the journal's rows at some positions, ascending."""
+"""A function that returns the journal rows at the given ascending positions."""
 NOTHING_FOUND: Final = Found(np.empty(0, np.int64), np.empty((0, WIDTH[Family.IDS]), np.uint64))
 
 
 class IdempotencyIndex:
-    """All ids of one journal. See the module's docstring."""
+    """Maps every transfer id in one journal to its position. Use it only on the apply thread."""
 
     def __init__(self, store: RunStore, limits: IdLimits | None = None, rows_at: RowsAt | None = None) -> None:
-        """Open the runs as last saved; `add_blocks` must bring the rows from `covered_position` on. rows_at: of the
-        journal; without it ids that are stored again have another entry."""
+        """Open the saved runs. The caller must then pass the journal from `covered_position` on to `add_blocks`.
+
+        `rows_at` reads journal rows. Without it, an id that is stored a second time gets a second entry.
+        """
         limits, self._rows_at = limits or IdLimits(), rows_at
         ids_max = store.parts_of(Family.IDS) * part_entries(Family.IDS, limits.part_bytes)
         self._filter = IdFilter(ids_max, limits.filter_keys)
@@ -124,22 +124,22 @@ class IdempotencyIndex:
 
     @property
     def covered_position(self) -> int:
-        """All rows below are in saved runs."""
+        """The journal position below which every row is indexed in a saved run."""
         return self.stored.covered_position
 
     def close(self) -> None:
-        """End the background thread."""
+        """Stop the background merge thread."""
         self.stored.close()
 
     def add(self, rows: Words, first_position: int, later: Later | None = None, met: Named | None = None) -> None:
-        """Add the rows of one block, shape (k, 16), and its later steps; blocks come in order.
+        """Index the rows of one block, shape (k, 16). Blocks must be added in journal order.
 
-        met: what `meet` said of the batch that became the rows, behind any that expired. later: not needed where the
-        rows are all of that batch.
+        `lookup` is the result of `find_and_register` for the batch that produced the rows, which come after any EXPIRE
+        rows. `later_steps` may be omitted if the rows are exactly the rows of that batch.
         """
-        most = max(self._newest[Family.IDS].count, self._newest[Family.FOLLOWED].count)
-        if most and most + len(rows) > self._entries_max:
-            self.stored.queue({family: newest.take() for family, newest in self._newest.items()}, first_position)
+        largest_count = max(self._newest[Family.IDS].count, self._newest[Family.FOLLOWED].count)
+        if largest_count and largest_count + len(rows) > self._entries_max:
+            self.stored.queue({family: memtable.take() for family, memtable in self._newest.items()}, first_position)
         self._end_position = first_position + len(rows)
         if met is not None and is_whole(rows, met):
             self._newest[Family.IDS].insert_ids(met.keys, first_position)
@@ -148,13 +148,16 @@ class IdempotencyIndex:
         else:
             self._add_ids(rows, first_position, met)
             self._add_later(later)
-        followed = self._room(Family.FOLLOWED, 2 * len(rows))
-        count = followed_entries(rows, np.uint64(first_position), self._seed, followed)
+        dependent_entries = self._room(Family.FOLLOWED, 2 * len(rows))
+        count = followed_entries(rows, np.uint64(first_position), self._seed, dependent_entries)
         if count:
-            self._newest[Family.FOLLOWED].insert(followed, count)
+            self._newest[Family.FOLLOWED].insert(dependent_entries, count)
 
     def add_blocks(self, blocks: Iterable[Block]) -> None:
-        """Add the rows from `covered_position` on, at a start: all of them, if there are no runs for this engine."""
+        """Index the journal from `covered_position` on during startup.
+
+        Without saved runs, that is the whole journal.
+        """
         entries_max, self._entries_max = self._entries_max, _NEWEST_AT_START * self._entries_max
         for block in blocks:
             if block.header.end_position > self._end_position:
@@ -163,87 +166,104 @@ class IdempotencyIndex:
         self._entries_max = entries_max
 
     def add_replayed(self, blocks: Iterable[Block]) -> None:
-        """Add the rows of blocks that follow one another; of small ones, many at a time: each call costs more than a
-        hundred rows."""
-        rows, later, first_position = list[Words](), list[Later](), 0
+        """Index consecutive blocks copied from another replica.
+
+        Small blocks are combined, because the overhead of one call exceeds the cost of a hundred rows.
+        """
+        rows, later_steps, first_position = list[Words](), list[Later](), 0
         for block in blocks:
             if not rows:
                 first_position = block.header.first_position
             rows.append(block.rows)
-            if (found := later_of_block(block)) is not None:
-                later.append(found)
+            if (block_steps := later_of_block(block)) is not None:
+                later_steps.append(block_steps)
             if block.header.end_position - first_position >= _ROWS_TOGETHER:
-                self.add(np.concatenate(rows), first_position, _joined(later))
-                rows, later = [], []
+                self.add(np.concatenate(rows), first_position, _joined(later_steps))
+                rows, later_steps = [], []
         if rows:
-            self.add(np.concatenate(rows), first_position, _joined(later))
+            self.add(np.concatenate(rows), first_position, _joined(later_steps))
 
     def find(self, batch: Words, spared: npt.NDArray[np.bool_] | None = None) -> Named:
-        """Find what a batch, shape (n, 16), names. Ids may share a fingerprint: compare those of the rows found.
+        """Look up the ids of a batch, shape (n, 16), without changing the index.
 
-        spared: rows, shape (n,), whose own ids are of no interest, unless some row follows another.
+        Two ids can share a fingerprint, so the caller must compare the ids of the matching rows. `skipped_rows`, shape
+        (n,), marks rows whose own id needs no lookup. It is ignored if the batch has a dependent transfer.
         """
-        own, followed = np.empty(len(batch), np.uint64), np.empty(len(batch), np.uint64)
-        followers, creates = fingerprints(batch, self._seed, own, followed)
-        if spared is not None and not followers:
-            own[spared] = 0  # as of a kind that has no id
-        return self._named(own, followed, self._filter.maybe(own), creates, followers)
+        own_keys, original_keys = np.empty(len(batch), np.uint64), np.empty(len(batch), np.uint64)
+        dependent_count, create_count = fingerprints(batch, self._seed, own_keys, original_keys)
+        if spared is not None and not dependent_count:
+            own_keys[spared] = 0  # A key of 0 never matches.
+        return self._named(own_keys, original_keys, self._filter.maybe(own_keys), create_count, dependent_count)
 
     def meet(self, batch: Words, spared: npt.NDArray[np.bool_] | None = None) -> Named:
-        """As `find`, for a batch that is applied next: its ids are in the filter from now on. Those that are spared
-        have to be there; `Named.keys` has them too.
+        """Look up the ids of the batch that is applied next, and add them to the Bloom filter in the same pass.
 
-        Of steps, all must have one row each, with the id of its chain, and be RESERVEs, DECIDEs, ABORTs, or later ones.
+        The ids of `skipped_rows` must already be in the filter, and `BatchLookup.keys` still includes them. In a batch
+        of cross-group steps, each step must have exactly one row, which carries the transaction id, and must be a
+        RESERVE, DECIDE, ABORT, COMMIT, HOLD or RELEASE.
         """
-        own, followed = np.empty(len(batch), np.uint64), np.empty(len(batch), np.uint64)
-        followers, creates = fingerprints(batch, self._seed, own, followed)
-        asked = own if spared is None or followers else np.where(spared, _NO_KEY, own)
-        return self._named(own, followed, self._filter.meet(asked), creates, followers)
+        own_keys, original_keys = np.empty(len(batch), np.uint64), np.empty(len(batch), np.uint64)
+        dependent_count, create_count = fingerprints(batch, self._seed, own_keys, original_keys)
+        lookup_keys = own_keys if spared is None or dependent_count else np.where(spared, _NO_KEY, own_keys)
+        return self._named(own_keys, original_keys, self._filter.meet(lookup_keys), create_count, dependent_count)
 
     def met(self, found: Named) -> None:
-        """Make what `find` said of a batch, without sparing any, what `meet` would have: put its ids into the filter,
-        before they are added."""
+        """Add the ids of an earlier `find` to the Bloom filter.
+
+        Call this before `add`, and only if `find` skipped no rows.
+        """
         self._filter.meet(found.keys)
 
     def find_keys(self, keys: npt.NDArray[np.uint64]) -> Found:
-        """Find transfers by the fingerprints of their ids, shape (n,); 0 stands for none."""
+        """Return the `IDS` entries that match fingerprints, shape (n,). A fingerprint of 0 matches nothing."""
         return self._find_known(keys, self._filter.maybe(keys))
 
     def find_ids(self, ids: Words) -> Found:
-        """Find transfers by ids of shape (n, 2), as `find` does."""
+        """Return the `IDS` entries that match `ids`, shape (n, 2).
+
+        The caller must compare the ids of the matching rows.
+        """
         return self.find_keys(self._keys_of(ids))
 
     def followed(self, ids: Words) -> Followed:
-        """Tell what became of the transfers with `ids`, shape (n, 2)."""
+        """Return the reversed amount, expired amount and end state of the transfers with `ids`, shape (n, 2)."""
         keys = self._keys_of(ids)
-        found = self._find_in(Family.FOLLOWED, keys)
+        matches = self._find_in(Family.FOLLOWED, keys)
         self.require_sound(keys, Family.FOLLOWED)
         totals = np.zeros((len(ids), WIDTH[Family.FOLLOWED]), np.uint64)
-        _add_up(ids, found.numbers, found.entries, totals)
+        _add_up(ids, matches.numbers, matches.entries, totals)
         ended = (totals[:, 5] & ENDED_MASK).astype(np.uint8)
-        held, amounts = (ended != Ended.OPEN)[:, None], totals[:, 3:5]
-        none = np.uint64(0)
-        return Followed(np.where(held, none, amounts), np.where(held, amounts, none), ended)
+        is_reservation, amounts = (ended != Ended.OPEN)[:, None], totals[:, 3:5]
+        zero = np.uint64(0)
+        return Followed(np.where(is_reservation, zero, amounts), np.where(is_reservation, amounts, zero), ended)
 
     def committed(self, ids: Words) -> Words:
-        """Return what was committed of the reservations with `ids`, shape (n, 2) both, as far as it was counted."""
+        """Return the total committed amount, shape (n, 2), of each reservation in `ids`, shape (n, 2).
+
+        Commits that an early release indexed are not included.
+        """
         keys = self._keys_of(ids)
         _to_committed(keys)
-        found = self._find_in(Family.FOLLOWED, keys)
+        matches = self._find_in(Family.FOLLOWED, keys)
         self.require_sound(keys, Family.FOLLOWED)
         totals = np.zeros((len(ids), WIDTH[Family.FOLLOWED]), np.uint64)
-        _add_up(ids, found.numbers, found.entries, totals)
+        _add_up(ids, matches.numbers, matches.entries, totals)
         return totals[:, 3:5]
 
     def require_sound(self, keys: npt.NDArray[np.uint64], family: Family = Family.IDS) -> None:
-        """Raise `EngineStopped(INDEX_DAMAGED)` if the disk has altered what was read to find some fingerprints, shape
-        (k,): for who did not find what may be there, and would let it be posted again."""
+        """Verify the checksums of the run pages that a search for `keys`, shape (k,), reads.
+
+        Call this before trusting a miss, because a damaged entry would let a transfer be posted twice. Raises
+        `EngineStopped(INDEX_DAMAGED)` on a mismatch.
+        """
         if is_altered(self.stored.directory(family), keys, family):
             raise index_damaged()
 
     def _know(self, family: int, part: MappedWords) -> None:
-        """Put the ids of a saved part into the filter while it is in memory: where that is short, it would come back
-        from the disk page by page."""
+        """Add the keys of a saved run part to the filter while the part is still cached.
+
+        Reading the part later could fetch it from the disk page by page.
+        """
         if family == Family.IDS:
             self._filter.insert(keys_in(part))
 
@@ -263,61 +283,69 @@ class IdempotencyIndex:
         return Named(self._find_known(own, maybe), followed if followers else _NO_KEYS, creates, own, followers)
 
     def _add_ids(self, rows: Words, first_position: int, met: Named | None) -> None:
-        ids = self._room(Family.IDS, len(rows))
-        count = id_entries(rows, np.uint64(first_position), self._seed, ids)
-        if len(again := self._stored_again(rows)):
-            kept = ids[:count][~np.isin(ids[:count, 1], again.astype(np.uint64) + np.uint64(first_position))]
-            ids, count = kept, len(kept)
+        entries = self._room(Family.IDS, len(rows))
+        count = id_entries(rows, np.uint64(first_position), self._seed, entries)
+        if len(duplicate_rows := self._stored_again(rows)):
+            unique_entries = entries[:count][
+                ~np.isin(entries[:count, 1], duplicate_rows.astype(np.uint64) + np.uint64(first_position))
+            ]
+            entries, count = unique_entries, len(unique_entries)
         if met is None:
-            self._filter.insert(np.ascontiguousarray(ids[:count, 0]))
-        self._newest[Family.IDS].insert(ids, count)
+            self._filter.insert(np.ascontiguousarray(entries[:count, 0]))
+        self._newest[Family.IDS].insert(entries, count)
 
     def _stored_again(self, rows: Words) -> npt.NDArray[np.int64]:
-        """Return which rows have an id that is on record. One that a caller gives to a leg of each of his transactions
-        would else have as many entries, and every look-up of it would read them all."""
-        which = legs_behind_first(rows)
-        if not len(which) or self._rows_at is None:
-            return which[:0]
-        ids, first, index = np.unique(rows[which, :2], axis=0, return_index=True, return_inverse=True)
-        is_again = first[index.reshape(-1)] != np.arange(len(which))  # within these rows
+        """Return the indexes of the rows whose id is already indexed or occurs earlier in `rows`.
+
+        Such rows get no entry. Otherwise an id that a caller reuses as a leg of many transactions would gain an entry
+        each time, and every lookup of that id would read all of them.
+        """
+        leg_rows = legs_behind_first(rows)
+        if not len(leg_rows) or self._rows_at is None:
+            return leg_rows[:0]
+        ids, first_occurrence, id_index = np.unique(rows[leg_rows, :2], axis=0, return_index=True, return_inverse=True)
+        is_duplicate = first_occurrence[id_index.reshape(-1)] != np.arange(
+            len(leg_rows)
+        )  # Duplicates within these rows.
         keys = self._keys_of(np.ascontiguousarray(ids))
-        maybe = self._filter.maybe(keys)
-        numbers, entries = self._find_in(Family.IDS, keys[maybe])
-        numbers = maybe[numbers]
-        order = np.lexsort((entries[:, 1], numbers))
-        known, oldest = np.unique(numbers[order], return_index=True)
-        positions, places = np.unique(entries[order[oldest], 1], return_inverse=True)
-        if len(known):
-            same = (self._rows_at(positions)[places.reshape(-1), :2] == ids[known]).all(axis=1)
-            is_again |= np.isin(index.reshape(-1), known[same])
-        again: npt.NDArray[np.int64] = which[is_again]
-        return again
+        candidates = self._filter.maybe(keys)
+        key_indexes, entries = self._find_in(Family.IDS, keys[candidates])
+        key_indexes = candidates[key_indexes]
+        order = np.lexsort((entries[:, 1], key_indexes))
+        matched_ids, oldest = np.unique(key_indexes[order], return_index=True)
+        positions, position_index = np.unique(entries[order[oldest], 1], return_inverse=True)
+        if len(matched_ids):
+            is_same_id = (self._rows_at(positions)[position_index.reshape(-1), :2] == ids[matched_ids]).all(axis=1)
+            is_duplicate |= np.isin(id_index.reshape(-1), matched_ids[is_same_id])
+        duplicate_rows: npt.NDArray[np.int64] = leg_rows[is_duplicate]
+        return duplicate_rows
 
     def _add_later(self, later: Later | None) -> None:
-        """Their keys are in the filter: chains are known by these ids since they were secured."""
+        """Index later steps under their transaction ids. The filter has held those ids since the prepare step."""
         if later is not None and len(later.positions):
             entries = np.stack((self._keys_of(later.chain_ids), later.positions), axis=1)
             self._newest[Family.IDS].insert(entries, len(entries))
 
     def _find_known(self, keys: npt.NDArray[np.uint64], maybe: npt.NDArray[np.int64]) -> Found:
-        """Find those of the keys that the filter lets pass, `maybe`."""
+        """Search the memtable and the runs for the `candidates`, which are the keys that passed the filter."""
         if not len(maybe):
             return NOTHING_FOUND
-        numbers, entries = self._find_in(Family.IDS, keys[maybe])
+        key_indexes, entries = self._find_in(Family.IDS, keys[maybe])
         missed = np.ones(len(maybe), np.bool_)
-        if _strike_out(numbers, entries, np.uint64(self._end_position), missed):
-            self.require_sound(np.unique(keys[maybe[missed]]))  # few: the filter errs, or they came twice at once
-        return Found(maybe[numbers], entries)
+        if _strike_out(key_indexes, entries, np.uint64(self._end_position), missed):
+            # Misses are rare: a false positive of the filter, or an id that occurs twice in one batch.
+            self.require_sound(np.unique(keys[maybe[missed]]))
+        return Found(maybe[key_indexes], entries)
 
     def _find_in(self, family: Family, keys: npt.NDArray[np.uint64]) -> Found:
-        room = len(keys) + _ROOM
+        capacity = len(keys) + _ROOM
         while True:
-            numbers, entries = np.empty(room, np.int64), np.empty((room, WIDTH[family]), np.uint64)
-            end = self._newest[family].find(keys, numbers, entries, 0)
-            end = find_entries(self.stored.directory(family), keys, numbers, entries, end)
-            if end <= room:
-                return Found(numbers[:end], entries[:end])
-            room = end
+            key_indexes, entries = np.empty(capacity, np.int64), np.empty((capacity, WIDTH[family]), np.uint64)
+            end = self._newest[family].find(keys, key_indexes, entries, 0)
+            end = find_entries(self.stored.directory(family), keys, key_indexes, entries, end)
+            if end <= capacity:
+                return Found(key_indexes[:end], entries[:end])
+            capacity = end
 
     def _room(self, family: Family, rows: int) -> Words:
         if len(self._scratch[family]) < rows:
@@ -330,46 +358,60 @@ def _joined(later: Sequence[Later]) -> Later | None:
 
 
 def legs_behind_first(rows: Words) -> npt.NDArray[np.int64]:
-    """Return which rows, shape (k, 16), are of the legs behind the first one of a transaction between groups that was
-    begun by them: it is stored with all of these, also where it was refused since an id of theirs is on record."""
+    """Return the indexes of the rows, shape (k, 16), that are second or later legs of a cross-group transaction's first
+    step.
+
+    These are the only rows that can repeat a stored id, because a transaction is stored with all its legs even if it is
+    refused for reusing an id.
+    """
     steps_and_legs = rows[:, LAST] >> LEG_SHIFT
-    which = np.flatnonzero((steps_and_legs > _LEG_MASK) & (steps_and_legs & _LEG_MASK != _NO_KEY))
-    return which[_IS_FIRST[(steps_and_legs[which] >> _STEP_BEHIND_LEG).astype(np.int64)]] if len(which) else which
+    leg_rows = np.flatnonzero((steps_and_legs > _LEG_MASK) & (steps_and_legs & _LEG_MASK != _NO_KEY))
+    return (
+        leg_rows[_IS_FIRST[(steps_and_legs[leg_rows] >> _STEP_BEHIND_LEG).astype(np.int64)]]
+        if len(leg_rows)
+        else leg_rows
+    )
 
 
 def is_whole(rows: Words, met: Named) -> bool:
-    """Whether the rows are all records of the batch that was met, in their order: none expired, all stored."""
+    """Return whether `rows` are exactly the rows of the looked-up batch: all were stored, and no EXPIRE row precedes
+    them.
+    """
     return len(rows) == len(met.keys) > 0 and (int(rows[0, 15]) >> 16) & 0xFF != Kind.EXPIRE
 
 
 def later_of_block(block: Block) -> Later | None:
-    """Return the later steps of a block; None if it has none."""
+    """Return the COMMIT, HOLD and RELEASE steps of a block, or None if the block has no cross-group steps."""
     record = steps_of_block(block)
     return None if record is None else later_of(record.steps, block.header.end_position)
 
 
 def later_of(changed: npt.NDArray[np.void], end_position: int) -> Later:
-    """Return the later ones of the steps that changed something, dtype `STEP`, whose rows end at `end_position`."""
+    """Return the COMMIT, HOLD and RELEASE steps among `changed_steps`, dtype `STEP`, whose rows end at
+    `end_position`.
+    """
     steps = plain(step_words(changed), np.uint64)
-    chain_ids, positions = np.empty((len(steps), 2), np.uint64), np.empty(len(steps), np.uint64)
-    found = _list_later(steps, np.uint64(end_position), chain_ids, positions)
-    return Later(chain_ids[:found], positions[:found])
+    transaction_ids, positions = np.empty((len(steps), 2), np.uint64), np.empty(len(steps), np.uint64)
+    count = _list_later(steps, np.uint64(end_position), transaction_ids, positions)
+    return Later(transaction_ids[:count], positions[:count])
 
 
 @entry("i8(u8[:, ::1], u8, u8[:, ::1], u8[::1])")
 def _list_later(steps: Words, end_position: np.uint64, chain_ids: Words, positions: npt.NDArray[np.uint64]) -> int:
-    """Fill in chain id and first position of the later ones of `steps`, shape (s, 8), whose rows end at `end_position`;
-    return how many there are."""
+    """Write the transaction id and first position of each COMMIT, HOLD and RELEASE step, and return their count.
+
+    `steps` has shape (s, 8), and its rows end at `end_position`.
+    """
     count, position = 0, end_position
-    for number in range(len(steps)):
-        position -= (steps[number, 5] >> SHIFT_32) & SIXTEEN_BITS
-    for number in range(len(steps)):
-        step = (steps[number, 6] >> SHIFT_48) & BYTE
+    for index in range(len(steps)):
+        position -= (steps[index, 5] >> SHIFT_32) & SIXTEEN_BITS
+    for index in range(len(steps)):
+        step = (steps[index, 6] >> SHIFT_48) & BYTE
         if step in (STEP_COMMIT, STEP_RELEASE, STEP_HOLD):
-            chain_ids[count, 0], chain_ids[count, 1] = steps[number, 0], steps[number, 1]
+            chain_ids[count, 0], chain_ids[count, 1] = steps[index, 0], steps[index, 1]
             positions[count] = position
             count += 1
-        position += (steps[number, 5] >> SHIFT_32) & SIXTEEN_BITS
+        position += (steps[index, 5] >> SHIFT_32) & SIXTEEN_BITS
     return count
 
 
@@ -377,37 +419,41 @@ def _list_later(steps: Words, end_position: np.uint64, chain_ids: Words, positio
 def _strike_out(
     numbers: npt.NDArray[np.int64], entries: Words, end_position: np.uint64, missed: npt.NDArray[np.bool_]
 ) -> int:
-    """Take those off whose `IDS` entries were found, if these may be right; return how many are left."""
-    left = len(missed)
-    for at in range(len(numbers)):
-        if missed[numbers[at]] and entries[at, 1] < end_position:
-            missed[numbers[at]] = False
-            left -= 1
-    return left
+    """Clear `missed` for each key whose `IDS` entry has a plausible position.
+
+    Return the number of keys still missed.
+    """
+    missed_count = len(missed)
+    for match in range(len(numbers)):
+        if missed[numbers[match]] and entries[match, 1] < end_position:
+            missed[numbers[match]] = False
+            missed_count -= 1
+    return missed_count
 
 
 @entry("void(u8[::1])")
 def _to_committed(keys: npt.NDArray[np.uint64]) -> None:
-    """Turn the fingerprints of reservations into those under which their commits are counted."""
-    for at in range(len(keys)):
-        keys[at] = committed_key(keys[at])
+    """Replace each reservation's fingerprint with the index key of its committed total."""
+    for index in range(len(keys)):
+        keys[index] = committed_key(keys[index])
 
 
 @entry("void(u8[:, ::1], i8[::1], u8[:, ::1], u8[:, ::1])")
 def _add_up(ids: Words, numbers: npt.NDArray[np.int64], entries: Words, totals: Words) -> None:
-    """Add each `FOLLOWED` entry to the total of its id; entries of other ids with the same fingerprint are skipped."""
-    for at in range(len(numbers)):
-        number = numbers[at]
-        if entries[at, 1] == ids[number, 0] and entries[at, 2] == ids[number, 1]:
-            combine(totals[number], entries[at])
+    """Add each `FOLLOWED` entry to its id's total, skipping entries of other ids that share the fingerprint."""
+    for match in range(len(numbers)):
+        id_index = numbers[match]
+        if entries[match, 1] == ids[id_index, 0] and entries[match, 2] == ids[id_index, 1]:
+            combine(totals[id_index], entries[match])
 
 
-# Which ids a group may have on record, told without the apply thread.
+# Lookups that do not need the apply thread.
 
 
 def maybe_known(known: IdempotencyIndex, ids: Words) -> npt.NDArray[np.int64]:
-    """Return which of `ids`, shape (n, 2), may be stored: all that were added before, one in a thousand of the others.
+    """Return the indexes of the `ids`, shape (n, 2), that may be stored, using only the Bloom filter.
 
-    Any thread: the filter only ever gains bits, and keeps the segments that it has.
+    The result includes every id added earlier, and fewer than one in a thousand of the others. Any thread may call
+    this, because the filter only gains bits and never drops a segment.
     """
     return known._filter.maybe(known._keys_of(ids))

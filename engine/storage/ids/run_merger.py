@@ -1,7 +1,7 @@
-"""Merging sorted runs in the background: a thread computes part after part, the store's next transactions write them.
+"""Merges the sorted runs of the id index on a background thread.
 
-Few finished parts wait at any moment, so a merge of any size takes bounded memory, and a transaction as few bytes more
-as its caller allows.
+The thread computes the merged run one part at a time, and the store's regular saves write the parts. Only a few
+finished parts wait at any time, so a merge of any size uses bounded memory and adds a bounded amount to each save.
 """
 
 import ctypes
@@ -23,9 +23,12 @@ from engine.storage.jit import entry, helper, outlined, state_at
 from engine.storage.read_ahead import read_ahead
 
 RUNS_PER_MERGE: Final = 8
-"""Runs of one level that make one of the next. More would take longer: the next entry is looked for in each."""
+"""Number of runs of one level that are merged into one run of the next level.
+
+More would be slower, because each output entry is chosen by scanning all input runs.
+"""
 PARTS_AHEAD: Final = 8
-"""Parts of a merge that are computed before they are written: 4 MiB."""
+"""Number of merged parts that may be computed before they are written, which is 4 MiB."""
 
 _DAMAGED: Final = "part {} of id run {} is damaged on this replica's disk: restore or replace this replica"
 
@@ -37,24 +40,30 @@ _ENTRY_BYTES: Final = np.uint64(16)
 
 @outlined
 def _same_id(out: Words, count: int, entry: npt.NDArray[np.uint64]) -> int:
-    """Return which of the last entries, all of one fingerprint, is of the same id; -1 if none."""
-    at = count - 1
-    while at >= 0 and out[at, 0] == entry[0]:
-        if same_followed(out[at], entry):
-            return at
-        at -= 1
+    """Return the index of the output entry that has the same id as `entry`, or -1.
+
+    Only the trailing entries with the same fingerprint are searched.
+    """
+    index = count - 1
+    while index >= 0 and out[index, 0] == entry[0]:
+        if same_followed(out[index], entry):
+            return index
+        index -= 1
     return -1
 
 
 @helper
 def _take(address: np.uint64, at: int, entry: npt.NDArray[np.uint64], out: Words, count: int) -> int:
-    """Add the entry at `at` to `out`, or to that of the same id; return the new count, or -1 if there is no room."""
+    """Append the entry at word `offset` to `out`, or combine it with the entry for the same id.
+
+    Returns the new entry count, or -1 if `out` is full.
+    """
     width = out.shape[1]
     for word in range(width):
         entry[word] = state_at(address, at + word)
-    same = _same_id(out, count, entry)
-    if same >= 0:
-        combine(out[same], entry)
+    same_id_index = _same_id(out, count, entry)
+    if same_id_index >= 0:
+        combine(out[same_id_index], entry)
         return count
     if count == len(out):
         return -1
@@ -74,7 +83,7 @@ def _look(
     heads: Words,
     width: int,
 ) -> None:
-    """Note the next key of a run."""
+    """Load a run's next key into `heads`, or mark the run as exhausted."""
     if part_at[run] < run_starts[run + 1]:
         heads[run, 0] = state_at(addresses[part_at[run]], entry_at[run] * width)
         heads[run, 1] = _NONE
@@ -93,31 +102,33 @@ def _merge(
     least_entry: npt.NDArray[np.uint64],
     out: Words,
 ) -> int:
-    """Move entries in order from the runs, from where `part_at` and `entry_at` stand in each, until `out` is full.
+    """Merge entries from the runs into `out` until it is full, and return the number written.
 
-    heads, shape (runs, 2), are of use here only: the next key of each run, and 1 once it has none."""
+    `part_cursors` and `entry_cursors` hold each run's read position and are advanced. `heads`, shape (runs, 2), is
+    scratch space for each run's next key and a flag that is 1 once the run is exhausted.
+    """
     width, count, runs = out.shape[1], 0, len(part_at)
     for run in range(runs):
         _look(run, run_starts, addresses, entries, part_at, entry_at, heads, width)
     while True:
-        least, key, is_over = 0, heads[0, 0], heads[0, 1]
+        smallest_run, key, is_exhausted = 0, heads[0, 0], heads[0, 1]
         for run in range(1, runs):
-            comes_first = heads[run, 1] < is_over or (heads[run, 1] == is_over and heads[run, 0] < key)
-            least = run if comes_first else least
+            comes_first = heads[run, 1] < is_exhausted or (heads[run, 1] == is_exhausted and heads[run, 0] < key)
+            smallest_run = run if comes_first else smallest_run
             key = heads[run, 0] if comes_first else key
-            is_over = heads[run, 1] if comes_first else is_over
-        if is_over != _NONE:
+            is_exhausted = heads[run, 1] if comes_first else is_exhausted
+        if is_exhausted != _NONE:
             return count
-        address, at = addresses[part_at[least]], entry_at[least] * width
-        end = _take(address, at, least_entry, out, count)
+        address, offset = addresses[part_at[smallest_run]], entry_at[smallest_run] * width
+        end = _take(address, offset, least_entry, out, count)
         if end < 0:
             return count
         count = end
-        entry_at[least] += 1
-        if entry_at[least] == entries[part_at[least]]:
-            part_at[least] += 1
-            entry_at[least] = 0
-        _look(least, run_starts, addresses, entries, part_at, entry_at, heads, width)
+        entry_at[smallest_run] += 1
+        if entry_at[smallest_run] == entries[part_at[smallest_run]]:
+            part_at[smallest_run] += 1
+            entry_at[smallest_run] = 0
+        _look(smallest_run, run_starts, addresses, entries, part_at, entry_at, heads, width)
 
 
 @entry(f"i8({_I64}, {_U64}, {_I64}, {_I64}, {_I64}, u8[:, ::1], u8[:, ::1])")
@@ -130,64 +141,73 @@ def _merge_ids(
     heads: Words,
     out: Words,
 ) -> int:
-    """As `_merge`, for entries of two words that are moved as they are: nearly all there are.
+    """Merge two-word `IDS` entries into `out`. This is a faster `_merge` for entries that never need combining.
 
-    heads, shape (4, runs), is of use here only: of each run that is not over its next key, where that is, where its
-    part ends, and the run's number."""
-    keys, places, ends, runs = heads[0], heads[1], heads[2], heads[3]
-    left, count = 0, 0
+    `heads`, shape (4, runs), is scratch space. For each unfinished run it holds the next key, that key's address, the
+    end address of the current part and the run's number.
+    """
+    keys, read_addresses, ends, runs = heads[0], heads[1], heads[2], heads[3]
+    active_runs, count = 0, 0
     for run in range(len(part_at)):
         if part_at[run] < run_starts[run + 1]:
-            first = addresses[part_at[run]]
-            places[left] = first + np.uint64(entry_at[run]) * _ENTRY_BYTES
-            ends[left] = first + np.uint64(entries[part_at[run]]) * _ENTRY_BYTES
-            keys[left], runs[left] = state_at(places[left], 0), np.uint64(run)
-            left += 1
-    while left > 0 and count < len(out):
-        least, key = 0, keys[0]
-        for number in range(1, left):
-            is_less = keys[number] < key
-            least = number if is_less else least
-            key = keys[number] if is_less else key
-        out[count, 0], out[count, 1] = key, state_at(places[least], 1)
+            part_address = addresses[part_at[run]]
+            read_addresses[active_runs] = part_address + np.uint64(entry_at[run]) * _ENTRY_BYTES
+            ends[active_runs] = part_address + np.uint64(entries[part_at[run]]) * _ENTRY_BYTES
+            keys[active_runs], runs[active_runs] = state_at(read_addresses[active_runs], 0), np.uint64(run)
+            active_runs += 1
+    while active_runs > 0 and count < len(out):
+        smallest, key = 0, keys[0]
+        for index in range(1, active_runs):
+            is_less = keys[index] < key
+            smallest = index if is_less else smallest
+            key = keys[index] if is_less else key
+        out[count, 0], out[count, 1] = key, state_at(read_addresses[smallest], 1)
         count += 1
-        places[least] += _ENTRY_BYTES
-        if places[least] == ends[least]:
-            run = int(runs[least])
+        read_addresses[smallest] += _ENTRY_BYTES
+        if read_addresses[smallest] == ends[smallest]:
+            run = int(runs[smallest])
             part_at[run] += 1
             if part_at[run] == run_starts[run + 1]:
-                left -= 1
-                keys[least], places[least], ends[least], runs[least] = keys[left], places[left], ends[left], runs[left]
+                active_runs -= 1
+                keys[smallest], read_addresses[smallest], ends[smallest], runs[smallest] = (
+                    keys[active_runs],
+                    read_addresses[active_runs],
+                    ends[active_runs],
+                    runs[active_runs],
+                )
                 continue
-            places[least] = addresses[part_at[run]]
-            ends[least] = places[least] + np.uint64(entries[part_at[run]]) * _ENTRY_BYTES
-        keys[least] = state_at(places[least], 0)
-    for number in range(left):
-        run = int(runs[number])
-        entry_at[run] = np.int64((places[number] - addresses[part_at[run]]) // _ENTRY_BYTES)
+            read_addresses[smallest] = addresses[part_at[run]]
+            ends[smallest] = read_addresses[smallest] + np.uint64(entries[part_at[run]]) * _ENTRY_BYTES
+        keys[smallest] = state_at(read_addresses[smallest], 0)
+    for index in range(active_runs):
+        run = int(runs[index])
+        entry_at[run] = np.int64((read_addresses[index] - addresses[part_at[run]]) // _ENTRY_BYTES)
     return count
 
 
 class Merge:
-    """One merge in progress: `part` gives its parts one by one."""
+    """A merge of sorted runs in progress. `next_part` returns the merged run one part at a time."""
 
     def __init__(self, family: Family, number: int, runs: list[Run], part_entries: int, executor: Executor) -> None:
-        """Begin to merge `runs` of one level into run `number` of the next."""
+        """Start merging `runs`, which share one level, into run `number` of the next level."""
         self.family, self.number, self.runs = family, number, runs
         self.level = runs[0].level + 1
         self.written_parts = 0
-        """By whoever asks for them."""
+        """Number of merged parts handed to a save so far. The caller of `next_part` maintains it."""
         self._directory = directory_of(runs)
         self._part_at = self._directory.run_starts[:-1].copy()
         self._entry_at = np.zeros(len(runs), np.int64)
         self._part_entries = part_entries
         self._executor = executor
         self._checked = self._part_at.tolist()
-        """Behind the last part of each run that was looked at for damage."""
+        """For each input run, the index of the first part whose checksum has not been verified."""
         self._next: deque[Future[Words]] = deque(executor.submit(self._compute) for _ in range(PARTS_AHEAD))
 
     def part(self, *, wait: bool) -> Words | None:
-        """Return the next part, empty at the end; None if it is not ready and `wait` is false."""
+        """Return the next merged part, or an empty array at the end.
+
+        Returns None if `wait` is false and no part is ready.
+        """
         if not wait and not self._next[0].done():
             return None
         part = self._next.popleft().result()
@@ -200,34 +220,38 @@ class Merge:
         out = np.empty((self._part_entries, width), np.uint64)
         starts, _, addresses, entries, _ = self._directory
         for run, part in enumerate(self._part_at.tolist()):
-            near = range(part, min(part + 2, int(starts[run + 1])))
-            for one in near:
-                read_ahead(int(addresses[one]), int(entries[one]) * width * 8)
-            self._check(run, near)
-        merged = starts, addresses, entries, self._part_at, self._entry_at
+            upcoming_parts = range(part, min(part + 2, int(starts[run + 1])))
+            for part_index in upcoming_parts:
+                read_ahead(int(addresses[part_index]), int(entries[part_index]) * width * 8)
+            self._check(run, upcoming_parts)
+        merge_arguments = starts, addresses, entries, self._part_at, self._entry_at
         if self.family == Family.IDS:
-            return out[: _merge_ids(*merged, np.empty((4, runs), np.uint64), out)]
-        return out[: _merge(*merged, np.zeros((runs, 2), np.uint64), np.empty(width, np.uint64), out)]
+            return out[: _merge_ids(*merge_arguments, np.empty((4, runs), np.uint64), out)]
+        return out[: _merge(*merge_arguments, np.zeros((runs, 2), np.uint64), np.empty(width, np.uint64), out)]
 
     def _check(self, run: int, near: range) -> None:
-        """Raise `EngineStopped(DATA_DAMAGED)` if a part that is read next is not as it was written: merged, it would
-        pass for sound, and an id that it lost would be posted again."""
-        first = int(self._directory.run_starts[run])
-        for number in range(self._checked[run], near.stop):
-            part = self.runs[run].parts[number - first]
+        """Verify the checksums of the input parts that are read next. Raises `EngineStopped(DATA_DAMAGED)`.
+
+        Merging would give a damaged part a fresh checksum, and an id lost from that part could then be posted twice.
+        """
+        first_part = int(self._directory.run_starts[run])
+        for part_index in range(self._checked[run], near.stop):
+            part = self.runs[run].parts[part_index - first_part]
             if part.owner is None:
                 size = part.entries * WIDTH[self.family] * 8 + CHECKSUM_BYTES
                 value = memoryview((ctypes.c_char * size).from_address(part.address)).cast("B")
                 require(
-                    has_checksum(value), ExitCode.DATA_DAMAGED, _DAMAGED.format(number - first, self.runs[run].number)
+                    has_checksum(value),
+                    ExitCode.DATA_DAMAGED,
+                    _DAMAGED.format(part_index - first_part, self.runs[run].number),
                 )
         self._checked[run] = max(self._checked[run], near.stop)
 
 
 def due(runs: list[Run]) -> list[Run]:
-    """Return the oldest runs of the lowest level that has enough of them to be merged; none if no level has."""
+    """Return the oldest runs of the lowest level that has enough runs to merge, or an empty list."""
     for level in sorted({run.level for run in runs}):
-        same = [run for run in runs if run.level == level]
-        if len(same) >= RUNS_PER_MERGE:
-            return same[:RUNS_PER_MERGE]
+        level_runs = [run for run in runs if run.level == level]
+        if len(level_runs) >= RUNS_PER_MERGE:
+            return level_runs[:RUNS_PER_MERGE]
     return []

@@ -1,11 +1,10 @@
-"""Sorted runs in LMDB: their parts, and the manifest that says which of them count.
+"""Stores the id index's sorted runs in LMDB, together with the manifest that lists the live runs.
 
-A run counts from the transaction that names it in the manifest; parts that no manifest names were left by a process
-that ended in between, and are swept at the next start.
+A run becomes live in the transaction that adds it to the manifest. Parts that the manifest does not list were left by a
+crash, and the next startup deletes them.
 
-The first engines made fingerprints by another hash (`engine.core.placement.first_hash`), and named their manifest
-otherwise: so a store of theirs has no runs for this engine, which makes them anew from the journal, and one of ours has
-none for them.
+The earliest builds computed fingerprints with another hash (`engine.core.placement.first_hash`) and used another
+manifest key. Each side therefore sees no runs in a store that the other side wrote, and rebuilds them from the journal.
 """
 
 import os
@@ -37,16 +36,16 @@ MANIFEST_VERSION: Final = 1
 
 
 PARTS_AHEAD: Final = 16
-"""Told to the system before they are read: 8 MiB."""
+"""Number of run parts that the operating system is asked to read ahead during startup, which is 8 MiB."""
 
 RunKey = tuple[int, int]
-"""Family and number of a run."""
+"""Identifies a run by its entry family and its number."""
 Read = Callable[[int, MappedWords], None]
-"""Takes a part of a run of some family."""
+"""A callback that receives the entry family and the contents of one run part."""
 
 
 class RunEntry(msgspec.Struct, frozen=True):
-    """A run as the manifest names it."""
+    """The manifest's description of one sorted run."""
 
     family: int
     number: int
@@ -55,63 +54,63 @@ class RunEntry(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """Which runs count, and how far in the journal they reach."""
+    """The stored list of live id runs, and the journal position that they cover."""
 
     seed: int
-    """Of the fingerprints: this store's own, drawn when it was made, so that no caller can know it."""
+    """Seed of the fingerprint hash. It is drawn at random for each store, so that callers cannot craft collisions."""
     covered_position: int = 0
-    """All rows below have their entries in the runs."""
+    """Every journal row below this position has its entries in the listed runs."""
     runs: tuple[RunEntry, ...] = ()
     version: int = MANIFEST_VERSION
 
 
 class RunStore:
-    """The stored runs of both families."""
+    """Reads and writes the id index's run parts and manifest in LMDB."""
 
     def __init__(self, environment: lmdb.Environment, state: "_Database", folder: Path) -> None:
-        """Open the database of parts; `state` is the handle of the store's small values, where the manifest is."""
+        """Open the database of run parts. `state` is the database of small values that holds the manifest."""
         self._environment, self._folder = environment, folder
         self._state = state
         self._database = environment.open_db(DATABASE, create=not environment.flags()["readonly"])
         self._ahead = ValuesAhead(environment)
         self._written: list[tuple[RunKey, int]] = []
-        """Parts that a transaction has just written."""
+        """Parts written by the latest transaction that have not been mapped yet."""
         self._mapped: dict[RunKey, list[MappedWords]] = {}
-        """Those of runs that do not count yet."""
+        """Mapped parts of runs that are not live yet."""
 
     def manifest(self) -> Manifest:
-        """Return the manifest as last committed; a new one for a new store."""
+        """Return the last committed manifest, or an empty manifest with a new seed for a new store."""
         with self._environment.begin() as transaction:
-            found = transaction.get(MANIFEST_KEY, db=self._state)
-        return _new_manifest() if found is None else unseal(found, Manifest, self._folder)
+            sealed = transaction.get(MANIFEST_KEY, db=self._state)
+        return _new_manifest() if sealed is None else unseal(sealed, Manifest, self._folder)
 
     def parts_of(self, family: Family) -> int:
-        """Return how many parts the saved runs of a family have."""
+        """Return the total number of parts in a family's saved runs."""
         return sum(entry.parts for entry in self.manifest().runs if entry.family == family)
 
     def put_manifest(self, transaction: lmdb.Transaction, manifest: Manifest) -> None:
-        """Write the manifest: from this transaction on its runs count, and no others."""
+        """Write the manifest. After the transaction commits, exactly the listed runs are live."""
         transaction.put(MANIFEST_KEY, seal(manifest), db=self._state)
 
     @property
     def is_readonly(self) -> bool:
-        """Whether an offline tool reads it, which writes nothing."""
+        """Whether the store was opened read-only, as offline tools do."""
         return bool(self._environment.flags()["readonly"])
 
     def writing(self) -> AbstractContextManager[lmdb.Transaction]:
-        """A transaction for runs alone."""
+        """Open a write transaction for saving runs outside the store's regular saves."""
         return writing(self._environment, self._folder)
 
     def put_part(self, transaction: lmdb.Transaction, family: Family, number: int, part: int, entries: Words) -> None:
-        """Write one part of a run that does not count yet."""
+        """Write one part of a run that is not live yet."""
         transaction.put(KEY.pack(family, number, part), with_checksum(entries.tobytes()), db=self._database)
         self._written.append(((family, number), part))
 
     def map_written(self) -> None:
-        """Map the parts that the last transaction wrote, behind its commit.
+        """Record the addresses of the parts that the last transaction wrote. Call this after the commit.
 
-        LMDB reads each value that it is asked for from its first page to its last. Now they are in memory; once a merge
-        of gigabytes ends they may not be, and whoever posts would wait for the disk.
+        Getting a value from LMDB touches all its pages. The pages are cached now, but they may have been evicted by the
+        end of a merge of several gigabytes, and payments would then wait for the disk.
         """
         written, self._written = self._written, []
         with self._environment.begin(db=self._database, buffers=True) as transaction:
@@ -120,13 +119,16 @@ class RunStore:
                 self._mapped.setdefault((family, number), []).append(_without_checksum(value or b"", family))
 
     def delete(self, transaction: lmdb.Transaction, entry: RunEntry) -> None:
-        """Delete a run's parts. Its addresses must not be used after the commit."""
+        """Delete a run's parts. Their addresses must not be used after the commit."""
         for part in range(entry.parts):
             transaction.delete(KEY.pack(entry.family, entry.number, part), db=self._database)
 
     def load(self, entry: RunEntry, read: Read) -> Run:
-        """Return a committed run; what was there when this was opened is checked first, and each part given to `read`
-        then, as the next ones may take its place in memory. Raises `DerivedDamaged`."""
+        """Return a committed run with its parts mapped. Raises `DerivedDamaged`.
+
+        If an earlier process wrote the run, each part's checksum is verified and the part is passed to `on_part` at
+        once, because later parts may evict it from the page cache.
+        """
         parts = self._mapped.pop((entry.family, entry.number), None)
         if parts is None:
             with self._environment.begin(db=self._database, buffers=True) as transaction:
@@ -135,34 +137,36 @@ class RunStore:
 
     def _checked(self, transaction: lmdb.Transaction, entry: RunEntry, read: Read) -> Iterator[MappedWords]:
         keys = [KEY.pack(entry.family, entry.number, part) for part in range(entry.parts)]
-        cursor, told = transaction.cursor(), 0
+        cursor, prefetched_count = transaction.cursor(), 0
         for part, key in enumerate(keys):
-            for near in keys[told : part + PARTS_AHEAD]:
-                if cursor.set_key(near):
+            for upcoming_key in keys[prefetched_count : part + PARTS_AHEAD]:
+                if cursor.set_key(upcoming_key):
                     self._ahead.read(cursor)
-                told += 1
-            found = transaction.get(key)
-            if found is None or not has_checksum(found):
+                prefetched_count += 1
+            value = transaction.get(key)
+            if value is None or not has_checksum(value):
                 raise DerivedDamaged(f"part {part} of id run {entry.number} in {self._folder} is damaged")
-            words = _without_checksum(found, entry.family)
-            read(entry.family, words)
-            yield words
+            mapped_part = _without_checksum(value, entry.family)
+            read(entry.family, mapped_part)
+            yield mapped_part
 
     def forget(self) -> None:
-        """Drop all runs: whoever opens the index next makes them anew."""
+        """Delete all runs, so that the index is rebuilt from the journal when it is next opened."""
         manifest = _new_manifest()
         with self.writing() as transaction:
             self.sweep(transaction, manifest)
-        with self.writing() as transaction:  # behind it, what was freed can be written while the journal is read
+        # A second transaction lets LMDB reuse the freed pages while the rebuild holds a read transaction on the
+        # journal.
+        with self.writing() as transaction:
             self.put_manifest(transaction, manifest)
 
     def sweep(self, transaction: lmdb.Transaction, manifest: Manifest) -> None:
-        """Delete the parts of runs that the manifest does not name, and the former one with the last of its own."""
+        """Delete the parts of runs that the manifest does not list, and any manifest in the former format."""
         transaction.delete(FORMER_MANIFEST_KEY, db=self._state)
-        named = {(entry.family, entry.number) for entry in manifest.runs}
+        live_runs = {(entry.family, entry.number) for entry in manifest.runs}
         cursor = transaction.cursor(db=self._database)
-        stale = [key for key in cursor.iternext(values=False) if KEY.unpack(key)[:2] not in named]
-        for key in stale:
+        stale_keys = [key for key in cursor.iternext(values=False) if KEY.unpack(key)[:2] not in live_runs]
+        for key in stale_keys:
             transaction.delete(key, db=self._database)
 
 

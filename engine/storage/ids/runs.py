@@ -1,7 +1,7 @@
-"""Sorted runs: immutable, ordered arrays of entries in parts of bounded size, searched where they lie.
+"""Searches sorted runs, which are immutable arrays of id index entries, in place in LMDB's memory map.
 
-A part is one LMDB value, so that no single write stalls the hot path. Keys are hashes, evenly spread, so a search
-guesses where its key lies (interpolation) and mostly looks at one or two cache lines of a part.
+A run is split into parts of bounded size, each one LMDB value, so that no single write stalls payments. Keys are
+uniformly distributed hashes, so an interpolation search usually reads only one or two cache lines of a part.
 """
 
 from collections.abc import Sequence
@@ -15,10 +15,11 @@ from engine.core.records import Words
 from engine.storage.ids.entries import WIDTH, Family
 from engine.storage.jit import SHIFT_16, SHIFT_32, SHIFT_48, MappedWords, entry, helper, outlined, state_at
 
-# What is kept in memory of each part of a run that lies in LMDB: of every 4 KiB the first key, and a sum.
+# Each run part in LMDB has a sparse index in memory, with the first key and a checksum of every 4 KiB block.
 #
-# So a search reads one page of a part, wherever else that is damaged. And who misses an id that the filter knows can
-# tell whether the disk has altered what was read: such an id would be posted again.
+# A search therefore reads only one block of a part, and damage elsewhere in the part cannot mislead it. If a search
+# misses an id that passed the filter, the checksum shows whether the block was damaged, which would let that id be
+# posted twice.
 
 BLOCK_WORDS: Final = 512
 _ODD: Final = np.uint64(0x9E3779B97F4A7C15)
@@ -26,9 +27,12 @@ _ODD: Final = np.uint64(0x9E3779B97F4A7C15)
 
 @helper
 def sum_of(address: np.uint64, width: int, first: int, end: int) -> np.uint64:
-    """Sum up the entries `first` to `end`: if one word is altered the sum is another, if several are all but surely."""
+    """Return a checksum of the entries from `first` up to `end`.
+
+    Changing one word always changes the checksum, and changing several almost certainly does.
+    """
     even, odd = _ODD, _ODD
-    for word in range(first * width, end * width, 2):  # two sums, as neither waits for the other
+    for word in range(first * width, end * width, 2):  # Two independent sums run in parallel in the processor.
         even = (even ^ state_at(address, word)) * _ODD
         odd = (odd ^ state_at(address, word + 1)) * _ODD
         even ^= even >> SHIFT_32
@@ -38,7 +42,7 @@ def sum_of(address: np.uint64, width: int, first: int, end: int) -> np.uint64:
 
 @helper
 def share_of(span: int, part: np.uint64, whole: np.uint64) -> int:
-    """Return about span x part / whole, never above `span`; span is below 2^31."""
+    """Return approximately `span * part / total`, and never more than `span`. `span` must be below 2^31."""
     if whole >> SHIFT_48 != ZERO:
         part, whole = part >> SHIFT_32, whole >> SHIFT_32
     elif whole >> SHIFT_32 != ZERO:
@@ -48,13 +52,14 @@ def share_of(span: int, part: np.uint64, whole: np.uint64) -> int:
 
 @helper
 def block_with(outline: np.uint64, blocks: int, key: np.uint64) -> int:
-    """Return the block that may have the first entry with `key`: the last that begins below it, or the first."""
+    """Return the block where a search for `key` starts: the last block whose first key is smaller, or block 0."""
     first, last = state_at(outline, 0), state_at(outline, 2 * (blocks - 1))
     if key <= first:
         return 0
     if key > last:
         return blocks - 1
-    block = int(np.int64(share_of(blocks - 1, key - first, last - first)))  # or one beside it, as keys are spread
+    # Keys are uniform, so this guess is at most a block or so off.
+    block = int(np.int64(share_of(blocks - 1, key - first, last - first)))
     while state_at(outline, 2 * block) >= key:
         block -= 1
     while state_at(outline, 2 * (block + 1)) < key:
@@ -64,19 +69,19 @@ def block_with(outline: np.uint64, blocks: int, key: np.uint64) -> int:
 
 @entry("void(u8, i8, i8, u8[:, ::1])")
 def _outline(address: np.uint64, width: int, entries: int, outline: Words) -> None:
-    size = BLOCK_WORDS // width
+    block_entries = BLOCK_WORDS // width
     for block in range(len(outline)):
-        outline[block, 0] = state_at(address, block * size * width)
-        outline[block, 1] = sum_of(address, width, block * size, min((block + 1) * size, entries))
+        outline[block, 0] = state_at(address, block * block_entries * width)
+        outline[block, 1] = sum_of(address, width, block * block_entries, min((block + 1) * block_entries, entries))
 
 
 def with_outline(part: MappedWords, width: int) -> MappedWords:
-    """Return a part, of so many words an entry, with its outline, if it lies in LMDB."""
+    """Return the run part with its sparse index attached. A part that was copied into memory needs none."""
     if part.owner is not None:
         return part
-    outline = np.empty((-(-part.entries // (BLOCK_WORDS // width)), 2), np.uint64)
-    _outline(np.uint64(part.address), width, part.entries, outline)
-    return part._replace(outline=outline)
+    sparse_index = np.empty((-(-part.entries // (BLOCK_WORDS // width)), 2), np.uint64)
+    _outline(np.uint64(part.address), width, part.entries, sparse_index)
+    return part._replace(outline=sparse_index)
 
 
 PART_BYTES: Final = 512 << 10
@@ -88,34 +93,34 @@ _GUESSES_MAX: Final = 6
 
 
 class Run(NamedTuple):
-    """One sorted run."""
+    """An immutable, sorted sequence of id index entries, split into parts."""
 
     number: int
-    """Its number among its family's, for ever; in keys and in the manifest."""
+    """The number that identifies the run within its family, in LMDB keys and in the manifest."""
     level: int
-    """How often its entries were merged."""
+    """The number of merges that the run's entries have been through."""
     parts: tuple[MappedWords, ...]
 
     @property
     def entries(self) -> int:
-        """Entries of all parts."""
+        """The total number of entries in the run."""
         return sum(part.entries for part in self.parts)
 
 
 class Directory(NamedTuple):
-    """Where all parts of some runs are, for compiled loops."""
+    """The addresses and first keys of all parts of several runs, as flat arrays for compiled loops."""
 
     run_starts: npt.NDArray[np.int64]
-    """Shape (runs + 1,): the number of each run's first part; at last, of all parts."""
+    """Shape (runs + 1,): the index of each run's first part, followed by the total number of parts."""
     first_keys: npt.NDArray[np.uint64]
     addresses: npt.NDArray[np.uint64]
     entries: npt.NDArray[np.int64]
     outlines: npt.NDArray[np.uint64]
-    """Addresses of what is kept of the parts (`engine.storage.ids.runs`); 0 for those in memory."""
+    """The address of each part's sparse index, or 0 for a part that was copied into memory."""
 
 
 def directory_of(runs: Sequence[Run]) -> Directory:
-    """Lay out the parts of `runs` in order."""
+    """Build the directory that lists the parts of `runs` in order."""
     parts = [part for run in runs for part in run.parts]
     return Directory(
         np.cumsum([0, *(len(run.parts) for run in runs)], dtype=np.int64),
@@ -128,7 +133,7 @@ def directory_of(runs: Sequence[Run]) -> Directory:
 
 @helper
 def _part_of(first_keys: npt.NDArray[np.uint64], start: int, end: int, key: np.uint64) -> int:
-    """Return the first part of start..end that may hold `key`: the last that begins below it, or `start`."""
+    """Return the part where a search for `key` starts: the last part whose first key is smaller, or `start`."""
     low, high = start, end
     while high - low > 1:
         middle = (low + high) // 2
@@ -141,7 +146,7 @@ def _part_of(first_keys: npt.NDArray[np.uint64], start: int, end: int, key: np.u
 
 @outlined
 def _lower_bound(address: np.uint64, width: int, low: int, high: int, key: np.uint64) -> int:
-    """Return the first of a part's entries from `low` on whose key is not below `key`; `high` if there is none."""
+    """Return the index of the first entry between `low` and `high` whose key is at least `key`, or `high`."""
     guesses = 0
     while high - low > _GUESS_SPAN and guesses < _GUESSES_MAX:
         first, last = state_at(address, low * width), state_at(address, (high - 1) * width)
@@ -150,7 +155,7 @@ def _lower_bound(address: np.uint64, width: int, low: int, high: int, key: np.ui
         if key > last:
             return high
         guess = low + share_of(high - 1 - low, key - first, last - first)
-        # Step to both sides of the guess by the spread to expect of it: the span shrinks to its root.
+        # The guess is off by about the square root of the span, so probe that far to each side of it.
         margin = 1
         while margin * margin < high - low:
             margin *= 2
@@ -184,23 +189,25 @@ def _find(
     at: int,
 ) -> int:
     width = found.shape[1]
-    size = BLOCK_WORDS // width
+    block_entries = BLOCK_WORDS // width
     for run in range(len(run_starts) - 1):
         end = run_starts[run + 1]
-        for number in range(len(keys)):
-            part = _part_of(first_keys, run_starts[run], end, keys[number])
+        for index in range(len(keys)):
+            part = _part_of(first_keys, run_starts[run], end, keys[index])
             entry = -1
             while part < end:
                 address, count = addresses[part], entries[part]
                 if entry < 0:
                     low, high = 0, count
                     if outlines[part] != ZERO:
-                        low = size * block_with(outlines[part], (count + size - 1) // size, keys[number])
-                        high = min(low + size, count)
-                    entry = _lower_bound(address, width, low, high, keys[number])
-                while entry < count and state_at(address, entry * width) == keys[number]:
+                        low = block_entries * block_with(
+                            outlines[part], (count + block_entries - 1) // block_entries, keys[index]
+                        )
+                        high = min(low + block_entries, count)
+                    entry = _lower_bound(address, width, low, high, keys[index])
+                while entry < count and state_at(address, entry * width) == keys[index]:
                     if at < len(found):
-                        numbers[at] = number
+                        numbers[at] = index
                         for word in range(width):
                             found[at, word] = state_at(address, entry * width + word)
                     at += 1
@@ -214,8 +221,11 @@ def _find(
 def find_entries(
     directory: Directory, keys: npt.NDArray[np.uint64], numbers: npt.NDArray[np.int64], found: Words, at: int
 ) -> int:
-    """Write every entry with one of `keys`, shape (k,), to `found`, shape (r, width), from `at` on, and the key's
-    number to `numbers`, shape (r,); return the end. Counts on past r: the caller tries again with more room."""
+    """Append each run entry that matches one of `keys`, shape (k,), to `matches`, shape (r, width).
+
+    The key's index goes to `key_indexes`, shape (r,). Writing starts at `match_count`, and the new count is returned.
+    Counting continues past r, so that the caller can retry with larger arrays.
+    """
     if not len(directory.entries):
         return at
     return int(_find(*directory, keys, numbers, found, at))
@@ -231,17 +241,19 @@ def _altered(
     keys: npt.NDArray[np.uint64],
     width: int,
 ) -> bool:
-    size = BLOCK_WORDS // width
+    block_entries = BLOCK_WORDS // width
     for run in range(len(run_starts) - 1):
         for key in keys:
             part = _part_of(first_keys, run_starts[run], run_starts[run + 1], key)
             while part < run_starts[run + 1] and first_keys[part] <= key:
-                outline, count = outlines[part], entries[part]
-                blocks = (count + size - 1) // size if outline != ZERO else 0
-                block = block_with(outline, blocks, key) if blocks else 0
-                while block < blocks and state_at(outline, 2 * block) <= key:
-                    end = min((block + 1) * size, count)
-                    if sum_of(addresses[part], width, block * size, end) != state_at(outline, 2 * block + 1):
+                sparse_index, count = outlines[part], entries[part]
+                blocks = (count + block_entries - 1) // block_entries if sparse_index != ZERO else 0
+                block = block_with(sparse_index, blocks, key) if blocks else 0
+                while block < blocks and state_at(sparse_index, 2 * block) <= key:
+                    end = min((block + 1) * block_entries, count)
+                    if sum_of(addresses[part], width, block * block_entries, end) != state_at(
+                        sparse_index, 2 * block + 1
+                    ):
                         return True
                     block += 1
                 part += 1
@@ -249,23 +261,23 @@ def _altered(
 
 
 def is_altered(directory: Directory, keys: npt.NDArray[np.uint64], family: Family) -> bool:
-    """Tell whether the disk has altered what is read of a family's runs to find `keys`, shape (k,)."""
+    """Return whether any block that a search for `keys`, shape (k,), reads has failed its checksum."""
     return len(directory.entries) > 0 and bool(_altered(*directory, keys, WIDTH[family]))
 
 
 @entry("void(u8, i8, u8[::1])")
 def _copy_keys(address: np.uint64, width: int, keys: npt.NDArray[np.uint64]) -> None:
-    for number in range(len(keys)):
-        keys[number] = state_at(address, number * width)
+    for index in range(len(keys)):
+        keys[index] = state_at(address, index * width)
 
 
 def keys_in(part: MappedWords) -> npt.NDArray[np.uint64]:
-    """Return the keys of one part of an `IDS` run."""
+    """Return a copy of the keys in one part of an `IDS` run."""
     keys = np.empty(part.entries, np.uint64)
     _copy_keys(np.uint64(part.address), WIDTH[Family.IDS], keys)
     return keys
 
 
 def part_entries(family: Family, part_bytes: int = PART_BYTES) -> int:
-    """Entries of a full part."""
+    """Return the number of entries in a full run part."""
     return max(1, part_bytes // (8 * WIDTH[family]))

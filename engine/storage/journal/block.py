@@ -1,30 +1,31 @@
-"""A journal block: what one log record did, as the journal keeps it. Format versions 1 and 2, for ever readable.
+"""Encodes and decodes journal blocks. A block records the effects of one log record.
 
-Layout, little-endian; every section begins at a multiple of 8::
+Format versions 1 and 2 must stay readable permanently. The layout is little-endian, and every section starts at a
+multiple of 8::
 
     0    8   magic `pe-block`
-    8    2   format version: 2 where it has origins, else 1
+    8    2   format version: 2 if the block has origins, otherwise 1
     10   2   reserved, 0
-    12   4   bytes of the preamble
+    12   4   length of the preamble in bytes
     16   8   log index
     24   8   term
-    32   8   applied timestamp, ns UTC: the record's time, clamped to be after everything before it
+    32   8   applied timestamp, ns UTC: the record's time, raised if needed to be later than all earlier rows
     40   8   position of the first row
-    48   4   rows
-    52   4   rows whose requested amount differs from what moved
-    56   4   bytes of extra
-    60   4   origins
-    64   32  hash of the block before (zeros in the first)
+    48   4   number of rows
+    52   4   number of rows whose requested amount differs from the amount that moved
+    56   4   length of the extra section in bytes
+    60   4   number of origins
+    64   32  hash of the previous block (zeros in the first block)
     96   32  hash of this block
-    128      preamble: the log record's header, callers and names (`engine.core.log_record`): who asked, when, how often
-             rows, 128 bytes each (`engine.core.records`), outcomes set
-             requested: indices into the rows, u32 each, padded to a multiple of 8; then the amounts, 16 bytes each
-             origins: of reversals that gave back to allowances, the row and a time, u64 each (`known.Applied`)
-             extra: SETTINGS, CHANGE, TEXTS, as it stands in the log record; STEPS, the payload of the steps that
-             changed something (`engine.core.cross_group.step_record`), for the last rows
+    128      preamble: the log record's header, callers and caller names (`engine.core.log_record`)
+             rows: 128 bytes each (`engine.core.records`), with their outcomes
+             requested: row indexes, u32 each, padded to a multiple of 8; then the amounts, 16 bytes each
+             origins: for each reversal that restored a velocity limit, the row index and a time, u64 each
+             extra: for SETTINGS, CHANGE and TEXTS, the log record's payload; for STEPS, the payload of the steps
+             that changed state (`engine.core.cross_group.step_record`), which describes the block's last rows
 
-The hash is BLAKE3 over bytes 0 to 95 and from 128 to the end. As the hash of the block before stands among them, the
-last hash vouches for the whole journal. A block holds nothing that differs between replicas.
+The hash is BLAKE3 over bytes 0 to 95 and from byte 128 to the end. It covers the previous block's hash, so the latest
+hash authenticates the whole journal. A block contains nothing that differs between replicas.
 """
 
 import struct
@@ -46,9 +47,9 @@ HEADER_BYTES: Final = 128
 HASH_AT: Final = 96
 HASH_BYTES: Final = 32
 GENESIS_HASH: Final = bytes(HASH_BYTES)
-"""Stands before the first block."""
+"""The value that the first block stores as the hash of its predecessor."""
 BLOCK_BYTES_MAX: Final = 2 * (LOG_RECORD_BYTES_MAX + EXPIRIES_PER_RECORD_MAX * RECORD_BYTES)
-"""No block is longer: beside the rows of a log record, and of what expired at its time, all else takes less."""
+"""Upper bound on a block's length. The record's rows and the EXPIRE rows take more space than all other sections."""
 _ALIGNMENT: Final = 8
 
 if HEADER.size != HEADER_BYTES:
@@ -56,7 +57,7 @@ if HEADER.size != HEADER_BYTES:
 
 
 class BlockHeader(NamedTuple):
-    """The header's fields, without magic and version."""
+    """The decoded fields of a journal block's header, without the magic and the version."""
 
     preamble_bytes: int
     log_index: int
@@ -72,64 +73,69 @@ class BlockHeader(NamedTuple):
 
     @property
     def end_position(self) -> int:
-        """The position after the last row."""
+        """The journal position after the block's last row."""
         return self.first_position + self.rows
 
     @property
     def rows_at(self) -> int:
-        """Offset of the rows in the block, bytes."""
+        """The byte offset of the rows within the block."""
         return HEADER_BYTES + self.preamble_bytes
 
     @property
     def requested_at(self) -> int:
-        """Offset of the requested indices, bytes."""
+        """The byte offset of the indexes of rows whose requested amount differs from the amount moved."""
         return self.rows_at + self.rows * RECORD_BYTES
 
     @property
     def amounts_at(self) -> int:
-        """Offset of the requested amounts, bytes."""
+        """The byte offset of the requested amounts within the block."""
         return self.requested_at + self.requested * 4 + _padding(self.requested * 4)
 
     @property
     def origins_at(self) -> int:
-        """Offset of the origins, bytes."""
+        """The byte offset of the origins section within the block."""
         return self.amounts_at + self.requested * 16
 
     @property
     def extra_at(self) -> int:
-        """Offset of the extra section, bytes."""
+        """The byte offset of the extra section within the block."""
         return self.origins_at + self.origins * 16
 
     @property
     def block_bytes(self) -> int:
-        """Length of the whole block."""
+        """The length of the whole block in bytes."""
         return self.extra_at + self.extra_bytes
 
 
 class Block(NamedTuple):
-    """A decoded block; its arrays are read-only and may be views of the bytes it was decoded from."""
+    """A decoded journal block. Its arrays are read-only and may be views of the encoded bytes."""
 
     header: BlockHeader
     preamble: bytes
     rows: Words
-    """Shape (k, 16)."""
+    """Shape (k, 16): the block's rows, with their outcomes."""
     requested_index: npt.NDArray[np.uint32]
-    """Shape (r,)."""
+    """Shape (r,): the indexes of the rows whose requested amount differs from the amount that moved."""
     requested_amount: Words
-    """Shape (r, 2)."""
+    """Shape (r, 2): the amounts that the rows in `requested_index` requested."""
     extra: bytes
     origins: Words = NO_ORIGINS
-    """Shape (o, 2)."""
+    """Shape (o, 2): for each reversal that restored a velocity limit, its row index and the time that it counts
+    toward.
+    """
 
     def requested(self) -> Words:
-        """Return the amount asked for in each row, shape (k, 2), writable."""
+        """Return the amount that each row requested, as a writable array of shape (k, 2)."""
         amounts = self.rows[:, 6:8].copy()
         amounts[self.requested_index] = self.requested_amount
         return amounts
 
 
 class Place(NamedTuple):
-    """Where a block's rows are, and nothing else: for look-ups, which touch many blocks for a row or two of each."""
+    """The header fields that locate a block's rows.
+
+    Lookups use this instead of the full header, because they read only a row or two from each of many blocks.
+    """
 
     preamble_bytes: int
     first_position: int
@@ -138,22 +144,22 @@ class Place(NamedTuple):
 
     @property
     def end_position(self) -> int:
-        """The position after the last row."""
+        """The journal position after the block's last row."""
         return self.first_position + self.rows
 
     @property
     def rows_at(self) -> int:
-        """Offset of the rows in the block, bytes."""
+        """The byte offset of the rows within the block."""
         return HEADER_BYTES + self.preamble_bytes
 
     @property
     def requested_at(self) -> int:
-        """Offset of what follows the rows, bytes."""
+        """The byte offset at which the rows end and the section of requested amounts starts."""
         return self.rows_at + self.rows * RECORD_BYTES
 
 
 def place_of(data: bytes | memoryview) -> Place:
-    """Read where a stored block's rows are; the rest of the header is not looked at."""
+    """Read the location of a stored block's rows, without validating the rest of the header."""
     return Place._make(_PLACE.unpack_from(data))
 
 
@@ -161,24 +167,24 @@ _PLACE: Final = struct.Struct("<12xI24xQII")
 
 
 class BlockDamaged(ValueError):
-    """The bytes are not a block of a known version, or were altered; the text says which and how."""
+    """Raised if bytes are not an intact journal block of a known version. The message gives the reason."""
 
 
 class Room(NamedTuple):
-    """Memory for one block with its rows in their place: what is applied there need not be copied."""
+    """A buffer for one journal block. The kernel applies rows in place in the buffer, so they need not be copied."""
 
     data: npt.NDArray[np.uint8]
-    """Header, preamble, rows and extra."""
+    """The whole buffer: header, preamble, rows and extra section."""
     rows: Words
-    """Shape (n, 16), writable: of `data`."""
+    """Shape (n, 16): a writable view of the rows within `data`."""
 
 
 def room_for(preamble_bytes: int, rows: int, extra_bytes: int = 0) -> Room:
-    """Return room for a block of at most so many rows, and bytes of extra."""
-    rows_at = HEADER_BYTES + preamble_bytes
-    end = rows_at + rows * RECORD_BYTES
+    """Allocate a buffer for a block with up to `row_count` rows and `extra_bytes` of extra section."""
+    rows_offset = HEADER_BYTES + preamble_bytes
+    end = rows_offset + rows * RECORD_BYTES
     data = np.empty(end + extra_bytes, np.uint8)
-    return Room(data, data[rows_at:end].view(np.uint64).reshape(-1, RECORD_WORDS))
+    return Room(data, data[rows_offset:end].view(np.uint64).reshape(-1, RECORD_WORDS))
 
 
 def encode_block(
@@ -192,13 +198,16 @@ def encode_block(
     previous: bytes,
     room: Room | None = None,
 ) -> tuple[bytes | memoryview, bytes]:
-    """Return the bytes of the block, and its hash. They are those of `room` where its first rows are the block's, with
-    the amounts that they ask for, and the extra fits."""
-    rows, index = applied.rows, applied.requested_index.tobytes()
-    preamble_bytes, extra_bytes, origins = len(preamble), len(extra), len(applied.origins)
-    start = HEADER.pack(
+    """Encode the effects of a log record as a journal block, and return the block's bytes and hash.
+
+    The block is completed in place in `buffer` if the rows are already at its start, the extra section fits, and there
+    are no differing requested amounts and no origins.
+    """
+    rows, requested_indexes = applied.rows, applied.requested_index.tobytes()
+    preamble_bytes, extra_bytes, origin_count = len(preamble), len(extra), len(applied.origins)
+    header_prefix = HEADER.pack(
         MAGIC,
-        WITH_ORIGINS if origins else FORMAT_VERSION,
+        WITH_ORIGINS if origin_count else FORMAT_VERSION,
         0,
         preamble_bytes,
         log_index,
@@ -208,36 +217,47 @@ def encode_block(
         len(rows),
         len(applied.requested_index),
         extra_bytes,
-        origins,
+        origin_count,
         previous,
         GENESIS_HASH,
     )[:HASH_AT]
     end = HEADER_BYTES + preamble_bytes + rows.nbytes + extra_bytes
-    if room is not None and not index and not origins and end <= room.data.nbytes and _fills(room, rows):
-        return _finished(room.data[:end].data, start, preamble, extra)
+    if (
+        room is not None
+        and not requested_indexes
+        and not origin_count
+        and end <= room.data.nbytes
+        and _fills(room, rows)
+    ):
+        return _finished(room.data[:end].data, header_prefix, preamble, extra)
     pieces = (
         preamble,
         _bytes_of(rows),
-        index,
-        bytes(_padding(len(index))),
+        requested_indexes,
+        bytes(_padding(len(requested_indexes))),
         _bytes_of(applied.requested_amount),
         _bytes_of(applied.origins),
         extra,
     )
-    hasher = blake3(start)
-    for piece in pieces:  # piece by piece, because joining them first would copy the rows twice
+    hasher = blake3(header_prefix)
+    for piece in pieces:  # Hash piece by piece, because joining the pieces first would copy the rows twice.
         hasher.update(piece)
     digest = hasher.digest()
-    return b"".join((start, digest, *pieces)), digest
+    return b"".join((header_prefix, digest, *pieces)), digest
 
 
 def _fills(room: Room, rows: Words) -> bool:
-    """Whether rows are the first of the room, and so many that no memory to speak of would be kept for nothing."""
+    """Return whether `rows` start at the buffer's first row and fill at least 7/8 of it, so that little memory is
+    wasted.
+    """
     return 8 * rows.nbytes >= 7 * room.rows.nbytes and np.may_share_memory(rows[:1], room.rows[:1])
 
 
 def _finished(data: memoryview, start: bytes, preamble: bytes, extra: bytes) -> tuple[memoryview, bytes]:
-    """Put what is around the rows of a block into its place; return it, read-only, and its hash."""
+    """Write the header, preamble and extra section around rows already in `data`.
+
+    Return the read-only block and its hash.
+    """
     data[HEADER_BYTES : HEADER_BYTES + len(preamble)] = preamble
     if extra:
         data[-len(extra) :] = extra
@@ -247,21 +267,21 @@ def _finished(data: memoryview, start: bytes, preamble: bytes, extra: bytes) -> 
 
 
 def decode_header(data: bytes | memoryview) -> BlockHeader:
-    """Read a block's header and check that the block has the length it says. Raises `BlockDamaged`."""
+    """Decode a block's header and check the block's length against it. Raises `BlockDamaged`."""
     header = peek_header(data)
     if header.block_bytes != len(data):
-        raise BlockDamaged(f"a journal block of {len(data)} bytes should have {header.block_bytes}")
+        raise BlockDamaged(f"a journal block has {len(data)} bytes, but its header specifies {header.block_bytes}")
     return header
 
 
 def peek_header(data: bytes | memoryview) -> BlockHeader:
-    """Read the header of the block that `data` begins with, whatever follows. Raises `BlockDamaged`."""
+    """Decode the header at the start of `data`, which need not be exactly one block. Raises `BlockDamaged`."""
     if len(data) < HEADER_BYTES:
         raise BlockDamaged(f"a journal block of {len(data)} bytes is shorter than its header of {HEADER_BYTES}")
     magic, version, reserved, *fields = HEADER.unpack_from(data)
     fields.append(origins := fields.pop(-3))
     if magic != MAGIC or reserved or (origins and version == FORMAT_VERSION):
-        raise BlockDamaged("a journal block does not begin as one")
+        raise BlockDamaged("a journal block has an invalid header")
     if version not in (FORMAT_VERSION, WITH_ORIGINS):
         raise BlockDamaged(
             f"journal block format {version} is unknown to this engine, which reads up to {WITH_ORIGINS}"
@@ -270,8 +290,11 @@ def peek_header(data: bytes | memoryview) -> BlockHeader:
 
 
 def peek_length(data: bytes | memoryview) -> int:
-    """Return how long the block is that `data` begins with, before all of it is there to be checked. Raises
-    `BlockDamaged`, also where no block is so long: who waits for the rest of it would do so for ever."""
+    """Return the length of the block that starts `data`, which may be incomplete.
+
+    Raises `BlockDamaged`, also for an impossible length, because the caller would otherwise wait indefinitely for the
+    rest.
+    """
     length = peek_header(data).block_bytes
     if length > BLOCK_BYTES_MAX:
         raise BlockDamaged(f"a journal block has at most {BLOCK_BYTES_MAX} bytes, not {length}")
@@ -279,7 +302,7 @@ def peek_length(data: bytes | memoryview) -> int:
 
 
 def decode_block(data: bytes | memoryview) -> Block:
-    """Decode a block; its hash is not checked here. Arrays are views of `data`. Raises `BlockDamaged`."""
+    """Decode a block without verifying its hash. The arrays are views of `data`. Raises `BlockDamaged`."""
     header = decode_header(data)
     view = memoryview(data)
     return Block(
@@ -296,28 +319,28 @@ def decode_block(data: bytes | memoryview) -> Block:
 
 
 def rows_of(data: memoryview, header: BlockHeader) -> Words:
-    """View a block's rows, shape (k, 16), read-only."""
+    """Return a read-only view of a block's rows, shape (k, 16)."""
     return np.frombuffer(data[header.rows_at : header.requested_at], "<u8").reshape(-1, RECORD_WORDS)
 
 
 def hash_of(data: bytes | memoryview) -> bytes:
-    """Compute the hash that stands, or should stand, in these bytes of a block."""
+    """Compute the hash of an encoded block, ignoring the hash that is stored in its header."""
     view = memoryview(data)
     return blake3(view[:HASH_AT]).update(view[HEADER_BYTES:]).digest()
 
 
 def check_block(data: bytes | memoryview, previous: bytes) -> BlockHeader:
-    """Check that the block is whole and follows the one whose hash is `previous`. Raises `BlockDamaged`."""
+    """Verify a block's hash and its link to `previous_hash`, and return its header. Raises `BlockDamaged`."""
     header = decode_header(data)
     if header.hash != hash_of(data):
-        raise BlockDamaged("the block's hash does not fit its bytes")
+        raise BlockDamaged("the block's hash does not match its contents")
     if header.previous_hash != previous:
         raise BlockDamaged("the block does not follow the one before it: their hashes differ")
     return header
 
 
 def _bytes_of(words: Words) -> memoryview:
-    """View words as bytes; only what is not contiguous is copied."""
+    """Return an array's contents as bytes. Only a non-contiguous array is copied."""
     return words.reshape(-1).view(np.uint8).data
 
 

@@ -1,4 +1,4 @@
-"""The saved journal in pieces of any length, for who copies it, and for who checks it again."""
+"""Reads the saved journal in pieces of bounded size, to copy it to another process or to scrub it for damage."""
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -12,77 +12,78 @@ from engine.storage.journal.journal import Journal
 
 
 class Place(NamedTuple):
-    """How much of a journal somebody has."""
+    """Marks how much of a journal a copying reader has received."""
 
     log_index: int = 0
-    """Of the last whole block; 0: none."""
+    """The log index of the last complete block received, or 0 if there is none."""
     position: int = 0
-    """Behind that block."""
+    """The journal position after the last complete block received."""
     skip_bytes: int = 0
-    """What is there of what follows that block."""
+    """The number of bytes already received after the last complete block."""
 
 
 class Page(NamedTuple):
-    """What follows."""
+    """A bounded piece of the saved journal, together with the journal's end at the time of the read."""
 
     blocks: list[memoryview]
-    """Good while the page is read."""
+    """Complete blocks, or part of one large block. The views are valid only inside the `open_page` context."""
     saved_log_index: int
-    """The last one that was saved when this was read,"""
+    """The log index of the last saved block when the page was read."""
     saved_position: int
-    """and the position behind it."""
+    """The position after the last saved block when the page was read."""
 
 
 @contextmanager
 def open_page(journal: Journal, place: Place, bytes_max: int) -> Iterator[Page]:
-    """Yield at most `bytes_max` of the journal from a place on, as it lies in the store: whole blocks, or a part of a
-    larger one."""
-    last, skip, left = journal.last_header(), place.skip_bytes, bytes_max
+    """Yield up to `bytes_max` of encoded journal after `cursor`: either complete blocks, or part of one larger
+    block.
+    """
+    last_header, skip_bytes, bytes_left = journal.last_header(), place.skip_bytes, bytes_max
     parts: list[memoryview] = []
     with closing(journal.raw_after(place.position, place.log_index)) as blocks:
         for _, block in blocks:
-            part = block[skip:]
-            skip = max(0, skip - len(block))
-            if len(part) > left:
-                parts += () if parts else (part[:left],)
+            part = block[skip_bytes:]
+            skip_bytes = max(0, skip_bytes - len(block))
+            if len(part) > bytes_left:
+                parts += () if parts else (part[:bytes_left],)
                 break
             if part:
                 parts.append(part)
-                left -= len(part)
-        yield Page(parts, 0, 0) if last is None else Page(parts, last.log_index, last.end_position)
+                bytes_left -= len(part)
+        yield Page(parts, 0, 0) if last_header is None else Page(parts, last_header.log_index, last_header.end_position)
 
 
-# Reading the saved journal again, a little at a time, so that a damaged byte is known before it is needed.
+# Scrubbing rereads the saved journal a little at a time, so that damage is found before the data is needed.
 
 
 class At(NamedTuple):
-    """A place between two blocks."""
+    """The progress of a journal scrub, which is always a point between two blocks."""
 
     position: int
     log_index: int = -1
-    """Of the block before; -1: not known."""
+    """The log index of the previous block, or -1 if it is unknown."""
     hash: bytes | None = None
-    """Of the block before, if it was read."""
+    """The hash of the previous block, or None if the scrub has not read that block."""
     read_bytes: int = 0
-    """Read so far, to get here."""
+    """The total number of bytes that the scrub has read so far."""
     is_end: bool = False
-    """Whether nothing follows."""
+    """Whether the scrub has reached the end of the saved journal."""
 
 
 def read_again(journal: Journal, folder: Path, after: At, bytes_max: int) -> At:
-    """Check the blocks behind a place, until that makes so many bytes; return where to go on.
+    """Verify about `bytes_max` of blocks after the cursor `after`, and return the cursor to continue from.
 
-    folder: the store's. Raises `EngineStopped` (DATA_DAMAGED) with the place of what is no longer what was written.
+    `folder` is the store's folder. Raises `EngineStopped(DATA_DAMAGED)` with the log index of a damaged block.
     """
-    at = after
+    cursor = after
     with explained(folder), closing(journal.raw_after(after.position, after.log_index)) as blocks:
         for (_, log_index), data in blocks:
             try:
-                header = check_block(data, at.hash or decode_header(data).previous_hash)
+                header = check_block(data, cursor.hash or decode_header(data).previous_hash)
             except BlockDamaged as error:
                 message = f"the journal in {folder} is damaged at log index {log_index} ({error})"
                 raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error
-            at = At(header.end_position, log_index, header.hash, at.read_bytes + len(data))
-            if at.read_bytes - after.read_bytes >= bytes_max:
-                return at
-    return at._replace(is_end=True)
+            cursor = At(header.end_position, log_index, header.hash, cursor.read_bytes + len(data))
+            if cursor.read_bytes - after.read_bytes >= bytes_max:
+                return cursor
+    return cursor._replace(is_end=True)

@@ -1,18 +1,18 @@
-"""What the payload of a STEPS block says of its rows: the chain that each is of, and how that is laid out.
+"""Reads the cross-group details of journal rows, such as transaction id and coordinator, from STEPS blocks.
 
-Local rows are read alike: as rows of no chain, both sides in the own group, which decides.
+A local row is described in the same form: it has no transaction id, and this group owns both accounts and coordinates.
 
-Each step that changed something leaves rows in the journal:
+Each step that changed state leaves these rows in the journal:
 
 =============  ====================================================  ==================================================
-step           rows                                                  their outcome
+step           rows                                                  outcome
 =============  ====================================================  ==================================================
-RESERVE        all legs                                              SECURED, never told to callers; or the refusal
+RESERVE        all legs                                              SECURED (callers never see it), or the refusal
 DECIDE         all legs                                              POSTED, or the refusal
-ABORT          all legs                                              the refusal; the ids are taken
+ABORT          all legs                                              the refusal, which uses up the ids
 COMMIT, HOLD   this group's legs, with the decided amounts           POSTED
 RELEASE        this group's legs                                     CHAIN_FAILED
-expiry         one, of kind EXPIRE                                   POSTED
+expiry         one row of kind EXPIRE                                POSTED
 =============  ====================================================  ==================================================
 """
 
@@ -35,50 +35,50 @@ from engine.storage.journal.rows import Holding, by_block
 
 LEG_MASK: Final = np.uint64(0x1FFF)
 LATER_STEPS: Final = frozenset({int(step) for step in (Step.COMMIT, Step.RELEASE, Step.HOLD)})
-"""Steps of chains that are on record already, and known by the chain's id."""
+"""The steps that continue a cross-group transaction that this group has already recorded under its id."""
 FIRST_STEPS: Final = frozenset({int(step) for step in (Step.RESERVE, Step.DECIDE, Step.ABORT)})
-"""Steps that may be the first which a group hears of a chain."""
+"""The steps through which a group can first learn of a cross-group transaction."""
 IS_LATER: Final = np.isin(np.arange(256), list(LATER_STEPS))
-"""Shape (256,), by step: whether it is one of those."""
+"""Lookup table by `Step` value, shape (256,): whether the step is in `LATER_STEPS`."""
 TELLING: Final = np.array([Step.COMMIT, Step.HOLD], np.uint8)
-"""Steps that tell a group what another one decided, and when."""
+"""The steps that deliver the coordinator's decision to post, and its time, to a participant."""
 _FIRST_ROW: Final = np.uint64(0xFFFFFFFF)
 _ROWS_AT: Final = 8
-"""Of the number of rows in the payload, bytes."""
+"""The byte offset of the row count within a STEPS payload."""
 
 
 class StepRows(NamedTuple):
-    """What is known of m rows beside the rows themselves."""
+    """The cross-group details of m journal rows, which are stored in the block's payload rather than in the rows."""
 
     step: npt.NDArray[np.uint8]
-    """Shape (m,): the `Step` that stored the row; NONE for local ones."""
+    """Shape (m,): the `Step` that stored the row, or NONE for a local row."""
     first: npt.NDArray[np.int64]
-    """Shape (m,): position of the first row of that step; for local rows, of the first leg."""
+    """Shape (m,): the position of the step's first row. For a local row, the position of its chain's first leg."""
     chain_id: Words
-    """Shape (m, 2); zeros for local rows."""
+    """Shape (m, 2): the id of the row's cross-group transaction, or zeros for a local row."""
     digest: Words
-    """Shape (m, 2): of the chain; zeros for local rows."""
+    """Shape (m, 2): the digest of the row's cross-group transaction, or zeros for a local row."""
     sides: npt.NDArray[np.uint16]
-    """Shape (m, 2)."""
+    """Shape (m, 2): the groups that own the row's debit account and credit account."""
     decider: npt.NDArray[np.uint16]
-    """Shape (m,)."""
+    """Shape (m,): the group that coordinates the row's transaction."""
     legs: npt.NDArray[np.uint16]
-    """Shape (m,): of the whole chain; 0 for local rows."""
+    """Shape (m,): the number of legs in the whole transaction, or 0 for a local row."""
     holds: npt.NDArray[np.bool_]
-    """Shape (m,): whether a RESERVE is among the rows of the step."""
+    """Shape (m,): whether any row of the same step is a reservation."""
     given_back: Words
-    """Shape (m, 2)."""
+    """Shape (m, 2): the amount that the row released from a reservation."""
 
 
 def steps_of_rows(rows: Words) -> npt.NDArray[np.uint8]:
-    """Return the steps that stored rows, shape (m, 16)."""
+    """Return the `Step` that stored each of the rows, shape (m, 16)."""
     return (rows[:, 15] >> STEP_SHIFT).astype(np.uint8)
 
 
 def steps_of_block(block: Block) -> StepRecord | None:
-    """Return the steps that changed something in a block, with their rows as views; None if there are none.
+    """Decode the cross-group steps recorded in a block, or return None if it has none.
 
-    Their rows are the last ones of the block. Raises DATA_DAMAGED.
+    The steps' rows are views of the block's last rows. Raises `EngineStopped(DATA_DAMAGED)`.
     """
     if not block.extra or kind_of(block.preamble) != RecordKind.STEPS:
         return None
@@ -89,8 +89,10 @@ def steps_of_block(block: Block) -> StepRecord | None:
 
 
 def sides_of_block(block: Block) -> Sides | None:
-    """Return the sides of the last rows of a block, those of its steps, shape (n, 2); None if it has none. Raises
-    DATA_DAMAGED."""
+    """Return the debit and credit groups, shape (n, 2), of a block's step rows, which are its last n rows.
+
+    Returns None if the block has no steps. Raises `EngineStopped(DATA_DAMAGED)`.
+    """
     if not block.extra or kind_of(block.preamble) != RecordKind.STEPS:
         return None
     try:
@@ -100,43 +102,44 @@ def sides_of_block(block: Block) -> Sides | None:
 
 
 def booked_times(block: Block) -> npt.NDArray[np.uint64] | None:
-    """Return when each row of a block is booked, shape (k,); None where all are at their own timestamps.
+    """Return the booking time of each row of a block, shape (k,), or None if every row is booked at its own timestamp.
 
-    What another group decided is booked when it decided, however much later this group was told; unless that was so far
-    ahead of this group's time that its record did not follow (`engine.service.writing.clock`). Raises DATA_DAMAGED.
+    A row that another group decided is booked at the time of that decision, however late this group learned of it. The
+    exception is a decision so far ahead of this group's clock that the log record's time did not catch up with it
+    (`engine.service.writing.clock`). Raises `EngineStopped(DATA_DAMAGED)`.
     """
     if not block.extra or kind_of(block.preamble) != RecordKind.STEPS:
         return None
     rows = _rows_of_steps(block)
     try:
-        decided = decided_times(rows, block.extra)
+        decision_times = decided_times(rows, block.extra)
     except StepsDamaged as error:
         raise _damaged(block, error) from error
-    if decided is None:
+    if decision_times is None:
         return None
     if version_of(block.preamble) < RULES_2:
-        decided[rows[:, 15] >> STEP_SHIFT == STEP_HOLD] = 0
-    told = (decided != 0) & (decided <= np.uint64(block.header.timestamp_ns))
-    if not told.any():
+        decision_times[rows[:, 15] >> STEP_SHIFT == STEP_HOLD] = 0
+    uses_decision_time = (decision_times != 0) & (decision_times <= np.uint64(block.header.timestamp_ns))
+    if not uses_decision_time.any():
         return None
-    booked = block.rows[:, 13].copy()
+    booking_times = block.rows[:, 13].copy()
     legs = (rows[:, 15] >> LEG_SHIFT) & LEG_MASK
-    booked[len(booked) - len(rows) :][told] = (decided + legs)[told]
-    return booked
+    booking_times[len(booking_times) - len(rows) :][uses_decision_time] = (decision_times + legs)[uses_decision_time]
+    return booking_times
 
 
 def _rows_of_steps(block: Block) -> Words:
-    rows = int.from_bytes(block.extra[_ROWS_AT : _ROWS_AT + 4], "little")
-    return block.rows[max(0, len(block.rows) - rows) :]
+    row_count = int.from_bytes(block.extra[_ROWS_AT : _ROWS_AT + 4], "little")
+    return block.rows[max(0, len(block.rows) - row_count) :]
 
 
 def _damaged(block: Block, error: StepsDamaged) -> EngineStopped:
-    where = f"the block at position {block.header.first_position}"
-    return EngineStopped(ExitCode.DATA_DAMAGED, f"{where}: {error}; restore or replace this replica")
+    location = f"the block at position {block.header.first_position}"
+    return EngineStopped(ExitCode.DATA_DAMAGED, f"{location}: {error}; restore or replace this replica")
 
 
 def local_rows(rows: Words, positions: npt.NDArray[np.uint64], group: int) -> StepRows:
-    """Return what is to be said of m rows that are all local, or will be filled in."""
+    """Return the `StepRows` that describe all `rows` as local. The caller may then overwrite the cross-group rows."""
     count = len(rows)
     leg = (rows[:, 15] >> LEG_SHIFT) & LEG_MASK
     return StepRows(
@@ -155,7 +158,10 @@ def local_rows(rows: Words, positions: npt.NDArray[np.uint64], group: int) -> St
 def fill_steps(
     holding: Holding, positions: npt.NDArray[np.uint64], places: npt.NDArray[np.int64], into: StepRows
 ) -> None:
-    """Fill the `places`, shape (k,), for the rows of steps at `positions`, shape (k,), ascending."""
+    """Fill `into` at the indexes `targets` with the details of the step rows at the ascending `positions`.
+
+    Both arrays have shape (k,).
+    """
     for data, part in by_block(holding, positions):
         _fill(decode_block(data), positions[part].astype(np.int64), places[part], into)
 
@@ -166,13 +172,15 @@ def fill_booked(
     places: npt.NDArray[np.int64],
     into: npt.NDArray[np.uint64],
 ) -> None:
-    """Put the times at which the rows at `positions`, shape (k,), ascending, are booked into `places`, shape (k,),
-    where those are not their timestamps."""
+    """Write the booking times of the rows at the ascending `positions` to `into` at the indexes `targets`.
+
+    Both arrays have shape (k,). Blocks whose rows are all booked at their own timestamps are skipped.
+    """
     for data, part in by_block(holding, positions):
         block = decode_block(data)
-        booked = booked_times(block)
-        if booked is not None:
-            into[places[part]] = booked[positions[part].astype(np.int64) - block.header.first_position]
+        booking_times = booked_times(block)
+        if booking_times is not None:
+            into[places[part]] = booking_times[positions[part].astype(np.int64) - block.header.first_position]
 
 
 def _fill(block: Block, positions: npt.NDArray[np.int64], places: npt.NDArray[np.int64], into: StepRows) -> None:
@@ -180,21 +188,22 @@ def _fill(block: Block, positions: npt.NDArray[np.int64], places: npt.NDArray[np
     if record is None:
         raise EngineStopped(
             ExitCode.DATA_DAMAGED,
-            f"the row at position {positions[0]} is of a step, its block is not: restore or replace this replica",
+            f"the row at position {positions[0]} belongs to a cross-group step, but its block has no "
+            "steps: restore or replace this replica",
         )
     first_position = block.header.end_position - len(record.rows)
-    numbers = positions - first_position
+    row_indexes = positions - first_position
     _place(
         plain(step_words(record.steps), np.uint64),
         steps_with_holds(record),
         np.array(record.sides),
-        numbers,
+        row_indexes,
         first_position,
         places,
         *into[:-1],
     )
     if len(record.amounts):
-        into.given_back[places] = dense_amounts(record.rows[:, 6:8], record.amounts)[1][numbers]
+        into.given_back[places] = dense_amounts(record.rows[:, 6:8], record.amounts)[1][row_indexes]
 
 
 @entry(
@@ -217,59 +226,66 @@ def _place(
     legs: npt.NDArray[np.uint16],
     holds: npt.NDArray[np.bool_],
 ) -> None:
-    """Fill the `places` of `StepRows` for the rows `numbers`, ascending, of a block's `steps`, shape (s, 8)."""
-    at = 0
-    for k in range(len(numbers)):
-        number, place = numbers[k], places[k]
+    """Copy the details of the ascending `row_indexes` from a block's `steps`, shape (s, 8), into the `StepRows`
+    arrays.
+    """
+    step_index = 0
+    for index in range(len(numbers)):
+        row_index, target = numbers[index], places[index]
         if len(steps) == len(row_sides):
-            at = number  # one row each
-        while at + 1 < len(steps) and np.int64(steps[at + 1, 5] & _FIRST_ROW) <= number:
-            at += 1
-        row_first, meta = np.int64(steps[at, 5] & _FIRST_ROW), steps[at, 6]
-        step[place] = np.uint8((meta >> SHIFT_48) & BYTE)
-        first[place] = first_position + row_first
+            step_index = row_index  # Each step has exactly one row.
+        while step_index + 1 < len(steps) and np.int64(steps[step_index + 1, 5] & _FIRST_ROW) <= row_index:
+            step_index += 1
+        row_first, step_word = np.int64(steps[step_index, 5] & _FIRST_ROW), steps[step_index, 6]
+        step[target] = np.uint8((step_word >> SHIFT_48) & BYTE)
+        first[target] = first_position + row_first
         for word in range(2):
-            chain_id[place, word], digest[place, word] = steps[at, word], steps[at, 2 + word]
-            sides[place, word] = row_sides[number, word]
-        decider[place] = np.uint16(steps[at, 5] >> SHIFT_48)
-        legs[place] = np.uint16((meta >> SHIFT_32) & SIXTEEN_BITS)
-        holds[place] = with_holds[at]
+            chain_id[target, word], digest[target, word] = steps[step_index, word], steps[step_index, 2 + word]
+            sides[target, word] = row_sides[row_index, word]
+        decider[target] = np.uint16(steps[step_index, 5] >> SHIFT_48)
+        legs[target] = np.uint16((step_word >> SHIFT_32) & SIXTEEN_BITS)
+        holds[target] = with_holds[step_index]
 
 
 def steps_with_holds(record: StepRecord) -> npt.NDArray[np.bool_]:
-    """Return which steps, shape (s,), carry a RESERVE."""
-    reserves = (record.rows[:, 15] >> KIND_SHIFT) & BYTE == Kind.RESERVE
-    if not reserves.any():
+    """Return, for each step, whether any of its rows is a reservation. The shape is (s,)."""
+    is_reservation = (record.rows[:, 15] >> KIND_SHIFT) & BYTE == Kind.RESERVE
+    if not is_reservation.any():
         return np.zeros(len(record.steps), np.bool_)
-    found: npt.NDArray[np.bool_] = np.logical_or.reduceat(reserves, record.steps["first_row"].astype(np.int64))
-    return found
+    has_reservation: npt.NDArray[np.bool_] = np.logical_or.reduceat(
+        is_reservation, record.steps["first_row"].astype(np.int64)
+    )
+    return has_reservation
 
 
 def words_of_ids(ids: npt.NDArray[np.void]) -> Words:
-    """Return ids or digests, shape (s,), dtype V16, as words, shape (s, 2), a copy."""
+    """Convert ids or digests of dtype V16, shape (s,), to a new u64 array of shape (s, 2)."""
     return np.array(ids, order="C").view(np.uint64).reshape(-1, 2)
 
 
-# The times of other groups that steps bring: by them the records of all groups are in one order.
+# Some steps carry a timestamp from another group. Those timestamps put the records of all groups in one order.
 
 _BRINGS: Final = np.isin(np.arange(256), [int(step) for step in (Step.DECIDE, Step.COMMIT, Step.HOLD)])
-"""Shape (256,), by step: whether it brings a time."""
+"""Lookup table by `Step` value, shape (256,): whether the step carries another group's timestamp."""
 _NO_TIMES: Final = np.empty(0, np.uint64)
 
 
 def brings_time(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
-    """Tell which steps, shape (s,), bring a time."""
-    found: npt.NDArray[np.bool_] = _BRINGS[steps["step"]]
-    return found
+    """Return, for each of the steps, shape (s,), whether it carries another group's timestamp."""
+    carries_time: npt.NDArray[np.bool_] = _BRINGS[steps["step"]]
+    return carries_time
 
 
 def times_brought(record: StepRecord) -> npt.NDArray[np.uint64]:
-    """Return the times of other groups that the record must not be earlier than: when a chain was reserved, for who
-    decides it; when its last leg was decided, for who is told."""
-    brings = brings_time(record.steps)
-    if not brings.any():
+    """Return the other groups' timestamps that this record's time must not precede.
+
+    For a coordinator, that is when the transaction was prepared. For a participant, it is when the last leg was
+    decided.
+    """
+    carries_time = brings_time(record.steps)
+    if not carries_time.any():
         return _NO_TIMES
-    steps = record.steps  # field by field: to pick whole steps takes seven times as long
-    later = (steps["legs"] - np.uint16(1)) * ((steps["step"] != Step.DECIDE) & (steps["time"] != 0))
-    times: npt.NDArray[np.uint64] = (steps["time"] + later)[brings]
+    steps = record.steps  # Work field by field, because selecting whole steps takes seven times as long.
+    last_leg_offsets = (steps["legs"] - np.uint16(1)) * ((steps["step"] != Step.DECIDE) & (steps["time"] != 0))
+    times: npt.NDArray[np.uint64] = (steps["time"] + last_leg_offsets)[carries_time]
     return times

@@ -1,8 +1,8 @@
-"""What references stand for (`engine.core.texts`): found by 16 bytes, in a database of its own beside the journal.
+"""Stores transfer descriptions and text references (`engine.core.texts`) by their 16-byte reference.
 
-The journal has every text in the block of the log record that brought it. Whoever appends such a block puts its texts
-here in the same transaction, so that the two never differ. What is applied and not saved yet is in memory. Any thread
-may read.
+The journal holds each text in the block of the log record that introduced it. The transaction that appends the block
+also writes the texts to this database, so the two always agree. Texts that are applied but not yet saved are in memory.
+Any thread may read.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -25,72 +25,79 @@ DATABASE: Final = b"texts"
 
 
 class StoredTexts(Brought[bytes]):
-    """The texts of one group."""
+    """Looks up the descriptions and text references of one group's transfers."""
 
     def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
         super().__init__(environment, DATABASE, folder)
 
     def take(self, payload: bytes) -> None:
-        """Know the texts of a log record that is being applied. Raises `EngineStopped(DATA_DAMAGED)`."""
+        """Add the texts of a log record that is being applied. Raises `EngineStopped(DATA_DAMAGED)`."""
         self._unsaved.update(self._decoded(payload))
         self.has_any = True
 
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
-        """Put the texts of blocks that are being appended into the caller's transaction."""
-        found = [one for block in blocks for one in self._texts_of(block.data)]
-        if found:
+        """Write the texts of the blocks that are being appended, in the caller's transaction."""
+        items = [item for block in blocks for item in self._texts_of(block.data)]
+        if items:
             self.has_any = True
             with transaction.cursor(db=self._database) as cursor:
-                cursor.putmulti(sorted(found))
+                cursor.putmulti(sorted(items))
 
     def kept(self, references: Collection[bytes]) -> dict[bytes, bytes]:
-        """Return what is kept of the texts that references stand for, and of those beside these, by what they are found
-        by."""
+        """Return the stored values for `references`, keyed by reference.
+
+        If a description was stored with a caller's reference, the result also includes the value for that reference.
+        """
         values = self._values(references)
-        others = {beside(value) for value in values.values()} - {NO_ID} - values.keys()
-        return values | self._values(others) if others else values
+        linked_references = {beside(value) for value in values.values()} - {NO_ID} - values.keys()
+        return values | self._values(linked_references) if linked_references else values
 
     def said(self, references: Iterable[bytes]) -> dict[bytes, Said]:
-        """Return what references stand for, by these; those that stand for nothing but themselves are left out."""
-        asked = set(references)
-        kept = self.kept(asked)
-        return {name: said_by(name, kept) for name in kept.keys() & asked}
+        """Return the decoded texts for `references`, keyed by reference. References without a text are omitted."""
+        requested = set(references)
+        values = self.kept(requested)
+        return {reference: said_by(reference, values) for reference in values.keys() & requested}
 
     def said_in(self, rows: Words) -> dict[bytes, Said]:
-        """Return the same for the references in rows, shape (n, 16)."""
-        names = names_in(rows) if self.has_any else []
-        return self.said(names) if names else {}
+        """Return the decoded texts for the references in `rows`, shape (n, 16), keyed by reference."""
+        text_keys = names_in(rows) if self.has_any else []
+        return self.said(text_keys) if text_keys else {}
 
     def as_found(self, rows: Words) -> Words:
-        """Return rows, shape (n, 16), each with the reference by which it is found: that which was given beside its
-        description, if it has one."""
+        """Return `rows`, shape (n, 16), with the references that callers supplied and that searches use.
+
+        A row with a description stores the key of that description in its reference field, so this looks up the
+        original.
+        """
         values = self._values(names_in(rows)) if self.has_any else {}
-        given = {name: beside(value) for name, value in values.items() if value[0] != Sort.REFERENCE}
-        if not given:
+        caller_references = {
+            text_key: beside(value) for text_key, value in values.items() if value[0] != Sort.REFERENCE
+        }
+        if not caller_references:
             return rows
-        found, references = rows.copy(), rows[:, REFERENCE : REFERENCE + 2]
+        restored_rows, references = rows.copy(), rows[:, REFERENCE : REFERENCE + 2]
         for row in np.flatnonzero(may_have_texts(references)).tolist():
-            name = references[row].tobytes()
-            if name in given:
-                found[row, REFERENCE : REFERENCE + 2] = np.frombuffer(given[name], np.uint64)
-        return found
+            text_key = references[row].tobytes()
+            if text_key in caller_references:
+                restored_rows[row, REFERENCE : REFERENCE + 2] = np.frombuffer(caller_references[text_key], np.uint64)
+        return restored_rows
 
     def block_as_found(self, block: Block) -> Block:
-        """Return a block with its rows `as_found`."""
+        """Return the block with the callers' own references restored in its rows."""
         rows = self.as_found(block.rows)
         return block if rows is block.rows else block._replace(rows=rows)
 
     def has(self, block: Block) -> bool:
-        """Tell whether all texts that a block brought are here as they are there."""
+        """Return whether every text that a block introduced is stored here unchanged."""
         if kind_of(block.preamble) != RecordKind.TEXTS:
             return True
-        brought = dict(self._decoded(block.extra))
-        return self._values(brought) == brought
+        block_texts = dict(self._decoded(block.extra))
+        return self._values(block_texts) == block_texts
 
     def _values(self, names: Collection[bytes]) -> dict[bytes, bytes]:
-        found, saved = self._look_up(names)
-        found.update(saved)
-        return found
+        values, saved = self._look_up(names)
+        values.update(saved)
+        return values
 
     def _texts_of(self, block: bytes | memoryview) -> list[tuple[bytes, bytes]]:
         if kind_of(memoryview(block)[HEADER_BYTES:]) != RecordKind.TEXTS:
