@@ -49,26 +49,26 @@ _LOG_INDEX_BYTES: Final = 8
 _decoder: Final = msgspec.msgpack.Decoder(Beside)
 
 Values = dict[bytes, Beside]
-"""By account."""
+"""Account metadata keyed by account id."""
 
 
 class StoredBeside(Brought[Beside]):
-    """What stands beside the accounts of one group."""
+    """Stores and searches the names and other metadata of one group's accounts."""
 
     def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
         super().__init__(environment, DATABASE, folder)
 
     def take(self, change: object) -> None:
-        """Know a change that is being applied, if it is one of this."""
+        """Record a change that is being applied, if it sets account metadata. Other changes are ignored."""
         if isinstance(change, SetBeside):
-            before = self.of([account for account, _ in change.accounts])
+            previous = self.of([account for account, _ in change.accounts])
             for account, value in change.accounts:
-                if newer(before.get(account), value):
-                    before[account] = self._unsaved[account] = value
+                if newer(previous.get(account), value):
+                    previous[account] = self._unsaved[account] = value
             self.has_any = True
 
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
-        """Make the changes of blocks that are being appended, in the caller's transaction."""
+        """Write the metadata changes of the blocks that are being appended, in the caller's transaction."""
         for block in blocks:
             if kind_of(memoryview(block.data)[HEADER_BYTES:]) == RecordKind.CHANGE:
                 change = decode_change(bytes(memoryview(block.data)[peek_header(block.data).extra_at :]))
@@ -77,18 +77,18 @@ class StoredBeside(Brought[Beside]):
                     self._put(transaction, change, block.log_index)
 
     def of(self, accounts: Iterable[bytes]) -> Values:
-        """Return what stands beside accounts, by these; those that have nothing are left out."""
+        """Return the metadata of `accounts`, keyed by account id. Accounts without metadata are omitted."""
         if not self.has_any:
             return Values()
-        found, saved = self._look_up(list(accounts), _BY_ID)
-        return found | {key[1:]: self._decoded(value) for key, value in saved}
+        unsaved, saved = self._look_up(list(accounts), _BY_ID)
+        return unsaved | {key[1:]: self._decoded(value) for key, value in saved}
 
     def find(self, name: str, *, begins: bool, behind: bytes, count: int, log_index: int) -> tuple[list[bytes], bytes]:
         """Return up to `count` accounts that had a name at `log_index`, sorted by that name, and the next cursor.
 
         The search reads only saved changes. An account that got its first name after `log_index` is found by that name.
-
-        begins: `name` is a prefix. behind: the cursor that the previous page returned; the last page returns b"".
+        If `is_prefix` is true, `name` is a prefix. `cursor` is the value that the previous page returned, and the last
+        page returns b"".
         """
         accounts = list[bytes]()
         if self._database is None:
@@ -121,33 +121,33 @@ class StoredBeside(Brought[Beside]):
 
     def _put(self, transaction: lmdb.Transaction, change: SetBeside, log_index: int) -> None:
         database = self._database
-        now = log_index.to_bytes(_LOG_INDEX_BYTES, "big")
+        encoded_log_index = log_index.to_bytes(_LOG_INDEX_BYTES, "big")
         for account, value in change.accounts:
-            found = transaction.get(_BY_ID + account, db=database)
-            before = None if found is None else self._decoded(found)
-            if not newer(before, value):
+            encoded = transaction.get(_BY_ID + account, db=database)
+            previous = None if encoded is None else self._decoded(encoded)
+            if not newer(previous, value):
                 continue
             transaction.put(_BY_ID + account, msgspec.msgpack.encode(value), db=database)
-            if before is not None and before.name == value.name:
+            if previous is not None and previous.name == value.name:
                 continue
-            if before is not None and before.name:
-                key = _name_key(account, before)
+            if previous is not None and previous.name:
+                key = _name_key(account, previous)
                 since = transaction.pop(key, db=database) or b""
-                if since != now:  # No search can see a name that one log record both gave and took.
-                    transaction.put(_BY_FORMER_NAME + key[1:] + now, since, db=database)
+                if since != encoded_log_index:  # No search can see a name that one log record both gave and took.
+                    transaction.put(_BY_FORMER_NAME + key[1:] + encoded_log_index, since, db=database)
             if value.name:
-                transaction.put(_name_key(account, value), b"" if before is None else now, db=database)
+                transaction.put(_name_key(account, value), b"" if previous is None else encoded_log_index, db=database)
 
     def _decoded(self, value: bytes | memoryview) -> Beside:
         try:
             return _decoder.decode(value)
         except msgspec.MsgspecError as error:
-            words = f"{self._folder} has something beside an account that this engine does not know ({error})"
-            raise EngineStopped(ExitCode.DATA_DAMAGED, f"{words}: upgrade it") from error
+            message = f"{self._folder} has account metadata that this release cannot decode ({error})"
+            raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message}: upgrade it") from error
 
 
 def note_change(values: Values, block: Block) -> None:
-    """Let what a block changed be in `values`."""
+    """Apply a block's account metadata change, if it has one, to the dictionary `values`."""
     change = decode_change(block.extra) if kind_of(block.preamble) == RecordKind.CHANGE else None
     if isinstance(change, SetBeside):
         for account, value in change.accounts:

@@ -1,11 +1,13 @@
-"""Checkpoints: the account table, the open reservations and chains, as they were at one position of the journal.
+"""Checkpoints save the accounts, open reservations and open cross-group transactions as of one journal position.
 
-A checkpoint begins with a copy in memory of what changed since the last one (chunks of 512 KiB, all that is open),
-which is the only part that apply waits for, a little at a time. The copies go to LMDB a few at a
-time, beside the journal's blocks, under a new generation; the transaction that writes the last of them lets the new
-checkpoint count and deletes what it replaces. A start loads it and rolls the journal forward from its position.
+1. The apply thread copies the state into memory a little at a time, in chunks of 512 KiB: the account chunks that
+   changed since the last checkpoint, and everything that is open. This is the only step that delays payments.
+2. The store's regular saves write a few chunks each, under a new generation number.
+3. The transaction that writes the last chunk also writes the manifest and deletes the replaced chunks. A crash before
+   that leaves the previous checkpoint in effect.
 
-A chunk of accounts has their allowances behind them (`engine.core.velocity_limits`), where there are any.
+Startup loads the checkpoint and replays the journal from its position. A chunk of accounts is followed by the velocity
+limits of those accounts (`engine.core.velocity_limits`), if there are any.
 """
 
 import struct
@@ -32,56 +34,67 @@ from engine.storage.read_ahead import ValuesAhead
 from engine.storage.store import Store
 from engine.storage.sums.settings_changes import cuts_noted
 
-# A copy of a book's rows as they are at one moment, made a little at a time while records are applied.
+# A consistent copy of the ledger state, made incrementally while records continue to be applied.
 #
-# Whoever copies holds up all who post, and what changed since the last checkpoint may be gigabytes. So a few chunks are
-# copied between two records; one that changes again is copied again, which is much quicker, as the memory is there by
-# then. Where chunks change as quickly as that, the last of them are copied together. The kernel marks what it changes.
+# Copying blocks all payments, and the changes since the last checkpoint may be gigabytes, so only a few chunks are
+# copied between two records. The kernel marks each chunk that it changes, and such a chunk is copied again. That is
+# much faster, because its memory is already allocated. If chunks change as fast as they are copied, the remaining
+# chunks are finally copied in one step.
 
 AGAIN_PER_NEW: Final = 16
-"""So many chunks are copied again where one could be copied for the first time, in a few times as long: more than one
-record of single posts changes."""
+"""Number of changed chunks that a step may copy again in place of one first-time copy.
+
+That takes a few times as long, and covers more chunks than one record of single transfers changes.
+"""
 PATIENCE: Final = 8
-"""So many steps more than it takes if half of what each one copies changes again meanwhile."""
+"""Extra copy steps allowed beyond the number needed if half of each step's chunks change again."""
 
 
 class CopiedRows(NamedTuple):
-    """What a book had."""
+    """A consistent copy of the ledger state's accounts, reservations and velocity limits."""
 
     accounts: dict[int, Words]
-    """By chunk, those that had changed since `Book.clear_dirty`, or the copy before."""
+    """The account rows, by chunk number, of the chunks that changed since the previous checkpoint."""
     reservations: list[Words]
-    """All that were open, in table order."""
+    """All open reservations, in table order."""
     allowances: dict[int, Words]
-    """Of these accounts, by chunk."""
+    """The velocity limit rows of the copied accounts, by chunk number."""
 
 
 class BookCopy:
-    """Of one book, which is changed between calls only. Takes the marks of the chunks that it copies off."""
+    """Copies a ledger state incrementally for a checkpoint, clearing the dirty mark of each chunk that it copies.
+
+    The ledger state may change only between calls.
+    """
 
     def __init__(self, book: Book) -> None:
-        """Nothing is copied yet."""
+        """Start an empty copy, and mark all reservation chunks as needing to be copied."""
         self._accounts: dict[int, Words] = {}
         self._allowances: dict[int, Words] = {}
         self._reservations: dict[int, Words] = {}
         self._open: dict[int, int] = {}
-        """Of reservations in `_reservations`."""
+        """The number of open reservations in each chunk of `_reservations`."""
         book.tables.dirty_reservations[:] = 1
         self._steps_left: int | None = None
-        """Until all that is left is copied together; None: some chunks were not copied yet."""
+        """Steps left before all remaining chunks are copied at once, or None while some chunks have never been
+        copied.
+        """
 
     def step(self, book: Book, chunks: int | None = None) -> bool:
-        """Copy so many chunks, or `AGAIN_PER_NEW` times as many again, or all there are; return whether that is all, as
-        it is now."""
+        """Copy some dirty chunks, and return whether the copy now equals the ledger state.
+
+        A step copies up to `chunks` chunks for the first time, or `RECOPIES_PER_FIRST_COPY` times as many again. If
+        `chunks` is None, it copies everything.
+        """
         accounts, reservations = book.dirty_account_chunks(), _dirty_reservation_chunks(book)
-        new = [one for one in accounts if one not in self._accounts]
-        new_reservations = [one for one in reservations if one not in self._reservations]
-        if chunks is not None and len(new) + len(new_reservations) > chunks:
-            new = new[:chunks]
-            self._copy(book, new, new_reservations[: chunks - len(new)])
+        new_accounts = [chunk for chunk in accounts if chunk not in self._accounts]
+        new_reservations = [chunk for chunk in reservations if chunk not in self._reservations]
+        if chunks is not None and len(new_accounts) + len(new_reservations) > chunks:
+            new_accounts = new_accounts[:chunks]
+            self._copy(book, new_accounts, new_reservations[: chunks - len(new_accounts)])
             return False
-        left = len(accounts) + len(reservations)
-        if chunks is not None and left > chunks * AGAIN_PER_NEW and self._is_patient(left, chunks):
+        dirty_count = len(accounts) + len(reservations)
+        if chunks is not None and dirty_count > chunks * AGAIN_PER_NEW and self._is_patient(dirty_count, chunks):
             accounts = accounts[: chunks * AGAIN_PER_NEW]
             self._copy(book, accounts, reservations[: chunks * AGAIN_PER_NEW - len(accounts)])
             return False
@@ -89,14 +102,18 @@ class BookCopy:
         return True
 
     def rows(self, book: Book) -> CopiedRows:
-        """Return what was copied, once that is all and before the book changes."""
-        count, high = book.account_count, _reservation_chunks(book)
+        """Return the copied rows. Call this after `step` returns True and before the ledger state changes."""
+        count, reservation_chunk_count = book.account_count, _reservation_chunks(book)
         accounts = {chunk: rows[: count - chunk * CHUNK_ROWS] for chunk, rows in sorted(self._accounts.items())}
-        reservations = [self._reservations[chunk][: self._open[chunk]] for chunk in range(high) if self._open[chunk]]
+        reservations = [
+            self._reservations[chunk][: self._open[chunk]]
+            for chunk in range(reservation_chunk_count)
+            if self._open[chunk]
+        ]
         return CopiedRows(accounts, reservations, self._allowances)
 
     def _is_patient(self, left: int, chunks: int) -> bool:
-        """Whether it is worth while to copy a part of what changed again, in the hope that less changes meanwhile."""
+        """Use up one step of the budget, and return whether copying may stay incremental."""
         if self._steps_left is None:
             self._steps_left = PATIENCE + 2 * left // (chunks * AGAIN_PER_NEW)
         self._steps_left -= 1
@@ -113,10 +130,10 @@ class BookCopy:
         high = int(tables.counters[RESERVATION_HIGH])
         for chunk in reservations:
             rows = tables.reservations[chunk * CHUNK_ROWS : min((chunk + 1) * CHUNK_ROWS, high)]
-            opened = np.flatnonzero(rows[:, OPEN])
-            # Into memory that is there; NumPy would copy once more to raise for a wrong index.
-            np.take(rows, opened, 0, _room_in(self._reservations, chunk)[: len(opened)], "clip")
-            self._open[chunk] = len(opened)
+            open_rows = np.flatnonzero(rows[:, OPEN])
+            # Copy into existing memory. Without "clip", NumPy makes an extra copy so that it can raise for a bad index.
+            np.take(rows, open_rows, 0, _room_in(self._reservations, chunk)[: len(open_rows)], "clip")
+            self._open[chunk] = len(open_rows)
             tables.dirty_reservations[chunk] = 0
 
 
@@ -143,28 +160,30 @@ ACCOUNTS: Final = b"a"
 RESERVATIONS: Final = b"r"
 CHAINS: Final = b"c"
 CHUNKS_PER_SAVE: Final = 4
-"""Chunks that one transaction of the store carries beside its blocks: 2 MiB."""
+"""Number of checkpoint chunks that one save writes along with its journal blocks, which is 2 MiB."""
 COPIED_PER_RECORD: Final = 2
-"""Chunks that apply copies behind a record, which takes a millisecond,"""
+"""Number of chunks that the apply thread copies after each log record, which takes about a millisecond."""
 COPIED_PER_SAVE: Final = 8
-"""and before a save."""
+"""Number of chunks that the apply thread copies before each save."""
 JOURNAL_BYTES: Final = 64 << 20
-"""A checkpoint begins after so much journal, or twice the account table if that is more: a start replays no more than
-that, and a checkpoint writes no more than half as much again as the journal."""
+"""Journal growth that triggers a checkpoint, unless twice the account table is larger.
+
+This bounds the replay at startup, and keeps checkpoint writes to about half the volume of journal writes.
+"""
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """The checkpoint that counts."""
+    """Describes the current checkpoint: its journal position, its chunks and the small parts of the ledger state."""
 
     generation: int = 0
     log_index: int = 0
     hash: bytes = GENESIS_HASH
-    """The running hash there: the block behind must follow it."""
+    """The state hash at the checkpoint. The next journal block must link to it."""
     next_position: int = 0
     last_timestamp_ns: int = 0
     account_count: int = 0
     account_chunks: tuple[int, ...] = ()
-    """The generation that each chunk of the account table was last written in."""
+    """The generation in which each chunk of the account table was last written."""
     reservation_chunks: int = 0
     settings: Settings | None = None
     chain_chunks: int = 0
@@ -177,6 +196,8 @@ class Manifest(msgspec.Struct, frozen=True):
 
 
 class _Chunk(NamedTuple):
+    """One piece of a checkpoint, which is stored as one LMDB value."""
+
     section: bytes
     number: int
     rows: Words
@@ -184,17 +205,20 @@ class _Chunk(NamedTuple):
 
 
 class _Copied(NamedTuple):
-    """All that a checkpoint is to have."""
+    """A checkpoint that is completely copied in memory and waiting to be written."""
 
     manifest: Manifest
     chunks: list[_Chunk]
 
 
 class Checkpoints:
-    """Reads and writes checkpoints. Used by whoever has the state machine; `write` also by another thread."""
+    """Loads and writes a store's checkpoints.
+
+    Only the state machine's thread may use it, except that the save thread calls `write`.
+    """
 
     def __init__(self, store: Store, *, journal_bytes: int = JOURNAL_BYTES) -> None:
-        """`journal_bytes`: begin a checkpoint after so much journal."""
+        """Open the checkpoint database. A checkpoint is due after `journal_bytes` of new journal."""
         self._store = store
         self._journal_bytes_max = journal_bytes
         self._journal_bytes = 0
@@ -208,73 +232,91 @@ class Checkpoints:
         self._next: Manifest | None = None
 
     def load(self, group: int) -> Book:
-        """Build the book as it was at `manifest.next_position`. Raises `DerivedDamaged` if chunks lack."""
-        saved = self.manifest
-        role = self._store.role_in(saved.settings, group)
-        chunks = [self._chunk(ACCOUNTS, number, made) for number, made in enumerate(saved.account_chunks)]
-        allowances = np.zeros((saved.allowance_count, RECORD_WORDS), np.uint64)
+        """Build the ledger state as of the checkpoint. Raises `DerivedDamaged` if a chunk is missing or damaged."""
+        manifest = self.manifest
+        role = self._store.role_in(manifest.settings, group)
+        chunks = [
+            self._chunk(ACCOUNTS, number, generation) for number, generation in enumerate(manifest.account_chunks)
+        ]
+        allowances = np.zeros((manifest.allowance_count, RECORD_WORDS), np.uint64)
         for number, chunk in enumerate(chunks if len(allowances) else ()):
-            count = min(CHUNK_ROWS, saved.account_count - number * CHUNK_ROWS)
+            count = min(CHUNK_ROWS, manifest.account_count - number * CHUNK_ROWS)
             chunks[number], allowances[allowances_of(chunk[:count])] = chunk[:count], chunk[count:]
-        reserved = [self._chunk(RESERVATIONS, number, saved.generation) for number in range(saved.reservation_chunks)]
-        opened = [self._chunk(CHAINS, number, saved.generation) for number in range(saved.chain_chunks)]
-        scalars = BookScalars(saved.account_count, saved.last_timestamp_ns, saved.next_position)
-        tables = chunks, _joined(reserved), _joined(opened)
-        noted = cuts_noted(self._store.journal, saved.settings)
+        reservation_chunks = [
+            self._chunk(RESERVATIONS, number, manifest.generation) for number in range(manifest.reservation_chunks)
+        ]
+        transaction_chunks = [
+            self._chunk(CHAINS, number, manifest.generation) for number in range(manifest.chain_chunks)
+        ]
+        scalars = BookScalars(manifest.account_count, manifest.last_timestamp_ns, manifest.next_position)
+        tables = chunks, _joined(reservation_chunks), _joined(transaction_chunks)
+        cutover_positions = cuts_noted(self._store.journal, manifest.settings)
         book = Book.restore(
-            role.group, saved.settings, scalars, *tables, becomes=role.becomes, noted=noted, allowances=allowances
+            role.group,
+            manifest.settings,
+            scalars,
+            *tables,
+            becomes=role.becomes,
+            noted=cutover_positions,
+            allowances=allowances,
         )
-        book.places, book.awaited, book.day_ends = saved.places, saved.awaited, saved.day_ends
-        book.zones = saved.zones
+        book.places, book.awaited, book.day_ends = manifest.places, manifest.awaited, manifest.day_ends
+        book.zones = manifest.zones
         return book
 
     def sweep(self) -> None:
-        """Delete chunks of a checkpoint that never counted."""
-        named = set(self._keys(self.manifest))
+        """Delete the chunks of any checkpoint that was never completed."""
+        live_keys = set(self._keys(self.manifest))
         with writing(self._store.environment, self._store.folder) as transaction:
             cursor = transaction.cursor(db=self._database)
-            for key in [key for key in cursor.iternext(values=False) if key not in named]:
+            for key in [key for key in cursor.iternext(values=False) if key not in live_keys]:
                 transaction.delete(key, db=self._database)
 
     @property
     def in_progress(self) -> bool:
-        """Whether one has begun and does not count yet."""
+        """Whether a checkpoint has been started and is not complete yet."""
         return self._next is not None or self._copied is not None or self._copy is not None
 
     def note(self, journal_bytes: int) -> None:
-        """So many bytes of journal were appended."""
+        """Count newly saved journal bytes toward the next checkpoint."""
         self._journal_bytes += journal_bytes
 
     def due(self, book: Book) -> bool:
-        """Whether it is time to begin one."""
-        least = max(self._journal_bytes_max, 2 * book.account_count * RECORD_BYTES)
-        return not self.in_progress and self._journal_bytes >= least
+        """Return whether enough journal has been written to start a checkpoint."""
+        threshold_bytes = max(self._journal_bytes_max, 2 * book.account_count * RECORD_BYTES)
+        return not self.in_progress and self._journal_bytes >= threshold_bytes
 
     def begin(self, book: Book) -> None:
-        """Begin to copy what changed since the last one."""
+        """Start a checkpoint of the changes since the previous one."""
         self._copy = BookCopy(book)
 
     def copy_on(self, book: Book, head: Head, chunks: int | None = COPIED_PER_RECORD) -> None:
-        """Copy some chunks, or all, if one has begun. The book must stand exactly at `head`."""
+        """Copy up to `chunks` more chunks, or all if None, if a checkpoint is in progress.
+
+        The ledger state must be at `head`.
+        """
         if self._copy is not None and self._copy.step(book, chunks):
             self._copied, self._copy = self._complete(self._copy, book, head), None
 
     def write_next(self) -> None:
-        """Let `write` have what is copied, if it is: the journal's blocks up to there go before it, or with it."""
+        """Hand a completely copied checkpoint to `write`.
+
+        The journal blocks up to its position must be saved before it or with it.
+        """
         if self._copied is not None:
             (self._next, self._pending), self._copied = self._copied, None
             self._journal_bytes = 0
 
     def _complete(self, copy: BookCopy, book: Book, head: Head) -> _Copied:
         rows, generation = copy.rows(book), self.manifest.generation + 1
-        made = list(self.manifest.account_chunks)
-        made += [generation] * (-(-book.account_count // CHUNK_ROWS) - len(made))
+        chunk_generations = list(self.manifest.account_chunks)
+        chunk_generations += [generation] * (-(-book.account_count // CHUNK_ROWS) - len(chunk_generations))
         for chunk in rows.accounts:
-            made[chunk] = generation
-        chains = _split(book.open_chains())
+            chunk_generations[chunk] = generation
+        transaction_chunks = _split(book.open_chains())
         chunks = [_Chunk(ACCOUNTS, number, part, rows.allowances.get(number)) for number, part in rows.accounts.items()]
         chunks += [_Chunk(RESERVATIONS, number, part) for number, part in enumerate(rows.reservations)]
-        chunks += [_Chunk(CHAINS, number, part) for number, part in enumerate(chains)]
+        chunks += [_Chunk(CHAINS, number, part) for number, part in enumerate(transaction_chunks)]
         manifest = Manifest(
             generation,
             head.log_index,
@@ -282,10 +324,10 @@ class Checkpoints:
             head.next_position,
             book.last_timestamp_ns,
             book.account_count,
-            tuple(made),
+            tuple(chunk_generations),
             len(rows.reservations),
             book.settings,
-            len(chains),
+            len(transaction_chunks),
             book.places,
             awaited=book.awaited,
             allowance_count=book.allowance_count,
@@ -295,7 +337,7 @@ class Checkpoints:
         return _Copied(manifest, chunks)
 
     def write(self, transaction: lmdb.Transaction, chunks: int = CHUNKS_PER_SAVE) -> None:
-        """Write some chunks of the checkpoint in progress; behind the last one, let it count."""
+        """Write some chunks of the checkpoint in progress. After the last chunk, make it the current checkpoint."""
         if self._next is None:
             return
         for _ in range(min(chunks, len(self._pending))):
@@ -307,37 +349,39 @@ class Checkpoints:
             self._replace(transaction, self._next)
 
     def _replace(self, transaction: lmdb.Transaction, following: Manifest) -> None:
-        kept = set(self._keys(following))
+        live_keys = set(self._keys(following))
         for key in self._keys(self.manifest):
-            if key not in kept:
+            if key not in live_keys:
                 transaction.delete(key, db=self._database)
         transaction.put(MANIFEST_KEY, seal(following), db=self._store.state)
         self.manifest, self._next = following, None
 
     def _keys(self, manifest: Manifest) -> list[bytes]:
-        accounts = [KEY.pack(ACCOUNTS, number, made) for number, made in enumerate(manifest.account_chunks)]
-        made = manifest.generation
+        accounts = [KEY.pack(ACCOUNTS, number, generation) for number, generation in enumerate(manifest.account_chunks)]
+        generation = manifest.generation
         sections = ((RESERVATIONS, manifest.reservation_chunks), (CHAINS, manifest.chain_chunks))
-        return accounts + [KEY.pack(section, number, made) for section, count in sections for number in range(count)]
+        return accounts + [
+            KEY.pack(section, number, generation) for section, count in sections for number in range(count)
+        ]
 
     def _read_manifest(self) -> Manifest:
         with self._store.environment.begin() as transaction:
-            found = transaction.get(MANIFEST_KEY, db=self._store.state)
-        return Manifest() if found is None else unseal(found, Manifest, self._store.folder)
+            sealed = transaction.get(MANIFEST_KEY, db=self._store.state)
+        return Manifest() if sealed is None else unseal(sealed, Manifest, self._store.folder)
 
     def _chunk(self, section: bytes, number: int, generation: int) -> Words:
         with self._store.environment.begin(db=self._database, buffers=True) as transaction:
-            cursor, found = transaction.cursor(), b""
+            cursor, value = transaction.cursor(), b""
             if cursor.set_key(KEY.pack(section, number, generation)):
                 self._ahead.read(cursor)
-                found = bytes(cursor.value())
-        if not has_checksum(found):
+                value = bytes(cursor.value())
+        if not has_checksum(value):
             raise DerivedDamaged(f"chunk {number} of checkpoint {generation} in {self._store.folder} is damaged")
-        return np.frombuffer(found, np.uint64)[:-1].reshape(-1, RECORD_WORDS)
+        return np.frombuffer(value, np.uint64)[:-1].reshape(-1, RECORD_WORDS)
 
 
 def forget_checkpoint(store: Store) -> None:
-    """Drop the checkpoint: whoever opens the store next rolls its whole journal forward."""
+    """Delete the checkpoint, so that the next startup replays the whole journal."""
     with writing(store.environment, store.folder) as transaction:
         transaction.delete(MANIFEST_KEY, db=store.state)
         transaction.drop(store.environment.open_db(DATABASE, txn=transaction), delete=False)

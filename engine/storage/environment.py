@@ -1,7 +1,7 @@
-"""LMDB environments: how they are opened, what an error of theirs means for the process, and how values are kept.
+"""Opens LMDB environments, translates their errors, and adds checksums to stored values.
 
-No writemap: a full disk would then be a SIGBUS, not an error. Commits are synced (the default): when a transaction's
-`with` block ends without an exception, it survives a power cut.
+LMDB's writable memory map is not used, because it turns a full disk into SIGBUS instead of an error. Every commit is
+synced, so a transaction survives a power failure once its `with` block ends without an exception.
 """
 
 import errno
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 DATABASES_MAX: Final = 16
 READERS_MAX: Final = 256
 DISK_BYTES_FULL: Final = 16 << 20
-"""Below this, a write that came back short is put down to a full disk, not to a broken one."""
+"""If less disk space than this is free, an I/O error on a write is reported as a full disk rather than a broken one."""
 DATA_FILE: Final = "data.mdb"
 LOCK_FILE: Final = "lock.mdb"
 
@@ -44,8 +44,11 @@ _DAMAGED: Final = (
 def open_environment(
     folder: Path, *, map_bytes_max: int, readonly: bool = False, reads_ahead: bool = True
 ) -> lmdb.Environment:
-    """Open, or create, the environment in `folder`. reads_ahead: let the system decide how much it reads; else whoever
-    reads much says so (`engine.storage.read_ahead`). Raises `EngineStopped`."""
+    """Open or create the LMDB environment in `folder`. Raises `EngineStopped`.
+
+    If `reads_ahead` is false, the operating system's read-ahead is disabled, and code that reads large values must
+    request it (`engine.storage.read_ahead`).
+    """
     if readonly:
         map_bytes_max = 1  # LMDB rounds this up to the pages in use, and a read-only file does not grow.
     else:
@@ -61,7 +64,7 @@ def open_environment(
             lock=not readonly,
             readahead=reads_ahead,
         )
-        if not readonly:  # LMDB syncs what it writes, never the name of its new file
+        if not readonly:  # LMDB syncs the file's contents, but not the new file's directory entry.
             sync_folder(folder)
             sync_folder(folder.parent)
         return environment
@@ -97,7 +100,9 @@ def data_file_bytes(folder: Path) -> int:
 
 @contextmanager
 def explained(folder: Path) -> Iterator[None]:
-    """Turn LMDB's errors into `EngineStopped`: none of them is a refusal, each ends the process."""
+    """Convert LMDB errors and a full disk into `EngineStopped`, because the process cannot continue after any
+    of them.
+    """
     try:
         yield
     except lmdb.Error as error:
@@ -110,31 +115,34 @@ def explained(folder: Path) -> Iterator[None]:
 
 @contextmanager
 def writing(environment: lmdb.Environment, folder: Path) -> Iterator[lmdb.Transaction]:
-    """One synced write transaction: all of it is durable after the block, or none is. Raises `EngineStopped`."""
+    """Open a write transaction that is committed and synced atomically when the block ends. Raises `EngineStopped`."""
     with explained(folder), environment.begin(write=True) as transaction:
         yield transaction
 
 
 def disk_bytes_free(folder: Path) -> int:
-    """Bytes that this process may still write on the folder's file system."""
-    found = os.statvfs(folder)
-    return found.f_bavail * found.f_frsize
+    """Return the number of bytes that this process may still write to the folder's file system."""
+    stats = os.statvfs(folder)
+    return stats.f_bavail * stats.f_frsize
 
 
 def check_pages(folder: Path) -> None:
-    """Check LMDB's own structure in plain Python: LMDB itself would follow a damaged page anywhere, and free others'
-    pages by what stands in it. Nobody may write meanwhile. Raises `EngineStopped(DATA_DAMAGED)`."""
+    """Verify the structure of LMDB's data file in pure Python. Raises `EngineStopped(DATA_DAMAGED)`.
+
+    LMDB itself would follow pointers in a damaged page and could free pages that are in use. No process may write
+    during the check.
+    """
     path = folder / DATA_FILE
     try:
         problems: list[str] = verify(str(folder), subdir=True)  # type: ignore[no-untyped-call]
     except VerifyError as error:
-        raise damaged(f"{path} is no LMDB file ({error})") from error
+        raise damaged(f"{path} is not an LMDB file ({error})") from error
     if problems:
         raise damaged(f"{path} is damaged ({problems[0]}; {len(problems) - 1} more)")
 
 
 def damaged(what: str) -> EngineStopped:
-    """Bytes are not what they were."""
+    """Build the `DATA_DAMAGED` error for stored bytes that have been corrupted."""
     return EngineStopped(ExitCode.DATA_DAMAGED, f"{what}: restore or replace this replica")
 
 
@@ -145,7 +153,7 @@ def _stopped(error: lmdb.Error, folder: Path) -> EngineStopped:
             f"{folder} has reached its size limit, and freeing disk space does not help: raise `store_map_bytes_max` "
             "under `limits` in cluster.yml and start again",
         )
-    # A write cut short by a full disk comes back as EIO, a bare one as ENOSPC.
+    # LMDB reports a write that a full disk cut short as EIO, and a write that failed entirely as ENOSPC.
     if error.code in _DISK_FULL or (error.code == errno.EIO and disk_bytes_free(folder) < DISK_BYTES_FULL):
         return _disk_full(folder)
     if error.code == errno.EIO:
@@ -164,7 +172,7 @@ def _disk_full(folder: Path) -> EngineStopped:
 
 
 def database_if_any(environment: lmdb.Environment, name: bytes) -> "_Database | None":
-    """Open a database that earlier engines did not make: where nothing may be written, there may be none."""
+    """Open a database that earlier releases did not create. Return None if it is missing from a read-only store."""
     with suppress(lmdb.NotFoundError, lmdb.ReadonlyError):
         return environment.open_db(name, create=not environment.flags()["readonly"])
     return None
@@ -174,44 +182,51 @@ Value = TypeVar("Value")
 
 
 class Brought(Generic[Value]):
-    """What log records brought beside their rows, by key, in a database of its own. Whoever appends their blocks writes
-    it in the same transaction; what is applied and not saved yet is in memory. Any thread may read."""
+    """Base class for key-value data that log records carry in addition to rows, such as texts and account metadata.
+
+    The data has its own database, which is written in the transaction that appends the records' blocks. Values that are
+    applied but not yet saved are in memory. Any thread may read.
+    """
 
     def __init__(self, environment: lmdb.Environment, name: bytes, folder: Path) -> None:
         self._environment, self._folder, self._database = environment, folder, database_if_any(environment, name)
         self._unsaved: dict[bytes, Value] = {}
         self._leaving: dict[bytes, Value] = {}
-        """Being saved."""
+        """Values that the save in progress is writing."""
         with environment.begin() as transaction:
             self.has_any = self._database is not None and transaction.stat(self._database)["entries"] > 0
-            """Else nobody pays for looking."""
+            """Whether any value exists. If none does, lookups are skipped."""
 
     def begin_save(self) -> None:
-        """Everything taken so far is about to be saved."""
+        """Mark all values added so far as part of the save that is about to start."""
         if self._unsaved:
-            self._leaving = self._unsaved  # first: whoever finds nothing in the one looks into the other
+            # Assign this first, so that a concurrent reader finds each value in one of the two dictionaries.
+            self._leaving = self._unsaved
             self._unsaved = {}
 
     def saved(self) -> None:
-        """Everything taken before `begin_save` is saved."""
+        """Drop the in-memory copies of the values that the finished save wrote."""
         if self._leaving:
             self._leaving = {}
 
     def _look_up(
         self, keys: Collection[bytes], prefix: bytes = b""
     ) -> tuple[dict[bytes, Value], list[tuple[bytes, bytes]]]:
-        """Return what memory has of these keys, and the items of the others as they are saved, behind a prefix."""
-        found = dict[bytes, Value]()
-        for kept in (self._unsaved, self._leaving):  # before the database: what leaves them is there by then
-            found |= {key: kept[key] for key in keys if key in kept and key not in found}
-        missing = [prefix + key for key in keys if key not in found]
+        """Return the values of `keys` that are in memory, and the saved items of the other keys, stored under
+        `prefix`.
+        """
+        in_memory = dict[bytes, Value]()
+        # Check memory first, because a value leaves memory only after it is in the database.
+        for pending in (self._unsaved, self._leaving):
+            in_memory |= {key: pending[key] for key in keys if key in pending and key not in in_memory}
+        missing = [prefix + key for key in keys if key not in in_memory]
         if not missing or self._database is None:
-            return found, []
+            return in_memory, []
         with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
-            return found, cursor.getmulti(missing)
+            return in_memory, cursor.getmulti(missing)
 
 
-# Small values with a digest before them, and large ones with a checksum behind: damage is found when they are read.
+# Small values are stored after a digest and large values before a checksum, so that reads detect damage.
 
 Manifest = TypeVar("Manifest", bound=msgspec.Struct)
 
@@ -220,29 +235,29 @@ CHECKSUM_BYTES: Final = 8
 
 
 def seal(manifest: msgspec.Struct) -> bytes:
-    """Return the first 16 bytes of the BLAKE3 digest of the msgpack, then the msgpack."""
+    """Encode a struct as msgpack, preceded by the first 16 bytes of its BLAKE3 digest."""
     data = msgspec.msgpack.encode(manifest)
     return _digest(data) + data
 
 
 def unseal(sealed: bytes, kind: type[Manifest], folder: Path) -> Manifest:
-    """Inverse of `seal`; raises `DerivedDamaged` on anything else."""
+    """Verify and decode a value that `seal` encoded. Raises `DerivedDamaged`."""
     data = sealed[DIGEST_BYTES:]
     try:
         if sealed[:DIGEST_BYTES] != _digest(data):
-            raise ValueError("its digest does not fit")
+            raise ValueError("its digest does not match")
         return msgspec.msgpack.decode(data, type=kind)
-    except ValueError as error:  # msgspec's errors are ValueErrors
+    except ValueError as error:  # msgspec's errors are subclasses of ValueError.
         raise DerivedDamaged(f"a manifest of {folder} is damaged ({error})") from error
 
 
 def with_checksum(data: bytes) -> bytes:
-    """Return the data with their xxh3-64 behind them."""
+    """Return `data` with its xxh3-64 checksum appended."""
     return data + xxhash.xxh3_64_digest(data)
 
 
 def has_checksum(value: bytes | memoryview) -> bool:
-    """Whether the value ends in the checksum of what is before."""
+    """Return whether `value` ends with the correct checksum of its preceding bytes."""
     view = memoryview(value)
     return xxhash.xxh3_64_digest(view[:-CHECKSUM_BYTES]) == view[-CHECKSUM_BYTES:]
 

@@ -1,11 +1,11 @@
-"""The journal read as events for those who follow a group: what callers asked for and what the engine ended by itself.
+"""Reads the journal as events for subscribers: the requests that callers made and the reservations that expired.
 
-Every group that a cross-group transaction touches has rows of it. The event is the coordinator's: its DECIDE, or the
-ABORT by which it refused unjudged. Whatever follows a transfer has the same coordinator, so that one journal tells a
-reservation's whole life. Moves between the buckets of a split account, and the buckets, are the engine's own affair.
+Every group that takes part in a cross-group transaction has rows for it, but only the coordinator publishes the event,
+from its DECIDE or its ABORT. A dependent transfer has the same coordinator as its original, so one journal reports the
+whole life of a reservation. Buckets of split accounts and moves between them are internal and produce no events.
 
-An event is named by group and position for ever, and what is told of it follows from its block alone, or, of an EXPIRE,
-from an earlier one too: whoever tells it again, on whatever replica, tells the same.
+An event is permanently identified by its group and position. Its contents depend only on its block, and for an EXPIRE
+on one earlier block, so every replica reports it identically every time.
 """
 
 import contextlib
@@ -42,16 +42,18 @@ from engine.storage.journal.step_rows import steps_of_block, steps_of_rows
 from engine.storage.journal.texts import StoredTexts
 
 EVENTS_MAX: Final = 8190
-"""Of one answer: a mebibyte."""
+"""Maximum number of events in one response, which is about 1 MiB."""
 ROWS_MAX: Final = 1 << 16
-"""Looked through for one answer, about, however few of them are asked for;"""
+"""Approximate limit on the journal rows scanned for one response, however few of them match the filter."""
 BLOCKS_MAX: Final = 1024
-"""and so many blocks, which may have no rows;"""
+"""Maximum number of blocks scanned for one response. Blocks need their own limit because they may have no rows."""
 READ_S_MAX: Final = 0.5
-"""and for so long. Where a machine has too much to do, whoever waits would leave before the answer came, and have all
-of it read again, elsewhere and without end."""
+"""Time limit on scanning for one response.
+
+Without it, a subscriber of an overloaded replica would time out and retry the same long scan indefinitely.
+"""
 ANYWHERE: Final = -1
-"""In place of a log index that is not known."""
+"""The value of a cursor's log index when that index is unknown."""
 
 KINDS: Final = frozenset(
     {
@@ -59,73 +61,78 @@ KINDS: Final = frozenset(
         *(Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT, Kind.EXPIRE, Kind.SETTINGS),
     }
 )
-"""What events tell of."""
+"""The kinds of journal row that are published as events."""
 
 _EFFECT_MAX: Final = np.uint64(EFFECT_MAX)
 _LEDGER_MASK: Final = np.uint64(0xFFFFFFFF)
 ID_BYTES: Final = 16
 FEW_ROWS: Final = 256
-"""Of a block: so many are looked at one by one in less time than by numpy's calls."""
+"""For a block of up to this many rows, a Python loop matches accounts faster than NumPy calls do."""
 _WITHOUT_STEP: Final = np.uint64((1 << int(STEP_SHIFT)) - 1)
 _INTERNAL: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
-"""The first word of the engine's own accounts."""
+"""The first word of the id of every system-owned account."""
 _DECIDES: Final = np.isin(np.arange(256), [Step.DECIDE, Step.ABORT])
-"""Shape (256,), by step: whether the coordinator ends a transaction by it."""
+"""Lookup table by `Step` value, shape (256,): whether a coordinator ends a transaction with that step."""
 
 
 class Filter(NamedTuple):
-    """Which events are asked for; an empty set asks for all."""
+    """Selects the events that a subscriber receives. An empty set of ledgers, accounts or codes matches everything."""
 
     ledgers: frozenset[int] = frozenset()
     accounts: frozenset[bytes] = frozenset()
     kinds: frozenset[int] = KINDS
     codes: frozenset[int] = frozenset()
-    """`Reader` does not know that of an EXPIRE, and lets it pass: see `engine.storage.sums.day_reservations`."""
+    """The transfer codes to match.
+
+    An EXPIRE row has no code, so `EventReader` passes it and `engine.storage.sums.day_reservations` filters it later.
+    """
     with_refusals: bool = False
     from_ns: int = 0
-    """Nothing that was booked before; times rise with positions."""
+    """Events booked before this time are skipped. Timestamps increase with positions."""
 
 
 class Place(NamedTuple):
-    """How far a journal was read."""
+    """The point in the journal at which a subscriber continues reading."""
 
     position: int
-    """Of the next row."""
+    """The position of the next row to read."""
     log_index: int = ANYWHERE
-    """The last block that was read to its end; `ANYWHERE` where `position` has to be looked for."""
+    """The log index of the last block that was read completely, or `UNKNOWN_LOG_INDEX` to seek by `position`."""
     before_ns: int = 0
-    """When the row before `position` was booked; 0 if there is none."""
+    """The timestamp of the row before `position`, or 0 if there is none."""
 
 
 class Events(NamedTuple):
-    """n events in the order of the journal."""
+    """A batch of n events in journal order, with the cursor for the next read."""
 
     packed: bytes
-    """n rows of 128 bytes (`engine.core.records`), without the step that stored them."""
+    """The events as n rows of 128 bytes (`engine.core.records`), with the cross-group step bits cleared."""
     positions: npt.NDArray[np.uint64]
-    """Shape (n,)."""
+    """Shape (n,): the journal position of each event."""
     callers: tuple[str, ...]
-    """Who asked for them."""
+    """The identities of the callers that requested these events."""
     asked_by: npt.NDArray[np.uint16]
-    """Shape (n,): the number in `callers`, from 1; 0: nobody, or it cannot be told."""
+    """Shape (n,): each event's 1-based index into `callers`, or 0 if it has no caller or the caller is unknown."""
     requested: tuple[tuple[int, int, int], ...]
-    """(event, low, high): what was asked for, where another amount moved."""
+    """The requested amount as (event index, low word, high word), for each event that moved a different amount."""
     place: Place
-    """Where to read on."""
+    """The cursor at which the next read continues."""
     as_of_ns: int
-    """When the last block was applied; 0 if none was read."""
+    """The time at which the last block read was applied, or 0 if no block was read."""
     is_end: bool
-    """Nothing more was there."""
+    """Whether the read reached the end of the journal."""
     kinds: frozenset[int]
-    """No event has another one."""
+    """A superset of the kinds of event in this batch."""
     texts: tuple[tuple[int, str, str], ...] = ()
-    """(event, reference, description) of those that have texts."""
+    """(event index, text reference, description) for each event that has a text."""
     limiting: tuple[tuple[int, Event], ...] = ()
-    """(event, its row as it is stored) of commands that name limits over time: in `packed` they lack these."""
+    """(event index, stored row) for each account command that sets velocity limits, because `packed` omits the
+    limits.
+    """
 
 
 class Reader:
-    """Reads one group's journal for one who follows it. On one thread at a time."""
+    """Reads filtered events from one group's journal for one subscriber. Use it on one thread at a time."""
 
     def __init__(self, group: int, wanted: Filter) -> None:
         self._group, self._wanted, self.codes = np.uint16(group), wanted, wanted.codes
@@ -136,106 +143,113 @@ class Reader:
         self._account_ends = np.frombuffer(b"".join(sorted(wanted.accounts)), np.uint64)[1::2]
 
     def read(self, journal: Journal, place: Place) -> Events:
-        """Return what was applied from `place` on: at most `EVENTS_MAX` events, after a bounded look."""
-        found, rows, until_s = _Found(place), 0, monotonic() + READ_S_MAX
+        """Return up to `EVENTS_MAX` applied events from `cursor` on. The scan is bounded in rows, blocks and time."""
+        collector, scanned_rows, deadline_s = _Found(place), 0, monotonic() + READ_S_MAX
         with contextlib.closing(_blocks(journal, place)) as blocks:
-            for number, block in enumerate(blocks):
-                if rows >= ROWS_MAX or number >= BLOCKS_MAX or (number and monotonic() > until_s):
-                    return found.events(is_end=False)
+            for block_count, block in enumerate(blocks):
+                if scanned_rows >= ROWS_MAX or block_count >= BLOCKS_MAX or (block_count and monotonic() > deadline_s):
+                    return collector.events(is_end=False)
                 last_words = _last_words(block.rows)
-                if not found.add(block, last_words, self._chosen(block, last_words, place)):
-                    return found.events(is_end=False)
-                rows += len(block.rows)
-        return found.events(is_end=True)
+                if not collector.add(block, last_words, self._chosen(block, last_words, place)):
+                    return collector.events(is_end=False)
+                scanned_rows += len(block.rows)
+        return collector.events(is_end=True)
 
     def _chosen(self, block: Block, last_words: npt.NDArray[np.uint64], place: Place) -> npt.NDArray[np.int64]:
-        """Return the numbers of a block's rows that are events asked for, from `place` on."""
-        read = max(0, place.position - block.header.first_position)
+        """Return the indexes of a block's rows that are at or after `cursor` and match the filter."""
+        first_row = max(0, place.position - block.header.first_position)
         rows = block.rows
         if place.before_ns < self._wanted.from_ns:
-            read = max(read, int((rows[:, TIMESTAMP] < np.uint64(self._wanted.from_ns)).sum()))
-        if read >= len(rows):
+            first_row = max(first_row, int((rows[:, TIMESTAMP] < np.uint64(self._wanted.from_ns)).sum()))
+        if first_row >= len(rows):
             return np.empty(0, np.int64)
-        passes, has_steps = self._passes(last_words), bool((last_words >> STEP_SHIFT).any())
-        if len(passes) == 1 and not (has_steps or len(self._ledgers) or len(self._account_ends)):
-            return np.arange(read, len(rows)) if passes[0] else np.empty(0, np.int64)
-        chosen = np.broadcast_to(passes, len(rows)).copy()
-        chosen[:read] = False
+        matches, has_steps = self._passes(last_words), bool((last_words >> STEP_SHIFT).any())
+        if len(matches) == 1 and not (has_steps or len(self._ledgers) or len(self._account_ends)):
+            return np.arange(first_row, len(rows)) if matches[0] else np.empty(0, np.int64)
+        is_selected = np.broadcast_to(matches, len(rows)).copy()
+        is_selected[:first_row] = False
         if has_steps:
-            chosen &= self._ended_here(block)
-            chosen &= (rows[:, 2] != _INTERNAL) & (rows[:, 4] != _INTERNAL)  # moves between buckets
+            is_selected &= self._ended_here(block)
+            is_selected &= (rows[:, 2] != _INTERNAL) & (rows[:, 4] != _INTERNAL)  # Exclude moves between buckets.
         if len(self._ledgers):
-            ledgers = rows[:, 14] & _LEDGER_MASK  # looked up so, because np.isin takes far longer for few rows
-            chosen &= self._ledgers.take(self._ledgers.searchsorted(ledgers), mode="clip") == ledgers
+            ledgers = rows[:, 14] & _LEDGER_MASK  # A binary search is much faster than np.isin for a few rows.
+            is_selected &= self._ledgers.take(self._ledgers.searchsorted(ledgers), mode="clip") == ledgers
         if len(self._account_ends):
-            chosen &= self._names_account(rows)
-        return np.flatnonzero(chosen)
+            is_selected &= self._names_account(rows)
+        return np.flatnonzero(is_selected)
 
     def _passes(self, meta: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
-        """Tell, by the last words of rows, which have the kind, outcome and code asked for."""
+        """Return which rows match the filter's kinds, outcomes and codes, given the rows' last words."""
         kinds = kinds_of(meta)
-        passes: npt.NDArray[np.bool_] = self._kinds[kinds]
+        matches: npt.NDArray[np.bool_] = self._kinds[kinds]
         if not self._wanted.with_refusals:
-            passes &= outcomes_of(meta) <= _EFFECT_MAX
+            matches &= outcomes_of(meta) <= _EFFECT_MAX
         if self._wanted.codes:
-            passes &= self._codes[codes_of(meta)] | (kinds == Kind.EXPIRE)
-        return passes
+            matches &= self._codes[codes_of(meta)] | (kinds == Kind.EXPIRE)
+        return matches
 
     def _ended_here(self, block: Block) -> npt.NDArray[np.bool_]:
-        """Tell which rows are local, or by which this group, as the coordinator, ended a transaction."""
+        """Return which rows are local, or end a cross-group transaction that this group coordinates."""
         steps = steps_of_rows(block.rows)
         ends = _DECIDES[steps]
         if ends.any():
             record = steps_of_block(block)
             if record is not None:
-                deciders = np.repeat(record.steps["decider"], record.steps["rows"])
-                ends[len(ends) - len(deciders) :] &= deciders == self._group
+                coordinators = np.repeat(record.steps["decider"], record.steps["rows"])
+                ends[len(ends) - len(coordinators) :] &= coordinators == self._group
         ended: npt.NDArray[np.bool_] = ends | (steps == Step.NONE)
         return ended
 
     def _names_account(self, rows: Words) -> npt.NDArray[np.bool_]:
-        """Tell which rows name one of the accounts: on either side, or as what was created."""
+        """Return which rows debit, credit or create one of the filter's accounts."""
         creates = kinds_of(rows[:, 15]) == Kind.CREATE_ACCOUNT
         if len(rows) <= FEW_ROWS:
-            data, wanted = rows.tobytes(), self._wanted.accounts
-            sides = ((data[at + 16 : at + 32], data[at + 32 : at + 48]) for at in range(0, len(data), RECORD_BYTES))
-            few = [not wanted.isdisjoint(one) for one in sides]
+            data, accounts = rows.tobytes(), self._wanted.accounts
+            sides = (
+                (data[offset + 16 : offset + 32], data[offset + 32 : offset + 48])
+                for offset in range(0, len(data), RECORD_BYTES)
+            )
+            row_matches = [not accounts.isdisjoint(account_pair) for account_pair in sides]
             for row in np.flatnonzero(creates).tolist():
-                few[row] |= data[row * RECORD_BYTES :][:ID_BYTES] in wanted
-            return np.array(few, np.bool_)
-        named = np.zeros(len(rows), np.bool_)
+                row_matches[row] |= data[row * RECORD_BYTES :][:ID_BYTES] in accounts
+            return np.array(row_matches, np.bool_)
+        matches = np.zeros(len(rows), np.bool_)
         for word, is_account in ((0, creates), (2, True), (4, True)):
-            # By the second half, in which ids differ most; then by the whole.
-            alike = np.flatnonzero(np.isin(rows[:, word + 1], self._account_ends) & is_account)
-            ids = np.ascontiguousarray(rows[alike, word : word + 2]).tobytes()
-            found = [ids[at : at + ID_BYTES] in self._wanted.accounts for at in range(0, len(ids), ID_BYTES)]
-            named[alike] |= np.array(found, np.bool_)
-        return named
+            # Compare the second half of the id first, because ids differ most there, and then the whole id.
+            candidates = np.flatnonzero(np.isin(rows[:, word + 1], self._account_ends) & is_account)
+            ids = np.ascontiguousarray(rows[candidates, word : word + 2]).tobytes()
+            is_wanted = [
+                ids[offset : offset + ID_BYTES] in self._wanted.accounts for offset in range(0, len(ids), ID_BYTES)
+            ]
+            matches[candidates] |= np.array(is_wanted, np.bool_)
+        return matches
 
 
 def _last_words(rows: Words) -> npt.NDArray[np.uint64]:
-    """Return the last words of rows, shape (k, 16); one, shape (1,), if all are alike: what holds for it holds for all,
-    as in bulk."""
-    meta = np.ascontiguousarray(rows[:, LAST])
-    return meta[:1] if len(meta) and (meta == meta[0]).all() else meta
+    """Return the last word of each row, shape (k, 16).
+
+    If all are equal, as in bulk loads, return just one, shape (1,).
+    """
+    last_words = np.ascontiguousarray(rows[:, LAST])
+    return last_words[:1] if len(last_words) and (last_words == last_words[0]).all() else last_words
 
 
 def with_texts(found: Events, texts: StoredTexts) -> Events:
-    """Return events with their texts: their rows have the references that were given beside these."""
+    """Return the events with their texts attached and with the callers' own references restored in the rows."""
     rows = as_words(found.packed)
-    said = texts.said_in(rows)
-    if not said:
+    texts_by_reference = texts.said_in(rows)
+    if not texts_by_reference:
         return found
-    references, worded = rows[:, REFERENCE : REFERENCE + 2], list[tuple[int, str, str]]()
+    references, event_texts = rows[:, REFERENCE : REFERENCE + 2], list[tuple[int, str, str]]()
     for event in np.flatnonzero(may_have_texts(references)).tolist():
-        one = said.get(references[event].tobytes())
-        if one is not None:
-            worded.append((event, one.reference_text, one.description))
-    return found._replace(packed=texts.as_found(rows).tobytes(), texts=tuple(worded))
+        text = texts_by_reference.get(references[event].tobytes())
+        if text is not None:
+            event_texts.append((event, text.reference_text, text.description))
+    return found._replace(packed=texts.as_found(rows).tobytes(), texts=tuple(event_texts))
 
 
 class _Found:
-    """Collects the events of one answer: copies, since blocks go away."""
+    """Collects the events for one response. It copies the rows, because a block's memory is valid only briefly."""
 
     def __init__(self, place: Place) -> None:
         self._place, self._as_of_ns, self._count = place, 0, 0
@@ -248,24 +262,27 @@ class _Found:
         self._limiting: list[tuple[int, Event]] = []
 
     def add(self, block: Block, last_words: npt.NDArray[np.uint64], chosen: npt.NDArray[np.int64]) -> bool:
-        """Take the rows `chosen` of a block; False if not all have room: then the next answer goes on there."""
-        header, room = block.header, EVENTS_MAX - self._count
-        if len(chosen) > room:
+        """Add the selected rows of a block.
+
+        Return False if they do not all fit, and leave the cursor where reading stopped.
+        """
+        header, free_slots = block.header, EVENTS_MAX - self._count
+        if len(chosen) > free_slots:
             if self._count:
                 return False
-            cut = int(chosen[room])
-            self._place = Place(header.first_position + cut, before_ns=int(block.rows[cut - 1, 13]))
-            self._take(block, last_words, chosen[:room])
+            first_omitted = int(chosen[free_slots])
+            self._place = Place(header.first_position + first_omitted, before_ns=int(block.rows[first_omitted - 1, 13]))
+            self._take(block, last_words, chosen[:free_slots])
             return False
         self._take(block, last_words, chosen)
-        if header.end_position >= self._place.position:  # else a later block will hold it
+        if header.end_position >= self._place.position:  # Otherwise the cursor's position is in a later block.
             before_ns = int(block.rows[-1, 13]) if len(block.rows) else self._place.before_ns
             self._place = Place(header.end_position, header.log_index, before_ns)
         self._as_of_ns = header.timestamp_ns
         return True
 
     def events(self, *, is_end: bool) -> Events:
-        """Return what was collected."""
+        """Return the collected events and the cursor after them."""
         return Events(
             b"".join(self._rows),
             np.concatenate(self._positions) if self._positions else np.empty(0, np.uint64),
@@ -288,68 +305,76 @@ class _Found:
             rows = rows.copy()
             rows[:, 15] &= _WITHOUT_STEP
         if flags_of(last_words).max() >= NAMES_LIMITS:
-            naming = naming_limits(rows)
-            self._limiting += zip((self._count + naming).tolist(), unpack(rows[naming].tobytes()), strict=True)
+            limit_rows = naming_limits(rows)
+            self._limiting += zip((self._count + limit_rows).tolist(), unpack(rows[limit_rows].tobytes()), strict=True)
             rows = without_limits(rows)
         self._rows.append(rows.tobytes())
         self._positions.append(chosen.astype(np.uint64) + np.uint64(block.header.first_position))
         self._asked_by.append(self._numbers(*askers(block))[chosen])
         for index, (low, high) in zip(block.requested_index.tolist(), block.requested_amount.tolist(), strict=True):
-            at = int(np.searchsorted(chosen, index))
-            if at < len(chosen) and chosen[at] == index:
-                self._requested.append((self._count + at, low, high))
+            event_index = int(np.searchsorted(chosen, index))
+            if event_index < len(chosen) and chosen[event_index] == index:
+                self._requested.append((self._count + event_index, low, high))
         self._count += len(chosen)
 
     def _numbers(self, names: list[str], by: npt.NDArray[np.int64]) -> npt.NDArray[np.uint16]:
-        """Number the names as this answer does."""
+        """Convert a block's caller numbers to the numbering that this response uses."""
         numbers = [0, *(self._callers.setdefault(name, len(self._callers) + 1) for name in names)]
         return np.array(numbers, np.uint16)[by]
 
 
 def askers(block: Block) -> tuple[list[str], npt.NDArray[np.int64]]:
-    """Return who asked for the rows of a block, shape (k,): the number of a name, from 1; 0 where that is not known.
+    """Return a block's caller identities, and each row's 1-based index into them, shape (k,), or 0 if unknown.
 
-    The log record had rows that left none here, such as retries, and the block does not say which. Where so many are
-    missing, a row may be any of the next so many of the record: it is known who asked if one caller has them all.
+    Some rows of the log record, such as retries, leave no row in the block, and the block does not say which. If m rows
+    are missing, block row i can be any of the record's rows i to i + m. Its caller is known only if one caller sent all
+    of those.
     """
     names: dict[str, int] = {}
-    by = np.zeros(len(block.rows), np.int64)
-    own, callers = by[_expired(block) :], callers_of(block.preamble)
-    asked = np.zeros(int(HEADER.unpack_from(block.preamble)[3]), np.int64)
+    caller_numbers = np.zeros(len(block.rows), np.int64)
+    requested_rows, callers = caller_numbers[_expired(block) :], callers_of(block.preamble)
+    record_callers = np.zeros(int(HEADER.unpack_from(block.preamble)[3]), np.int64)
     for caller in callers:
         if caller.identity:
             number = names.setdefault(caller.identity, len(names) + 1)
-            asked[caller.first_row : caller.first_row + caller.rows] = number
-    missing = len(asked) - len(own)
-    if missing < 0 or len(callers) == 1:  # a change of the settings has no rows, and one caller at most
-        own[:] = len(names)
+            record_callers[caller.first_row : caller.first_row + caller.rows] = number
+    missing = len(record_callers) - len(requested_rows)
+    # A settings change has no rows in its log record, and at most one caller.
+    if missing < 0 or len(callers) == 1:
+        requested_rows[:] = len(names)
     elif not missing:
-        own[:] = asked
+        requested_rows[:] = record_callers
     else:
-        stretch = np.cumsum(np.concatenate(([0], asked[1:] != asked[:-1])))
-        own[:] = np.where(stretch[: len(own)] == stretch[missing:], asked[: len(own)], 0)
-    return list(names), by
+        caller_spans = np.cumsum(np.concatenate(([0], record_callers[1:] != record_callers[:-1])))
+        requested_rows[:] = np.where(
+            caller_spans[: len(requested_rows)] == caller_spans[missing:], record_callers[: len(requested_rows)], 0
+        )
+    return list(names), caller_numbers
 
 
 def asker(block: Block, row: int) -> Caller | None:
-    """Return who asked for one row of a block, when first and how often by then; None where that is not known."""
-    names, by = askers(block)
-    if not by[row]:
+    """Return the caller of one row of a block, with the time of its first attempt and its attempt count, or None if
+    unknown.
+    """
+    names, caller_numbers = askers(block)
+    if not caller_numbers[row]:
         return None
-    name, callers = names[by[row] - 1], callers_of(block.preamble)
+    name, callers = names[caller_numbers[row] - 1], callers_of(block.preamble)
     if int(HEADER.unpack_from(block.preamble)[3]) == len(block.rows) - _expired(block):
-        asked = row - _expired(block)
-        return next((one for one in callers if one.first_row <= asked < one.first_row + one.rows), None)
-    same = [one for one in callers if one.identity == name]
-    return same[0] if len(same) == 1 else Caller(0, 0, name, 0, 0)
+        record_row = row - _expired(block)
+        return next(
+            (caller for caller in callers if caller.first_row <= record_row < caller.first_row + caller.rows), None
+        )
+    same_identity = [caller for caller in callers if caller.identity == name]
+    return same_identity[0] if len(same_identity) == 1 else Caller(0, 0, name, 0, 0)
 
 
 def _expired(block: Block) -> int:
-    """Return how many rows are of reservations that the record's time ended: the first ones."""
-    meta = block.rows[:, 15]
-    if not len(meta) or (int(meta[0]) >> 16) & 0xFF != Kind.EXPIRE:
+    """Return the number of EXPIRE rows at the start of a block, which the log record's time produced."""
+    last_words = block.rows[:, 15]
+    if not len(last_words) or (int(last_words[0]) >> 16) & 0xFF != Kind.EXPIRE:
         return 0
-    return int(((kinds_of(meta) == Kind.EXPIRE) & (meta >> STEP_SHIFT == 0)).sum())
+    return int(((kinds_of(last_words) == Kind.EXPIRE) & (last_words >> STEP_SHIFT == 0)).sum())
 
 
 def _blocks(journal: Journal, place: Place) -> Generator[Block, None, None]:

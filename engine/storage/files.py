@@ -1,4 +1,4 @@
-"""Files that must survive a power cut: written whole beside their place, synced, renamed, and their folder synced."""
+"""Writes files so that they survive a power failure: write a temporary file, sync it, rename it and sync the folder."""
 
 import os
 from contextlib import suppress
@@ -32,7 +32,7 @@ def sync_parent(folder: Path) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Make the names in `folder` durable: a rename is on disk only when its folder is."""
+    """Sync a folder, which makes the files created in it or renamed into it durable."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         sync_descriptor(descriptor, folder)
@@ -41,7 +41,10 @@ def sync_folder(folder: Path) -> None:
 
 
 def sync_descriptor(descriptor: int, path: Path) -> None:
-    """Fsync, once: after a failure the kernel may have dropped the pages, so nothing is retried."""
+    """Call fsync once, and raise `EngineStopped` if it fails.
+
+    There is no retry, because the operating system may have dropped the unwritten pages.
+    """
     try:
         os.fsync(descriptor)
     except OSError as error:
@@ -51,15 +54,19 @@ def sync_descriptor(descriptor: int, path: Path) -> None:
 
 
 def write_durably(path: Path, content: bytes) -> None:
-    """Put `content` at `path`: either the old file or the whole new one is there after a crash, never a part. Where the
-    disk is full, nothing is left beside it."""
+    """Replace the file at `path` atomically and durably.
+
+    A crash leaves either the old file or the complete new one, and a full disk leaves no temporary file.
+    """
     write_whole(path, content, path.with_name(path.name + ".new"))
     sync_folder(path.parent)
 
 
 def write_whole(path: Path, content: bytes, beside: Path) -> None:
-    """The same for one of many files, written at `beside` first: after a crash it may be missing until whoever writes
-    them has synced their folder."""
+    """Write `content` to `temporary_path`, sync it and rename it to `path`, without syncing the folder.
+
+    Use this to write many files and then call `sync_folder` once. Until then, a crash may undo the rename.
+    """
     try:
         with beside.open("wb") as file:
             file.write(content)

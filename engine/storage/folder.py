@@ -1,7 +1,7 @@
-"""A replica's data folder: whose it is, and that one process at a time has it open.
+"""Opens a replica's data folder, checks its identity, and locks it against other processes.
 
-The folder holds `identity` (JSON, written once), `lock` (held by flock(2) while a process runs), `store/` (journal and
-all that is derived from it), `views/` (read models, rebuilt at will) and what the replicated log keeps beside them.
+The folder holds `identity` (JSON, written once), `lock` (held with flock(2) while a process runs), `store/` (the
+journal and the data derived from it), `views/` (read models that can be rebuilt) and the files of the Raft log.
 """
 
 import faulthandler
@@ -24,11 +24,11 @@ LOCK_FILE: Final = "lock"
 STORE_FOLDER: Final = "store"
 VIEWS_FOLDER: Final = "views"
 STANDBY_FILE: Final = "standby"
-"""In the folder of a standby's replica, which has no log."""
+"""Name of the marker file in a standby replica's folder, which has no Raft log."""
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Whose data a folder holds."""
+    """The cluster, group and replica that own a data folder."""
 
     cluster_id: str
     group: int
@@ -46,69 +46,69 @@ class DataFolder:
 
     @property
     def store(self) -> Path:
-        """Where the journal's LMDB environment lives."""
+        """The path of the LMDB environment that holds the journal."""
         return self.path / STORE_FOLDER
 
     @property
     def views(self) -> Path:
-        """Where the read models' LMDB environment lives."""
+        """The path of the LMDB environment that holds the read models."""
         return self.path / VIEWS_FOLDER
 
     def close(self) -> None:
-        """Let another process have it."""
+        """Release the lock, so that another process can open the folder."""
         self._held.close()
 
     def __enter__(self) -> "DataFolder":
-        """Open already; to be closed behind the block."""
+        """Return this folder, which is already open."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close."""
+        """Release the folder's lock."""
         self.close()
 
 
 def open_folder(path: Path, identity: Identity) -> DataFolder:
-    """Lock the folder for `identity`, which is written down if the folder is new.
+    """Lock a data folder and check that it belongs to `identity`. A new folder is created and assigned that identity.
 
-    Raises `EngineStopped`: CONFIG_INVALID where there can be no such folder, FOLDER_IN_USE, CLUSTER_MISMATCH,
-    DATA_DAMAGED.
+    Raises `EngineStopped` with CONFIG_INVALID if the folder cannot be created, or with FOLDER_IN_USE, CLUSTER_MISMATCH
+    or DATA_DAMAGED.
     """
     try:
         with explained(path):
             path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        words = f"the data folder {path} cannot be made ({error.strerror}): correct `folder` in cluster.yml"
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{words}, or who may write there") from error
+        message = f"the data folder {path} cannot be created ({error.strerror}): correct `folder` in cluster.yml"
+        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}, or the folder's permissions") from error
     sync_parent(path)
-    held = _lock(path)
+    lock_file = _lock(path)
     try:
         _claim(path, identity)
     except BaseException:
-        held.close()
+        lock_file.close()
         raise
-    return DataFolder(path, identity, held)
+    return DataFolder(path, identity, lock_file)
 
 
 def open_existing(path: Path) -> DataFolder:
-    """Lock a folder, whoever's it is: for offline tools. `identity` is None where the folder names nobody."""
+    """Lock an existing data folder without checking its owner, for offline tools. Its `identity` may be None."""
     if not path.is_dir():
         raise EngineStopped(ExitCode.DATA_MISSING, f"there is no data folder {path}: check the path")
-    held = _lock(path)
+    lock_file = _lock(path)
     try:
-        return DataFolder(path, read_identity(path), held)
+        return DataFolder(path, read_identity(path), lock_file)
     except BaseException:
-        held.close()
+        lock_file.close()
         raise
 
 
 def give_folder(path: Path, identity: Identity) -> None:
-    """Make a folder, which no process may have open, that of another replica: what was a standby's becomes its own."""
+    """Assign a data folder to another replica, as promoting a standby does. No process may have the folder open."""
     with open_existing(path):
         write_durably(path / IDENTITY_FILE, msgspec.json.encode(identity))
 
 
 def read_identity(path: Path) -> Identity | None:
-    """Return whose folder it is, or None if nobody's yet."""
+    """Return the identity stored in a data folder, or None if it has none yet."""
     file = path / IDENTITY_FILE
     if not file.exists():
         return None
@@ -121,18 +121,19 @@ def read_identity(path: Path) -> Identity | None:
 
 
 def _claim(path: Path, identity: Identity) -> None:
-    found = read_identity(path)
-    if found is None:
+    """Write `identity` to a new folder, or check that an existing folder has that identity."""
+    stored = read_identity(path)
+    if stored is None:
         if (path / STORE_FOLDER).exists():
             raise EngineStopped(
-                ExitCode.DATA_DAMAGED, f"{path} holds a store but no {IDENTITY_FILE}: restore the folder whole"
+                ExitCode.DATA_DAMAGED, f"{path} holds a store but no {IDENTITY_FILE} file: restore the complete folder"
             )
         write_durably(path / IDENTITY_FILE, msgspec.json.encode(identity))
         return
-    if found != identity:
+    if stored != identity:
         raise EngineStopped(
             ExitCode.CLUSTER_MISMATCH,
-            f"{path} belongs to {_describe(found)}, not to {_describe(identity)}: give this replica its own folder",
+            f"{path} belongs to {_describe(stored)}, not to {_describe(identity)}: give this replica its own folder",
         )
 
 
@@ -152,8 +153,8 @@ def _lock(path: Path) -> IO[bytes]:
     return file
 
 
-# What a process leaves behind that a signal ends at once, as an access to a damaged page does: its stack in a file, by
-# which the next start knows that it has to check the store before LMDB reads it.
+# A fatal signal, such as one caused by reading a damaged page, leaves a stack trace in this file. The next startup sees
+# the file and verifies the store before LMDB reads it.
 
 FILE: Final = "fatal-error.txt"
 LOG: Final = logging.getLogger(__name__)
@@ -161,17 +162,20 @@ LOG: Final = logging.getLogger(__name__)
 
 @contextmanager
 def fatal_errors_noted(folder: DataFolder) -> Iterator[None]:
-    """Wrap the whole use of an open data folder. Where the process before was ended so, raises
-    `EngineStopped(DATA_DAMAGED)` for a damaged store, each time, as long as it is there."""
+    """Record fatal signals in the data folder. Wrap the whole use of an open folder in this context.
+
+    If the previous process died from a fatal signal, the store is verified first. A damaged store raises
+    `EngineStopped(DATA_DAMAGED)` on every start until it is replaced.
+    """
     path = folder.path / FILE
     if _says_anything(path):
-        LOG.warning("the process before this one ended by a fatal error, see %s: the store is checked first", path)
+        LOG.warning("the previous process ended with a fatal error (see %s), so the store is checked first", path)
         if folder.store.is_dir():
             check_pages(folder.store)
         path.replace(path.with_suffix(".before.txt"))
     with ExitStack() as stack:
-        if not faulthandler.is_enabled():  # else somebody else wants to know
-            with suppress(OSError):  # on a full disk nothing is noted
+        if not faulthandler.is_enabled():  # Leave a handler that another component installed in place.
+            with suppress(OSError):  # On a full disk, run without recording fatal errors.
                 file = stack.enter_context(path.open("ab"))
                 faulthandler.enable(file)
                 stack.callback(faulthandler.disable)

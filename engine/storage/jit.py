@@ -1,5 +1,7 @@
-"""How the loops of `engine.storage` are compiled: as the kernel's (`engine.core.jit`), kept in a folder of
-their own; and what they all work with."""
+"""Numba decorators and shared helpers for the compiled loops of `engine.storage`.
+
+The loops are compiled in the same way as the kernel's (`engine.core.jit`), but have their own cache folder.
+"""
 
 import re
 from collections.abc import Callable
@@ -24,7 +26,7 @@ SOURCES: Final = [path for path in sorted(_HERE.rglob("*.py")) if _COMPILES.sear
 
 entry: Final = entries_kept_in(cache_folder([*KERNEL, *SOURCES]))
 
-# A u64 that meets a Python int becomes a float in Numba.
+# These are typed constants because Numba converts the combination of a u64 and a Python int to a float.
 BYTE: Final = np.uint64(0xFF)
 SIXTEEN_BITS: Final = np.uint64(0xFFFF)
 HALF: Final = np.uint64(0xFFFFFFFF)
@@ -32,42 +34,45 @@ SHIFT_16: Final = np.uint64(16)
 SHIFT_32: Final = np.uint64(32)
 SHIFT_48: Final = np.uint64(48)
 LAST_EFFECTIVE: Final = np.uint64(EFFECT_MAX)
-"""Of the outcomes."""
+"""The highest outcome value that means a transfer took effect."""
 
 
 @helper
 def copy_row(into: Words, at: int, source: Words, number: int) -> None:
-    """Copy row `number` of `source` to row `at` of `into`, word by word: assigning it would need Numba's run-time."""
+    """Copy one row of `source` to one row of `into`, word by word, because a slice assignment needs Numba's runtime."""
     for word in range(into.shape[1]):
         into[at, word] = source[number, word]
 
 
-# Arrays of u64 words by address, for compiled loops that search many values of LMDB in one call.
+# Arrays of u64 words held by address, so that a compiled loop can search many LMDB values in one call.
 #
-# A large LMDB value lies in overflow pages of its own. LMDB writes to fresh pages only and never moves a value: its
-# address stands until its key is deleted or overwritten, whatever other transactions do meanwhile, and until the
-# transaction behind that one. The owner of the keys (the apply thread) alone has them deleted, and drops the addresses
-# before it lets another transaction begin. Small values share a page with others and do move: they are copied.
+# A large LMDB value has its own overflow pages. LMDB writes only to fresh pages and never moves such a value, so its
+# address stays valid until the transaction after the one that deletes or overwrites its key. Only the apply thread
+# requests deletions, and it drops the addresses before it lets another transaction begin. Small values share pages and
+# can move, so they are copied.
 
 COPIED_BYTES_MAX: Final = 64 << 10
-"""Values up to this are copied; LMDB gives overflow pages to all above half a page, and pages have up to 64 KiB."""
+"""Values up to this size are copied because they may move.
+
+LMDB gives every value larger than half a page its own pages, and a page has at most 64 KiB.
+"""
 
 
 class MappedWords(NamedTuple):
-    """An array that stays where it is."""
+    """An array of entries at a fixed address, either in LMDB's memory map or in a private copy."""
 
     address: int
     entries: int
     first_key: int
-    """The first word of the first entry."""
+    """The first word of the array's first entry."""
     owner: object
-    """Keeps copied words alive; None for words in LMDB's map."""
+    """The object that keeps a private copy alive, or None if the words are in LMDB's memory map."""
     outline: Words | None = None
-    """Of words in LMDB's map: see `engine.storage.ids.runs`."""
+    """The sparse index of an array in LMDB's memory map. See `engine.storage.ids.runs`."""
 
 
 def mapped(value: "memoryview | bytes | Words", width: int) -> MappedWords:
-    """Note the address of a value's words, of `width` words an entry, or of a copy of them where the value may move."""
+    """Return the address of a value's entries, each `width` words long. A value that LMDB may move is copied first."""
     words: npt.NDArray[np.uint64] = np.frombuffer(value, np.uint64).reshape(-1, width)
     owner = None
     if isinstance(value, np.ndarray):
@@ -87,4 +92,4 @@ def _load(typing_context: Any, address: Any, number: Any) -> Any:
 
 
 state_at: Final[Callable[[np.uint64, int], np.uint64]] = cast(Any, _load)
-"""Load the u64 word with this number behind an address; for compiled callers only."""
+"""Load the u64 word at an index from a raw address. Only compiled code may call this."""

@@ -1,7 +1,8 @@
-"""Reads what is read whole at once, and of all else in a data file no more than the pages that are looked at.
+"""Controls read-ahead for LMDB's data file, so that scans prefetch whole values and lookups read only the pages they
+use.
 
-The system's own reading ahead, up to megabytes a miss, would fill its cache with what lies around each row or id that
-is looked up in a store larger than memory.
+The operating system's own read-ahead fetches up to megabytes per miss. In a store larger than memory, it would fill the
+page cache with the neighbors of every row or id that is looked up.
 """
 
 import ctypes
@@ -20,14 +21,14 @@ from engine.storage.environment import DATA_FILE
 _ADVISE: Final = getattr(ctypes.CDLL(None), "madvise", None)
 _WILL_NEED: Final = getattr(mmap, "MADV_WILLNEED", None)
 _POPULATE_READ: Final = 22 if sys.platform == "linux" else None
-"""Since Linux 5.14; an older one refuses it, and does nothing."""
+"""Linux's MADV_POPULATE_READ. Kernels before 5.14 reject it, which is harmless."""
 _MAPS: Final = Path("/proc/self/maps")
 _NODE: Final = struct.Struct("=4H")
-"""What LMDB has before a key: the value's size, low half first, flags, the key's size."""
+"""LMDB's node header, which precedes a key: the value's size (low half, high half), flags and the key's size."""
 _IN_PAGES_OF_ITS_OWN: Final = 1
 _PAGE_NUMBER_BYTES: Final = 8
 _PAGE_HEAD: Final = struct.Struct("=QHHI")
-"""The page's number, nothing, flags; of the first page of a large value, how many it has."""
+"""LMDB's page header: page number, padding, flags and, for the first page of a large value, its page count."""
 _IS_OVERFLOW: Final = 4
 _MEMORY_AT: Final = ctypes.pythonapi.PyMemoryView_FromMemory
 _MEMORY_AT.argtypes, _MEMORY_AT.restype = (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int), ctypes.py_object
@@ -35,87 +36,92 @@ _READ_ONLY: Final = 0x100
 
 
 def advise(first: int, size: int, advice: int) -> None:
-    """Tell the system what becomes of mapped pages from the address `first` on, where it can be told."""
+    """Call madvise(2) on a range of mapped memory, if the platform has it."""
     if _ADVISE is not None:
         _ADVISE(ctypes.c_void_p(first), ctypes.c_size_t(size), advice)
 
 
 def read_ahead(address: int, size: int) -> None:
-    """Let the system bring so many bytes of a mapped file into its cache, if it can, while this thread goes on."""
+    """Ask the operating system to start reading a mapped range into its cache, without waiting for it."""
     if _WILL_NEED is not None:
-        first = address & -mmap.PAGESIZE
-        advise(first, address + size - first, _WILL_NEED)
+        page_start = address & -mmap.PAGESIZE
+        advise(page_start, address + size - page_start, _WILL_NEED)
 
 
 def fetch(address: int, size: int) -> None:
-    """Have the pages of some mapped bytes in memory before they are touched: whoever waits for the disk in Python keeps
-    all other threads waiting."""
+    """Load a mapped range into memory with the GIL released, because a page fault in Python code blocks all other
+    threads.
+    """
     if _POPULATE_READ is not None:
-        first = address & -mmap.PAGESIZE
-        advise(first, address + size - first, _POPULATE_READ)
+        page_start = address & -mmap.PAGESIZE
+        advise(page_start, address + size - page_start, _POPULATE_READ)
 
 
 FETCHED_BYTES_MAX: Final = 64 << 10
 
 
 def fetched(words: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """Return some mapped words, in memory by now if they are few: of many, not all may be looked at."""
+    """Load a small mapped array into memory and return it.
+
+    A large array is left alone, because only parts may be read.
+    """
     if 0 < words.nbytes <= FETCHED_BYTES_MAX:
         fetch(words.__array_interface__["data"][0], words.nbytes)
     return words
 
 
 class ValuesAhead:
-    """Reads large values of one environment at once, or hardly at all.
+    """Prefetches large LMDB values in one request, or exposes them without reading their pages.
 
-    LMDB's binding touches each page of a value before it hands it over: one read of the disk a page. But LMDB notes
-    behind the key where the value lies: so the system is told beforehand, or the value is taken from there, untouched.
-    Were it noted otherwise, values would come as slowly as without.
+    The LMDB binding touches each page of a value before returning it, which costs one disk read per page. This class
+    reads the value's location from LMDB's node next to the key instead. If LMDB's layout changed, reads would only
+    become as slow as without this class.
     """
 
     def __init__(self, environment: lmdb.Environment) -> None:
-        """Note where it is mapped."""
+        """Find the address range at which the environment's data file is mapped."""
         self._first, self._end = mapped_at(Path(environment.path()))
         self._page_bytes = environment.stat()["psize"]
 
     def read(self, cursor: lmdb.Cursor) -> None:
-        """Let the system read the value that a cursor with buffers stands on, while this thread goes on."""
-        found = self._place(cursor)
-        if found is not None:
-            page, size = found
-            first = self._first + page * self._page_bytes
-            read_ahead(first, min(size + _PAGE_HEAD.size, max(0, self._end - first)))
+        """Start reading the value under the cursor in the background. The transaction must use `buffers=True`."""
+        location = self._place(cursor)
+        if location is not None:
+            page, size = location
+            address = self._first + page * self._page_bytes
+            read_ahead(address, min(size + _PAGE_HEAD.size, max(0, self._end - address)))
 
     def value(self, cursor: lmdb.Cursor) -> memoryview:
-        """Return the value that a cursor with buffers stands on, for who needs little of it: of a large one only the
-        first page is read."""
-        found = self._place(cursor)
-        if found is not None:
-            page, size = found
-            first = self._first + page * self._page_bytes
-            if first + _PAGE_HEAD.size + size <= self._end:
-                fetch(first, _PAGE_HEAD.size)
-                number, _, flags, pages = _PAGE_HEAD.unpack(ctypes.string_at(first, _PAGE_HEAD.size))
-                if number == page and flags & _IS_OVERFLOW and _PAGE_HEAD.size + size <= pages * self._page_bytes:
-                    lying: memoryview = _MEMORY_AT(first + _PAGE_HEAD.size, size, _READ_ONLY)
-                    return lying
+        """Return the value under the cursor, reading only its first page. The transaction must use `buffers=True`."""
+        location = self._place(cursor)
+        if location is not None:
+            page, size = location
+            address = self._first + page * self._page_bytes
+            if address + _PAGE_HEAD.size + size <= self._end:
+                fetch(address, _PAGE_HEAD.size)
+                page_number, _, flags, pages = _PAGE_HEAD.unpack(ctypes.string_at(address, _PAGE_HEAD.size))
+                if page_number == page and flags & _IS_OVERFLOW and _PAGE_HEAD.size + size <= pages * self._page_bytes:
+                    view: memoryview = _MEMORY_AT(address + _PAGE_HEAD.size, size, _READ_ONLY)
+                    return view
         return memoryview(cursor.value())
 
     def _place(self, cursor: lmdb.Cursor) -> tuple[int, int] | None:
-        """Return on which page a value begins, and its size; None of one that lies beside its key."""
+        """Return the first page number and the size of the value under the cursor, or None if it is stored inline with
+        its key.
+        """
         key = np.frombuffer(cursor.key(), np.uint8)
-        at: int = key.__array_interface__["data"][0]
-        if self._first <= at < self._end:
-            low, high, flags, _ = _NODE.unpack(ctypes.string_at(at - _NODE.size, _NODE.size))
+        key_address: int = key.__array_interface__["data"][0]
+        if self._first <= key_address < self._end:
+            low, high, flags, _ = _NODE.unpack(ctypes.string_at(key_address - _NODE.size, _NODE.size))
             if flags & _IN_PAGES_OF_ITS_OWN:
-                page = int.from_bytes(ctypes.string_at(at + len(key), _PAGE_NUMBER_BYTES), sys.byteorder)
+                page = int.from_bytes(ctypes.string_at(key_address + len(key), _PAGE_NUMBER_BYTES), sys.byteorder)
                 return page, low + (high << 16)
         return None
 
 
 def mapped_at(folder: Path) -> tuple[int, int]:
-    """Return where an environment's data file begins and ends in memory; (0, 0) where the system does not tell."""
+    """Return the start and end addresses of an environment's mapped data file, or (0, 0) if they are unavailable."""
     data_file = str((folder / DATA_FILE).resolve())
     lines = _MAPS.read_text().splitlines() if _MAPS.exists() else []
-    parts = [line.split(" ", 1)[0].split("-") for line in lines if line.endswith(data_file)]
-    return (int(parts[0][0], 16), int(parts[-1][1], 16)) if parts else (0, 0)
+    address_ranges = [line.split(" ", 1)[0].split("-") for line in lines if line.endswith(data_file)]
+    return (int(address_ranges[0][0], 16), int(address_ranges[-1][1], 16)) if address_ranges else (0, 0)

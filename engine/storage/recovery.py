@@ -1,4 +1,6 @@
-"""Opening a store: load the checkpoint, roll the journal forward, and say what was recovered in how long."""
+"""Recovers a store at startup: loads the checkpoint, replays the journal after it and brings the id index up to
+date.
+"""
 
 import logging
 import time
@@ -25,7 +27,7 @@ LOG: Final = logging.getLogger(__name__)
 
 
 class StoreLimits(NamedTuple):
-    """Sizes of a store; tests make them tiny."""
+    """Size limits of a store. Tests make them tiny to force checkpoints and evictions."""
 
     map_bytes_max: int = MAP_BYTES_MAX
     resident_bytes_max: int = RESIDENT_BYTES_MAX
@@ -38,22 +40,22 @@ DEFAULT_LIMITS: Final = StoreLimits()
 
 
 class Recovered(NamedTuple):
-    """What a start found, for the operator's log."""
+    """A summary of what startup recovered, for the operator's log."""
 
     log_index: int
     position: int
-    """Rows in the journal."""
+    """The number of rows in the journal."""
     accounts: int
     reservations: int
     chains: int
-    """Cross-group transactions that wait for their coordinator's decision."""
+    """The number of prepared cross-group transactions that are waiting for their coordinator's decision."""
     checkpoint_position: int
     blocks_replayed: int
     rows_replayed: int
     elapsed_s: float
 
     def sentence(self) -> str:
-        """Say it in one sentence."""
+        """Format the summary as one log line."""
         return (
             f"recovered {self.position} journal rows up to log index {self.log_index}, {self.accounts} accounts, "
             f"{self.reservations} open reservations and {self.chains} open chains: checkpoint at position "
@@ -65,8 +67,11 @@ class Recovered(NamedTuple):
 def open_state_machine(
     folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS, source: int | None = None
 ) -> tuple[StateMachine, Recovered]:
-    """Open, or create, the store in a data folder as a state machine; raises `EngineStopped`. source: the group with
-    whose journal that of a new one begins (`engine.core.reshard_history`)."""
+    """Open or create the store in a data folder, and return its state machine. Raises `EngineStopped`.
+
+    For a group that resharding added, `source` is the group whose journal it starts with
+    (`engine.core.reshard_history`).
+    """
     state, recovered = open_state(folder, group, limits, source)
     return StateMachine(state), recovered
 
@@ -74,15 +79,15 @@ def open_state_machine(
 def open_state(
     folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS, source: int | None = None
 ) -> tuple[StoredState, Recovered]:
-    """Open, or create, the store in a data folder and bring its state to the journal's end.
+    """Open or create the store in a data folder, and bring its state up to the end of the journal.
 
-    Raises `EngineStopped`, DATA_DAMAGED in particular if a block since the checkpoint does not fit the chain of hashes.
+    Raises `EngineStopped`, with DATA_DAMAGED if a block after the checkpoint breaks the hash chain.
     """
     started = time.monotonic()
     try:
         with explained(folder.store):
             state, recovered = _open(folder, group, limits, source)
-    except Exception as error:  # a damaged page leads to errors of any kind
+    except Exception as error:  # A damaged page can cause any kind of exception.
         if not isinstance(error, EngineStopped) or error.code == ExitCode.FAILED:
             check_pages(folder.store)
         raise
@@ -102,23 +107,23 @@ def _open(folder: DataFolder, group: int, limits: StoreLimits, source: int | Non
 
 def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState, Recovered]:
     def load() -> tuple[Checkpoints, Book]:
-        found = Checkpoints(store, journal_bytes=limits.checkpoint_journal_bytes)
-        found.sweep()
-        return found, found.load(group)
+        loaded = Checkpoints(store, journal_bytes=limits.checkpoint_journal_bytes)
+        loaded.sweep()
+        return loaded, loaded.load(group)
 
     def list_ids() -> IdempotencyIndex:
         store.sweep()
         return IdempotencyIndex(store.runs, limits.ids, store.journal.rows_at)
 
     checkpoints, book = _or_anew(store, load, lambda: forget_checkpoint(store))
-    head, saved = _head_of(store), checkpoints.manifest
-    blocks, journal_bytes = roll_forward(book, store.journal, saved, head)
+    head, manifest = _head_of(store), checkpoints.manifest
+    blocks, journal_bytes = roll_forward(book, store.journal, manifest, head)
     checkpoints.note(journal_bytes)
     ids = _or_anew(store, list_ids, store.runs.forget)
     ids.add_blocks(
         store.journal.sound_from(ids.covered_position)
-    )  # an id that the disk has altered would be posted again
-    store.resident.give_back()  # all ids were read
+    )  # Verify the blocks, because a damaged id would let its transfer be posted twice.
+    store.resident.give_back()  # Startup has read every id run, so release those pages.
     store.journal.recent = RecentBlocks(head.next_position, head.log_index, limits.recent_rows)
     return StoredState(store, book, ids, checkpoints, head), Recovered(
         log_index=head.log_index,
@@ -126,60 +131,69 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
         accounts=book.account_count,
         reservations=book.open_reservation_count,
         chains=book.open_chain_count,
-        checkpoint_position=saved.next_position,
+        checkpoint_position=manifest.next_position,
         blocks_replayed=blocks,
-        rows_replayed=head.next_position - saved.next_position,
+        rows_replayed=head.next_position - manifest.next_position,
         elapsed_s=0,
     )
 
 
 def _head_of(store: Store) -> Head:
-    """Return where the journal ends. The head has no checksum, and with another log index records would be skipped: so
-    it is held against the last block, and made of it anew where it means that one."""
-    head, last = store.head(), store.journal.last_header()
-    ends = Head() if last is None else Head(last.log_index, last.term, last.end_position, last.hash)
-    if ends == head:
+    """Return the journal's head, after checking it against the last block.
+
+    The head has no checksum, and a wrong log index would skip records. If the head has the last block's hash or log
+    index, it is repaired from that block. Otherwise this raises `EngineStopped(DATA_DAMAGED)`.
+    """
+    head, last_header = store.head(), store.journal.last_header()
+    expected_head = (
+        Head()
+        if last_header is None
+        else Head(last_header.log_index, last_header.term, last_header.end_position, last_header.hash)
+    )
+    if expected_head == head:
         return head
-    words = f"the journal ends at log index {ends.log_index}, the store says {head.log_index}"
-    if ends.hash != head.hash and ends.log_index != head.log_index:
-        raise damaged(words)
-    store.journal.check_at(np.array([ends.next_position], np.uint64))
-    LOG.warning("the head in %s is damaged, and is made anew of the journal's last block", store.folder)
+    message = f"the journal ends at log index {expected_head.log_index}, the store says {head.log_index}"
+    if expected_head.hash != head.hash and expected_head.log_index != head.log_index:
+        raise damaged(message)
+    store.journal.check_at(np.array([expected_head.next_position], np.uint64))
+    LOG.warning("the head in %s is damaged, and is rebuilt from the journal's last block", store.folder)
     with writing(store.environment, store.folder) as transaction:
-        write_head(transaction, store.state, ends)
-    return ends
+        write_head(transaction, store.state, expected_head)
+    return expected_head
 
 
 def _or_anew(store: Store, read: Callable[[], T], forget: Callable[[], None]) -> T:
-    """Read what was made of the journal; where it is damaged, forget it, so that it is made of the journal again."""
+    """Load data that is derived from the journal. If it is damaged, delete it and load again, which rebuilds it."""
     try:
         return read()
     except DerivedDamaged as error:
-        LOG.warning("%s, and is made anew of the whole journal, which may take minutes", error.what)
+        LOG.warning("%s, and is rebuilt from the whole journal, which may take minutes", error.what)
     check_pages(store.folder)
     forget()
     return read()
 
 
 def roll_forward(book: Book, journal: Journal, since: Manifest, head: Head) -> tuple[int, int]:
-    """Bring a book that stands at checkpoint `since` to the journal's end, which must be `head`; return the numbers of
-    blocks and of their bytes. The chain of hashes is checked on the way."""
-    blocks, journal_bytes, previous = 0, 0, since.hash
+    """Replay the journal from the checkpoint `since` up to `head`, verifying the hash chain.
+
+    Returns the number of blocks replayed and their size in bytes.
+    """
+    block_count, journal_bytes, previous_hash = 0, 0, since.hash
     for _, data in journal.raw_after(since.next_position, since.log_index):
-        block = _checked(data, previous, blocks)
+        block = _checked(data, previous_hash, block_count)
         replay_block(book, block)
-        previous = block.header.hash
-        blocks, journal_bytes = blocks + 1, journal_bytes + len(data)
-    if (previous, book.next_position) != (head.hash, head.next_position):
+        previous_hash = block.header.hash
+        block_count, journal_bytes = block_count + 1, journal_bytes + len(data)
+    if (previous_hash, book.next_position) != (head.hash, head.next_position):
         raise damaged(f"the journal ends at position {book.next_position}, the store says {head.next_position}")
-    return blocks, journal_bytes
+    return block_count, journal_bytes
 
 
 def _checked(data: memoryview, previous: bytes, number: int) -> Block:
     try:
         check_block(data, previous)
         block = decode_block(data)
-        kind_of(block.preamble)  # names what only a later engine knows
+        kind_of(block.preamble)  # Raises for a record kind that only a later release knows.
     except (BlockDamaged, LogRecordDamaged) as error:
-        raise damaged(f"journal block {number + 1} behind the checkpoint is damaged ({error})") from error
+        raise damaged(f"journal block {number + 1} after the checkpoint is damaged ({error})") from error
     return block

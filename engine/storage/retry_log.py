@@ -1,7 +1,7 @@
-"""What was asked for again, and answered from the record: for whoever looks into the life of one transfer.
+"""A best-effort log of retries that were answered with a stored outcome, used to show the history of a transfer.
 
-A retry changes nothing, so the journal's rows have none. A replica notes it in a file of its own beside them, as far as
-it took part; nobody waits for it, nothing else is made from it, and the file may be removed at any time.
+A retry changes nothing, so it has no journal row. Each replica appends the retries that it sees to a local file. The
+file is not synced, nothing is derived from it, and it may be deleted at any time.
 """
 
 import logging
@@ -16,50 +16,61 @@ import numpy.typing as npt
 LOG: Final = logging.getLogger(__name__)
 
 FILE: Final = "asked-again"
-"""In the data folder; with `.old` behind it, what was noted before."""
+"""Name of the retry log in the data folder. The previous file has the suffix `.old`."""
 BYTES_MAX: Final = 16 << 20
-"""Of each of the two."""
+"""The size at which the retry log is rotated."""
 NOTE: Final = np.dtype([("position", "<u8"), ("log_index", "<u8"), ("time_ns", "<u8")])
-"""`position`: of the stored row that answered. `log_index`: of the record that asked again; 0 if none did, as the
-answer was known without one."""
+"""One entry of the retry log.
+
+`position` is the stored row that answered the retry. `log_index` is the log record that carried the retry, or 0 if it
+was answered without one.
+"""
 
 
 class Repeats:
-    """Written by whoever has the machine; read by any thread."""
+    """Appends to and reads the retry log. Only the state machine's thread may write, and any thread may read."""
 
     def __init__(self, folder: Path) -> None:
-        """Go on behind what is there; nothing is written before there is something to note."""
+        """Use the retry log in `folder`. The file is not created until the first retry."""
         self._file = folder / FILE
         self._old = self._file.with_suffix(".old")
         self._has_failed = False
 
     def note(self, positions: npt.NDArray[np.uint64], log_index: int) -> None:
-        """Note that the rows at `positions`, shape (n,), answered again. Never raises: money moves on without it."""
-        notes = np.empty(len(positions), NOTE)
-        notes["position"], notes["log_index"], notes["time_ns"] = positions, log_index, time.time_ns()
+        """Log a retry of each row at `positions`, shape (n,).
+
+        This never raises, because payments must not depend on it.
+        """
+        entries = np.empty(len(positions), NOTE)
+        entries["position"], entries["log_index"], entries["time_ns"] = positions, log_index, time.time_ns()
         try:
             with self._file.open("ab") as file:
-                if file.tell() % NOTE.itemsize:  # the disk was full
+                if file.tell() % NOTE.itemsize:  # A full disk left a partial entry.
                     file.truncate(file.tell() - file.tell() % NOTE.itemsize)
-                file.write(notes.tobytes())
+                file.write(entries.tobytes())
                 is_full = file.tell() >= BYTES_MAX
             if is_full:
                 self._file.replace(self._old)
         except OSError as error:
             if not self._has_failed:
-                LOG.warning("%s cannot be written (%s): the lives of transfers lack retries", self._file, error)
+                LOG.warning(
+                    "%s cannot be written (%s), so transfer histories will be missing retries", self._file, error
+                )
             self._has_failed = True
 
     def of(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[Any]:
-        """Return the notes of the rows at `positions`, dtype `NOTE`, oldest first, each log record once for a row."""
-        found = [np.empty(0, NOTE)]
+        """Return the logged retries of the rows at `positions`, dtype `RETRY_ENTRY`, oldest first and without
+        duplicates.
+        """
+        matches = [np.empty(0, NOTE)]
         for path in (self._old, self._file):
             with suppress(FileNotFoundError):
                 data = path.read_bytes()
-                notes = np.frombuffer(data, NOTE, len(data) // NOTE.itemsize)
-                found.append(notes[np.isin(notes["position"], positions)])
-        notes = np.concatenate(found)
-        _, first = np.unique(notes[["position", "log_index"]], return_index=True)
-        once = (notes["log_index"] == 0) | np.isin(np.arange(len(notes)), first)  # a restart applies records again
-        chosen: npt.NDArray[Any] = notes[once]
-        return chosen
+                entries = np.frombuffer(data, NOTE, len(data) // NOTE.itemsize)
+                matches.append(entries[np.isin(entries["position"], positions)])
+        entries = np.concatenate(matches)
+        _, first = np.unique(entries[["position", "log_index"]], return_index=True)
+        # A restart applies records again and logs their retries twice.
+        is_distinct = (entries["log_index"] == 0) | np.isin(np.arange(len(entries)), first)
+        distinct: npt.NDArray[Any] = entries[is_distinct]
+        return distinct

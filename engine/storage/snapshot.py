@@ -1,7 +1,8 @@
-"""Snapshots: the whole store in one checked file, made while writes go on, installed whole or not at all.
+"""Writes and installs snapshots, which copy a whole store to another replica as one checksummed file.
 
-The file is LMDB's own data file, a copy of one moment, with a trailer of 256 bytes that says whose it is, where it
-stands, and the BLAKE3 digest of all before it. All functions do slow work: call them in a thread.
+A snapshot is a consistent copy of LMDB's data file, taken while writes continue. A 256-byte trailer holds the cluster,
+the group, the journal head and the BLAKE3 digest of the data. Installing is atomic. All functions here are slow, so
+call them in a thread.
 """
 
 import contextlib
@@ -34,36 +35,36 @@ if TRAILER.size != TRAILER_BYTES:
 
 
 class SnapshotInfo(NamedTuple):
-    """What a snapshot file says of itself."""
+    """The contents of a snapshot file's trailer."""
 
     cluster_id: str
     group: int
     head: Head
     data_bytes: int
-    """Of the data file; the trailer follows."""
+    """The length of the LMDB data that precedes the trailer."""
     data_digest: bytes
     file_digest: bytes
-    """BLAKE3 of the whole file, trailer included; empty where the file was not read whole."""
+    """The BLAKE3 digest of the whole file including the trailer, or empty if only the trailer was read."""
 
     @property
     def file_bytes(self) -> int:
-        """Length of the file."""
+        """The length of the snapshot file, including the trailer."""
         return self.data_bytes + TRAILER_BYTES
 
 
 def write_snapshot(
     store: Store, identity: Identity, path: Path, is_wanted: Callable[[], bool] = lambda: True
 ) -> SnapshotInfo:
-    """Copy the store as it is at this moment to `path`, durably; writes go on meanwhile.
+    """Write a durable, consistent copy of the store to `path` while writes continue.
 
-    What is at `path` when this returns is whole; after a crash there is nothing, or a file beside it. Raises
-    `EngineStopped` (DISK_FULL, SYNC_FAILED, or FAILED once it is not wanted any more), and leaves nothing then.
+    A crash leaves at most a temporary file, never a partial snapshot at `path`. Raises `EngineStopped` with DISK_FULL,
+    SYNC_FAILED, or FAILED once `is_wanted` returns false, and then leaves no file.
     """
-    beside = path.with_name(path.name + ".new")
+    temporary_path = path.with_name(path.name + ".new")
     try:
-        return _write(store, identity, path, beside, is_wanted)
+        return _write(store, identity, path, temporary_path, is_wanted)
     except BaseException:
-        beside.unlink(missing_ok=True)
+        temporary_path.unlink(missing_ok=True)
         raise
 
 
@@ -85,49 +86,52 @@ def _write(store: Store, identity: Identity, path: Path, beside: Path, is_wanted
 
 
 def read_snapshot(path: Path) -> SnapshotInfo:
-    """Read a snapshot's trailer; the data is not looked at. Raises `EngineStopped(DATA_DAMAGED)`."""
+    """Read and verify a snapshot's trailer without reading its data. Raises `EngineStopped(DATA_DAMAGED)`."""
     with path.open("rb") as file:
         size = file.seek(0, os.SEEK_END)
         require(size > TRAILER_BYTES, ExitCode.DATA_DAMAGED, _DAMAGED.format(path))
         file.seek(size - TRAILER_BYTES)
         trailer = file.read(TRAILER_BYTES)
-    magic, version, _, group, data_bytes, log_index, term, position, state_hash, cluster, digest, own = TRAILER.unpack(
-        trailer
+    magic, version, _, group, data_bytes, log_index, term, position, state_hash, cluster, digest, trailer_digest = (
+        TRAILER.unpack(trailer)
     )
-    whole = magic == MAGIC and own == _digest(trailer[:-_DIGEST_BYTES]) and data_bytes + TRAILER_BYTES == size
-    require(whole, ExitCode.DATA_DAMAGED, _DAMAGED.format(path))
+    is_intact = (
+        magic == MAGIC and trailer_digest == _digest(trailer[:-_DIGEST_BYTES]) and data_bytes + TRAILER_BYTES == size
+    )
+    require(is_intact, ExitCode.DATA_DAMAGED, _DAMAGED.format(path))
     require(version == FORMAT_VERSION, ExitCode.DATA_DAMAGED, f"snapshot {path} has format {version}: upgrade first")
     head = Head(log_index, term, position, state_hash)
     return SnapshotInfo(cluster.decode(), group, head, data_bytes, digest, b"")
 
 
 def check_snapshot(path: Path) -> SnapshotInfo:
-    """Read a whole snapshot and compare it with its digest. Raises `EngineStopped(DATA_DAMAGED)`."""
+    """Read a whole snapshot and verify its digest. Raises `EngineStopped(DATA_DAMAGED)`."""
     info = read_snapshot(path)
     digest = blake3()
     with path.open("rb") as file:
-        left = info.data_bytes
-        while left:
-            piece = file.read(min(left, _PIECE_BYTES))
+        bytes_left = info.data_bytes
+        while bytes_left:
+            piece = file.read(min(bytes_left, _PIECE_BYTES))
             digest.update(piece)
-            left -= len(piece)
-        found = digest.digest()
+            bytes_left -= len(piece)
+        data_digest = digest.digest()
         digest.update(file.read(TRAILER_BYTES))
-    require(found == info.data_digest, ExitCode.DATA_DAMAGED, _DAMAGED.format(path))
+    require(data_digest == info.data_digest, ExitCode.DATA_DAMAGED, _DAMAGED.format(path))
     return info._replace(file_digest=digest.digest())
 
 
 def install_snapshot(path: Path, folder: DataFolder, identity: Identity) -> SnapshotInfo:
-    """Let a snapshot become the folder's store; the file is used up. The store must be closed.
+    """Replace a data folder's store with a snapshot, consuming the file. The store must be closed.
 
-    The snapshot is checked whole first, and takes its place by one rename: a crash leaves the old store or the new one.
-    `path` must be on the folder's file system. Raises `EngineStopped` (DATA_DAMAGED, CLUSTER_MISMATCH).
+    The snapshot is verified first and installed by one rename, so a crash leaves either the old store or the new one.
+    `path` must be on the folder's file system. Raises `EngineStopped` with DATA_DAMAGED or CLUSTER_MISMATCH.
     """
     info = check_snapshot(path)
     require(
         (info.cluster_id, info.group) == (identity.cluster_id, identity.group),
         ExitCode.CLUSTER_MISMATCH,
-        f"snapshot {path} is of group {info.group} of cluster {info.cluster_id}, not of this replica's: discard it",
+        f"snapshot {path} belongs to group {info.group} of cluster {info.cluster_id}, not to this "
+        "replica's group: discard it",
     )
     with path.open("r+b") as file:
         file.truncate(info.data_bytes)
@@ -144,7 +148,7 @@ _DAMAGED: Final = "snapshot {} is damaged: discard it and fetch another"
 
 
 def _copy(store: Store, file: IO[bytes], is_wanted: Callable[[], bool]) -> "tuple[blake3, int]":
-    """Copy the data file through a pipe, so that it is digested on its way, and can be given up."""
+    """Copy the data file through a pipe, so that it can be hashed on the way and the copy can be cancelled."""
     reader, writer = os.pipe()
     failures: list[Exception] = []
 
@@ -152,7 +156,7 @@ def _copy(store: Store, file: IO[bytes], is_wanted: Callable[[], bool]) -> "tupl
         try:
             with contextlib.closing(os.fdopen(writer, "wb", buffering=0)):
                 store.environment.copyfd(writer)
-        except Exception as error:  # told to the caller's thread
+        except Exception as error:  # Re-raised on the caller's thread.
             failures.append(error)
 
     thread = threads.thread("snapshot", feed)
@@ -160,7 +164,7 @@ def _copy(store: Store, file: IO[bytes], is_wanted: Callable[[], bool]) -> "tupl
     digest, size = blake3(), 0
     with os.fdopen(reader, "rb", buffering=0) as pipe:
         while piece := pipe.read(_PIECE_BYTES):
-            require(is_wanted(), ExitCode.FAILED, "nobody waits for this snapshot any more")
+            require(is_wanted(), ExitCode.FAILED, "the snapshot was cancelled because it is no longer needed")
             digest.update(piece)
             size += file.write(piece)
     thread.join()
@@ -170,7 +174,7 @@ def _copy(store: Store, file: IO[bytes], is_wanted: Callable[[], bool]) -> "tupl
 
 
 def _head_of(data_file: Path) -> Head:
-    """Read where a copied data file stands: exactly that of its moment."""
+    """Read the journal head from a copied data file, because the live store may have advanced since the copy."""
     with (
         lmdb.open(str(data_file), subdir=False, readonly=True, lock=False, max_dbs=DATABASES_MAX) as environment,
         environment.begin() as transaction,

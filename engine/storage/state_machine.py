@@ -1,12 +1,12 @@
-"""The state machine of one replica: `load → apply → save` over the log's committed records.
+"""The state machine of one replica, which loads, applies and saves the committed records of the Raft log.
 
-Every method belongs to one thread at a time, which has the machine; the state needs no locks. `apply` changes memory
-only and `save` makes it durable: everything applied since the last `save`, its blocks, log index and running hash, in
-one synced transaction. What fails in either ends the process: a committed record is never skipped, and a half-applied
-one is not built upon. `begin_save` has another thread write, while more is applied.
+The state machine belongs to one thread at a time, so it needs no locks. `apply` changes only memory. `save` writes
+everything applied since the previous save, with its log index and state hash, in one synced transaction. `begin_save`
+does that on another thread while more records are applied. A failure in applying or saving ends the process, because a
+committed record must never be skipped and a half-applied record must never be built on.
 
-Where somebody waits for one small record, `prepare` may load it before it is committed, and `apply` be called in its
-two halves: `judge`, which has the answers, and `pack`, before anything else.
+To cut the latency of a small record, `prepare` may load it before it is committed. `apply` may also be called in two
+halves: `begin_apply`, which returns the responses, and then `finish_apply`, which must be the next call.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -63,25 +63,25 @@ from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.step_rows import FIRST_STEPS, LATER_STEPS
 from engine.storage.store import Space, Store
 
-# One save of a store: what goes into its next transaction, chosen while nothing else changes.
+# The contents of a save are chosen on the apply thread, between two records.
 #
-# A save mostly waits for the disk. So it may be written by a thread of its own, while more is applied: nothing in here
-# changes any more, and the checkpoint in progress is its own until it ends.
+# A save mostly waits for the disk, so another thread may write it while more records are applied. That is safe because
+# its contents are immutable, and it has exclusive use of the checkpoint being written until it ends.
 
 
 class Save(NamedTuple):
-    """What one transaction makes durable."""
+    """The journal blocks, id runs and checkpoint chunks that one LMDB transaction makes durable."""
 
     store: Store
     head: Head
-    """Up to which record."""
+    """The journal head after the last block of this save."""
     blocks: list[PackedBlock]
     journal_bytes: int
     runs: DueWrites
     checkpoints: Checkpoints
 
     def write(self) -> None:
-        """Write and sync all of it, on any thread; raises `EngineStopped`, after which nothing may be written."""
+        """Write and sync the save, on any thread. Raises `EngineStopped`, after which nothing more may be written."""
         store = self.store
         with writing(store.environment, store.folder) as transaction:
             store.append(transaction, self.blocks)
@@ -89,26 +89,28 @@ class Save(NamedTuple):
             self.runs.write(transaction)
             self.checkpoints.write(transaction)
         store.runs.map_written()
-        store.resident.bound()  # merges read all that they merge through the map
+        store.resident.bound()  # Merges read all their input through the memory map.
 
 
 class Saver:
-    """Writes one save at a time, on a thread of its own."""
+    """Writes one save at a time on a background thread."""
 
     def __init__(self) -> None:
-        """Nothing is written yet."""
+        """Create the save thread, with no save in progress."""
         self._thread = threads.pool("save", gives_way=True)
         self._save: Save | None = None
         self._written: Future[None] = Future()
 
     def begin(self, save: Save, written: Callable[[], None]) -> None:
-        """Write a save; `written` is called from there at its end, however that is."""
+        """Start writing a save. The save thread calls `on_done` when the write ends, whether it succeeded or failed."""
         self._save, self._written = save, self._thread.submit(save.write)
         self._written.add_done_callback(lambda _: written())
 
     def take(self, *, wait: bool) -> Save | None:
-        """Return the save that was written; None if there is none, or it is not done and `wait` is false. Raises as
-        `Save.write`."""
+        """Return the finished save, or None if there is none or if it is still running and `wait` is false.
+
+        Raises `EngineStopped` if the write failed.
+        """
         if self._save is None or not (wait or self._written.done()):
             return None
         save, self._save = self._save, None
@@ -116,98 +118,104 @@ class Saver:
         return save
 
     def close(self) -> None:
-        """Wait for what is being written, whatever becomes of it."""
+        """Wait for the save in progress to end, ignoring its result, and stop the thread."""
         self._thread.shutdown()
 
 
-# Load ahead: what applying a record only reads, read before the record is committed.
+# Preloading does the read-only part of applying a record before the record is committed.
 #
-# A leader that waits for a follower has nothing else to do. What it loads then holds as long as nothing is applied in
-# between, and is forgotten otherwise: no answer and no row depend on whether something was loaded ahead.
+# A leader is idle while it waits for a follower's acknowledgment. The preloaded data is discarded if any other record
+# is applied first, so no response and no row depends on whether a record was preloaded.
 
 
 class Loaded(NamedTuple):
-    """An EVENTS record with what the store knows of its ids, laid out for the kernel."""
+    """An EVENTS record and the stored rows that it refers to, prepared as input for the kernel."""
 
     record: LogRecord
     room: Room
-    """Its rows are to become the journal's."""
+    """The buffer in which the record's rows are applied and become the journal block."""
     named: Named
     ready: Ready
 
 
 class LoadedSteps(NamedTuple):
-    """A STEPS record likewise."""
+    """A STEPS record and the stored rows that it refers to, prepared as input for the kernel."""
 
     record: LogRecord
     room: Room
     met: Named | None
-    """What `IdempotencyIndex.meet` said of its ids, or would have; None where they were only looked for."""
+    """The id index lookup to reuse when indexing the rows, or None if the rows must be indexed from scratch."""
     kinds: frozenset[int]
-    """The steps that occur."""
+    """The set of `Step` values that occur in the record."""
     ready: ReadySteps
 
     @property
     def has_later(self) -> bool:
-        """Whether steps of chains that are on record already are among them."""
+        """Whether the record has a COMMIT, HOLD or RELEASE step, which continues a transaction prepared earlier."""
         return not self.kinds.isdisjoint(LATER_STEPS)
 
 
 class Ahead(NamedTuple):
-    """A record that was loaded and is not applied."""
+    """A log record that was loaded before it was committed."""
 
     data: bytes | memoryview
     head: Head
-    """The state that was looked at."""
+    """The journal head at the time of loading."""
     loaded: Loaded | LoadedSteps
 
     def is_of(self, data: bytes | memoryview, head: Head) -> bool:
-        """Whether this is what would be loaded now: of the very same bytes, with nothing applied since."""
+        """Return whether this preload is for the same record object and nothing has been applied since."""
         return self.data is data and self.head is head
 
 
 def load_events(loader: Loader, ids: IdempotencyIndex, record: LogRecord, *, ahead: bool = False) -> Loaded:
-    """Load an EVENTS record. ahead: it may never be applied, so its ids are looked for and not met
-    (`IdempotencyIndex.met`)."""
-    room = room_for(len(record.preamble), len(record.rows))
-    room.rows[:] = record.rows
-    named = ids.find(room.rows) if ahead else ids.meet(room.rows)
-    return Loaded(record, room, named, make_ready(room.rows, loader.known_here(room.rows, named), record.in_order))
+    """Load an EVENTS record for the kernel.
+
+    If `is_preload` is true, the record may never be applied, so its ids are not added to the Bloom filter until
+    `IdempotencyIndex.register` is called.
+    """
+    buffer = room_for(len(record.preamble), len(record.rows))
+    buffer.rows[:] = record.rows
+    lookup = ids.find(buffer.rows) if ahead else ids.meet(buffer.rows)
+    return Loaded(
+        record, buffer, lookup, make_ready(buffer.rows, loader.known_here(buffer.rows, lookup), record.in_order)
+    )
 
 
 def load_steps(loader: Loader, record: LogRecord) -> LoadedSteps:
-    """Load a STEPS record that is applied next. Raises `StepsDamaged`."""
-    room, steps, outline = _read_steps(record)
-    known, met = loader.load_steps(steps, outline.kinds)
-    return LoadedSteps(record, room, met, outline.kinds, make_steps_ready(steps, known, outline))
+    """Load the STEPS record that is applied next. Raises `StepsDecodeError`."""
+    buffer, steps, summary = _read_steps(record)
+    known, lookup = loader.load_steps(steps, summary.kinds)
+    return LoadedSteps(record, buffer, lookup, summary.kinds, make_steps_ready(steps, known, summary))
 
 
 def load_first_steps(loader: Loader, ids: IdempotencyIndex, record: LogRecord) -> LoadedSteps | None:
-    """Load a STEPS record that may never be applied: so its ids are looked for and not met (`IdempotencyIndex.met`).
+    """Preload a STEPS record that may never be applied, without adding its ids to the Bloom filter.
 
-    None where it has steps of chains that are on record: their callers wait for nothing. Raises `StepsDamaged`.
+    Returns None unless the record has only batched first steps. Later steps are not worth preloading, because no caller
+    waits for them. Raises `StepsDecodeError`.
     """
-    room, steps, outline = _read_steps(record)
-    if not steps.compact or not outline.kinds <= FIRST_STEPS:
+    buffer, steps, summary = _read_steps(record)
+    if not steps.compact or not summary.kinds <= FIRST_STEPS:
         return None
-    named = ids.find(room.rows)
-    ready = make_steps_ready(steps, loader.known(room.rows, named), outline)
-    return LoadedSteps(record, room, named, outline.kinds, ready)
+    lookup = ids.find(buffer.rows)
+    ready = make_steps_ready(steps, loader.known(buffer.rows, lookup), summary)
+    return LoadedSteps(record, buffer, lookup, summary.kinds, ready)
 
 
 def _read_steps(record: LogRecord) -> tuple[Room, StepRecord, Outline]:
-    """Put the rows of a STEPS record where the journal's are to be, and read what is to be done with them."""
-    room = room_for(len(record.preamble), len(record.rows), len(record.extra))
-    room.rows[:] = record.rows
-    steps = decode_steps(room.rows, record.extra)
-    return room, steps, outline_of(steps, record.extra)
+    """Copy a STEPS record's rows into a new block buffer, and decode and summarize its steps."""
+    buffer = room_for(len(record.preamble), len(record.rows), len(record.extra))
+    buffer.rows[:] = record.rows
+    steps = decode_steps(buffer.rows, record.extra)
+    return buffer, steps, outline_of(steps, record.extra)
 
 
-# What a stored block did to the book, done again: nothing is judged.
+# Replay repeats the recorded effects of a block on the ledger state, without validating anything.
 
 
 def replay_block(book: Book, block: Block) -> None:
-    """Roll a book forward over one block. Raises DATA_DAMAGED."""
+    """Apply the recorded effects of one journal block to a ledger state. Raises `EngineStopped(DATA_DAMAGED)`."""
     if kind_of(block.preamble) == RecordKind.CHANGE:
         apply_change(book, decode_change(block.extra), block.header.timestamp_ns)
     elif not len(block.rows):
@@ -223,7 +231,7 @@ def replay_block(book: Book, block: Block) -> None:
 
 
 UNSAVED_BYTES_MAX: Final = 16 << 20
-"""Blocks that wait for `save`; with more, `apply` saves by itself."""
+"""If unsaved blocks exceed this size, applying a record blocks until they are saved."""
 Results: TypeAlias = npt.NDArray[np.void] | StepAnswers
 _NO_RESULTS: Final = np.empty(0, RESULT)
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
@@ -231,7 +239,7 @@ _BEGINNING: Final = np.array([Step.RESERVE, Step.DECIDE], np.uint8)
 
 
 class StoredState(NamedTuple):
-    """What a state machine goes on from (`engine.storage.recovery` opens it)."""
+    """The recovered state that a state machine starts from. `engine.storage.recovery` builds it."""
 
     store: Store
     book: Book
@@ -241,42 +249,53 @@ class StoredState(NamedTuple):
 
 
 class Unpacked(NamedTuple):
-    """What a record did to the book, that the journal does not know yet."""
+    """The effects of a log record that has changed the ledger state but has no journal block yet."""
 
     log_index: int
     term: int
     record: LogRecord
     applied: Applied | AppliedSteps
     room: Room | None = None
-    """Where it was applied, for its block."""
+    """The buffer in which the rows were applied, which becomes the block."""
     later: Later | None = None
     met: Named | None = None
     was_ahead: bool = False
-    """It was loaded ahead: its ids are not in the filter yet."""
+    """Whether the record was preloaded, in which case its ids are not in the Bloom filter yet."""
 
 
 class StateMachine:
-    """One group's state on this replica. See the module's docstring."""
+    """Applies committed log records to one group's ledger state and saves the results.
+
+    Use it on one thread at a time.
+    """
 
     def __init__(self, state: StoredState) -> None:
-        """Go on from the state that was recovered."""
+        """Start from a recovered state."""
         self.on_rows: list[Callable[[Words], None]] = []
-        """Called with the journal rows of each record as it is applied: to look at them, not to change or to raise."""
+        """Callbacks that receive the journal rows of each applied record. They must not modify the rows or raise."""
         self.on_repeats: list[Callable[[npt.NDArray[np.uint64], int], None]] = []
-        """Called with the positions of rows that answered what was asked for again, and the log index of the record
-        that asked; 0 where none did."""
+        """Callbacks for retries.
+
+        They receive the positions of the stored rows that answered, and the log index of the record that carried the
+        retry, or 0 if there was none.
+        """
         self.go_on_from(state)
 
     def go_on_from(self, state: StoredState) -> None:
-        """Go on from another state, once this one's store is closed: whoever holds this machine sees the new state from
-        now on, and whoever watches goes on watching."""
+        """Switch to another recovered state, after the current store was closed.
+
+        References to this object and registered callbacks stay valid.
+        """
         self._store, self.book, self._ids, self._checkpoints, self._head = state
         self._saved = self._head
         self._recent = self._store.journal.recent
         self._unsaved_bytes = 0
         self._saver = Saver()
         self._failed = False
-        """Or half done: nothing but what ends that may go on from here."""
+        """True after a failure, and also while an operation is half done.
+
+        No new operation may start while it is set.
+        """
         self._ahead: Ahead | None = None
         self._unpacked: Unpacked | None = None
         self.loader = Loader(self.book, self._ids, self._store.journal)
@@ -286,67 +305,70 @@ class StateMachine:
 
     @property
     def store(self) -> Store:
-        """The store: other threads may read its journal, and copy it."""
+        """The underlying store. Other threads may read its journal and copy it."""
         return self._store
 
     @property
     def head(self) -> Head:
-        """Where memory stands: log index, next position, running hash."""
+        """The log index, next position and state hash after the last applied record, whether saved or not."""
         return self._head
 
     @property
     def state_hash(self) -> bytes:
-        """The running hash at `applied_index`: equal on all replicas at an equal index, or one of them is wrong."""
+        """The state hash at `applied_index`. Replicas that differ at the same log index have diverged."""
         return self._head.hash
 
     @property
     def applied_index(self) -> int:
-        """The log index of the last record applied."""
+        """The log index of the last applied record."""
         return self._head.log_index
 
     @property
     def synced_log_index(self) -> int:
-        """All records up to here are durable in the store: the log may forget them."""
+        """The log index up to which all records are durable in the store, so that the Raft log may discard them."""
         return self._saved.log_index
 
     def apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
-        """Apply one committed record in memory; return one `RESULT` per row, in its order, or the answers to its steps.
+        """Apply one committed record in memory, and return one `RESULT` per row or the responses to its steps.
 
-        A record that was applied before, in this run or an earlier one, changes nothing and has no results. Raises
-        `EngineStopped`, after which nothing works any more.
+        A record that was already applied, in this process or an earlier one, changes nothing and has no results. Raises
+        `EngineStopped`, after which the state machine is unusable.
         """
         results = self.judge(log_index, term, record)
         self.pack()
         return results
 
     def begin_as(self, path: tuple[int, ...], *, copies: bool = True) -> None:
-        """Take the journals of these groups, in order, for the beginning of that of the last one, which is empty;
-        copies: see `Begun`."""
+        """Declare that this empty journal will start with the journals of other groups.
+
+        `lineage` lists those groups in order and ends with this group. See `StoreOrigin` for `is_live_copy`.
+        """
         self._store.begin_as(Begun(path, copies=copies))
         self.book.become(path[0], path[1:])
 
     def take(self, blocks: Iterable[bytes], until: Callable[[], bool] = lambda: False) -> None:
-        """Take over the next blocks of the journal as another replica made them: what they did is done again, unjudged.
-        None are once `until` says so.
+        """Append journal blocks that another replica produced, replaying their effects without validating them.
 
-        Raises `EngineStopped`, DATA_DAMAGED in particular if one is not the next one; those before it are taken."""
+        Stops as soon as `should_stop` returns true. Raises `EngineStopped`, with DATA_DAMAGED if a block does not
+        continue the journal. The blocks before that one stay applied.
+        """
         self._require_sound()
-        taken = list[Block]()
+        replayed = list[Block]()
         try:
             for data in blocks:
                 if until():
                     break
-                taken.append(self._replay(data))
+                replayed.append(self._replay(data))
         finally:
             if not self._failed:
-                self._ids.add_replayed(taken)
+                self._ids.add_replayed(replayed)
 
     def _replay(self, data: bytes) -> Block:
         try:
             header = check_block(data, self._head.hash)
         except BlockDamaged as error:
-            words = f"the block behind log index {self._head.log_index} does not follow it"
-            raise EngineStopped(ExitCode.DATA_DAMAGED, f"{words} ({error}): begin anew with another copy") from error
+            message = f"the block after log index {self._head.log_index} does not follow it"
+            raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message} ({error}): start again from another copy") from error
         self._failed = True
         block = decode_block(data)
         if kind_of(block.preamble) == RecordKind.TEXTS:
@@ -354,8 +376,8 @@ class StateMachine:
         elif kind_of(block.preamble) == RecordKind.CHANGE:
             self._store.beside.take(decode_change(block.extra))
         replay_block(self.book, block)
-        for tell in self.on_rows:
-            tell(block.rows)
+        for callback in self.on_rows:
+            callback(block.rows)
         self._recent.append(PackedBlock(header.first_position, header.log_index, data), header.rows)
         self._unsaved_bytes += len(data)
         self._head = Head(header.log_index, header.term, header.end_position, header.hash)
@@ -363,8 +385,11 @@ class StateMachine:
         return block
 
     def prepare(self, record: bytes | memoryview) -> None:
-        """Load a record that will be applied next, if it is committed. Nothing changes, but that `judge` has less to
-        do if it gets this very object, and nothing was applied in between. Raises `EngineStopped`."""
+        """Preload the record that will be applied next if it is committed. Raises `EngineStopped`.
+
+        No state changes. `begin_apply` uses the preloaded data only if it receives the same object and nothing was
+        applied in between.
+        """
         self._require_sound()
         kind, log_index = kind_of(record), self._head.log_index + 1
         loaded: Loaded | LoadedSteps | None = None
@@ -377,8 +402,11 @@ class StateMachine:
             self._ahead = Ahead(record, self._head, loaded)
 
     def judge(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
-        """The first half of `apply`: everything that the answers need. `pack` must be called next, before anything is
-        asked of this machine or of its book; what is done to it otherwise raises `EngineStopped`."""
+        """Run the first half of `apply`, which changes the ledger state and returns the responses.
+
+        Call `finish_apply` next, before reading this object or its ledger state. Any other operation raises
+        `EngineStopped`.
+        """
         if log_index <= self._head.log_index:
             return _NO_RESULTS
         self._require_sound()
@@ -388,10 +416,12 @@ class StateMachine:
         return results
 
     def pack(self) -> None:
-        """The second half of `apply`: the journal's next block, if that is not done, and some of a checkpoint."""
-        done, self._unpacked = self._unpacked, None
-        if done is not None:
-            self._append(done)
+        """Run the second half of `apply`: append the journal block if that is still pending, and copy part of a
+        checkpoint.
+        """
+        pending, self._unpacked = self._unpacked, None
+        if pending is not None:
+            self._append(pending)
             self._failed = False
         self._checkpoints.copy_on(self.book, self._head)
         if self._unsaved_bytes > UNSAVED_BYTES_MAX:
@@ -400,56 +430,68 @@ class StateMachine:
                 self.save()
 
     def asked(self, steps: StepRecord) -> StepAnswers:
-        """Answer steps, of whatever sort, with the states that are on record under their chains' ids; logs nothing."""
-        answers = self.answering.asked(steps.steps)
-        self._note_repeated_steps(steps.steps, answers, 0)
-        return answers
+        """Respond to steps of any kind with the stored state of their transactions, without writing to the log."""
+        responses = self.answering.asked(steps.steps)
+        self._note_repeated_steps(steps.steps, responses, 0)
+        return responses
 
     def open_ages(self) -> Words:
-        """Return position and time of each open chain (`engine.storage.cross_group.open_transactions.ages_of`)."""
+        """Return the journal position and prepare time of each open cross-group transaction, shape (n, 2)."""
         return ages_of(self.book)
 
     def open_chains(self, after_position: int, count: int) -> list[OpenChain]:
-        """Return the chains secured here that wait for their coordinator's decision, in order of position, at most
-        `count` behind `after_position` (-1: from the first)."""
+        """Return up to `count` prepared transactions that await their coordinator's decision, in order of position.
+
+        The page starts after `after_position`. Pass -1 for the first page.
+        """
         return self._open_chains.secured(after_position, count)
 
     def chains_on(self, accounts: npt.NDArray[np.int64]) -> OpenAt:
-        """Return the chains that are open on accounts, by their rows in the book (`chains.open_chains`)."""
+        """Return references to the open cross-group transactions on `accounts`, which are rows of the account table."""
         return self._chains_on.on(accounts)
 
     def still_open(self, chains: OpenAt) -> npt.NDArray[np.bool_]:
-        """Tell what of this, as `chains_on` and `overdue_on` gave it, is open still."""
+        """Return which of the referenced transactions and reservations are still open."""
         return still_open(self.book, chains)
 
     def opened_at(self, found: OpenAt, count: int) -> list[OpenChain]:
-        """Return the chains of what of this is open still, at most `count`, the longest open first."""
+        """Return the details of up to `count` referenced transactions that are still open, oldest first."""
         return opened_at(self.book, self.loader.chain_states, found, count)
 
     def overdue_on(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenAt:
-        """Return the overdue holds of other groups on accounts, by their rows
-        (`engine.storage.cross_group.open_transactions`)."""
+        """Return references to the overdue reservations on `accounts` that other groups coordinate.
+
+        `accounts` are rows of the account table.
+        """
         return overdue_on(self.book, accounts, now_ns)
 
     def under_way(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenAt:
-        """Return what another group decides, or has let expire, on accounts, by their rows."""
+        """Return references to the open transactions and overdue reservations on `accounts` that other groups must
+        resolve.
+        """
         return np.concatenate((self.chains_on(accounts), self.overdue_on(accounts, now_ns)))
 
     def waiting(self, moment_ns: int) -> OpenAt:
-        """Return the chains secured here that wait for their coordinator since a moment or longer, by position."""
+        """Return references to the transactions prepared at or before `moment_ns` that are still open, in order of
+        position.
+        """
         return self._open_chains.waiting(moment_ns)
 
     def overdue(self, now_ns: int) -> OpenAt:
-        """Return what this group still holds, though another one decides it and its deadline is past, by position."""
+        """Return references to the reservations that are past their deadline but that another group must end, in order
+        of position.
+        """
         return self._open_chains.overdue(now_ns)
 
     def told(self, found: OpenAt) -> list[OpenChain]:
-        """Return the chains of what of this, as `waiting` or `overdue` gave it, is open still, in its order."""
+        """Return the details of the referenced transactions that are still open, in the order given."""
         return self._open_chains.told(found)
 
     def save(self) -> None:
-        """Make everything applied so far durable, in one synced transaction; carry a bounded share of what the
-        background has ready. Raises `EngineStopped`, after which nothing works any more."""
+        """Make everything applied so far durable in one synced transaction, with a bounded share of background writes.
+
+        Raises `EngineStopped`, after which the state machine is unusable.
+        """
         save = self._next_save()
         if save is not None:
             self._failed = True
@@ -458,8 +500,11 @@ class StateMachine:
         self._failed = False
 
     def begin_save(self, written: Callable[[], None]) -> bool:
-        """Let another thread do the same, or bring merges and checkpoints on, while more is applied. It calls `written`
-        at the end, behind which `end_save` is due. False: there was nothing to do, and `written` is not called."""
+        """Start a save on the save thread, so that more records can be applied meanwhile.
+
+        A save also advances merges and checkpoints. The save thread calls `on_done` at the end, and the owner must then
+        call `end_save`. Returns False, and never calls `on_done`, if there is nothing to write.
+        """
         save = self._next_save()
         self._failed = False
         if save is not None:
@@ -467,7 +512,7 @@ class StateMachine:
         return save is not None
 
     def end_save(self, *, wait: bool = False) -> None:
-        """Take note of what another thread has saved, if it has, or once it has. Raises as `save`."""
+        """Complete the background save if it has finished, or wait for it if `wait` is true. Raises `EngineStopped`."""
         failed, self._failed = self._failed, True
         save = self._saver.take(wait=wait)
         if save is not None:
@@ -475,7 +520,9 @@ class StateMachine:
         self._failed = failed
 
     def checkpoint(self) -> None:
-        """Save, and let a checkpoint of this very moment count, so that the next start has nothing to roll forward."""
+        """Save everything and write a checkpoint of the current state, so that the next startup has nothing to
+        replay.
+        """
         self.end_save(wait=True)
         while self._checkpoints.in_progress or self._is_unsaved:
             self.save()
@@ -486,20 +533,20 @@ class StateMachine:
                 self.save()
 
     def close(self) -> None:
-        """A clean stop: checkpoint, end the background, close the store. After a failure: only close."""
+        """Write a checkpoint, stop the background threads and close the store. After a failure, skip the checkpoint."""
         if not self._failed:
             self.checkpoint()
         self.abandon()
 
     def abandon(self) -> None:
-        """Close the store as it is, without a checkpoint: another one is about to take its place."""
+        """Close the store without saving or checkpointing, because another store is about to replace it."""
         self._failed = True
         self._saver.close()
         self._ids.close()
         self._store.close()
 
     def space(self, disk_bytes_spare: int) -> Space:
-        """Tell what room the store has (`Store.space`); any thread may ask."""
+        """Return the store's disk and map usage. Any thread may call this."""
         return self._store.space(disk_bytes_spare)
 
     @property
@@ -519,9 +566,9 @@ class StateMachine:
             ) from error
 
     def _judge(self, log_index: int, term: int, data: bytes | memoryview) -> Results:
-        ahead = self._ahead
-        if ahead is not None and ahead.is_of(data, self._head):
-            self._ahead, loaded = None, ahead.loaded
+        preloaded = self._ahead
+        if preloaded is not None and preloaded.is_of(data, self._head):
+            self._ahead, loaded = None, preloaded.loaded
             if isinstance(loaded, LoadedSteps):
                 return self._judge_steps(log_index, term, loaded, was_ahead=True)
             return self._judge_events(log_index, term, loaded, was_ahead=True)
@@ -535,7 +582,7 @@ class StateMachine:
         return self._take_over(log_index, term, record)
 
     def _take_over(self, log_index: int, term: int, record: LogRecord) -> Results:
-        """Take what has no rows of callers: settings, and texts."""
+        """Apply a record that has no transfer rows: settings, a change or texts."""
         if record.kind == RecordKind.SETTINGS:
             applied = apply_settings(self.book, decode_settings(record.extra), record.timestamp_ns)
         elif record.kind == RecordKind.CHANGE:
@@ -549,44 +596,48 @@ class StateMachine:
         return applied.results
 
     def _judge_events(self, log_index: int, term: int, loaded: Loaded, *, was_ahead: bool = False) -> Results:
-        record, room, met, ready = loaded
+        record, buffer, lookup, ready = loaded
         applied = apply_ready(self.book, ready, record.timestamp_ns, record.version)
-        self._unpacked = Unpacked(log_index, term, record, applied, room, None, met, was_ahead)
-        repeated = applied.results["flags"] & _REPLAYED
-        if repeated.any():
-            self._note_repeats(applied.results["position"][repeated != 0], log_index)
+        self._unpacked = Unpacked(log_index, term, record, applied, buffer, None, lookup, was_ahead)
+        is_retry = applied.results["flags"] & _REPLAYED
+        if is_retry.any():
+            self._note_repeats(applied.results["position"][is_retry != 0], log_index)
         return applied.results
 
     def _judge_steps(self, log_index: int, term: int, loaded: LoadedSteps, *, was_ahead: bool = False) -> StepAnswers:
-        record, room, met, kinds, ready = loaded
+        record, buffer, lookup, kinds, ready = loaded
         applied, steps = apply_ready_steps(self.book, ready, record.timestamp_ns, record.version), ready.steps.steps
-        later = None
-        if loaded.has_later and (met is None or not is_whole(applied.rows, met)):
-            later = later_of(steps[applied.changed], self.book.next_position)
+        later_steps = None
+        if loaded.has_later and (lookup is None or not is_whole(applied.rows, lookup)):
+            later_steps = later_of(steps[applied.changed], self.book.next_position)
         record = record._replace(extra=applied.extra)
-        done = Unpacked(log_index, term, record, applied, room, later, met, was_ahead)
+        pending = Unpacked(log_index, term, record, applied, buffer, later_steps, lookup, was_ahead)
         if are_complete(applied.changed, kinds):
-            self._unpacked = done
+            self._unpacked = pending
             return applied.answers
-        self._append(done)  # some are answered from the journal, which must have this record for it
-        answers = self.answering.complete(steps, applied.answers, applied.changed, kinds)
-        self._note_repeated_steps(steps, answers, log_index)
-        return answers
+        self._append(pending)  # Some responses are read from the journal, so it must have this record first.
+        responses = self.answering.complete(steps, applied.answers, applied.changed, kinds)
+        self._note_repeated_steps(steps, responses, log_index)
+        return responses
 
     def _note_repeated_steps(self, steps: npt.NDArray[np.void], answers: StepAnswers, log_index: int) -> None:
-        """Note those by which callers' transfers begin here, and which were on record."""
-        one = answers.answers
-        repeated = np.isin(steps["step"], _BEGINNING) & (one["flags"] & ON_RECORD != 0) & (one["state"] != State.NONE)
-        if repeated.any():
-            self._note_repeats(one["position"][repeated], log_index)
+        """Report as retries the RESERVE and DECIDE steps that were answered from a stored state."""
+        step_responses = answers.answers
+        is_retry = (
+            np.isin(steps["step"], _BEGINNING)
+            & (step_responses["flags"] & ON_RECORD != 0)
+            & (step_responses["state"] != State.NONE)
+        )
+        if is_retry.any():
+            self._note_repeats(step_responses["position"][is_retry], log_index)
 
     def _note_repeats(self, positions: npt.NDArray[np.uint64], log_index: int) -> None:
-        for tell in self.on_repeats:
-            tell(positions, log_index)
+        for callback in self.on_repeats:
+            callback(positions, log_index)
 
     def _append(self, done: Unpacked) -> None:
-        """Make the journal's next block of what was applied, in the room where it was, and know its ids."""
-        log_index, term, record, applied, room, later, met, was_ahead = done
+        """Encode an applied record as the next journal block, index its ids and advance the head."""
+        log_index, term, record, applied, buffer, later_steps, lookup, was_preloaded = done
         rows, end = len(applied.rows), self.book.next_position
         position = end - rows
         data, digest = encode_block(
@@ -597,25 +648,28 @@ class StateMachine:
             term=term,
             first_position=position,
             previous=self._head.hash,
-            room=room,
+            room=buffer,
         )
-        if was_ahead and met is not None:
-            self._ids.met(met)
-        self._ids.add(applied.rows, position, later, met)
-        for tell in self.on_rows:
-            tell(applied.rows)
+        if was_preloaded and lookup is not None:
+            self._ids.met(lookup)
+        self._ids.add(applied.rows, position, later_steps, lookup)
+        for callback in self.on_rows:
+            callback(applied.rows)
         self._recent.append(PackedBlock(position, log_index, data), rows)
         self._unsaved_bytes += len(data)
         self._head = Head(log_index, term, end, digest)
 
     def _next_save(self) -> Save | None:
-        """Choose what to save next, once what was chosen before is saved; None if there is nothing. This machine counts
-        as failed until the caller says otherwise."""
+        """Wait for the previous save, and then choose the contents of the next. Return None if there is nothing to
+        write.
+
+        This leaves the state machine marked as failed, and the caller must clear the mark.
+        """
         self._require_sound()
         self.end_save(wait=True)
         self._failed = True
-        short = self._store.is_map_short  # what must be saved goes first
-        if self._checkpoints.due(self.book) and not short:
+        is_map_nearly_full = self._store.is_map_short  # The remaining space is reserved for journal blocks.
+        if self._checkpoints.due(self.book) and not is_map_nearly_full:
             self._checkpoints.begin(self.book)
         self._checkpoints.copy_on(self.book, self._head, COPIED_PER_SAVE)
         self._checkpoints.write_next()
@@ -623,7 +677,7 @@ class StateMachine:
             return None
         self._store.texts.begin_save()
         self._store.beside.begin_save()
-        runs = self._ids.stored.due_writes(merge=not short)
+        runs = self._ids.stored.due_writes(merge=not is_map_nearly_full)
         return Save(self._store, self._head, self._recent.unsaved(), self._unsaved_bytes, runs, self._checkpoints)
 
     def _note_saved(self, save: Save) -> None:
@@ -646,5 +700,5 @@ def _reading_steps(log_index: int) -> Iterator[None]:
     try:
         yield
     except StepsDamaged as error:
-        words = f"log record {log_index}: {error}; restore or replace this replica"
-        raise EngineStopped(ExitCode.DATA_DAMAGED, words) from error
+        message = f"log record {log_index}: {error}; restore or replace this replica"
+        raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error

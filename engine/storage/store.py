@@ -1,15 +1,16 @@
-"""The store of one replica: one LMDB environment, and what it holds.
+"""The store of one replica, which is one LMDB environment with these databases.
 
-==============  =======================================================================================================
+==============  ==========================================================================================
 database        contents
-==============  =======================================================================================================
-`journal`       blocks, the truth (`journal.py`)
-`runs`          parts of the sorted runs of the idempotency index (`ids/run_store.py`)
-`texts`         what references stand for (`texts.py`)
-`beside`        what stands beside accounts: names (`beside.py`)
-`checkpoint`    chunks of the account table, open reservations (`checkpoint.py`)
-`state`         head, manifest of the runs, manifest of the checkpoint
-==============  =======================================================================================================
+==============  ==========================================================================================
+`journal`       the journal's blocks, which are the source of truth (`journal/journal.py`)
+`page-sums`     per-page checksums of large blocks (`journal/journal.py`)
+`runs`          the parts of the id index's sorted runs (`ids/run_store.py`)
+`texts`         descriptions and text references (`journal/texts.py`)
+`beside`        account metadata, such as names (`account_metadata.py`)
+`checkpoint`    chunks of accounts, open reservations and open transactions (`checkpoint.py`)
+`state`         the journal head, the store's origin, and the manifests of the id runs and the checkpoint
+==============  ==========================================================================================
 """
 
 import mmap
@@ -33,42 +34,42 @@ from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.read_ahead import advise, mapped_at
 
-# Which pages of a data file count as this process's memory.
+# Limits how much of the data file counts toward the process's resident memory.
 #
-# LMDB reads through a map. A page that was read once stays with the process until the system wants it back, so a
-# replica whose index is searched and merged seems to grow by all that was ever read. Pages that are given back stay in
-# the system's cache, and come back when they are touched; any thread may be reading meanwhile.
+# LMDB reads through a memory map, and a page that was read stays resident until the operating system reclaims it. A
+# replica that searches and merges its id index would therefore appear to grow by everything it ever read. Released
+# pages stay in the page cache and return on the next access, so other threads may keep reading.
 
 RESIDENT_BYTES_MAX: Final = 256 << 20
 _COUNTS: Final = Path("/proc/self/statm")
 _SHARED: Final = 2
-"""Place of the count of all resident pages of files among `_COUNTS`."""
+"""Index of the field in /proc/self/statm that counts resident file-backed pages."""
 
 
 class ResidentPages:
-    """The pages of one environment's data file, kept below a bound where the system can tell and take them back."""
+    """Keeps the resident memory of an environment's mapped data file below a limit, on platforms that support it."""
 
     def __init__(self, folder: Path, bytes_max: int = RESIDENT_BYTES_MAX) -> None:
-        """Begin with whatever was read so far."""
+        """Track the data file in `folder`. Pages that are already resident count toward the limit."""
         self._folder, self._bytes_max = folder, bytes_max
         self._others_bytes = 0
-        """Of other files: what was left when these pages were given back."""
+        """The resident size of other mapped files, measured after this file's pages were last released."""
 
     def bound(self) -> None:
-        """Give all back if there are too many: cheap enough for every save."""
+        """Release the file's pages if they exceed the limit. This is cheap enough to call after every save."""
         if _resident_bytes() - self._others_bytes > self._bytes_max:
             self.give_back()
 
     def give_back(self) -> None:
-        """Give all back."""
-        first, end = mapped_at(self._folder)
+        """Release all resident pages of the data file. They stay in the operating system's page cache."""
+        start, end = mapped_at(self._folder)
         if end:
-            advise(first, end - first, mmap.MADV_DONTNEED)
+            advise(start, end - start, mmap.MADV_DONTNEED)
         self._others_bytes = _resident_bytes()
 
 
 def _resident_bytes() -> int:
-    """Return the resident pages of all files in this process, in bytes; 0 where the system does not tell."""
+    """Return the size of this process's resident file-backed pages in bytes, or 0 if it is unavailable."""
     try:
         return int(_COUNTS.read_text().split()[_SHARED]) * mmap.PAGESIZE
     except OSError:
@@ -76,35 +77,41 @@ def _resident_bytes() -> int:
 
 
 MAP_BYTES_MAX: Final = 64 << 30
-"""Address space, not disk."""
+"""Default size limit of a store. It reserves address space, not disk space."""
 MAP_BYTES_SPARE: Final = 256 << 20
-"""A store refuses writes early while this much of its map is left: what is logged must still be saved, merges and
-checkpoints too. A sixteenth of a smaller map."""
+"""New writes are refused once less than this much of the map is free, because records that are already in the log must
+still be saved.
+
+For a small map, the reserve is a sixteenth of its size.
+"""
 DISK_BYTES_SPARE: Final = 256 << 20
 _SPARE_SHARE: Final = 16
 STATE: Final = b"state"
 
 
 class Role(NamedTuple):
-    """Whose book a store has."""
+    """Identifies which group's ledger state a store holds at some point in its journal."""
 
     group: int
     becomes: tuple[int, ...] = ()
-    """The new group that has a copy of that book until its cut, behind those that the copied one becomes itself."""
+    """The groups that the ledger state passes to at later cutovers, in order.
+
+    Empty unless the store is replaying a source group's journal.
+    """
 
 
 class Space(NamedTuple):
-    """What room there is."""
+    """A store's use of its LMDB map and the free space on its disk."""
 
     map_bytes_used: int
     map_bytes_max: int
     disk_bytes_free: int
     nearly_full: str | None
-    """Why writes should be refused, one sentence; None if there is room."""
+    """The reason to refuse new writes, as one sentence, or None if there is enough space."""
 
 
 class Store:
-    """An open store. Its methods may be called on any thread; writes belong to one."""
+    """One replica's open LMDB store. Any thread may read, and only one thread may write."""
 
     def __init__(
         self,
@@ -114,7 +121,7 @@ class Store:
         resident_bytes_max: int = RESIDENT_BYTES_MAX,
         readonly: bool = False,
     ) -> None:
-        """Open or create it; an offline tool opens it read-only. Raises `EngineStopped`."""
+        """Open or create the store in `folder`. Offline tools pass `readonly`. Raises `EngineStopped`."""
         require(not readonly or folder.is_dir(), ExitCode.DATA_MISSING, f"there is no store {folder}: check the path")
         self.folder = folder
         self.map_bytes_max = map_bytes_max
@@ -131,68 +138,72 @@ class Store:
             self.runs = RunStore(self.environment, self.state, folder)
 
     def head(self) -> Head:
-        """Return the head as last saved."""
+        """Return the journal head as of the last save."""
         with self.environment.begin() as transaction:
             return read_head(transaction, self.state)
 
     def role_in(self, settings: Settings | None, group: int) -> Role:
-        """Return whose book `group` has in this store while these settings hold; None: before all."""
-        begun = self.begun()
-        path = (group,) if begun is None else begun.path
-        done = 0 if settings is None else sum(cut.group in path for cut in settings.cuts)
-        return Role(path[done], path[done + 1 :])
+        """Return which group's ledger state this store holds under `settings`, or at the journal's start if that is
+        None.
+        """
+        origin = self.begun()
+        lineage = (group,) if origin is None else origin.path
+        cutovers_done = 0 if settings is None else sum(cutover.group in lineage for cutover in settings.cuts)
+        return Role(lineage[cutovers_done], lineage[cutovers_done + 1 :])
 
     def begun(self) -> Begun | None:
-        """Return how a new group's store began; None: with its own journal."""
+        """Return the origin of a resharded group's store, or None if the store holds only the group's own journal."""
         with self.environment.begin() as transaction:
             return read_begun(transaction, self.state)
 
     def begin_as(self, begun: Begun) -> None:
-        """Take another group's journal for the beginning of this store's, which is empty."""
+        """Record that this empty store will start with another group's journal."""
         with writing(self.environment, self.folder) as transaction:
             write_begun(transaction, self.state, begun)
 
     def rows_at(self, positions: npt.NDArray[np.uint64]) -> Words:
-        """Return journal rows, shape (m, 16), in the order asked, as searches know them (`StoredTexts.as_found`)."""
+        """Return the rows at `positions`, shape (m, 16), in the same order, with the callers' own references
+        restored.
+        """
         return self.texts.as_found(self.journal.rows_at(positions))
 
     def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
-        """Append blocks in order, with what they bring beside their rows, within the caller's transaction."""
+        """Append blocks in order, together with their texts and account metadata, in the caller's transaction."""
         self.journal.append(transaction, blocks)
         self.texts.save(transaction, blocks)
         self.beside.save(transaction, blocks)
 
     def sweep(self) -> None:
-        """Delete what a process that ended left half-written and nothing refers to."""
+        """Delete the id run parts that a crash left behind and that the manifest does not list."""
         with writing(self.environment, self.folder) as transaction:
             self.runs.sweep(transaction, self.runs.manifest())
 
     def space(self, disk_bytes_spare: int = DISK_BYTES_SPARE) -> Space:
-        """Tell what room is left, so that writes are refused while what is logged can still be saved.
+        """Return the store's space usage, so that new writes can be refused while logged records can still be saved.
 
-        Pages that LMDB will use again count as used: this errs on the safe side. A store that was closed meanwhile, as
-        a snapshot takes its place, has the room that it had.
+        Pages that LMDB could reuse count as used, which errs on the safe side. A store that was closed for a snapshot
+        to replace it reports its last known usage.
         """
         used, free = self._map_bytes_used(), disk_bytes_free(self.folder)
         return Space(used, self.map_bytes_max, free, self._shortage(used, free, disk_bytes_spare))
 
     @property
     def is_map_short(self) -> bool:
-        """Whether the rest of the map is kept for what is logged: nothing that may wait is written any more."""
+        """Whether the rest of the map is reserved for journal blocks, so that merges and new checkpoints must wait."""
         return self.map_bytes_max - self._map_bytes_used() < self._map_bytes_spare
 
     def close(self) -> None:
-        """Close the environment; nothing read from it may be used any more."""
+        """Close the LMDB environment. Views of its data must not be used afterward."""
         with self._closing:
             self._is_closed = True
-        self.environment.close()  # it waits for who copies it
+        self.environment.close()  # This waits for a snapshot copy in progress.
 
     def __enter__(self) -> "Store":
-        """Open already; to be closed behind the block."""
+        """Return this store, which is already open."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close."""
+        """Close the store."""
         self.close()
 
     def _map_bytes_used(self) -> int:

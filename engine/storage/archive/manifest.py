@@ -1,17 +1,17 @@
-"""An archive: a folder with the journals of all groups of one cluster, and what is there of them.
+"""Defines the layout and the manifest of an archive, which is a folder with the journals of all groups of one cluster.
 
 ``archive.json``
-    the manifest, replaced whole: what it does not name does not count. Whoever carries an archive elsewhere carries it
-    last.
+    The manifest, which is replaced atomically. Data that it does not list is ignored. Copy it last when copying an
+    archive.
 ``group-N/blocks-000001`` and so on
-    the journal of group N: its blocks behind one another, as they are in the store. Only the last file grows.
+    The journal of group N: its blocks in sequence, exactly as in the store. Only the last file grows.
 ``group-N/tail``
-    what a group logged last that lost its majority (`tail.py`).
+    The last log records of a group that lost its majority (`tail.py`).
 ``secure``
-    there once the cluster's ports speak TLS, so that a cluster that is made of the archive stays closed. Not in the
-    manifest, which earlier versions refuse if it says more.
+    Present if the cluster uses TLS, so that a restored cluster also requires it. This is not a manifest field, because
+    earlier releases reject a manifest with unknown fields.
 ``lock``
-    held while somebody writes.
+    Locked while a backup writes.
 """
 
 import calendar
@@ -33,73 +33,82 @@ MANIFEST_VERSION: Final = 1
 
 
 class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One file of blocks."""
+    """One file of journal blocks in an archive."""
 
     name: str
     bytes: int
-    """That count; what follows was being written when a backup ended early."""
+    """The number of committed bytes in the file. Any bytes after them come from an interrupted backup."""
 
 
 class ArchivedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The journal of one group, from its first block on."""
+    """The manifest's description of one group's archived journal, which is complete from the first block."""
 
     group: int
     parts: tuple[Part, ...] = ()
     log_index: int = 0
-    """Of the last block; likewise what follows."""
+    """The log index of the last archived block. `term`, `position` and `hash` describe the same block."""
     term: int = 0
     position: int = 0
-    """Behind its last row."""
+    """The journal position after the last archived row."""
     hash: str = GENESIS_HASH.hex()
     first_ns: int = 0
-    """Time of the first block."""
+    """The timestamp of the first archived block."""
     last_ns: int = 0
     ahead: tuple[tuple[int, int], ...] = ()
-    """Spans of time, first and end, within which this group had obeyed what other groups logged at their end only, as
-    their clocks were ahead: no moment within them is whole over all groups. Ascending, and apart."""
+    """Time spans, as (start, end), that cannot be restored consistently.
+
+    In each, this group had applied steps that a group with a faster clock logged only at the span's end. The spans are
+    ascending and disjoint.
+    """
     path: tuple[int, ...] = ()
-    """Of a group that was added: with whose journals its own begins (`engine.core.reshard_history`), in order, and
-    itself;"""
+    """For a group that resharding added, the groups whose journals make up its journal, in order and ending with itself
+    (`engine.core.reshard_history`).
+    """
     own_ns: int = 0
-    """since when it has accounts."""
+    """For a group that resharding added, the time of the cutover that gave it accounts."""
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What an archive holds."""
+    """The list of an archive's contents: the cluster id and the archived journal of each group."""
 
     cluster_id: str
     groups: tuple[ArchivedGroup, ...] = ()
-    """By ascending number; none before the first backup has ended."""
+    """The archived groups in ascending order. Empty until the first backup completes."""
     version: int = MANIFEST_VERSION
 
     @property
     def first_ns(self) -> int:
-        """The first moment at which all groups had begun."""
-        return max((one.first_ns for one in self.groups), default=0)
+        """The earliest time at which every group's journal had started."""
+        return max((group.first_ns for group in self.groups), default=0)
 
     @property
     def last_ns(self) -> int:
-        """The last moment up to which all is there that any group logged."""
-        return min((one.last_ns for one in self.groups), default=0)
+        """The latest time up to which every group's journal is archived."""
+        return min((group.last_ns for group in self.groups), default=0)
 
     def serving_at(self, time_ns: int) -> "Manifest":
-        """Return the same without groups that had no accounts yet at a moment."""
-        return self.of([one.group for one in self.groups if one.own_ns <= time_ns])
+        """Return a copy of the manifest without the groups that had no accounts yet at `time_ns`."""
+        return self.of([group.group for group in self.groups if group.own_ns <= time_ns])
 
     def of(self, groups: Collection[int]) -> "Manifest":
-        """Return the same with these groups alone."""
-        return msgspec.structs.replace(self, groups=tuple(one for one in self.groups if one.group in groups))
+        """Return a copy of the manifest that lists only the given groups."""
+        return msgspec.structs.replace(self, groups=tuple(group for group in self.groups if group.group in groups))
 
     def added_to(self, known: Collection[int]) -> ArchivedGroup | None:
-        """Return the first group that was added and is not among those that somebody knows; None if there is none."""
-        added = [one for one in self.groups if one.path and one.group not in known]
-        return min(added, key=lambda one: one.own_ns, default=None)
+        """Return the earliest group that resharding added and that is not in `known_groups`, or None if there
+        is none.
+        """
+        added = [group for group in self.groups if group.path and group.group not in known]
+        return min(added, key=lambda group: group.own_ns, default=None)
 
     def whole_at(self, time_ns: int) -> int:
-        """Return the last moment up to `time_ns` at which what any group had obeyed was there in the others; before
-        `first_ns` if there is none."""
+        """Return the latest time up to `time_ns` at which no group had applied a step that another group had not logged
+        yet.
+
+        The result is before `first_ns` if there is no such time.
+        """
         while True:
-            spans = (span for one in self.groups for span in one.ahead)
+            spans = (span for group in self.groups for span in group.ahead)
             first_ns = min((first for first, end in spans if first <= time_ns < end), default=None)
             if first_ns is None:
                 return time_ns
@@ -107,42 +116,47 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _Sealed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The contents of the manifest file: the encoded manifest and its BLAKE3 digest."""
+
     blake3: str
     archive: msgspec.Raw
 
 
 def is_archive(folder: Path) -> bool:
-    """Whether a folder holds an archive."""
+    """Return whether a folder contains an archive manifest."""
     return (folder / MANIFEST_FILE).is_file()
 
 
 def is_secure(folder: Path) -> bool:
-    """Whether an archive is of a cluster whose ports spoke TLS."""
+    """Return whether the archived cluster used TLS."""
     return (folder / SECURE_FILE).exists()
 
 
 def read_manifest(folder: Path) -> Manifest:
-    """Read what an archive holds; raises `EngineStopped`."""
+    """Read and verify an archive's manifest. Raises `EngineStopped`."""
     path = folder / MANIFEST_FILE
     require(path.is_file(), ExitCode.DATA_MISSING, f"{folder} holds no archive: name the folder given to `backup`")
     try:
         sealed = msgspec.json.decode(path.read_bytes(), type=_Sealed)
         if sealed.blake3 == blake3(sealed.archive).hexdigest():
             return msgspec.json.decode(sealed.archive, type=Manifest)
-        why = "its digest does not fit"
+        reason = "its digest does not match"
     except (msgspec.MsgspecError, UnicodeDecodeError, OSError) as error:
-        why = str(error)
-    raise EngineStopped(ExitCode.DATA_DAMAGED, f"{path} is damaged or of a later version ({why}): use another copy")
+        reason = str(error)
+    raise EngineStopped(ExitCode.DATA_DAMAGED, f"{path} is damaged or of a later version ({reason}): use another copy")
 
 
 def write_manifest(folder: Path, manifest: Manifest) -> None:
-    """Let this count from now on, durably."""
+    """Replace an archive's manifest atomically and durably."""
     data = msgspec.json.encode(manifest)
     write_durably(folder / MANIFEST_FILE, msgspec.json.encode(_Sealed(blake3(data).hexdigest(), msgspec.Raw(data))))
 
 
 def joined(spans: tuple[tuple[int, int], ...], new: tuple[int, int] | None) -> tuple[tuple[int, int], ...]:
-    """Add a span that begins no earlier than the others."""
+    """Append a time span to ascending spans, merging it with the last if they overlap.
+
+    It must not start before them.
+    """
     if new is None:
         return spans
     if spans and new[0] <= spans[-1][1]:
@@ -151,35 +165,37 @@ def joined(spans: tuple[tuple[int, int], ...], new: tuple[int, int] | None) -> t
 
 
 def folder_of(archive: Path, group: int) -> Path:
-    """Return where the files of a group are."""
+    """Return the folder that holds one group's files within an archive."""
     return archive / f"group-{group}"
 
 
-# Several archives of one cluster in one folder, each named after the time at which it was begun: which is to be read.
+# A folder may hold several archives of one cluster, each named after the time at which it was started.
 #
-# Each holds the whole journal, since a restore needs all of it: so an older one brings no moment that a newer one
-# lacks, but a copy that shares no file with it.
+# Each archive holds the whole journal, because a restore needs all of it. An older archive therefore offers no
+# additional points in time, only an independent copy.
 
 NS_PER_S: Final = 10**9
 NAME: Final = "%Y-%m-%dT%H%M%SZ"
 
 
 def archives_in(folder: Path) -> dict[Path, int]:
-    """Return the archives of a folder that keeps several, the oldest first, and when each was begun, ns UTC."""
-    found = {}
+    """Return the archives inside a folder, oldest first, each with its start time in ns UTC."""
+    archives = {}
     for path in sorted(folder.iterdir()) if folder.is_dir() else ():
         try:
-            begun = time.strptime(path.name, NAME)
+            started_at = time.strptime(path.name, NAME)
         except ValueError:
             continue
         if is_archive(path):
-            found[path] = calendar.timegm(begun) * NS_PER_S
-    return found
+            archives[path] = calendar.timegm(started_at) * NS_PER_S
+    return archives
 
 
 def newest_archive(folder: Path) -> Path:
-    """Return the archive to read: the folder itself, or the newest one in it that a backup has ended. Raises
-    `EngineStopped`."""
+    """Return `folder` if it is an archive, and otherwise its newest archive that has a completed backup.
+
+    Raises `EngineStopped`.
+    """
     if is_archive(folder):
         return folder
-    return next((one for one in reversed(archives_in(folder)) if read_manifest(one).groups), folder)
+    return next((archive for archive in reversed(archives_in(folder)) if read_manifest(archive).groups), folder)

@@ -1,4 +1,4 @@
-"""Reading an archive: each block checked against the one before it, and the last one against the manifest."""
+"""Reads an archive, verifying each block against the previous block and the last block against the manifest."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -34,31 +34,34 @@ _USE_ANOTHER: Final = "use another copy of the archive"
 
 
 def read_blocks(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> Blocks:
-    """Yield the blocks of a group up to a moment, or all; raises `EngineStopped(DATA_DAMAGED)`, naming the place."""
-    before, before_ns = Head(), 0
+    """Yield a group's verified blocks up to `until_ns`, or all if it is None. Raises `EngineStopped(DATA_DAMAGED)`."""
+    previous_head, previous_ns = Head(), 0
     for part in group.parts:
         path = folder_of(archive, group.group) / part.name
         try:
-            for data in _pieces(path, part, before):
-                header = follows(data, before, path)
+            for data in _pieces(path, part, previous_head):
+                header = follows(data, previous_head, path)
                 if until_ns is not None and header.timestamp_ns > until_ns:
                     return
-                before = head_behind(header)
-                before_ns = header.timestamp_ns
+                previous_head = head_behind(header)
+                previous_ns = header.timestamp_ns
                 yield header, data
-        except EngineStopped as damaged:
-            raise with_moment(damaged, before_ns) from damaged
-    ends_at = Head(group.log_index, group.term, group.position, bytes.fromhex(group.hash))
+        except EngineStopped as error:
+            raise with_moment(error, previous_ns) from error
+    expected_head = Head(group.log_index, group.term, group.position, bytes.fromhex(group.hash))
     require(
-        before == ends_at,
+        previous_head == expected_head,
         ExitCode.DATA_DAMAGED,
-        f"the archived journal of group {group.group} ends at log index {before.log_index}, the manifest says "
-        f"{ends_at.log_index}: {_USE_ANOTHER}",
+        f"the archived journal of group {group.group} ends at log index {previous_head.log_index}, the manifest says "
+        f"{expected_head.log_index}: {_USE_ANOTHER}",
     )
 
 
 def follows(data: bytes | memoryview, before: Head, place: object) -> BlockHeader:
-    """Check that a block is whole, and the next one behind `before`; raises `EngineStopped(DATA_DAMAGED)`."""
+    """Verify that a block is intact and directly follows `previous_head`, and return its header.
+
+    Raises `EngineStopped(DATA_DAMAGED)`, whose message names `location`.
+    """
     try:
         header = check_block(data, before.hash)
         if header.first_position != before.next_position or header.log_index <= before.log_index:
@@ -69,66 +72,67 @@ def follows(data: bytes | memoryview, before: Head, place: object) -> BlockHeade
 
 
 def head_behind(header: BlockHeader) -> Head:
-    """Return where a journal stands that ends with this block."""
+    """Return the head of a journal whose last block has this header."""
     return Head(header.log_index, header.term, header.end_position, header.hash)
 
 
 def _pieces(path: Path, part: Part, before: Head) -> Iterator[bytes]:
-    """Yield the bytes of one block after the other."""
-    left = part.bytes
+    """Yield the encoded blocks of one archive file, without verifying their hashes."""
+    bytes_left = part.bytes
     try:
         with path.open("rb") as file:
-            while left:
-                data = _next_block(file, left)
-                left -= len(data)
+            while bytes_left:
+                data = _next_block(file, bytes_left)
+                bytes_left -= len(data)
                 yield data
     except OSError as error:
         raise _damaged(path, before, f"it cannot be read: {error.strerror or error}") from error
     except BlockDamaged as error:
-        raise _damaged(path, before, f"{part.bytes - left} bytes are sound, and then {error}") from error
+        raise _damaged(path, before, f"{part.bytes - bytes_left} bytes are intact, and then {error}") from error
 
 
 def _next_block(file: IO[bytes], left: int) -> bytes:
-    head = file.read(HEADER_BYTES)
-    size = peek_header(head).block_bytes
+    header_bytes = file.read(HEADER_BYTES)
+    size = peek_header(header_bytes).block_bytes
     if size > left:
-        raise BlockDamaged(f"a block of {size} bytes where {left} are left")
-    data = head + file.read(size - HEADER_BYTES)
+        raise BlockDamaged(f"a block claims {size} bytes, but only {left} are left")
+    data = header_bytes + file.read(size - HEADER_BYTES)
     if len(data) < size:
         raise BlockDamaged("the file ends within a block")
     return data
 
 
 def with_moment(damaged: EngineStopped, before_ns: int) -> EngineStopped:
-    """Say which moment can still be restored, for which the damaged block need not be read: that before the last sound
-    one."""
+    """Add to a damage error the latest time that can still be restored, which is just before the last intact block."""
     if not before_ns:
         return damaged
     return EngineStopped(damaged.code, f"{damaged}, or `restore --at {time_text(before_ns - 1)}` or earlier")
 
 
 def _damaged(place: object, before: Head, why: str) -> EngineStopped:
-    words = f"{place} is damaged behind log index {before.log_index} ({why})"
-    return EngineStopped(ExitCode.DATA_DAMAGED, f"{words}: {_USE_ANOTHER}")
+    message = f"{place} is damaged after log index {before.log_index} ({why})"
+    return EngineStopped(ExitCode.DATA_DAMAGED, f"{message}: {_USE_ANOTHER}")
 
 
-# Reading the archived journal of a group on from where somebody has it, as the archive grows.
+# Incremental reading of a growing archive, as a standby does.
 
 PORTION_BYTES: Final = 4 << 20
 
 
 class ArchivedJournal:
-    """One group's. Remembers its place; what it gives is not checked: whoever takes it does."""
+    """Reads one group's journal incrementally from a growing archive. The caller must verify the blocks."""
 
     def __init__(self, archive: Path, group: int, log_index: int) -> None:
-        """Go on behind the block of a log index."""
+        """Start reading after the block with `log_index`."""
         self._folder, self._log_index = folder_of(archive, group), log_index
         self._part = self._offset = 0
 
     def next_blocks(self, archived: ArchivedGroup, until_ns: int) -> list[bytes]:
-        """Return the next blocks up to a moment, some megabytes of them; none behind the last one. Raises
-        `EngineStopped`."""
-        found: list[bytes] = []
+        """Return the next few megabytes of blocks up to `until_ns`, or an empty list at the end.
+
+        Raises `EngineStopped`.
+        """
+        blocks: list[bytes] = []
         size = 0
         while size < PORTION_BYTES and self._part < len(archived.parts):
             part = archived.parts[self._part]
@@ -144,31 +148,34 @@ class ArchivedJournal:
             if data is None:
                 break
             if data:
-                found.append(data)
+                blocks.append(data)
                 size += len(data)
-        return found
+        return blocks
 
     def _has_all_of(self, archived: ArchivedGroup, number: int) -> bool:
-        """Whether all blocks of a file are known, as the next one begins with a known one: there may be many."""
+        """Return whether a whole file can be skipped, because the next file starts with a block that was
+        already read.
+        """
         if number + 1 == len(archived.parts) or not archived.parts[number + 1].bytes:
             return False
         with self._reading(archived.parts[number + 1]) as file:
             return peek_header(file.read(HEADER_BYTES)).log_index <= self._log_index
 
     def _block(self, part: Part, until_ns: int) -> bytes | None:
-        """Return the next block, empty if all that is left of the file is known already; None if it is of a later
-        moment."""
+        """Return the next unread block of a file, b"" at the end of the file, or None if the block is later than
+        `until_ns`.
+        """
         with self._reading(part) as file:
             while self._offset < part.bytes:
                 file.seek(self._offset)
-                header = peek_header(head := file.read(HEADER_BYTES))
+                header = peek_header(header_bytes := file.read(HEADER_BYTES))
                 if header.timestamp_ns > until_ns:
                     return None
-                length = peek_length(head)
+                length = peek_length(header_bytes)
                 self._offset += length
                 if header.log_index > self._log_index:
                     self._log_index = header.log_index
-                    return head + file.read(length - HEADER_BYTES)
+                    return header_bytes + file.read(length - HEADER_BYTES)
         return b""
 
     @contextmanager
@@ -178,79 +185,94 @@ class ArchivedJournal:
             with path.open("rb", buffering=0) as file:
                 yield file
         except (OSError, BlockDamaged) as error:
-            words = f"{path} cannot be read on behind log index {self._log_index} ({error})"
-            raise EngineStopped(ExitCode.DATA_DAMAGED, f"{words}: use another copy of the archive") from error
+            message = f"{path} cannot be read after log index {self._log_index} ({error})"
+            raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message}: use another copy of the archive") from error
 
 
-# Reading an archive again, so that damage is known before it is needed.
+# Scrubbing rereads an archive, so that damage is found before the archive is needed.
 
 
 def reread(archive: Path, manifest: Manifest) -> Iterator[int]:
-    """Check all that counts, block by block; yield the bytes of each. Raises `EngineStopped(DATA_DAMAGED)`."""
+    """Verify every committed block and tail of an archive, yielding each block's size.
+
+    Raises `EngineStopped(DATA_DAMAGED)`.
+    """
     for group in manifest.groups:
         for _, data in read_blocks(archive, group):
             yield len(data)
         read_tail(archive, group)
 
 
-# How far each group is restored behind the last moment that all of them have, where some lost what they logged last: up
-# to the first record that needs what another group has no more.
+# If some groups lost their last records, each group is restored past the common point in time up to its first record
+# that depends on a lost record.
 #
-# Who decided a transaction needs what the others had reserved for it, and who was told needs the decision. Behind a
-# record that needs what is lost nothing can stay: each judges by all before it. What others decided among themselves
-# stays, however long one of them was away.
+# A coordinator's decision depends on what the participants prepared, and a participant's commit depends on the
+# decision. No record after one with a lost dependency can be kept, because each record is validated against all earlier
+# ones. Transactions among the other groups are kept, however long one group was unavailable.
 
 I64Array = npt.NDArray[np.int64]
 
 NOBODY: Final = -1
-"""Has what a record needs: accounts that went to a new group by it stay, as that one had none at the moment, and an
-account has no bucket whose home may not know that it is split."""
+"""The source of a dependency that can never be met.
+
+Restoring stops before a cutover, because the new group had no accounts at the common time. It also stops before a new
+bucket, because the account's home group may not know of the split.
+"""
 
 
 class _Needs(NamedTuple):
-    """What the records of one group need of others, behind the moment."""
+    """The dependencies on other groups of one group's records after the common point in time."""
 
     reach_ns: int
-    """Until when the group itself is in the archive."""
+    """The time up to which the group's own records are archived."""
     logged_ns: I64Array
-    """Shape (n,): ascending."""
+    """Shape (n,): the ascending times of the records that have a dependency."""
     sources: I64Array
-    """Shape (n,): the other group, or `NOBODY`."""
+    """Shape (n,): the group that each record depends on, or `UNSATISFIABLE_SOURCE`."""
     needed_ns: I64Array
-    """Shape (n,): up to when that must be there."""
+    """Shape (n,): the time up to which that other group must be restored."""
 
 
 def ends_beyond(archive: Path, manifest: Manifest, tails: Tails, moment_ns: int) -> dict[int, int]:
-    """Return until when the records of each group are restored. Raises `EngineStopped(DATA_DAMAGED)`."""
-    needs = {one.group: _needs_of(archive, one, tails.get(one.group, ()), moment_ns) for one in manifest.groups}
-    ends = np.full(GROUPS_MAX + 1, moment_ns)  # also of groups that the archive lacks; the last one is nobody's
-    for group, one in needs.items():
-        ends[group] = one.reach_ns
+    """Return, for each group, the latest time to which it can be restored without depending on a lost record.
+
+    `moment_ns` is the last time that all groups have. Raises `EngineStopped(DATA_DAMAGED)`.
+    """
+    needs = {
+        archived.group: _needs_of(archive, archived, tails.get(archived.group, ()), moment_ns)
+        for archived in manifest.groups
+    }
+    # Also covers groups that are not archived. The last element is for `UNSATISFIABLE_SOURCE`.
+    ends = np.full(GROUPS_MAX + 1, moment_ns)
+    for group, group_needs in needs.items():
+        ends[group] = group_needs.reach_ns
     ends[NOBODY] = -1
     is_settled = False
     while not is_settled:
         is_settled = True
-        for group, one in needs.items():
-            lacking = np.flatnonzero((one.logged_ns <= ends[group]) & (one.needed_ns > ends[one.sources]))
-            if len(lacking):
-                ends[group], is_settled = one.logged_ns[lacking[0]] - 1, False
+        for group, group_needs in needs.items():
+            unmet = np.flatnonzero(
+                (group_needs.logged_ns <= ends[group]) & (group_needs.needed_ns > ends[group_needs.sources])
+            )
+            if len(unmet):
+                ends[group], is_settled = group_needs.logged_ns[unmet[0]] - 1, False
     return {group: int(ends[group]) for group in needs}
 
 
 def _needs_of(archive: Path, group: ArchivedGroup, tail: Iterable[Logged], moment_ns: int) -> _Needs:
-    found, reach_ns = [np.empty((0, 3), np.int64)], moment_ns
-    for logged_ns, rows, needs in _records(archive, group, tail, moment_ns):
-        reach_ns = logged_ns + max(0, rows - 1)  # each row is booked a nanosecond after the one before
+    dependencies, reach_ns = [np.empty((0, 3), np.int64)], moment_ns
+    for logged_ns, row_count, needs in _records(archive, group, tail, moment_ns):
+        reach_ns = logged_ns + max(0, row_count - 1)  # Each row is booked one nanosecond after the previous row.
         if len(needs):
-            found.append(np.column_stack((np.full(len(needs), logged_ns), needs)))
-    logged, sources, needed = np.concatenate(found).T
+            dependencies.append(np.column_stack((np.full(len(needs), logged_ns), needs)))
+    logged, sources, needed = np.concatenate(dependencies).T
     return _Needs(reach_ns, logged, sources, needed)
 
 
 def _records(
     archive: Path, group: ArchivedGroup, tail: Iterable[Logged], moment_ns: int
 ) -> Iterator[tuple[int, int, I64Array]]:
-    """Yield of each record behind the moment when it was logged, how many rows it has, and what it needs."""
+    """Yield the time, the row count and the dependencies of each of a group's records after `moment_ns`."""
     for header, data in read_blocks(archive, group):
         if header.timestamp_ns > moment_ns:
             block = decode_block(data)
@@ -264,7 +286,7 @@ def _records(
 
 
 def _needs(kind: RecordKind, extra: bytes, rows: Words, steps: StepRecord | None, group: int) -> I64Array:
-    """Return which groups a record needs up to when, shape (n, 2)."""
+    """Return a record's dependencies as pairs of (group, time up to which it is needed), shape (n, 2)."""
     if cut_by(kind, extra) is not None or (kinds_of(rows[:, LAST]) == Kind.BUCKET).any():
         return np.array([[NOBODY, 0]])
     if steps is None:
@@ -273,18 +295,18 @@ def _needs(kind: RecordKind, extra: bytes, rows: Words, steps: StepRecord | None
 
 
 def _needs_of_steps(record: StepRecord, group: int) -> I64Array:
-    """Return the latest time that the steps need of each other group."""
-    steps, brought = record.steps, times_brought(record)
-    if not brought.any():
+    """Return the latest time that a record's steps need from each other group, as pairs of (group, time)."""
+    steps, remote_times = record.steps, times_brought(record)
+    if not remote_times.any():
         return np.empty((0, 2), np.int64)
     times = np.zeros(len(steps), np.uint64)
-    times[brings_time(steps)] = brought
+    times[brings_time(steps)] = remote_times
     needed = np.zeros(GROUPS_MAX, np.uint64)
-    told = steps["step"] != Step.DECIDE
-    np.maximum.at(needed, steps["decider"][told], times[told])
-    decided = np.repeat(np.where(told, 0, times), steps["rows"])
+    is_participant_step = steps["step"] != Step.DECIDE
+    np.maximum.at(needed, steps["decider"][is_participant_step], times[is_participant_step])
+    decision_times = np.repeat(np.where(is_participant_step, 0, times), steps["rows"])
     for side in record.sides.T:
-        np.maximum.at(needed, side, decided)
+        np.maximum.at(needed, side, decision_times)
     needed[group] = 0
     sources = np.flatnonzero(needed)
     return np.column_stack((sources, needed[sources].astype(np.int64)))

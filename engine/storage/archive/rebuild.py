@@ -1,4 +1,4 @@
-"""From archived blocks to a store: they are put into a new one as they are, and all else in it is made from them."""
+"""Rebuilds a store from archived blocks. The blocks are copied unchanged, and all other data is derived from them."""
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -20,9 +20,9 @@ from engine.storage.state_machine import StateMachine
 from engine.storage.store import Store
 
 TRANSACTION_BYTES: Final = 64 << 20
-"""Of blocks put into the store at a time."""
+"""Size of the blocks written to the store in one transaction."""
 PORTION_BYTES: Final = 2 << 30
-"""After so many, a checkpoint is made: what a start keeps in memory is bounded."""
+"""A rebuild writes a checkpoint after this many bytes of blocks, which bounds the memory that recovery needs."""
 
 
 def _map_bytes(limits: StoreLimits) -> int:
@@ -46,8 +46,10 @@ def rebuild(
     limits: StoreLimits = DEFAULT_LIMITS,
     path: tuple[int, ...] = (),
 ) -> Settings:
-    """Make the store of a new data folder from the blocks of a group, and return the settings that hold at its end.
-    path: see `ArchivedGroup`. Raises `EngineStopped`."""
+    """Build a new data folder's store from a group's blocks, and return the settings in effect at the end.
+
+    `lineage` is `ArchivedGroup.path`. Raises `EngineStopped`.
+    """
     if path:
         with Store(folder.store, map_bytes_max=_map_bytes(limits)) as store:
             store.begin_as(Begun(path, copies=False))
@@ -61,22 +63,22 @@ def rebuild(
 
 
 def _put_portion(folder: DataFolder, blocks: Blocks, limits: StoreLimits) -> bool:
-    """Put the next blocks into the store; return whether there may be more."""
+    """Write up to `REBUILD_PORTION_BYTES` of blocks to the store, and return whether more may follow."""
     with Store(folder.store, map_bytes_max=_map_bytes(limits)) as store:
-        waiting: list[PackedBlock] = []
-        put_bytes = waiting_bytes = 0
+        batch: list[PackedBlock] = []
+        written_bytes = batch_bytes = 0
         head = store.head()
         for header, data in blocks:
-            waiting.append(PackedBlock(header.first_position, header.log_index, data))
-            waiting_bytes += len(data)
+            batch.append(PackedBlock(header.first_position, header.log_index, data))
+            batch_bytes += len(data)
             head = head_behind(header)
-            if waiting_bytes >= TRANSACTION_BYTES:
-                _put(store, waiting, head)
-                put_bytes, waiting_bytes = put_bytes + waiting_bytes, 0
-                waiting.clear()
-            if put_bytes >= PORTION_BYTES:
+            if batch_bytes >= TRANSACTION_BYTES:
+                _put(store, batch, head)
+                written_bytes, batch_bytes = written_bytes + batch_bytes, 0
+                batch.clear()
+            if written_bytes >= PORTION_BYTES:
                 return True
-        _put(store, waiting, head)
+        _put(store, batch, head)
         return False
 
 
@@ -87,27 +89,29 @@ def _put(store: Store, blocks: Sequence[PackedBlock], head: Head) -> None:
 
 
 class Standing(NamedTuple):
-    """Where a store stands."""
+    """The journal head, time and settings that a store has reached."""
 
     head: Head
     time_ns: int
-    """Of the last block."""
+    """The timestamp of the store's last block, or 0 if it has none."""
     settings: Settings
 
 
 def standing(folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS) -> Standing:
-    """Return where a store stands. Raises `EngineStopped`."""
+    """Open a store and return the head, time and settings that it has reached. Raises `EngineStopped`."""
     machine = _open_machine(folder, group, limits)
-    head, last, settings = machine.head, machine.store.journal.last_header(), machine.book.settings
+    head, last_header, settings = machine.head, machine.store.journal.last_header(), machine.book.settings
     machine.close()
-    return Standing(head, 0 if last is None else last.timestamp_ns, _existing(settings, group))
+    return Standing(head, 0 if last_header is None else last_header.timestamp_ns, _existing(settings, group))
 
 
 def apply_tail(
     folder: DataFolder, archived: ArchivedGroup, records: Sequence[Logged], limits: StoreLimits = DEFAULT_LIMITS
 ) -> Settings:
-    """Apply log records behind the archived journal, if all of it was restored, as the replica would have that had
-    them, and return the settings that hold then. Raises `EngineStopped`."""
+    """Apply a group's tail records as the surviving replica would have, and return the resulting settings.
+
+    Nothing is applied unless the whole archived journal was restored. Raises `EngineStopped`.
+    """
     machine = _open_machine(folder, archived.group, limits)
     if machine.head.hash.hex() == archived.hash:
         for logged in records:
@@ -120,8 +124,7 @@ def apply_tail(
 def make_own(
     folder: DataFolder, group: int, changes: Sequence[Change], asked: Caller, limits: StoreLimits = DEFAULT_LIMITS
 ) -> tuple[Head, Settings]:
-    """Log changes of the settings behind what was restored, and return where the store ends and the settings there.
-    Raises `EngineStopped`."""
+    """Append settings changes to a restored store, and return its new head and settings. Raises `EngineStopped`."""
     machine = _open_machine(folder, group, limits)
     for change in changes:
         record = encode_log_record(
@@ -134,30 +137,37 @@ def make_own(
 
 
 def _existing(settings: Settings | None, group: int) -> Settings:
-    """Return the settings of a group; raises `EngineStopped` where there are none."""
+    """Return `settings`, or raise `EngineStopped` if the restored group has none."""
     if settings is None:
         raise EngineStopped(ExitCode.DATA_DAMAGED, f"the archive has no settings of group {group}: use another copy")
     return settings
 
 
 def changes_to(cluster_id: str, own: Settings, all_settings: Sequence[Settings]) -> list[Change]:
-    """Return what makes a group's settings those of a new cluster, with whatever any group had: the moment that was
-    restored may lie within a change that not all of them had taken over."""
+    """Return the changes that move a restored group to a new cluster id and bring it level with all other groups.
+
+    The restored time may fall in the middle of a settings change that only some groups had applied.
+    """
     changes: list[Change] = []
-    ledgers = {ledger.ledger: ledger for one in all_settings for ledger in one.ledgers}
-    opened = {ledger.ledger for one in all_settings for ledger in one.ledgers if ledger.ledger not in one.announced}
-    known = {one.ledger for one in own.ledgers}
+    ledgers = {ledger.ledger: ledger for settings in all_settings for ledger in settings.ledgers}
+    open_ledgers = {
+        ledger.ledger
+        for settings in all_settings
+        for ledger in settings.ledgers
+        if ledger.ledger not in settings.announced
+    }
+    known_ledgers = {ledger.ledger for ledger in own.ledgers}
     for number, ledger in sorted(ledgers.items()):
-        if number not in known:
+        if number not in known_ledgers:
             changes.append(AnnounceLedger(number, ledger.code, ledger.scale))
-        if number in opened and (number not in known or number in own.announced):
+        if number in open_ledgers and (number not in known_ledgers or number in own.announced):
             changes.append(OpenLedger(number))
-    newest = max((one.roles for one in all_settings), key=lambda roles: roles.version)
-    if newest.version > own.roles.version:
-        changes.append(SetRoles(newest))
-    calendar = max((one.days.calendar for one in all_settings), key=lambda one: one.version)
+    newest_roles = max((settings.roles for settings in all_settings), key=lambda roles: roles.version)
+    if newest_roles.version > own.roles.version:
+        changes.append(SetRoles(newest_roles))
+    calendar = max((candidate.days.calendar for candidate in all_settings), key=lambda candidate: candidate.version)
     if calendar.version > own.days.calendar.version:
         changes.append(SetCalendar(calendar))
-    closed = max((one.days.closed for one in all_settings), key=len)
-    changes += map(CloseDay, closed[len(own.days.closed) :])
+    closed_days = max((settings.days.closed for settings in all_settings), key=len)
+    changes += map(CloseDay, closed_days[len(own.days.closed) :])
     return [*changes, BecomeCluster(cluster_id)]

@@ -1,4 +1,4 @@
-"""Judging an archive offline, from the first block of each group on."""
+"""Verifies an archive offline, starting from each group's first block."""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -16,7 +16,7 @@ from engine.storage.verify.report import expect
 
 
 class GroupReport(NamedTuple):
-    """What the archive has of one group: all of it was checked and fits."""
+    """The summary of one group whose archived journal passed verification."""
 
     group: int
     log_index: int
@@ -26,7 +26,7 @@ class GroupReport(NamedTuple):
     outcomes_judged: bool
 
     def sentence(self) -> str:
-        """Say it in one sentence."""
+        """Format the summary as one line of output."""
         judged = "judged again by the rules" if self.outcomes_judged else "replayed (not judged again)"
         return (
             f"group {self.group}: verified {self.rows} journal rows up to log index {self.log_index}: {judged}; "
@@ -35,25 +35,29 @@ class GroupReport(NamedTuple):
 
 
 def verify_archive(archive: Path, *, outcomes: bool = True) -> list[GroupReport]:
-    """Check every byte that counts, the chain of hashes and every sum, and with `outcomes` that the plain model gives
-    every row. Raises `EngineStopped`: DATA_DAMAGED, or CHECK_FAILED for what does not follow from the rules."""
+    """Verify an archive's committed bytes, hash chains and trial balances.
+
+    If `outcomes` is true, the reference model must also reproduce every row. Raises `EngineStopped`, with DATA_DAMAGED
+    for corruption or CHECK_FAILED for a result that breaks the rules.
+    """
     manifest = read_manifest(archive)
     reports = [_verify(archive, group, outcomes) for group in manifest.groups]
-    with_tails(manifest, read_tails(archive, manifest))  # what a restore would apply behind them
+    # Check that the tails can be decoded, because a restore applies them.
+    with_tails(manifest, read_tails(archive, manifest))
     return reports
 
 
 def _verify(archive: Path, archived: ArchivedGroup, outcomes: bool) -> GroupReport:
-    path = archived.path or (archived.group,)
-    role = Role(path[0], path[1:])
-    book, judge = Book(role.group, becomes=role.becomes), Outcomes(*role)
+    lineage = archived.path or (archived.group,)
+    role = Role(lineage[0], lineage[1:])
+    book, outcome_checker = Book(role.group, becomes=role.becomes), Outcomes(*role)
     for _, data in read_blocks(archive, archived):
         block = decode_block(data)
         if outcomes:
-            judge.judge(block)
+            outcome_checker.judge(block)
         replay_block(book, block)
     if outcomes:
-        judge.compare(book)
+        outcome_checker.compare(book)
     for balance in trial_balances(book):
         expect(balance.is_even, f"the book of group {archived.group} in ledger {balance.ledger} is not even: {balance}")
     return GroupReport(

@@ -1,5 +1,7 @@
-"""Writing an archive: blocks are added as they come, each checked against the one before it, and count once the
-manifest says so. Whatever ends a backup, the archive is what it was when the manifest was last written.
+"""Appends journal blocks to an archive, verifying each block against the previous one.
+
+Blocks become part of the archive only when the manifest lists them. However a backup ends, the archive is as its last
+manifest describes it.
 """
 
 import contextlib
@@ -46,32 +48,32 @@ from engine.storage.journal.journal import Head
 from engine.storage.journal.pages import Place
 from engine.storage.journal.step_rows import steps_of_block, times_brought
 
-# A file that only grows, written past the kernel's cache where the file system allows that.
+# Block files are written with direct I/O if the file system supports it.
 #
-# Nobody reads soon what a backup writes, and filling pages of the cache costs more processor time than all else that a
-# backup does: those who post meanwhile would miss it.
+# A backup's output is not read soon, and filling the page cache would cost more processor time than the rest of the
+# backup. Payments on the same machine need that time.
 
 BUFFER_BYTES: Final = 1 << 20
 SECTOR_BYTES: Final = 4096
-"""Whole ones are written, from whole pages of memory: all that disks ask for."""
+"""Alignment of the offsets, sizes and buffers of direct writes. It satisfies all disks."""
 
 
 class GrowingFile:
-    """Not for several threads at a time."""
+    """An append-only file that bypasses the page cache if possible. It is not thread-safe."""
 
     def __init__(self, path: Path, size: int) -> None:
-        """Go on behind the first `size` bytes; what else is there is dropped."""
+        """Open the file for appending after its first `size` bytes, and discard any bytes beyond them."""
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
         os.truncate(self._descriptor, size)
         self._buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES))
         self._filled = size % SECTOR_BYTES
         self._at = size - self._filled
-        """Where the buffer belongs in the file."""
+        """The file offset at which the buffer starts."""
         os.preadv(self._descriptor, [self._buffer[: self._filled]], self._at)
         self._go_past_cache(os.O_DIRECT)
 
     def write(self, data: memoryview) -> None:
-        """Add bytes; raises `OSError`."""
+        """Append bytes through the buffer. Raises `OSError`."""
         while data:
             part = data[: BUFFER_BYTES - self._filled]
             self._buffer[self._filled : self._filled + len(part)] = part
@@ -82,68 +84,74 @@ class GrowingFile:
                 self._at, self._filled = self._at + BUFFER_BYTES, 0
 
     def flush(self) -> int:
-        """Hand everything to the disk; return the descriptor, to be synced. Raises `OSError`."""
-        begun = self._filled % SECTOR_BYTES
-        whole = self._filled - begun
-        self._put(whole + (SECTOR_BYTES if begun else 0))
+        """Write all buffered bytes, and return the descriptor for the caller to sync. Raises `OSError`."""
+        partial_sector_bytes = self._filled % SECTOR_BYTES
+        full_sector_bytes = self._filled - partial_sector_bytes
+        self._put(full_sector_bytes + (SECTOR_BYTES if partial_sector_bytes else 0))
         os.truncate(self._descriptor, self._at + self._filled)
-        self._buffer[:begun] = bytes(self._buffer[whole : self._filled])
-        self._at, self._filled = self._at + whole, begun
+        self._buffer[:partial_sector_bytes] = bytes(self._buffer[full_sector_bytes : self._filled])
+        self._at, self._filled = self._at + full_sector_bytes, partial_sector_bytes
         return self._descriptor
 
     def close(self) -> None:
-        """Close it; what was not flushed is lost. Raises `OSError`."""
+        """Close the file, discarding bytes that were not flushed. Raises `OSError`."""
         os.close(self._descriptor)
 
     def _put(self, size: int) -> None:
-        """Write the first `size` bytes of the buffer."""
-        done = 0
-        while done < size:
+        """Write the first `size` bytes of the buffer to the file."""
+        written = 0
+        while written < size:
             try:
-                done += os.pwrite(self._descriptor, self._buffer[done:size], self._at + done)
+                written += os.pwrite(self._descriptor, self._buffer[written:size], self._at + written)
             except OSError as error:
                 if error.errno != errno.EINVAL or not self._go_past_cache(0):
                     raise
-            if done % SECTOR_BYTES:  # the disk is full, or a limit is reached: the next write says which
+            # A short write means a full disk or a size limit. The next write reports which.
+            if written % SECTOR_BYTES:
                 self._go_past_cache(0)
 
     def _go_past_cache(self, direct: int) -> bool:
-        """Write so from now on, with `O_DIRECT`, or no longer, with 0; return whether that is a change."""
-        before = fcntl.fcntl(self._descriptor, fcntl.F_GETFL)
+        """Turn direct I/O on (`os.O_DIRECT`) or off (0), and return whether the setting changed."""
+        previous_flags = fcntl.fcntl(self._descriptor, fcntl.F_GETFL)
         try:
-            fcntl.fcntl(self._descriptor, fcntl.F_SETFL, before & ~os.O_DIRECT | direct)
-        except OSError:  # not on this file system
+            fcntl.fcntl(self._descriptor, fcntl.F_SETFL, previous_flags & ~os.O_DIRECT | direct)
+        except OSError:  # The file system does not support direct I/O.
             return False
-        return before & os.O_DIRECT != direct
+        return previous_flags & os.O_DIRECT != direct
 
 
 PART_BYTES: Final = 256 << 20
-"""A file of blocks grows no longer once it has so many."""
+"""Once a block file reaches this size, the next block starts a new file."""
 LOCK_FILE: Final = "lock"
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 class GroupWriter:
-    """Adds to the journal of one group."""
+    """Appends blocks to one group's journal in an archive."""
 
     def __init__(self, archive: Path, start: ArchivedGroup, part_bytes: int) -> None:
-        """Go on behind what counts; what else is there is dropped."""
+        """Continue after the committed state `start`. Uncommitted bytes are discarded on the first write."""
         self.archived = start
         self.folder, self._part_bytes = folder_of(archive, start.group), part_bytes
         self._rest = b""
-        """The beginning of a block that has not come whole."""
+        """The start of a block that has not been received completely."""
         self._file: GrowingFile | None = None
         self.cuts: list[Cut] = []
-        """Those in what was added: of a new group's journal, which is added at once up to its own, all."""
+        """The cutovers in the blocks added so far.
+
+        For a new group this is its whole history, because its journal is added in one go up to its own cutover.
+        """
 
     @property
     def place(self) -> Place:
-        """What is there; what comes next must follow."""
+        """The cursor that marks how much of the journal was received. The next data must continue from it."""
         return Place(self.archived.log_index, self.archived.position, len(self._rest))
 
     def add(self, data: bytes | memoryview) -> None:
-        """Add a part of the journal, which may end within a block. Raises `EngineStopped`, also if it does not
-        follow."""
+        """Append a piece of the journal, which may end within a block.
+
+        Raises `EngineStopped` if it does not continue the journal or cannot be written.
+        """
         view = memoryview(b"".join((self._rest, data)) if self._rest else data)
         with explained(self.folder):
             while (size := self._size_of(view)) <= len(view):
@@ -152,55 +160,59 @@ class GroupWriter:
         self._rest = bytes(view)
 
     def forget_rest(self) -> None:
-        """Drop the beginning of a block: what comes next is that block whole."""
+        """Discard the partly received block, so that the next data must start at a block boundary."""
         self._rest = b""
 
     def sync(self) -> None:
-        """Make all whole blocks durable."""
+        """Make all completely received blocks durable."""
         if self._file is not None:
             sync_descriptor(self._file.flush(), self.folder)
             sync_folder(self.folder)
 
     def close(self) -> None:
-        """Close the file that grows; what was not synced may be lost."""
+        """Close the current block file. Data that was not synced may be lost."""
         if self._file is not None:
             with contextlib.suppress(OSError):
                 self._file.close()
             self._file = None
 
     def _size_of(self, view: memoryview) -> int:
-        """Return the length of the block that comes first; one that is surely too much if that is not known yet."""
+        """Return the length of the first block in `view`, or a length greater than the view's if its header is
+        incomplete.
+        """
         try:
             return peek_length(view) if len(view) >= HEADER_BYTES else HEADER_BYTES
         except BlockDamaged as error:
-            message = f"group {self.archived.group} sent no journal block behind log index {self.archived.log_index}"
+            message = (
+                f"group {self.archived.group} sent an invalid journal block after log index {self.archived.log_index}"
+            )
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message} ({error}): run `verify` on that replica") from error
 
     def _add_block(self, data: memoryview) -> None:
-        old = self.archived
-        header = _followed(data, old)
+        previous = self.archived
+        header = _followed(data, previous)
         self._open_part().write(data)
-        *before, last = self.archived.parts
+        *earlier_files, last_file = self.archived.parts
         self.archived = msgspec.structs.replace(
             self.archived,
-            parts=(*before, Part(last.name, last.bytes + len(data))),
+            parts=(*earlier_files, Part(last_file.name, last_file.bytes + len(data))),
             log_index=header.log_index,
             term=header.term,
             position=header.end_position,
             hash=header.hash.hex(),
-            first_ns=old.first_ns or header.timestamp_ns,
+            first_ns=previous.first_ns or header.timestamp_ns,
             last_ns=header.timestamp_ns,
-            ahead=joined(old.ahead, _span_ahead(data, header)),
+            ahead=joined(previous.ahead, _span_ahead(data, header)),
         )
-        cut = _cut_in(data, header)
-        if cut is not None:
-            self.cuts.append(cut)
-        if cut is not None and cut.group == old.group:
-            path = path_to(self.cuts, old.group)
-            self.archived = msgspec.structs.replace(self.archived, path=path, own_ns=header.timestamp_ns)
+        cutover = _cut_in(data, header)
+        if cutover is not None:
+            self.cuts.append(cutover)
+        if cutover is not None and cutover.group == previous.group:
+            lineage = path_to(self.cuts, previous.group)
+            self.archived = msgspec.structs.replace(self.archived, path=lineage, own_ns=header.timestamp_ns)
 
     def _open_part(self) -> GrowingFile:
-        """Return the file that grows: the last one as far as it counts, or a new one."""
+        """Return the block file to append to, starting a new file if the last one is full."""
         parts = self.archived.parts
         if parts and parts[-1].bytes < self._part_bytes:
             if self._file is None:
@@ -218,36 +230,42 @@ class GroupWriter:
 
 
 def _followed(data: memoryview, archived: ArchivedGroup) -> BlockHeader:
-    """Check that a block that was sent is whole, and the next one; raises `EngineStopped`."""
-    group, at = archived.group, archived.log_index
-    before = Head(at, archived.term, archived.position, bytes.fromhex(archived.hash))
+    """Verify that a received block is intact and continues the archived journal. Raises `EngineStopped`."""
+    group, log_index = archived.group, archived.log_index
+    previous_head = Head(log_index, archived.term, archived.position, bytes.fromhex(archived.hash))
     try:
-        return follows(data, before, f"what group {group} sent")
-    except EngineStopped as damaged:
+        return follows(data, previous_head, f"the data that group {group} sent")
+    except EngineStopped as error:
         if hash_of(data) == peek_header(data).hash:
             raise set_back(
-                f"group {group} has logged something else behind log index {at} than its archive"
-            ) from damaged
-        words = f"group {group} sent a damaged journal block behind log index {at}: `verify` that replica's folder"
-        raise EngineStopped(ExitCode.DATA_DAMAGED, words) from damaged
+                f"group {group} has logged something else after log index {log_index} than its archive holds"
+            ) from error
+        message = (
+            f"group {group} sent a damaged journal block after log index {log_index}: run `verify` on that replica's "
+            "folder"
+        )
+        raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error
 
 
 def set_back(words: str) -> EngineStopped:
-    """Return how a backup ends into an archive that has what is not in the cluster's past."""
+    """Build the error for an archive that holds records that are no longer in the cluster's history."""
     message = f"{words}: the cluster was set back, begin a new archive in another folder"
     return EngineStopped(ExitCode.CLUSTER_MISMATCH, message)
 
 
 def _span_ahead(data: memoryview, header: BlockHeader) -> tuple[int, int] | None:
-    """Return from when to when another group had not logged yet what this block follows; None if it had, as ever where
-    the groups' clocks are no more than seconds apart (`engine.service.writing.clock`)."""
+    """Return the span from a block's time to the later time of another group's record that it depends on.
+
+    Returns None if there is no such span, as is always the case if the groups' clocks are within seconds of each other
+    (`engine.service.writing.clock`).
+    """
     steps = steps_of_block(decode_block(data)) if header.extra_bytes else None
-    brought_ns = 0 if steps is None else int(times_brought(steps).max(initial=0))
-    return (header.timestamp_ns, brought_ns) if brought_ns > header.timestamp_ns else None
+    remote_ns = 0 if steps is None else int(times_brought(steps).max(initial=0))
+    return (header.timestamp_ns, remote_ns) if remote_ns > header.timestamp_ns else None
 
 
 def _cut_in(data: memoryview, header: BlockHeader) -> Cut | None:
-    """Return the cut that a block makes, if it does."""
+    """Return the cutover that a block performs, or None."""
     if header.rows != 1 or not header.extra_bytes:
         return None
     block = decode_block(data)
@@ -255,43 +273,48 @@ def _cut_in(data: memoryview, header: BlockHeader) -> Cut | None:
 
 
 class ArchiveWriter:
-    """An archive that one process at a time adds to. Use as a context manager."""
+    """An archive that is open for writing and locked against other backups. Use it as a context manager."""
 
     def __init__(self, folder: Path, manifest: Manifest, lock: IO[bytes], part_bytes: int) -> None:
-        """Use `open_archive`."""
+        """Wrap a locked archive. Call `open_archive` instead of constructing this directly."""
         self.folder, self.manifest = folder, manifest
         self._lock, self._part_bytes = lock, part_bytes
-        self._groups = {one.group: GroupWriter(folder, one, part_bytes) for one in manifest.groups}
+        self._groups = {archived.group: GroupWriter(folder, archived, part_bytes) for archived in manifest.groups}
 
     def group(self, number: int) -> GroupWriter:
-        """Return what adds to a group's journal."""
+        """Return the writer for a group's journal, creating it if needed."""
         if number not in self._groups:
             self._groups[number] = GroupWriter(self.folder, ArchivedGroup(number), self._part_bytes)
         return self._groups[number]
 
     @property
     def groups(self) -> set[int]:
-        """All groups that have accounts, as far as is known here: without one of them the archive is not whole."""
+        """All groups that are known to have accounts. The archive is incomplete if any of them is missing."""
         return self._groups.keys() | self._cuts.keys()
 
     def has(self, group: int) -> bool:
-        """Whether a group's journal is here up to some moment at which it had its accounts."""
-        known = {one.group for one in self.manifest.groups}
-        return group in known or (group in self._groups and self._groups[group].archived.own_ns > 0)
+        """Return whether a group's journal is archived up to a time at which the group had its accounts."""
+        committed_groups = {archived.group for archived in self.manifest.groups}
+        return group in committed_groups or (group in self._groups and self._groups[group].archived.own_ns > 0)
 
     def begin_added(self) -> Iterator[int]:
-        """Begin the journals of groups to which accounts have gone, and that are not here; yield bytes.
+        """Start the journal of each new group that has received accounts, and yield the size of each block copied.
 
-        Such a one is that of the group that it splits, up to the record by which it got them: nobody need wait until
-        its replicas have copied that."""
-        for group, cut in self._cuts.items():
-            source = self._groups.get(cut.source)
-            # Else another group has heard of it first.
-            if source is not None and not self.has(group) and any(one.group == group for one in source.cuts):
+        A new group's journal equals its source group's journal up to the cutover, so it is copied within the archive.
+        The backup therefore need not wait for the new group's replicas.
+        """
+        for group, cutover in self._cuts.items():
+            source = self._groups.get(cutover.source)
+            # Skip a cutover that so far appears only in the journal of a group other than the source.
+            if (
+                source is not None
+                and not self.has(group)
+                and any(source_cutover.group == group for source_cutover in source.cuts)
+            ):
                 yield from self._begin(group, source)
 
     def leave_out(self, group: int) -> None:
-        """Drop what is here of a group that was added and does not count yet: it may lack its accounts."""
+        """Discard a new group's uncommitted journal, because it may end before the group received its accounts."""
         if group in self._groups:
             self._groups.pop(group).close()
 
@@ -313,16 +336,18 @@ class ArchiveWriter:
 
     @property
     def _cuts(self) -> dict[int, Cut]:
-        """By the group that got accounts."""
-        return {cut.group: cut for one in self._groups.values() for cut in one.cuts}
+        """The cutovers seen in any group's new blocks, keyed by the group that received the accounts."""
+        return {cutover.group: cutover for writer in self._groups.values() for cutover in writer.cuts}
 
     def commit(self, tails: Mapping[int, Sequence[Logged]] | None = None) -> Manifest:
-        """Let everything added so far count, durably; `tails` has, by group, what was logged behind it by replicas that
-        nobody leads. Raises `EngineStopped`."""
+        """Sync the added blocks and write the manifest that lists them. Raises `EngineStopped`.
+
+        `tails` holds, for each leaderless group, the log records that follow its journal.
+        """
         groups = tuple(self._groups[number].archived for number in sorted(self._groups))
         with explained(self.folder):
-            for one in self._groups.values():
-                one.sync()
+            for writer in self._groups.values():
+                writer.sync()
             self.manifest = Manifest(self.manifest.cluster_id, groups)
             write_manifest(self.folder, self.manifest)
             for group in groups:
@@ -330,31 +355,35 @@ class ArchiveWriter:
         return self.manifest
 
     def __enter__(self) -> "ArchiveWriter":
-        """Open already; to be closed behind the block."""
+        """Return this writer, which is already open."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Let another process have it; what was not committed does not count."""
-        for one in self._groups.values():
-            one.close()
+        """Close the files and release the lock. Blocks that were not committed are not part of the archive."""
+        for writer in self._groups.values():
+            writer.close()
         self._lock.close()
 
 
 def note_secure(folder: Path) -> None:
-    """The cluster of an archive has certificates. Raises `EngineStopped`."""
+    """Mark an archive as belonging to a cluster that uses TLS. Raises `EngineStopped`."""
     with explained(folder):
         write_durably(folder / SECURE_FILE, b"")
 
 
 def open_archive(folder: Path, cluster_id: str, part_bytes: int = PART_BYTES, *, secure: bool = False) -> ArchiveWriter:
-    """Open the archive of a cluster, or begin one in a new or empty folder. secure: the cluster's ports speak TLS.
-    Raises `EngineStopped`."""
+    """Open a cluster's archive for writing, or create one in a new or empty folder.
+
+    Pass `secure` if the cluster uses TLS. Raises `EngineStopped`.
+    """
     with explained(folder):
         folder.mkdir(parents=True, exist_ok=True)
         sync_parent(folder)
-        others = [entry for entry in folder_contents(folder) if entry.name not in (LOCK_FILE, f"{MANIFEST_FILE}.new")]
+        other_files = [
+            entry for entry in folder_contents(folder) if entry.name not in (LOCK_FILE, f"{MANIFEST_FILE}.new")
+        ]
         require(
-            is_archive(folder) or not others,
+            is_archive(folder) or not other_files,
             ExitCode.REFUSED,
             f"{folder} holds other files, and no archive: name a new or empty folder",
         )
@@ -381,9 +410,9 @@ def _manifest_for(folder: Path, cluster_id: str) -> Manifest:
     for group in manifest.groups:
         for part in group.parts:
             path = folder_of(folder, group.group) / part.name
-            whole = path.is_file() and path.stat().st_size >= part.bytes
+            is_complete = path.is_file() and path.stat().st_size >= part.bytes
             require(
-                whole,
+                is_complete,
                 ExitCode.DATA_DAMAGED,
                 f"{path} is missing or too short: bring it back, or begin a new archive in another folder",
             )
@@ -391,7 +420,7 @@ def _manifest_for(folder: Path, cluster_id: str) -> Manifest:
 
 
 def is_written(folder: Path) -> bool:
-    """Whether a backup has an archive open at this moment."""
+    """Return whether a backup currently has the archive open."""
     with contextlib.suppress(OSError), (folder / LOCK_FILE).open("rb") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -406,21 +435,23 @@ def _locked(folder: Path) -> IO[bytes]:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:
         lock.close()
-        words = f"another backup writes to {folder}: let it end, or name another folder"
-        raise EngineStopped(ExitCode.FOLDER_IN_USE, words) from error
-    except OSError:  # a file system may have no locks
+        message = f"another backup writes to {folder}: let it end, or name another folder"
+        raise EngineStopped(ExitCode.FOLDER_IN_USE, message) from error
+    except OSError:  # Some file systems do not support locks.
         pass
     return lock
 
 
 @contextlib.contextmanager
 def explained(folder: Path) -> Iterator[None]:
-    """Turn what a disk does into `EngineStopped`."""
+    """Convert an `OSError` from writing an archive into `EngineStopped`."""
     try:
         yield
     except OSError as error:
         if error.errno in _FULL:
-            words = f"no space is left for {folder}: free some, then start again; what counted before is whole"
-            raise EngineStopped(ExitCode.DISK_FULL, words) from error
-        words = f"{folder} cannot be written ({error.strerror or error}): bring it back, then start again"
-        raise EngineStopped(ExitCode.FAILED, words) from error
+            message = (
+                f"no space is left for {folder}: free some, then start again; earlier backups in the archive are intact"
+            )
+            raise EngineStopped(ExitCode.DISK_FULL, message) from error
+        message = f"{folder} cannot be written ({error.strerror or error}): bring it back, then start again"
+        raise EngineStopped(ExitCode.FAILED, message) from error

@@ -1,1 +1,3 @@
-"""What the store knows of transactions between groups: their states, what is open, and answers from the record."""
+"""Reads this group's side of cross-group transactions from the store: their states, the open ones, and responses to
+retries.
+"""

@@ -1,6 +1,6 @@
-"""Answers to steps from what is on record: nothing is logged, nothing changes.
+"""Responds to cross-group steps from stored state, without logging or changing anything.
 
-States of batched chains are made for whole batches as arrays; all others one by one.
+Responses for single-leg transactions are built as arrays for a whole batch. All others are built one at a time.
 """
 
 from typing import Any, Final, TypeAlias
@@ -36,25 +36,29 @@ Entries: TypeAlias = npt.NDArray[Any]
 
 
 def are_complete(changed: npt.NDArray[np.bool_], kinds: frozenset[int]) -> bool:
-    """Whether steps are answered by what they did alone: all have `changed` something, shape (s,), and none tells what
-    is left of a hold. kinds: the steps that occur."""
+    """Return whether the kernel's responses are final, so that no stored state must be read.
+
+    That holds if every step `changed` state, shape (s,), and `kinds` has no EXPIRE, whose response reports what remains
+    of a reservation.
+    """
     return Step.EXPIRE not in kinds and bool(changed.all())
 
 
 class Answering:
-    """Answers from the record. Used on the apply thread only."""
+    """Builds responses to cross-group steps from stored transaction states. Use it only on the apply thread."""
 
     def __init__(self, chain_states: StateReader, journal: Journal) -> None:
-        """Read states with `chain_states`, rows of `journal`."""
+        """Keep references to the transaction state reader and the journal."""
         self._chain_states, self._journal = chain_states, journal
 
     def asked(self, steps: npt.NDArray[np.void]) -> StepAnswers:
-        """Answer each of `steps`, shape (s,), dtype `STEP`, with the state on record under its chain's id."""
+        """Respond to each of `steps`, shape (s,), dtype `STEP`, with the state stored under its transaction id."""
         return self.on_record(steps, self._first(steps))
 
     def _first(self, steps: npt.NDArray[np.void]) -> npt.NDArray[np.uint64]:
-        """Return where the first row under each step's chain id is."""
-        return self._chain_states.first_positions(words_of_ids(steps["chain_id"])).astype(np.uint64)  # -1: nowhere
+        """Return the position of the first row stored under each step's transaction id."""
+        # -1 becomes NO_POSITION.
+        return self._chain_states.first_positions(words_of_ids(steps["chain_id"])).astype(np.uint64)
 
     def complete(
         self,
@@ -63,51 +67,63 @@ class Answering:
         changed: npt.NDArray[np.bool_],
         kinds: frozenset[int],
     ) -> StepAnswers:
-        """Answer from the record those of `steps` that have not `changed`, shape (s,), and EXPIREs; the others keep
-        their answers.
+        """Replace the responses of EXPIRE steps and of steps that changed nothing with responses from stored state.
 
-        The answers of those name the position of a row whose chain's state is to be told. kinds: the steps that occur.
+        `changed` has shape (s,), and `kinds` is the set of steps in the record. The kernel's response to such a step
+        holds the position of a row of the transaction to report.
         """
         if are_complete(changed, kinds):
             return answers
-        short = (answers.answers["flags"] & (SHORT | IN_DOUBT)) != 0  # says so itself, whatever is on record
-        rest = np.flatnonzero(~(changed | short) | (steps["step"] == Step.EXPIRE))
-        if not len(rest):
+        # These responses are final, whatever is stored.
+        is_final = (answers.answers["flags"] & (SHORT | IN_DOUBT)) != 0
+        incomplete = np.flatnonzero(~(changed | is_final) | (steps["step"] == Step.EXPIRE))
+        if not len(incomplete):
             return answers
-        positions = answers.answers["position"][rest].copy()
-        nowhere = np.flatnonzero(positions == _NOWHERE)  # it may have been closed by a step of the same record
-        if len(nowhere):
-            positions[nowhere] = self._first(steps[rest[nowhere]])
-        recorded = self.on_record(steps[rest], positions)
-        recorded.answers["flags"] &= ~np.where(changed[rest], np.uint8(ON_RECORD), np.uint8(0))
-        return merge_answers(answers, rest, recorded)
+        positions = answers.answers["position"][incomplete].copy()
+        # A step in the same record may have closed the transaction.
+        unlocated = np.flatnonzero(positions == _NOWHERE)
+        if len(unlocated):
+            positions[unlocated] = self._first(steps[incomplete[unlocated]])
+        recorded = self.on_record(steps[incomplete], positions)
+        recorded.answers["flags"] &= ~np.where(changed[incomplete], np.uint8(ON_RECORD), np.uint8(0))
+        return merge_answers(answers, incomplete, recorded)
 
     def on_record(self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64]) -> StepAnswers:
-        """Answer each of `steps`, shape (s,), with the state for the chain of the row at its position, shape (s,)."""
+        """Respond to each of `steps`, shape (s,), with the state of the transaction that has a row at its position."""
         blank = blank_answers(len(steps))
         blank.answers["flags"] = ON_RECORD
-        known = np.flatnonzero(positions != _NOWHERE)
-        if not len(known):
+        located = np.flatnonzero(positions != _NOWHERE)
+        if not len(located):
             return blank
-        places, index = np.unique(positions[known], return_inverse=True)
-        stored = self._journal.stored_at(places)
-        found = self._chain_states.step_rows(stored.rows, places)
-        batched = np.isin(found.step, _FIRST_STEPS) & (found.legs == 1)
-        states = self._chain_states.states(stored.rows, found)
-        if self._chain_states.is_relaid:  # then a hold may have another plan by now
-            batched &= states != State.HELD
-        same = (found.digest[index] == words_of_ids(steps["digest"][known])).all(axis=1)
-        quick = batched[index] & same
-        answers = merge_answers(
-            blank, known[quick], self._batched(stored, found, states, places, index[quick]) if quick.any() else blank
+        distinct_positions, index = np.unique(positions[located], return_inverse=True)
+        stored = self._journal.stored_at(distinct_positions)
+        step_details = self._chain_states.step_rows(stored.rows, distinct_positions)
+        is_single_leg = np.isin(step_details.step, _FIRST_STEPS) & (step_details.legs == 1)
+        states = self._chain_states.states(stored.rows, step_details)
+        if self._chain_states.is_relaid:  # Resharding may have changed a reservation's plan.
+            is_single_leg &= states != State.HELD
+        is_same_digest = (step_details.digest[index] == words_of_ids(steps["digest"][located])).all(axis=1)
+        is_vectorized = is_single_leg[index] & is_same_digest
+        responses = merge_answers(
+            blank,
+            located[is_vectorized],
+            self._batched(stored, step_details, states, distinct_positions, index[is_vectorized])
+            if is_vectorized.any()
+            else blank,
         )
-        slow = [
+        individual_states = [
             AnsweredState(
-                self._chain_states.state_at(int(positions[number])), ON_RECORD, steps["digest"][number].tobytes()
+                self._chain_states.state_at(int(positions[step_index])),
+                ON_RECORD,
+                steps["digest"][step_index].tobytes(),
             )
-            for number in known[~quick]
+            for step_index in located[~is_vectorized]
         ]
-        return merge_answers(answers, known[~quick], answers_of(slow)) if slow else answers
+        return (
+            merge_answers(responses, located[~is_vectorized], answers_of(individual_states))
+            if individual_states
+            else responses
+        )
 
     def _batched(
         self,
@@ -117,61 +133,67 @@ class Answering:
         places: npt.NDArray[np.uint64],
         which: npt.NDArray[np.int64],
     ) -> StepAnswers:
-        """Answer with the states of batched chains: `which`, shape (k,), of the rows."""
+        """Build the responses for the single-leg transactions at `indexes`, shape (k,), of the stored rows."""
         state = states[which]
-        answers = np.zeros(len(which), ANSWER)
-        answers["state"], answers["flags"] = state, ON_RECORD
+        responses = np.zeros(len(which), ANSWER)
+        responses["state"], responses["flags"] = state, ON_RECORD
         refused = np.isin(state, _REFUSED)
         outcomes = outcomes_of(stored.rows[which, 15])
-        answers["reason"] = np.where(refused, outcomes, int(Outcome.UNSPECIFIED))
-        answers["position"], answers["timestamp"] = places[which], stored.rows[which, 13]
-        answers["digest"] = np.ascontiguousarray(found.digest[which]).view("V16").reshape(-1)
-        moved, back = stored.rows[which, 6:8].copy(), found.given_back[which].copy()
-        held = state == State.HELD
-        answers["holds"][held] = 1
-        holds = self._chain_states.holds_of(stored.rows[which[held]]) if held.any() else np.empty(0, STEP_HOLD)
-        obeyed = (state == State.COMMITTED) | held
-        obeyed &= found.step[which] == Step.RESERVE  # else it was decided here, or before a cut
-        self._overlay(found.chain_id[which], np.flatnonzero(obeyed), moved, back)
-        asked = stored.requested[which]
-        nothing = refused | (state == State.RELEASED)
-        moved[nothing], back[nothing] = asked[nothing], np.uint64(0)
-        amounts = sparse_amounts(asked, moved, back)
-        np.add.at(answers["amounts"], amounts["row"], 1)
+        responses["reason"] = np.where(refused, outcomes, int(Outcome.UNSPECIFIED))
+        responses["position"], responses["timestamp"] = places[which], stored.rows[which, 13]
+        responses["digest"] = np.ascontiguousarray(found.digest[which]).view("V16").reshape(-1)
+        moved, released = stored.rows[which, 6:8].copy(), found.given_back[which].copy()
+        is_held = state == State.HELD
+        responses["holds"][is_held] = 1
+        reservations = (
+            self._chain_states.holds_of(stored.rows[which[is_held]]) if is_held.any() else np.empty(0, STEP_HOLD)
+        )
+        has_decision_row = (state == State.COMMITTED) | is_held
+        has_decision_row &= (
+            found.step[which] == Step.RESERVE
+        )  # Otherwise this group decided it, possibly before a cutover.
+        self._overlay(found.chain_id[which], np.flatnonzero(has_decision_row), moved, released)
+        requested = stored.requested[which]
+        moved_nothing = refused | (state == State.RELEASED)
+        moved[moved_nothing], released[moved_nothing] = requested[moved_nothing], np.uint64(0)
+        amounts = sparse_amounts(requested, moved, released)
+        np.add.at(responses["amounts"], amounts["row"], 1)
         amounts["row"] = 0
-        return StepAnswers(answers, amounts, holds, b"")
+        return StepAnswers(responses, amounts, reservations, b"")
 
     def _overlay(self, chain_ids: Words, committed: npt.NDArray[np.int64], moved: Words, back: Words) -> None:
-        """Put what was decided over what was secured."""
+        """Overwrite the prepared amounts in `moved` and `released` with the amounts that the coordinator decided."""
         if not len(committed):
             return
-        later = self._chain_states.later_positions(chain_ids[committed])
-        places, index = np.unique(later.astype(np.uint64), return_inverse=True)
-        rows = self._journal.stored_at(places).rows
-        found = self._chain_states.step_rows(rows, places)
-        moved[committed], back[committed] = rows[index, 6:8], found.given_back[index]
+        decision_positions = self._chain_states.later_positions(chain_ids[committed])
+        distinct_positions, index = np.unique(decision_positions.astype(np.uint64), return_inverse=True)
+        rows = self._journal.stored_at(distinct_positions).rows
+        step_details = self._chain_states.step_rows(rows, distinct_positions)
+        moved[committed], back[committed] = rows[index, 6:8], step_details.given_back[index]
 
 
 def merge_answers(answers: StepAnswers, which: npt.NDArray[np.int64], others: StepAnswers) -> StepAnswers:
-    """Return `answers` with those `which`, shape (k,), ascending, replaced by `others`, k of them, in their order."""
+    """Return `responses` with the k entries at the ascending `indexes` replaced by the k `replacements`."""
     if not len(which):
         return answers
     merged = answers.answers.copy()
     merged[which] = others.answers
-    theirs = np.zeros(len(merged), np.bool_)
-    theirs[which] = True
+    is_replaced = np.zeros(len(merged), np.bool_)
+    is_replaced[which] = True
 
     def interleaved(field: str, mine: Entries, other: Entries) -> Entries:
-        owner = np.repeat(theirs, merged[field])
-        entries = np.empty(len(owner), mine.dtype)
-        entries[owner] = other
-        entries[~owner] = mine[np.repeat(~theirs, answers.answers[field])]
+        is_replacement = np.repeat(is_replaced, merged[field])
+        entries = np.empty(len(is_replacement), mine.dtype)
+        entries[is_replacement] = other
+        entries[~is_replacement] = mine[np.repeat(~is_replaced, answers.answers[field])]
         return entries
 
-    chains = interleaved("chain_bytes", *(np.frombuffer(one.chains, np.uint8) for one in (answers, others)))
+    encoded_transactions = interleaved(
+        "chain_bytes", *(np.frombuffer(source.chains, np.uint8) for source in (answers, others))
+    )
     return StepAnswers(
         merged,
         interleaved("amounts", answers.amounts, others.amounts),
         interleaved("holds", answers.holds, others.holds),
-        chains.tobytes(),
+        encoded_transactions.tobytes(),
     )

@@ -1,7 +1,7 @@
-"""What this group refused to reserve for other groups, as long as it is not known that these have heard of it.
+"""Remembers the prepare steps that this group refused, until their coordinators are known to have been informed.
 
-A refused RESERVE leaves nothing open, and its coordinator alone tells callers a refusal: if nobody carries it there,
-the transfer has no outcome.
+A refused RESERVE step leaves nothing open, and only the coordinator reports a refusal to callers. If the refusal never
+reached the coordinator, the transfer would have no outcome.
 """
 
 from contextlib import closing
@@ -17,71 +17,81 @@ from engine.storage.jit import SIXTEEN_BITS, entry
 from engine.storage.journal.journal import Journal
 
 KEPT_MAX: Final = 1 << 16
-"""Chains kept, some 4 MB; a newer one takes the place of the oldest."""
+"""Capacity of the ring buffer of refusals, about 4 MB. A new refusal overwrites the oldest."""
 READ_ROWS: Final = 1 << 13
-"""Of the journal's end, read at a start: what was on its way when all replicas and routers lost power."""
+"""Number of rows at the end of the journal that startup scans, to recover refusals that were in flight during a total
+power failure.
+"""
 WORDS: Final = 6
 POSITION: Final = 4
-"""Word of an entry: where the last leg stands in the journal. Before it: the ids of that leg and its credit account."""
+"""Index of the entry word that holds the last leg's journal position.
+
+The words before it hold that leg's id and its credit account's id.
+"""
 DECIDER: Final = 5
-"""The group that decides, and 1; 0: that was not looked up."""
+"""Index of the entry word that holds the coordinator's group plus 1, or 0 if it has not been looked up."""
 _STEP_SHIFT: Final = int(STEP_SHIFT)
 _NONE: Final = np.uint64(0)
 Places = npt.NDArray[np.int64]
 
 
 class RefusedSteps:
-    """Used by whoever has the machine."""
+    """A ring buffer of refused prepare steps that their coordinators may not know about.
+
+    Use it only on the state machine's thread.
+    """
 
     def __init__(self) -> None:
-        """Nothing was refused yet."""
+        """Allocate an empty ring buffer."""
         self._entries, self._times = np.zeros((KEPT_MAX, WORDS), np.uint64), np.zeros(KEPT_MAX, np.uint64)
-        """When each was refused, ns; 0: there is none, or its coordinator knows it."""
+        """The time of each refusal in ns, or 0 if the slot is empty or the coordinator has been informed."""
         self._count = 0
-        """Since the start."""
+        """The number of refusals recorded since the process started."""
 
     def note(self, rows: Words, first_position: int) -> None:
-        """Look through one record's journal rows, shape (k, 16)."""
-        if len(rows) and rows.item(-1, LAST) >> _STEP_SHIFT:  # else all are local, as mostly
+        """Record the refused prepare steps among one log record's journal rows, shape (k, 16)."""
+        # Otherwise all rows are local, which is the usual case.
+        if len(rows) and rows.item(-1, LAST) >> _STEP_SHIFT:
             rows, position = plain(rows, np.uint64), np.uint64(first_position)
             self._count = _note(rows, position, self._entries, self._times, self._count)
 
     def read_end(self, journal: Journal, end: int) -> None:
-        """Note what the last rows before position `end` tell."""
+        """Record the refused prepare steps among the last journal rows before position `end`."""
         with closing(journal.blocks_from(max(0, end - READ_ROWS))) as blocks:
             for block in blocks:
                 self.note(block.rows, block.header.first_position)
 
     def since(self, first_position: int, until_ns: int) -> tuple[Places, Words]:
-        """Return what was refused until a moment, from a position on: places, shape (n,), and entries."""
+        """Return the slots, shape (n,), and the entries of the refusals from `first_position` on and up to
+        `until_ns`.
+        """
         times = self._times[: self._count]
-        places = np.flatnonzero((times != _NONE) & (times <= np.uint64(until_ns)))
-        places = places[self._entries[places, POSITION] >= np.uint64(first_position)]
-        return places, self._entries[places]
+        slots = np.flatnonzero((times != _NONE) & (times <= np.uint64(until_ns)))
+        slots = slots[self._entries[slots, POSITION] >= np.uint64(first_position)]
+        return slots, self._entries[slots]
 
     def forget(self, places: Places, entries: Words) -> None:
-        """Forget those that are still in their places."""
+        """Remove the given refusals, skipping slots that have been overwritten since they were read."""
         self._times[places[self._entries[places, POSITION] == entries[:, POSITION]]] = _NONE
 
     def is_decided_by(self, place: int, entry: npt.NDArray[np.uint64], group: int) -> None:
-        """Note which group decides one of them."""
+        """Store the coordinator of one refusal, unless its slot has been overwritten since it was read."""
         if self._entries[place, POSITION] == entry[POSITION]:
             self._entries[place, DECIDER] = group + 1
 
 
 @entry("i8(u8[:, ::1], u8, u8[:, ::1], u8[::1], i8)")
 def _note(rows: Words, position: np.uint64, entries: Words, times: npt.NDArray[np.uint64], count: int) -> int:
-    """Put the last legs of chains whose RESERVE was refused behind the `count` before them; return how many there
-    are."""
+    """Append the last leg of each refused prepare step to the ring buffer, and return the new total count."""
     for row in range(len(rows)):
-        meta = rows[row, LAST]
-        if meta >> STEP_SHIFT != STEP_RESERVE or meta & LINKED_BIT != _NONE:
+        last_word = rows[row, LAST]
+        if last_word >> STEP_SHIFT != STEP_RESERVE or last_word & LINKED_BIT != _NONE:
             continue
-        if (meta >> OUTCOME_SHIFT) & SIXTEEN_BITS != OUTCOME_SECURED:
-            at = count % len(entries)
+        if (last_word >> OUTCOME_SHIFT) & SIXTEEN_BITS != OUTCOME_SECURED:
+            slot = count % len(entries)
             for word in range(2):
-                entries[at, word], entries[at, 2 + word] = rows[row, ID + word], rows[row, CREDIT + word]
-            entries[at, POSITION], entries[at, DECIDER] = position + np.uint64(row), _NONE
-            times[at] = rows[row, TIMESTAMP]
+                entries[slot, word], entries[slot, 2 + word] = rows[row, ID + word], rows[row, CREDIT + word]
+            entries[slot, POSITION], entries[slot, DECIDER] = position + np.uint64(row), _NONE
+            times[slot] = rows[row, TIMESTAMP]
             count += 1
     return count
