@@ -58,8 +58,8 @@ class Recovered(NamedTuple):
         """Format the summary as one log line."""
         return (
             f"recovered {self.position} journal rows up to log index {self.log_index}, {self.accounts} accounts, "
-            f"{self.reservations} open reservations and {self.chains} open chains: checkpoint at position "
-            f"{self.checkpoint_position}, {self.rows_replayed} rows in {self.blocks_replayed} blocks rolled "
+            f"{self.reservations} open reservations and {self.chains} open cross-group transactions: checkpoint at "
+            f"position {self.checkpoint_position}, {self.rows_replayed} rows in {self.blocks_replayed} blocks rolled "
             f"forward, in {self.elapsed_s:.2f} s"
         )
 

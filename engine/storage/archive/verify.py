@@ -27,10 +27,12 @@ class GroupReport(NamedTuple):
 
     def sentence(self) -> str:
         """Format the summary as one line of output."""
-        judged = "judged again by the rules" if self.outcomes_judged else "replayed (not judged again)"
+        checked = (
+            "all outcomes checked against the rules" if self.outcomes_judged else "replayed (outcomes not checked)"
+        )
         return (
-            f"group {self.group}: verified {self.rows} journal rows up to log index {self.log_index}: {judged}; "
-            f"{self.accounts} accounts are even; head hash {self.hash}"
+            f"group {self.group}: verified {self.rows} journal rows up to log index {self.log_index}: {checked}; "
+            f"{self.accounts} accounts balance; head hash {self.hash}"
         )
 
 
@@ -59,7 +61,7 @@ def _verify(archive: Path, archived: ArchivedGroup, outcomes: bool) -> GroupRepo
     if outcomes:
         outcome_checker.compare(book)
     for balance in trial_balances(book):
-        expect(balance.is_even, f"the book of group {archived.group} in ledger {balance.ledger} is not even: {balance}")
+        expect(balance.is_even, f"ledger {balance.ledger} of group {archived.group} does not balance: {balance}")
     return GroupReport(
         archived.group, archived.log_index, archived.position, archived.hash, book.accounts_here, outcomes
     )

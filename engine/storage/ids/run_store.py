@@ -3,7 +3,7 @@
 A run becomes live in the transaction that adds it to the manifest. Parts that the manifest does not list were left by a
 crash, and the next startup deletes them.
 
-The earliest builds computed fingerprints with another hash (`engine.core.placement.first_hash`) and used another
+The first release computed fingerprints with another hash (`engine.core.placement.first_hash`) and used another
 manifest key. Each side therefore sees no runs in a store that the other side wrote, and rebuilds them from the journal.
 """
 

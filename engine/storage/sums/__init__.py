@@ -1,1 +1,4 @@
-"""What is added up out of the journal, and so the same for ever: days, holds, entries, settings."""
+"""Totals for reports: business days, open reservations, interest sums, trial balances and the history of settings.
+
+Totals for closed days are computed from the journal, so they never change.
+"""

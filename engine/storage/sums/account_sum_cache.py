@@ -1,7 +1,9 @@
-"""What accounts have earned until a closed day, kept in a file: the next capitalisation reads what came since.
+"""Caches each account's interest sums up to a closed day in a file, so that the next interest run reads only newer
+entries.
 
-Interest is a sum over entries of amount x weight, and a later day adds the same weight to all of them: so the sums of
-then, and what each account held, give those of now. Entries that count for a later day alone are kept as they are.
+Interest is the sum of amount times weight over an account's entries. Moving to a later day adds the same weight to
+every entry, so the cached sums and each account's balance give the new sums. Entries that count only for a later day
+are cached individually.
 """
 
 import threading
@@ -32,46 +34,46 @@ from engine.storage.sums.entry_sums import (
 from engine.storage.views.tail import Movements
 
 FILE: Final = "account-sums"
-"""In the data folder: how the names begin, before ledger and account code."""
+"""Prefix of the cache files' names in the data folder. The ledger and the account code follow it."""
 VERSION: Final = 2
-"""In 1, a date without business counted by itself."""
+"""Format version of the cache file. Version 1 did not move a non-business date to the next business day."""
 LATER_MAX: Final = 1 << 20
-"""Entries dated in advance; with more, nothing is kept."""
+"""Maximum number of future-dated entries in the cache. With more, the cache file is not written."""
 _WORDS: Final = RECORD_WORDS + 7
-"""A row, and what `Movements` has of it but its offset."""
+"""Number of words in a cached future-dated entry: its journal row and seven words of its `Movements` fields."""
 
 
 class Asked(NamedTuple):
-    """Whose sums, and until when."""
+    """Specifies which accounts to sum, up to which closed day and with which weights."""
 
     label: int
-    """Ledger << 16 | account code."""
+    """The ledger and account code, packed as `ledger << 16 | code`."""
     accounts: npt.NDArray[np.uint64]
-    """Shape (n, 2): the ids of these, as the book has them."""
+    """Shape (n, 2): the ids of the accounts with that ledger and code, in account table order."""
     calendar: Calendar
     weighing: Weighing
 
 
 class _Stored(Kept, frozen=True):
-    """The file."""
+    """The contents of an account sum cache file."""
 
     first_date: int
     paid_by: bytes
     weights: bytes
-    """Until the day of then."""
+    """The weight of each date, as of the day for which the sums were computed."""
     accounts: int
-    """The first ones of the code: later ones are behind them."""
+    """The number of accounts covered. Accounts created later come after them in the account table."""
     digest: bytes
-    """Of their ids."""
+    """The BLAKE3 digest of the covered accounts' ids."""
     sums: bytes
-    """Weighed, paid and held, one after the other."""
+    """The three arrays of `EntrySums` (weighted, paid and unweighted), concatenated."""
     later: bytes
-    """n x `_WORDS`: entries that are not in them."""
+    """The future-dated entries that the sums do not include, `_DEFERRED_ENTRY_WORDS` words each."""
     version: int = VERSION
 
 
 class _State(NamedTuple):
-    """What is known until a position."""
+    """The decoded sums and future-dated entries for the journal up to position `end`."""
 
     end: int
     hash: bytes
@@ -80,21 +82,27 @@ class _State(NamedTuple):
 
 
 class KeptAccounts:
-    """Of one replica. Any thread that may read the store."""
+    """Computes per-account interest sums using one replica's cache files.
+
+    Any thread that may read the store can use it.
+    """
 
     def __init__(self, folder: Path) -> None:
-        """folder: the replica's data."""
+        """Keep the cache files in `folder`, the replica's data folder."""
         self._folder, self._lock = folder, threading.Lock()
 
     def until(self, journal: Journal, book: Book, end: int, asked: Asked) -> Sums:
-        """Return the sums of accounts over all that is before a position. Raises `SumsTooLarge`."""
+        """Return the per-account sums of all entries before position `end`, and update the cache.
+
+        Raises `SumsTooLarge`.
+        """
         path = self._folder / f"{FILE}-{asked.label >> 16}-{asked.label & 0xFFFF}"
         with self._lock:
             stored = read_kept(path, _Stored, journal)
-            before = None if stored is None else _state_of(stored, asked)
-            state = _grown(before or _nothing(asked), journal, book, end, asked)
+            cached_state = None if stored is None else _state_of(stored, asked)
+            state = _grown(cached_state or _nothing(asked), journal, book, end, asked)
             is_newer = stored is None or len(stored.weights) <= asked.weighing.weights.nbytes
-            if is_newer and (before is None or state.end > before.end) and len(state.later) <= LATER_MAX:
+            if is_newer and (cached_state is None or state.end > cached_state.end) and len(state.later) <= LATER_MAX:
                 write_kept(path, _stored(state, asked))
         sums = state.sums._replace(held=no_sums(0).held)
         add_entries(*_entries(state.later), asked.calendar, asked.weighing, sums)
@@ -103,29 +111,31 @@ class KeptAccounts:
 
 
 def _nothing(asked: Asked) -> _State:
-    none = no_sums(len(asked.accounts))
-    return _State(0, b"", none._replace(held=np.zeros_like(none.paid)), np.empty((0, _WORDS), np.uint64))
+    zero_sums = no_sums(len(asked.accounts))
+    return _State(0, b"", zero_sums._replace(held=np.zeros_like(zero_sums.paid)), np.empty((0, _WORDS), np.uint64))
 
 
 def _state_of(stored: _Stored, asked: Asked) -> _State | None:
-    """Return what a file has, as of the day that is asked for; None if that does not follow from it."""
-    weighing, known = asked.weighing, np.frombuffer(stored.weights, np.uint64)
-    same = (VERSION, weighing.first_date, weighing.paid_by.tobytes(), _digest(asked, stored.accounts))
-    if (stored.version, stored.first_date, stored.paid_by, stored.digest) != same or len(known) > len(weighing.weights):
+    """Convert a cache file to the state for the requested day, or return None if the file cannot be reused."""
+    weighing, cached_weights = asked.weighing, np.frombuffer(stored.weights, np.uint64)
+    expected_key = (VERSION, weighing.first_date, weighing.paid_by.tobytes(), _digest(asked, stored.accounts))
+    if (stored.version, stored.first_date, stored.paid_by, stored.digest) != expected_key or len(cached_weights) > len(
+        weighing.weights
+    ):
         return None
-    more = weighing.weights[: len(known)] - known
-    if (more != more[0]).any() or weighing.weights[0] < known[0]:
-        return None  # such as 30/360 on a 31st
+    weight_increase = weighing.weights[: len(cached_weights)] - cached_weights
+    if (weight_increase != weight_increase[0]).any() or weighing.weights[0] < cached_weights[0]:
+        return None  # The weights did not all grow equally, as with 30/360 on a 31st.
     state = _nothing(asked)
     parts = np.frombuffer(stored.sums, np.uint64).reshape(len(Sums._fields), stored.accounts, SUM_WORDS)
     for sums, part in zip(state.sums, parts, strict=True):
         sums[: stored.accounts] = part
-    weigh_more(state.sums, int(more[0]))
+    weigh_more(state.sums, int(weight_increase[0]))
     return _State(stored.end, stored.hash, state.sums, np.frombuffer(stored.later, np.uint64).reshape(-1, _WORDS))
 
 
 def _grown(state: _State, journal: Journal, book: Book, end: int, asked: Asked) -> _State:
-    """Add what was kept for later, and the blocks whose rows are all of closed days."""
+    """Return `state` advanced by its future-dated entries and by the blocks that lie entirely within closed days."""
     entries, last_ns = Entries(book), int(asked.calendar.cuts_ns[-1])
     end_position, hash_ = state.end, state.hash
 
@@ -140,24 +150,24 @@ def _grown(state: _State, journal: Journal, book: Book, end: int, asked: Asked) 
             yield block.rows, entries.of(block)
             end_position, hash_ = block.header.end_position, block.header.hash
 
-    later = [np.empty((0, _WORDS), np.uint64)]
-    for rows, found in batches():
-        left = add_entries(rows, found, asked.calendar, asked.weighing, state.sums, is_final=False)
-        if left.any():
-            later.append(_packed(rows, found, left))
-    return _State(end_position, hash_, state.sums, np.concatenate(later))
+    deferred = [np.empty((0, _WORDS), np.uint64)]
+    for rows, movements in batches():
+        is_deferred = add_entries(rows, movements, asked.calendar, asked.weighing, state.sums, is_final=False)
+        if is_deferred.any():
+            deferred.append(_packed(rows, movements, is_deferred))
+    return _State(end_position, hash_, state.sums, np.concatenate(deferred))
 
 
 def _packed(rows: Words, found: Movements, which: npt.NDArray[np.bool_]) -> Words:
-    """Return some entries by themselves."""
+    """Pack the selected entries with their journal rows, for storing in the cache."""
     offsets, debited, credited, amounts, *times, _ = (values[which] for values in found)
     return np.column_stack((rows[offsets], debited, credited, amounts, *times)).astype(np.uint64)
 
 
 def _entries(later: Words) -> tuple[Words, Movements]:
-    """Inverse of `_packed`."""
+    """Unpack cached future-dated entries into journal rows and their movements."""
     debited, credited, low, high, value_ns, booked_ns, dated = later[:, RECORD_WORDS:].T.copy()
-    found = Movements(
+    movements = Movements(
         np.arange(len(later), dtype=np.uint32),
         debited.astype(np.uint32),
         credited.astype(np.uint32),
@@ -167,7 +177,7 @@ def _entries(later: Words) -> tuple[Words, Movements]:
         dated != 0,
         np.zeros(len(later), np.bool_),
     )
-    return np.ascontiguousarray(later[:, :RECORD_WORDS]), found
+    return np.ascontiguousarray(later[:, :RECORD_WORDS]), movements
 
 
 def _stored(state: _State, asked: Asked) -> _Stored:

@@ -1,7 +1,7 @@
-"""Sums by account code, day of booking and date: kept in a file, so that no question reads the journal of years again.
+"""Caches sums by account code, booking day and value date in a file, so that reports need not reread years of journal.
 
-Closed days never change. So what the journal has until the last one is added up once by each replica, and every later
-question reads only what came since.
+Closed days never change. Each replica therefore sums the journal up to the last closed day once, and later queries read
+only what was added since.
 """
 
 import logging
@@ -28,53 +28,58 @@ from engine.storage.sums.day_totals import Gathering
 from engine.storage.sums.entry_sums import SUM_WORDS, Calendar, Entries, Weighing
 from engine.storage.views.tail import Movements
 
-# What is added up out of a journal and kept in a file, so that nobody reads the journal of years again.
+# Shared code for the files that cache sums of the journal.
 #
-# Nothing else is made from such a file, and it may be removed at any time: what is missing, damaged or of another
-# journal is made again.
+# Nothing else is derived from such a file, and it may be deleted at any time. A file that is missing, damaged or from
+# another journal is rebuilt.
 
 LOG: Final = logging.getLogger(__name__)
 
 
 class Kept(msgspec.Struct, frozen=True):
-    """How far a file is."""
+    """The fields that every sum cache file starts with, which say how much of the journal it covers."""
 
     end: int
-    """The first position that is not in it."""
+    """The first journal position that the file does not cover."""
     hash: bytes
-    """Of the block before it."""
+    """The hash of the block that ends at `end`, which ties the file to one journal."""
 
 
 K = TypeVar("K", bound=Kept)
 
 
 def read_kept(path: Path, kind: type[K], journal: Journal) -> K | None:
-    """Read a file; None where there is none that is of this journal."""
+    """Read a sum cache file. Return None if it is missing, damaged or was computed from another journal."""
     try:
         stored = unseal(path.read_bytes(), kind, path.parent)
     except (OSError, EngineStopped):
         return None
     with closing(journal.blocks_from(stored.end - 1)) as blocks:
-        last = next(blocks, None)
-    is_same = last is not None and (last.header.hash, last.header.end_position) == (stored.hash, stored.end)
+        last_block = next(blocks, None)
+    is_same = last_block is not None and (last_block.header.hash, last_block.header.end_position) == (
+        stored.hash,
+        stored.end,
+    )
     return stored if is_same else None
 
 
 def write_kept(path: Path, stored: Kept) -> None:
-    """Write a file, if that is possible."""
+    """Write a sum cache file. A failure is only logged, because the cache is optional."""
     try:
         write_durably(path, seal(stored))
     except (OSError, EngineStopped) as error:
-        LOG.warning("%s cannot be written (%s): the next question reads as much again", path, error)
+        LOG.warning(
+            "%s cannot be written (%s), so the next report must read the same journal blocks again", path, error
+        )
 
 
 FILE: Final = "dated-sums"
-"""In the data folder."""
+"""Name of the date sum cache file in the data folder."""
 VERSION: Final = 2
-"""In 1, what came before the first closed day belonged to that one."""
+"""Format version of the cache file. Version 1 assigned everything before the first closed day to that day."""
 _BYTES: Final = 8 * SUM_WORDS
 _DATES: Final = np.uint64(1 << 20)
-"""More than there are dates: a greater number is a time, ns, whose business day was not closed yet."""
+"""Upper bound on dates in days since 1970. A larger value is a time in ns whose business day was not closed yet."""
 _BITS: Final = np.uint64(20)
 _CODE: Final = np.uint64(0xFFFF)
 _OWN: Final = np.uint64((AccountFlag.TRANSIT | AccountFlag.SHARE) << 16)
@@ -83,47 +88,54 @@ U64s = npt.NDArray[np.uint64]
 
 
 class Key(NamedTuple):
-    """What is added up together."""
+    """Identifies one cached sum by ledger, account code, booking day and value date."""
 
     label: int
-    """Ledger << 16 | account code."""
+    """The ledger and account code, packed as `ledger << 16 | code`."""
     booked: int
-    """Days since 1970; or a time, where that belonged to no closed day yet."""
+    """The booking day in days since 1970, or the time in ns if its business day was not closed yet."""
     dated: int
-    """Likewise; a date that a caller gave is kept as it is, also without business."""
+    """The value date, encoded like `booked`. A date that the caller gave is kept even if it is not a business day."""
 
 
 class _Stored(Kept, frozen=True):
-    """The file."""
+    """The contents of a date sum cache file."""
 
     keys: bytes
-    """n x 3 words."""
+    """The n keys, three u64 words each."""
     sums: bytes
-    """n x 3 words: credits less debits."""
+    """The n sums of credits minus debits, each a signed 192-bit integer."""
     version: int = VERSION
 
 
 class KeptSums:
-    """Of one replica. Any thread that may read the store."""
+    """Computes sums by account code and date using one replica's cache file.
+
+    Any thread that may read the store can use it.
+    """
 
     def __init__(self, folder: Path, paid_by: U64s | None = None) -> None:
-        """folder: the replica's data; paid_by: only of transfers that name this account, shape (2,)."""
+        """Keep the cache file in `folder`, the replica's data folder.
+
+        If the account id `paid_by`, shape (2,), is given, only that account's transfers are summed.
+        """
         name = FILE if paid_by is None else f"{FILE}-{paid_by.tobytes().hex()}"
         self._path, self._paid_by, self._lock = folder / name, paid_by, threading.Lock()
 
     def until(
         self, journal: Journal, book: Book, accounts: int, end: int, calendar: Calendar
     ) -> tuple[dict[Key, int], int]:
-        """Return the sums of what is booked in these days, and the position from which on there may be more.
+        """Return the sums of the entries booked in closed days, and the position from which further entries may follow.
 
-        calendar: all closed days. Only what came since the last time is read, of the first `accounts` and before `end`.
+        `calendar` must list all closed days. Only blocks that are not cached yet are read, up to position `end`, for
+        the first `account_count` accounts.
         """
         with self._lock:
             stored = self._load(journal)
-            adding = _Adding(book, accounts, calendar, stored, self._paid_by)
-            if adding.read(journal, max(stored.end, book.first_own_position), end):
-                write_kept(self._path, adding.stored())
-            return adding.sums, adding.end
+            accumulator = _Adding(book, accounts, calendar, stored, self._paid_by)
+            if accumulator.read(journal, max(stored.end, book.first_own_position), end):
+                write_kept(self._path, accumulator.stored())
+            return accumulator.sums, accumulator.end
 
     def _load(self, journal: Journal) -> _Stored:
         stored = read_kept(self._path, _Stored, journal)
@@ -131,70 +143,75 @@ class KeptSums:
 
 
 class _Adding:
-    """Adds to what is there."""
+    """Extends cached date sums with newer journal blocks."""
 
     def __init__(self, book: Book, accounts: int, calendar: Calendar, stored: _Stored, paid_by: U64s | None) -> None:
         self._book, self._calendar, self._paid_by = book, calendar, paid_by
         self.end, self._hash = stored.end, stored.hash
         keys = np.frombuffer(stored.keys, np.uint64).reshape(-1, len(Key._fields)).tolist()
-        parts = (stored.sums[at : at + _BYTES] for at in range(0, len(stored.sums), _BYTES))
+        parts = (stored.sums[offset : offset + _BYTES] for offset in range(0, len(stored.sums), _BYTES))
         self.sums = {
             Key(*key): int.from_bytes(part, "little", signed=True) for key, part in zip(keys, parts, strict=True)
         }
         rows = book.tables.accounts[:accounts]
         labels = (rows[:, 13] & HALF) << SHIFT_16 | rows[:, 14] & _CODE
-        labels[rows[:, 14] & _OWN != 0] = 0  # the engine's own have none of a caller's entries; no ledger is 0
-        self._labels, numbers = np.unique(labels, return_inverse=True)
-        self._numbers = numbers.reshape(-1).astype(np.uint64)
+        # System-owned accounts have no customer entries. No ledger is 0, so label 0 is free.
+        labels[rows[:, 14] & _OWN != 0] = 0
+        self._labels, label_indexes = np.unique(labels, return_inverse=True)
+        self._numbers = label_indexes.reshape(-1).astype(np.uint64)
 
     def read(self, journal: Journal, first: int, end: int) -> bool:
-        """Add up the blocks from `first` on whose rows are all of closed days; return whether there were any."""
-        gathering, entries, before = Gathering(self._book, self._add), Entries(self._book), self.end
+        """Add the blocks from position `first` on that lie entirely within closed days.
+
+        Return whether there were any.
+        """
+        batcher, entries, previous_end = Gathering(self._book, self._add), Entries(self._book), self.end
         last_ns = int(self._calendar.cuts_ns[-1])
         with closing(journal.blocks_within(first, end)) as blocks:
             for block in blocks:
                 if not len(block.rows) or block.header.end_position <= first:
-                    continue  # that was the last one before
+                    continue  # The block has no rows, or is already in the sums.
                 if int(block.rows[-1, TIMESTAMP]) > last_ns:
                     break
                 if self._paid_by is None:
-                    gathering.add(block)
+                    batcher.add(block)
                 else:
                     self._add_paid(block, entries, self._paid_by)
                 self.end, self._hash = block.header.end_position, block.header.hash
-        gathering.finish()
-        return self.end > before
+        batcher.finish()
+        return self.end > previous_end
 
     def stored(self) -> _Stored:
-        """Return what to keep."""
+        """Return the sums in the form of the cache file."""
         sums = b"".join(total.to_bytes(_BYTES, "little", signed=True) for total in self.sums.values())
         return _Stored(self.end, self._hash, np.array([*self.sums], np.uint64).tobytes(), sums)
 
     def _add_paid(self, block: Block, entries: Entries, paid_by: U64s) -> None:
-        """Add a block's transfers that name an account."""
-        names = [(block.rows[:, side : side + 2] == paid_by).all(axis=1) for side in (DEBIT, CREDIT)]
-        if (is_paid := names[0] | names[1]).any():
-            found = entries.of(block)
-            chosen = is_paid[found.offsets]
-            self._add(Movements._make(values[chosen] for values in found), 0)
+        """Add those of a block's transfers that debit or credit the account `paid_by`."""
+        side_matches = [(block.rows[:, side : side + 2] == paid_by).all(axis=1) for side in (DEBIT, CREDIT)]
+        if (is_paid := side_matches[0] | side_matches[1]).any():
+            movements = entries.of(block)
+            is_selected = is_paid[movements.offsets]
+            self._add(Movements._make(values[is_selected] for values in movements), 0)
 
     def _add(self, found: Movements, _first: int) -> None:
         booked, dated = self._days(found.booked_ns), self._days(found.value_ns)
         is_date = found.dated & (found.value_ns % np.uint64(DAY_NS) == 0)
         dated[is_date] = found.value_ns[is_date] // np.uint64(DAY_NS)
         dated[found.value_ns <= np.uint64(EARLY_DAYS)] = 0
-        is_plain = (booked < _DATES) & (dated < _DATES)
+        is_in_closed_days = (booked < _DATES) & (dated < _DATES)
         for rows, sign in ((found.debited, -1), (found.credited, 1)):
-            numbers = self._numbers[rows]
-            keys, places = np.unique(
-                (numbers << _BITS | booked)[is_plain] << _BITS | dated[is_plain], return_inverse=True
+            label_indexes = self._numbers[rows]
+            keys, key_indexes = np.unique(
+                (label_indexes << _BITS | booked)[is_in_closed_days] << _BITS | dated[is_in_closed_days],
+                return_inverse=True,
             )
-            totals = _totals(found.amounts[is_plain], places.reshape(-1), len(keys))
+            totals = _totals(found.amounts[is_in_closed_days], key_indexes.reshape(-1), len(keys))
             for key, total in zip(keys.tolist(), totals, strict=True):
                 self._grow(key >> 40, key >> 20 & 0xFFFFF, key & 0xFFFFF, sign * total)
-            for at in np.flatnonzero(~is_plain).tolist():
-                low, high = found.amounts[at].tolist()
-                self._grow(int(numbers[at]), int(booked[at]), int(dated[at]), sign * (low | high << 64))
+            for index in np.flatnonzero(~is_in_closed_days).tolist():
+                low, high = found.amounts[index].tolist()
+                self._grow(int(label_indexes[index]), int(booked[index]), int(dated[index]), sign * (low | high << 64))
 
     def _grow(self, number: int, booked: int, dated: int, amount: int) -> None:
         label = int(self._labels[number])
@@ -203,14 +220,20 @@ class _Adding:
             self.sums[key] = self.sums.get(key, 0) + amount
 
     def _days(self, times_ns: U64s) -> U64s:
-        """Return the dates of the closed days that times belong to; the times themselves where there are none yet."""
-        at = np.searchsorted(self._calendar.cuts_ns, times_ns)
+        """Map each time to the date of its closed business day.
+
+        A time whose day is not closed yet is returned unchanged.
+        """
+        day_indexes = np.searchsorted(self._calendar.cuts_ns, times_ns)
         dates = np.append(self._calendar.dates, 0).astype(np.uint64)
-        return np.where(at < len(self._calendar.dates), dates[at], times_ns)
+        return np.where(day_indexes < len(self._calendar.dates), dates[day_indexes], times_ns)
 
 
 def _totals(amounts: U64s, places: npt.NDArray[np.intp], count: int) -> list[int]:
-    """Add up amounts, shape (n, 2), by their places: as halves, whose sums a float has exactly."""
+    """Sum `amounts`, shape (n, 2), grouped by `key_indexes`.
+
+    The amounts are split into 32-bit pieces, whose sums are exact in floating point.
+    """
     halves = (amounts[:, 0] & HALF, amounts[:, 0] >> SHIFT_32, amounts[:, 1] & HALF, amounts[:, 1] >> SHIFT_32)
     sums = [np.bincount(places, half, count).astype(np.int64).tolist() for half in halves]
     return [sum(part << 32 * number for number, part in enumerate(parts)) for parts in zip(*sums, strict=True)]
@@ -225,28 +248,32 @@ def add_kept(
     *,
     keeps_dates: bool = False,
 ) -> None:
-    """Add the sums of one account code to cells, shape (cells, 3), as `entry_sums` weighs entries; each
-    weight is 1. keeps_dates: also those without business."""
-    last = len(calendar.dates)
+    """Add one account code's cached sums to `weighted`, shape (cells, 3), as `entry_sums` would with all weights 1.
+
+    If `keeps_dates` is true, a non-business date is not moved to the next business day.
+    """
+    day_count = len(calendar.dates)
     for key, total in sums.items():
         if key.label != label:
             continue
         day = _day_of(key.booked, calendar)
         date = key.dated
         if date >= _DATES or (date and not keeps_dates):
-            at = _day_of(date, calendar)
-            if at == last:
+            day_index = _day_of(date, calendar)
+            if day_index == day_count:
                 continue
-            date = int(calendar.dates[at])
+            date = int(calendar.dates[day_index])
         column = max(date - weighing.first_date, 0)
-        if day < last and column < len(weighing.weights):
+        if day < day_count and column < len(weighing.weights):
             cell = weighing.of_dates[column] + weighing.of_days[day]
-            whole = int.from_bytes(weighed[cell].tobytes(), "little", signed=True) + total
-            weighed[cell] = np.frombuffer(whole.to_bytes(_BYTES, "little", signed=True), np.uint64)
+            cell_total = int.from_bytes(weighed[cell].tobytes(), "little", signed=True) + total
+            weighed[cell] = np.frombuffer(cell_total.to_bytes(_BYTES, "little", signed=True), np.uint64)
 
 
 def _day_of(booked: int, calendar: Calendar) -> int:
-    """Return the number of the closed day; that of days where it is behind them all."""
+    """Return the index of the closed day that a date or time belongs to, or the number of days if it is after all of
+    them.
+    """
     if booked < _DATES:
         return int(np.searchsorted(calendar.dates, booked))
     return int(np.searchsorted(calendar.cuts_ns, np.uint64(booked)))

@@ -1,7 +1,8 @@
-"""What a group booked in a business day, by ledger and account code: out of the journal, and so the same for ever.
+"""Computes what a group booked in one business day, by ledger and account code. The result never changes.
 
-The journal's rows are read from the day's beginning to its present end. What is booked later is taken off today's
-balances; what is left is how the books stood when the day ended. So a report costs what was posted since then.
+The journal is read from the start of the day to its current end. Subtracting everything booked after the day from the
+current balances gives the day's closing balances. A report's cost is therefore proportional to the postings since the
+day began.
 """
 
 from collections import Counter
@@ -37,69 +38,77 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import booked_times, sides_of_block, steps_of_block, steps_of_rows
 from engine.storage.views.tail import Movements, collect, room_for
 
-# How many transfers came again in a business day: as leaders said with their log records, which the journal keeps.
+# Counts of retried transfers per business day. Leaders report them in their log records, which the journal keeps.
 
 _OF_CALLERS: Final = (RecordKind.EVENTS, RecordKind.STEPS)
 
 
 class Duplicates(NamedTuple):
-    """Of one group."""
+    """The number of retried transfers that one group saw in a business day."""
 
     transfers: int | None
-    """None: nobody counted them."""
+    """The number of retried transfers, or None if no leader counted them."""
     is_partial: bool
-    """Whether there may have been more: a leader that falls takes along what it had not said yet, and one of an older
-    version counts none."""
+    """Whether the true count may be higher.
+
+    A leader that crashes loses its unreported count, and earlier releases do not count.
+    """
 
 
 class DuplicatesOfDay:
-    """Adds blocks up."""
+    """Adds up the retry counts that journal blocks report for one business day."""
 
     def __init__(self, begin_ns: int, cut_ns: int) -> None:
-        """From behind `begin_ns` until `cut_ns`."""
+        """Count the retries after `begin_ns` and up to `cutoff_ns`."""
         self._begin_ns, self._cut_ns = begin_ns, cut_ns
         self._count = 0
         self._is_counted = self._is_uncounted = False
         self._term: int | None = None
-        """Of the leader of the last block."""
+        """The Raft term of the previous block, which reveals a change of leader."""
 
     def add(self, block: Block) -> None:
-        """Add what the record says that a block was made of: the next ones have what the last ones answered."""
+        """Add the retry count from a block's log record. Each record reports retries that were answered before it."""
         if block.header.timestamp_ns <= self._begin_ns:
             return
-        told = duplicates_of(block.preamble)
-        if told is not None and self._begin_ns < told.since_ns <= self._cut_ns:
-            self._count += told.transfers
+        reported = duplicates_of(block.preamble)
+        if reported is not None and self._begin_ns < reported.since_ns <= self._cut_ns:
+            self._count += reported.transfers
         if block.header.timestamp_ns <= self._cut_ns and kind_of(block.preamble) in _OF_CALLERS:
-            if (kinds_of(block.rows[:, LAST]) != Kind.EXPIRE).any():  # these nobody asked for
-                self._is_counted |= told is not None
-                self._is_uncounted |= told is None
+            if (kinds_of(block.rows[:, LAST]) != Kind.EXPIRE).any():  # No caller requests an EXPIRE.
+                self._is_counted |= reported is not None
+                self._is_uncounted |= reported is None
             self._is_uncounted |= self._term not in (None, block.header.term)
             self._term = block.header.term
 
     def total(self) -> Duplicates:
-        """Return what was added."""
+        """Return the day's retry count."""
         is_known = self._is_counted or self._count > 0 or not self._is_uncounted
         return Duplicates(self._count if is_known else None, is_known and self._is_uncounted)
 
 
-# Movements of many blocks, handed on many at a time: to add up arrays costs little, and each block by itself much.
+# Movements are processed in large batches, because NumPy's overhead per call would dominate for single blocks.
 
 CHUNK_ROWS: Final = 1 << 16
-"""Movements handed on at a time."""
+"""Number of movements at which a batch is passed on."""
 
 
 class Gathering:
-    """Give it blocks in order, then `finish`."""
+    """Collects the movements of consecutive blocks into large batches.
+
+    Call `add` for each block in order, and then `finish`.
+    """
 
     def __init__(self, book: Book, take: Callable[[Movements, int], None]) -> None:
-        """`take` gets movements, which are its own until it returns, and the position that their offsets count from.
-        `book` is asked for rows of accounts alone, so any thread may do this."""
+        """Pass each batch to `on_batch`, with the position that its offsets count from.
+
+        The arrays are valid only during the callback. The ledger state is used only to look up account rows, so any
+        thread may use this class.
+        """
         self._book, self._take = book, take
         self._movements, self._count, self._first = room_for(2 * CHUNK_ROWS), 0, 0
 
     def add(self, block: Block) -> None:
-        """Add a block's movements."""
+        """Add a block's movements, first passing on the current batch if it is full."""
         rows, position = block.rows, block.header.first_position
         if self._count >= CHUNK_ROWS or self._count + len(rows) > len(self._movements.offsets):
             self.finish()
@@ -112,115 +121,124 @@ class Gathering:
         require(self._count >= 0, ExitCode.DATA_DAMAGED, f"the block at position {position} names unknown accounts")
 
     def finish(self) -> None:
-        """Hand on what is left."""
-        found, self._count = self._movements.first(self._count), 0
-        self._take(found, self._first)
+        """Pass the collected movements to the callback, and start a new batch."""
+        movements, self._count = self._movements.first(self._count), 0
+        self._take(movements, self._first)
 
 
 ACCOUNTS_AT_ONCE: Final = 1 << 15
-"""Copied while posts wait."""
+"""Number of accounts that one call copies on the apply thread, while payments wait."""
 ITEMS_MAX: Final = 10_000
-"""Late transfers that are named; the sums have all."""
+"""Maximum number of backdated transfers that a report lists individually. The totals include all of them."""
 _CODE: Final = np.uint64(0xFFFF)
 _FLAGS_SHIFT: Final = np.uint64(16)
 _OWN: Final = np.uint64(AccountFlag.TRANSIT | AccountFlag.SHARE)
 _TRANSIT: Final = np.uint64(AccountFlag.TRANSIT)
 _IN_TRANSIT: Final = np.uint64(1 << 16)
-"""Beside a ledger, in place of an account's code."""
+"""The value that replaces the account code in the key of a ledger's transit accounts."""
 _LEDGER_SHIFT: Final = np.uint64(17)
 _KIND_BITS: Final = np.uint64(8)
 _KIND_MASK: Final = 0xFF
 _OUTCOME_MASK: Final = 0xFFFF
 _NO_POSITIONS: Final = np.empty(0, np.uint64)
 DECIDED: Final = np.array([Step.NONE, Step.DECIDE], np.uint8)
-"""Steps whose rows stand for a transfer in one group alone."""
+"""The steps whose rows exist in only one group, so that counting them counts each transfer once."""
 _IS_DECIDED: Final = np.isin(np.arange(256), DECIDED)
-"""The same by step: to ask `isin` for each block takes as long as to read it."""
+"""Lookup table for `DECIDED_STEPS`, because calling `np.isin` per block would take as long as reading the block."""
 
 Totals = npt.NDArray[np.object_]
-"""Whole numbers of any size, by key."""
+"""An array of unbounded Python integers, with one total per ledger and account code."""
 
 
 class Window(NamedTuple):
-    """A business day, and until when later bookings are told."""
+    """The business day to report on. `known` is the last closed day whose backdated bookings are included."""
 
     before: ClosedDay
-    """The day closed before; `NEVER` if there is none."""
+    """The previous closed day, or `NEVER` if there is none."""
     day: ClosedDay
     known: ClosedDay
 
 
 class Accounts(NamedTuple):
-    """What a book says of its accounts, which were copied part by part, `ACCOUNTS_AT_ONCE` each."""
+    """A copy of the accounts' posted totals and labels, taken in parts of `ACCOUNTS_PER_COPY` while payments
+    continue.
+    """
 
     posted: Words
-    """Shape (n, 4): debits and credits, low and high."""
+    """Shape (n, 4): posted debits and credits, each as a low and a high word."""
     labels: Words
-    """Shape (n, 2): ledger; code and flags."""
+    """Shape (n, 2): the word with the ledger, and the word with the code and flags."""
     positions: npt.NDArray[np.uint64]
-    """Shape (parts,): where the journal ended when each part was copied, ascending."""
+    """Shape (parts,): the end of the journal at the time each part was copied, ascending."""
 
     @property
     def position(self) -> int:
-        """Where it ended behind the last one."""
+        """The end of the journal at the time the last part was copied."""
         return int(self.positions[-1])
 
 
 class Line(NamedTuple):
-    """One account code of a ledger, in minor units; balances are credits less debits."""
+    """One day's totals for one ledger and account code, in minor units. Balances are credits minus debits."""
 
     ledger: int
     code: int | None
-    """None: on its way between groups."""
+    """The account code, or None for money in transit between groups."""
     opening: int
     debits: int
-    """Of callers' transfers; what only moves between buckets of an account is left out."""
+    """The day's debits from callers' transfers. Moves between the buckets of one account are excluded."""
     credits: int
     closing: int
     later: int
-    """What was booked after the day and dated in it, or before."""
+    """The net amount that was booked after the day with a value date in or before it."""
 
 
 class DayBooks(NamedTuple):
-    """A group's part of a day."""
+    """One group's contribution to the report of a business day."""
 
     lines: list[Line]
-    """Ascending, those in which nothing ever happened left out."""
+    """The totals in ascending order of ledger and code. Lines that are all zero are omitted."""
     counts: Counter[tuple[int, int, int]]
-    """By (kind, outcome, ledger): transfers that this group decided, and reservations that expired. Ledger 0: none that
-    there was."""
+    """Counts of the transfers that this group decided and the reservations that expired, by (kind, outcome, ledger).
+
+    Ledger 0 stands for all unknown ledgers.
+    """
     late: npt.NDArray[np.uint64]
-    """Positions of what was booked in the day and dated before it."""
+    """Positions of the transfers that were booked in the day with an earlier value date."""
     later: npt.NDArray[np.uint64]
-    """Of what was booked after it, and dated in it or before."""
+    """Positions of the transfers that were booked after the day with a value date in or before it."""
     duplicates: Duplicates
 
 
 def accounts_of(book: Book, first: int = 0) -> Accounts:
-    """Copy what a report needs of the accounts from a row on: one part. On the apply thread: posts wait meanwhile."""
+    """Copy one part of the account table, from row `first` on.
+
+    Call it on the apply thread, where it delays payments.
+    """
     rows = book.account_rows()[first : first + ACCOUNTS_AT_ONCE]
     return Accounts(rows[:, 2:6].copy(), rows[:, 13:15].copy(), np.array([book.next_position], np.uint64))
 
 
 def joined_accounts(parts: Sequence[Accounts]) -> Accounts:
-    """Return all accounts out of their parts, in order."""
+    """Concatenate the copied parts of the account table, in order."""
     return Accounts(*map(np.concatenate, zip(*parts, strict=True)))
 
 
 def day_books(
     journal: Journal, book: Book, accounts: Accounts, window: Window, ledgers: Sequence[int], own_from: int
 ) -> DayBooks:
-    """Add a day up. `accounts` were copied once all of the day was booked; the journal has all until the last of them
-    was. Any thread that may read the store; `book` is asked for rows of accounts alone.
+    """Compute one group's totals for a business day. Any thread that may read the store can call this.
 
-    ledgers: those that there were, by number. What callers name else is counted as one, however much that is.
-    own_from: the first position of the group's own rows. What it has copied before (`engine.core.reshard_history`),
-    the group that
-    it came out of adds up.
+    `accounts` must have been copied after the whole day was booked, and the saved journal must reach their last
+    position. The ledger state is used only to look up account rows.
+
+    `ledgers` lists the existing ledgers in order. Transfers that name any other ledger are counted together. `own_from`
+    is the first position of the group's own rows. The source group reports the rows before it
+    (`engine.core.reshard_history`).
     """
     sums = _Sums(accounts, window, ledgers, book)
     first = journal.position_behind(window.before.cut_ns) if window.before.cut_ns else 0
-    first = max(own_from, first, 1) - 1  # records without rows stand behind the last one
+    # Start one row earlier, because blocks without rows sort after the last row.
+    first = max(own_from, first, 1) - 1
     for block in journal.blocks_within(first, accounts.position):
         if block.header.first_position >= own_from:
             sums.add(block)
@@ -228,16 +246,18 @@ def day_books(
 
 
 class _Sums:
-    """Adds blocks up, many movements at a time."""
+    """Accumulates one business day's totals from journal blocks."""
 
     def __init__(self, accounts: Accounts, window: Window, ledgers: Sequence[int], book: Book) -> None:
         self._window, self._group, self._copied_at = window, book.group, accounts.positions
         self._ledgers = np.array(ledgers, np.uint64)
         flags = accounts.labels[:, 1] >> _FLAGS_SHIFT & _CODE
         code = np.where(flags & _TRANSIT != 0, _IN_TRANSIT, accounts.labels[:, 1] & _CODE)
-        keys, numbers = np.unique((accounts.labels[:, 0] & HALF) << _LEDGER_SHIFT | code, return_inverse=True)
-        self._keys, self._numbers, self._is_own = keys, numbers.reshape(-1), flags & _OWN != 0
-        self._balances = self._added(numbers, accounts.posted[:, 2:]) - self._added(numbers, accounts.posted[:, :2])
+        keys, key_indexes = np.unique((accounts.labels[:, 0] & HALF) << _LEDGER_SHIFT | code, return_inverse=True)
+        self._keys, self._numbers, self._is_own = keys, key_indexes.reshape(-1), flags & _OWN != 0
+        self._balances = self._added(key_indexes, accounts.posted[:, 2:]) - self._added(
+            key_indexes, accounts.posted[:, :2]
+        )
         self._after, self._within, self._later, self._debits, self._credits = (0 * self._balances for _ in range(5))
         self._gathering = Gathering(book, self._add_up)
         self._told: list[npt.NDArray[np.uint64]] = []
@@ -247,36 +267,40 @@ class _Sums:
         self._duplicates = DuplicatesOfDay(window.before.cut_ns, window.day.cut_ns)
 
     def add(self, block: Block) -> None:
-        """Add a block's rows."""
+        """Add a block's movements, outcome counts and retry count."""
         self._gathering.add(block)
         self._told.append(self._decided(block))
         self._duplicates.add(block)
 
     def total(self) -> DayBooks:
-        """Return what was added."""
+        """Return the day's totals, after all blocks have been added."""
         self._gathering.finish()
         closing_ = self._balances - self._after
         lines = [
             Line(
                 key >> int(_LEDGER_SHIFT),
                 None if key & int(_IN_TRANSIT) else key & int(_CODE),
-                signed(closing_[at] - self._within[at]),
-                self._debits[at] % TURN,
-                self._credits[at] % TURN,
-                signed(closing_[at]),
-                signed(self._later[at]),
+                signed(closing_[index] - self._within[index]),
+                self._debits[index] % TURN,
+                self._credits[index] % TURN,
+                signed(closing_[index]),
+                signed(self._later[index]),
             )
-            for at, key in enumerate(self._keys.tolist())
+            for index, key in enumerate(self._keys.tolist())
         ]
-        late, later = (np.concatenate([_NO_POSITIONS, *found]) for found in (self._late_at, self._later_at))
-        return DayBooks([one for one in lines if any(one[2:])], self._counts, late, later, self._duplicates.total())
+        late, later = (
+            np.concatenate([_NO_POSITIONS, *position_arrays]) for position_arrays in (self._late_at, self._later_at)
+        )
+        return DayBooks([line for line in lines if any(line[2:])], self._counts, late, later, self._duplicates.total())
 
     def _decided(self, block: Block) -> npt.NDArray[np.uint64]:
-        """Return kinds, outcomes and ledgers, in one number, of callers' transfers that this group decided in the day,
-        and of the reservations that expired."""
+        """Return kind, outcome and ledger, packed in one word, for each row to count in the day.
+
+        Those rows are the callers' transfers that this group decided, and the reservations that expired.
+        """
         rows, window = block.rows, self._window
-        begin, cut = np.uint64(window.before.cut_ns), np.uint64(window.day.cut_ns)
-        within = (rows[:, TIMESTAMP] > begin) & (rows[:, TIMESTAMP] <= cut)
+        begin, cutoff = np.uint64(window.before.cut_ns), np.uint64(window.day.cut_ns)
+        within = (rows[:, TIMESTAMP] > begin) & (rows[:, TIMESTAMP] <= cutoff)
         if not within.any():
             return _NO_POSITIONS
         kinds, steps = kinds_of(rows[:, LAST]), steps_of_rows(rows)
@@ -284,61 +308,68 @@ class _Sums:
         aborted = np.flatnonzero(steps == Step.ABORT)
         record = steps_of_block(block) if len(aborted) else None
         if record is not None:
-            deciders = np.repeat(record.steps["decider"], record.steps["rows"])
-            decided[aborted] = deciders[aborted - (len(rows) - len(record.rows))] == self._group
-        is_move = (rows[:, DEBIT] == FULL) & (rows[:, CREDIT] == FULL)  # between buckets: no caller knows of it
-        chosen = decided & within & ~is_move
-        told: npt.NDArray[np.uint64] = (
-            rows[chosen, LEDGER] << SHIFT_32 | outcomes_of(rows[chosen, LAST]) << _KIND_BITS | kinds[chosen]
+            coordinators = np.repeat(record.steps["decider"], record.steps["rows"])
+            decided[aborted] = coordinators[aborted - (len(rows) - len(record.rows))] == self._group
+        is_move = (rows[:, DEBIT] == FULL) & (rows[:, CREDIT] == FULL)  # Callers never see moves between buckets.
+        is_counted = decided & within & ~is_move
+        packed_keys: npt.NDArray[np.uint64] = (
+            rows[is_counted, LEDGER] << SHIFT_32 | outcomes_of(rows[is_counted, LAST]) << _KIND_BITS | kinds[is_counted]
         )
-        return told
+        return packed_keys
 
     def _add_up(self, found: Movements, first: int) -> None:
-        """Add up what was collected."""
+        """Add one batch of movements to the totals, and tally the outcome counts collected so far."""
         window = self._window
-        booked, cut = found.booked_ns, np.uint64(window.day.cut_ns)
-        within, after = (booked > np.uint64(window.before.cut_ns)) & (booked <= cut), booked > cut
+        booked, cutoff = found.booked_ns, np.uint64(window.day.cut_ns)
+        within, after = (booked > np.uint64(window.before.cut_ns)) & (booked <= cutoff), booked > cutoff
         later = after & (booked <= np.uint64(window.known.cut_ns)) & _is_dated(found, window.day)
         positions = found.offsets.astype(np.uint64) + np.uint64(first)
-        debited, credited = (  # what came behind its copy is not in an account's balance
+        debited, credited = (  # An account's copied balance does not include rows after its part was copied.
             after & (positions < self._copied_at[side // ACCOUNTS_AT_ONCE]) for side in (found.debited, found.credited)
         )
         self._after += self._moved(found, debited, credited)
         self._within += self._moved(found, within, within)
         self._later += self._moved(found, later, later)
-        shown = within & ~(self._is_own[found.debited] & self._is_own[found.credited])
-        self._debits += self._added(self._numbers[found.debited[shown]], found.amounts[shown])
-        self._credits += self._added(self._numbers[found.credited[shown]], found.amounts[shown])
+        is_customer_transfer = within & ~(self._is_own[found.debited] & self._is_own[found.credited])
+        self._debits += self._added(
+            self._numbers[found.debited[is_customer_transfer]], found.amounts[is_customer_transfer]
+        )
+        self._credits += self._added(
+            self._numbers[found.credited[is_customer_transfer]], found.amounts[is_customer_transfer]
+        )
         self._late_at.append(positions[within & _is_dated(found, window.before)])
         self._later_at.append(positions[later])
-        told = np.concatenate([_NO_POSITIONS, *self._told])
-        told[~np.isin(told >> SHIFT_32, self._ledgers)] &= HALF
-        told, counts = np.unique(told, return_counts=True)
-        for one, count in zip(told.tolist(), counts.tolist(), strict=True):
-            self._counts[one & _KIND_MASK, one >> int(_KIND_BITS) & _OUTCOME_MASK, one >> int(SHIFT_32)] += count
+        packed_keys = np.concatenate([_NO_POSITIONS, *self._told])
+        packed_keys[~np.isin(packed_keys >> SHIFT_32, self._ledgers)] &= HALF
+        packed_keys, counts = np.unique(packed_keys, return_counts=True)
+        for packed_key, count in zip(packed_keys.tolist(), counts.tolist(), strict=True):
+            self._counts[
+                packed_key & _KIND_MASK, packed_key >> int(_KIND_BITS) & _OUTCOME_MASK, packed_key >> int(SHIFT_32)
+            ] += count
         self._told = []
 
     def _moved(self, found: Movements, debited: npt.NDArray[np.bool_], credited: npt.NDArray[np.bool_]) -> Totals:
-        """Return what movements change of balances, of which some count for the debited account, and some for the
-        credited one."""
-        added = self._added(self._numbers[found.credited[credited]], found.amounts[credited])
-        moved: Totals = added - self._added(self._numbers[found.debited[debited]], found.amounts[debited])
-        return moved
+        """Return the net balance change per key.
+
+        The two masks select the movements whose debit and whose credit count.
+        """
+        credit_totals = self._added(self._numbers[found.credited[credited]], found.amounts[credited])
+        net_change: Totals = credit_totals - self._added(self._numbers[found.debited[debited]], found.amounts[debited])
+        return net_change
 
     def _added(self, numbers: npt.NDArray[np.int64], amounts: Words) -> Totals:
-        """Return the sums of amounts, shape (n, 2), by the numbers of their keys: halves are added, and no carry is
-        lost."""
-        whole: Totals = np.zeros(len(self._keys), np.object_)
+        """Sum `amounts`, shape (n, 2), by key. The amounts are added in 32-bit pieces, so that no carry is lost."""
+        totals: Totals = np.zeros(len(self._keys), np.object_)
         for word in range(2):
             for half, values in enumerate((amounts[:, word] & HALF, amounts[:, word] >> SHIFT_32)):
                 sums = np.zeros(len(self._keys), np.uint64)
                 np.add.at(sums, numbers, values)
-                whole += sums.astype(np.object_) * (1 << (64 * word + 32 * half))
-        return whole
+                totals += sums.astype(np.object_) * (1 << (64 * word + 32 * half))
+        return totals
 
 
 def _is_dated(found: Movements, day: ClosedDay) -> npt.NDArray[np.bool_]:
-    """Return what callers dated in this day, or an earlier one, as `ClosedDay.has` says it."""
-    last = np.where(found.value_ns % np.uint64(DAY_NS) == 0, np.uint64(day.date_ns), np.uint64(day.cut_ns))
-    dated: npt.NDArray[np.bool_] = found.dated & (found.value_ns <= last)
+    """Return which movements have a caller's value date in or before `day`, by the same rule as `ClosedDay`."""
+    latest_ns = np.where(found.value_ns % np.uint64(DAY_NS) == 0, np.uint64(day.date_ns), np.uint64(day.cut_ns))
+    dated: npt.NDArray[np.bool_] = found.dated & (found.value_ns <= latest_ns)
     return dated

@@ -1,11 +1,11 @@
-"""Sums over the entries of many accounts, by account or by date: out of the journal, and so the same for ever.
+"""Computes weighted sums over the entries of many accounts, by account or by date, for interest and reports.
 
-An entry counts for a *cell*: that of its account, of its date, or of the day in which it was booked and its date. What
-it adds there is its amount, credits above zero and debits below, times the *weight* of its date. Sums have 192 bits, as
-an amount may take 127 of them and a weight 63.
+Each entry adds to one *cell* of the result, which is chosen by its account, its value date, or its booking day and
+value date. The entry adds its amount, positive for a credit and negative for a debit, times the *weight* of its date.
+Sums have 192 bits, because an amount may need 127 and a weight 63.
 
-Its date is that of the business day it belongs to: a date without business means the next business day. What an
-account of interest pays counts from its date on, whichever day that is: it is earned by what the others hold then.
+A value date that is not a business day counts as the next business day. Interest payments are the exception: they count
+from their own date, because they were earned on the balances of that date.
 """
 
 from collections.abc import Iterator, Sequence
@@ -32,7 +32,9 @@ WEIGHT_MAX: Final = (1 << 63) - 1
 _DAY: Final = np.uint64(DAY_NS)
 _EARLY: Final = np.uint64(EARLY_DAYS)
 _LABEL: Final = np.uint64(0xFFFF | (AccountFlag.TRANSIT | AccountFlag.SHARE) << 16)
-"""An account's code, and the flags of the engine's own ones, which have none of a caller's entries."""
+"""Mask for an account's code and its system-owned flags, so that system-owned accounts never match a customer's
+code.
+"""
 _ROWS: Final = 1 << 13
 _TOO_LARGE: Final = -1
 
@@ -41,55 +43,60 @@ Flags = npt.NDArray[np.bool_]
 
 
 class SumsTooLarge(Exception):
-    """A sum is more than 192 bits hold."""
+    """Raised if a weighted sum does not fit in 192 bits."""
 
 
 class Calendar(NamedTuple):
-    """Closed days, ascending; the last one is the day until whose end entries count."""
+    """The n closed business days in ascending order. Entries count up to the end of the last day."""
 
     cuts_ns: npt.NDArray[np.uint64]
-    """Shape (n,)."""
+    """Shape (n,): the cutoff time of each closed day."""
     dates: Cells
-    """Shape (n,): days since 1970."""
+    """Shape (n,): the date of each closed day, in days since 1970."""
 
 
 class Weighing(NamedTuple):
-    """What entries count for, and where."""
+    """Specifies the weight of each entry and the cell that it adds to. The cell is the sum of three offsets."""
 
     first_date: int
-    """Days since 1970: what is dated before counts as if dated then."""
+    """The first weighted date, in days since 1970. Earlier entries count as if they had this date."""
     weights: npt.NDArray[np.uint64]
-    """Shape (m,), of one date after the other."""
+    """Shape (m,): the weight of each consecutive date from `first_date`."""
     of_dates: Cells
-    """Shape (m,): the cells of these dates."""
+    """Shape (m,): the cell offset for each of those dates."""
     of_days: Cells
-    """Shape (n,): what is added to the cell, by the closed day of booking."""
+    """Shape (n,): the cell offset for each closed day of booking."""
     of_accounts: Cells
-    """Shape (accounts,): likewise by account; negative for those that do not count."""
+    """Shape (accounts,): the cell offset for each account row, or a negative number to exclude the account."""
     paid_by: npt.NDArray[np.uint64]
-    """Shape (2,): an account whose transfers are told by themselves, and keep their date; zeros: none."""
+    """Shape (2,): the id of the account that pays interest, or zeros.
+
+    Its transfers are also summed separately, and keep their own dates.
+    """
 
 
 class Sums(NamedTuple):
-    """By cell, each shape (cells, 3), little-endian words of signed numbers."""
+    """The sums per cell. Each array has shape (cells, 3), and holds signed 192-bit integers as little-endian words."""
 
     weighed: Words
     paid: Words
-    """Unweighted, and however late it was booked: what came from `paid_by`, less what went there."""
+    """The unweighted net amount received from the `paid_by` account, however late it was booked."""
     held: Words = np.empty((0, SUM_WORDS), np.uint64)
-    """By account: what `weighed` has, unweighted. Shape (0, 3) where nobody asks for that."""
+    """The unweighted sum per account of the entries in `weighted`. The shape is (0, 3) if it is not needed."""
 
 
 def calendar_of(days: Sequence[ClosedDay], epoch: int) -> Calendar:
-    """Return closed days as the loop has them; epoch: the ordinal of 1970-01-01."""
+    """Convert closed days to arrays for the compiled loop. `epoch` is the ordinal of 1970-01-01."""
     return Calendar(
-        np.array([one.cut_ns for one in days], np.uint64), np.array([one.day - epoch for one in days], np.int64)
+        np.array([day.cut_ns for day in days], np.uint64), np.array([day.day - epoch for day in days], np.int64)
     )
 
 
 def accounts_of_code(book: Book, count: int, ledger: int, code: int) -> Cells:
-    """Return the rows of a ledger's accounts with this code, among the first `count`. Any thread: what is looked at is
-    for ever."""
+    """Return the rows of the accounts with this ledger and code, among the first `count` accounts.
+
+    Any thread may call this, because an account's ledger and code never change.
+    """
     rows = book.tables.accounts[:count]
     return np.flatnonzero((rows[:, 13] & HALF == np.uint64(ledger)) & (rows[:, 14] & _LABEL == np.uint64(code)))
 
@@ -97,31 +104,33 @@ def accounts_of_code(book: Book, count: int, ledger: int, code: int) -> Cells:
 def sum_entries(
     journal: Journal, book: Book, stretch: tuple[int, int], cells: int, calendar: Calendar, weighing: Weighing
 ) -> Sums:
-    """Add up what the journal has of the group's own in a stretch of positions: from the first until before the second,
-    by which all is decided that was booked until the calendar's end. Any thread that may read the store. Raises
-    `SumsTooLarge`."""
+    """Sum the entries of the group's own rows in the half-open `position_range`.
+
+    The range must reach far enough that everything booked up to the calendar's end has been decided. Any thread that
+    may read the store can call this. Raises `SumsTooLarge`.
+    """
     sums = no_sums(cells)
     add_stretch(journal, book, stretch, calendar, weighing, sums)
     return sums
 
 
 def no_sums(cells: int) -> Sums:
-    """Return sums to add to."""
+    """Return zeroed sums with the given number of cells."""
     return Sums(np.zeros((cells, SUM_WORDS), np.uint64), np.zeros((cells, SUM_WORDS), np.uint64))
 
 
 def add_stretch(
     journal: Journal, book: Book, stretch: tuple[int, int], calendar: Calendar, weighing: Weighing, sums: Sums
 ) -> None:
-    """Add a stretch of positions to sums that are there, as `sum_entries` does."""
+    """Add the entries of the group's own rows in the half-open `position_range` to existing sums."""
     entries = Entries(book)
     for block in own_blocks(journal, book, *stretch):
-        found = entries.of(block)
-        add_entries(block.rows, found, calendar, weighing, sums)
+        movements = entries.of(block)
+        add_entries(block.rows, movements, calendar, weighing, sums)
 
 
 def own_blocks(journal: Journal, book: Book, position: int, end: int) -> Iterator[Block]:
-    """Yield the blocks with rows of the group's own from a position until before another one."""
+    """Yield the blocks from `position` up to `end`, skipping those that were copied from a source group."""
     first = max(position, book.first_own_position)
     for block in journal.blocks_within(first, end):
         if block.header.end_position > first:
@@ -129,75 +138,77 @@ def own_blocks(journal: Journal, book: Book, position: int, end: int) -> Iterato
 
 
 class Entries:
-    """Finds the entries in blocks, one after another."""
+    """Extracts the movements of one block at a time into a reusable buffer."""
 
     def __init__(self, book: Book) -> None:
         self._book, self._room = book, room_for(_ROWS)
 
     def of(self, block: Block) -> Movements:
-        """Return those of a block, until the next one is asked for."""
+        """Return a block's movements. The arrays are valid until the next call."""
         if len(block.rows) > len(self._room.offsets):
             self._room = room_for(len(block.rows))
         count = collect(block.rows, booked_times(block), sides_of_block(block), 0, self._book, self._room, 0)
-        where = block.header.first_position
-        require(count >= 0, ExitCode.DATA_DAMAGED, f"the block at position {where} names unknown accounts")
+        first_position = block.header.first_position
+        require(count >= 0, ExitCode.DATA_DAMAGED, f"the block at position {first_position} names unknown accounts")
         return self._room.first(count)
 
 
 def add_entries(
     rows: Words, found: Movements, calendar: Calendar, weighing: Weighing, sums: Sums, *, is_final: bool = True
 ) -> Flags:
-    """Add entries, which `rows` have at their offsets, to sums. Raises `SumsTooLarge`.
+    """Add movements to `sums`. Each movement's journal row is in `rows` at its offset. Raises `SumsTooLarge`.
 
-    is_final: else what counts in full only for a later day is left out, and the answer says where that is.
+    If `is_final` is false, entries that count fully only for a later day are skipped, and the returned mask marks them.
     """
-    later = np.zeros(0 if is_final else len(found.offsets), np.bool_)
+    is_deferred = np.zeros(0 if is_final else len(found.offsets), np.bool_)
     if not len(found.offsets):
-        return later
+        return is_deferred
     entries = (found.offsets, found.debited, found.credited, found.amounts)
     times = (found.value_ns, found.booked_ns, found.dated)
-    how: tuple[Any, ...] = (*calendar, *weighing, *sums, later)
-    if _add(rows if rows.flags.aligned else np.array(rows), *entries, *times, len(found.offsets), *how) < 0:
+    loop_arguments: tuple[Any, ...] = (*calendar, *weighing, *sums, is_deferred)
+    if _add(rows if rows.flags.aligned else np.array(rows), *entries, *times, len(found.offsets), *loop_arguments) < 0:
         raise SumsTooLarge
-    return later
+    return is_deferred
 
 
 def weigh_more(sums: Sums, more: int) -> None:
-    """Let each entry in the sums weigh so much more. Raises `SumsTooLarge`."""
+    """Increase the weight of every entry already in `sums` by `extra_weight`. Raises `SumsTooLarge`."""
     if more and _weigh_more(sums.held, np.uint64(more), sums.weighed) < 0:
         raise SumsTooLarge
 
 
 @helper
 def _product(a: U64, b: U64) -> tuple[U64, U64]:
-    """Return a x b, low and high."""
+    """Return the 128-bit product of two u64 values as (low, high)."""
     low, high = (a & HALF) * (b & HALF), (a >> SHIFT_32) * (b >> SHIFT_32)
-    one, other = (a >> SHIFT_32) * (b & HALF), (a & HALF) * (b >> SHIFT_32)
-    middle = (low >> SHIFT_32) + (one & HALF) + (other & HALF)
-    return (middle << SHIFT_32) | (low & HALF), high + (one >> SHIFT_32) + (other >> SHIFT_32) + (middle >> SHIFT_32)
+    high_low, low_high = (a >> SHIFT_32) * (b & HALF), (a & HALF) * (b >> SHIFT_32)
+    middle = (low >> SHIFT_32) + (high_low & HALF) + (low_high & HALF)
+    return (middle << SHIFT_32) | (low & HALF), high + (high_low >> SHIFT_32) + (low_high >> SHIFT_32) + (
+        middle >> SHIFT_32
+    )
 
 
 @helper
 def _times(low: U64, high: U64, weight: U64) -> tuple[U64, U64, U64]:
-    """Return an amount times a weight."""
+    """Return the 192-bit product of a 128-bit amount and a weight, as three words with the lowest first."""
     first, second = _product(low, weight)
     if high == ZERO:
         return first, second, ZERO
-    more, third = _product(high, weight)
-    second += more
-    return first, second, third + (ONE if second < more else ZERO)
+    carry_word, third = _product(high, weight)
+    second += carry_word
+    return first, second, third + (ONE if second < carry_word else ZERO)
 
 
 @helper
 def _grow(sums: Words, cell: I64, low: U64, middle: U64, high: U64, is_debit: bool) -> bool:
-    """Add a number below 2^191 to a sum, or take it off; return whether the sum can hold it."""
+    """Add a value below 2^191 to a cell's sum, or subtract it for a debit. Return False on overflow."""
     carry = ZERO
     if is_debit:
         low, middle, high, carry = low ^ FULL, middle ^ FULL, high ^ FULL, ONE
     sign = sums[cell, 2] & TOP_BIT
-    for word, more in enumerate((low, middle, high)):
+    for word, addend in enumerate((low, middle, high)):
         before = sums[cell, word]
-        after = before + more
+        after = before + addend
         next_carry = ONE if after < before else ZERO
         after += carry
         if after < carry:
@@ -208,23 +219,24 @@ def _grow(sums: Words, cell: I64, low: U64, middle: U64, high: U64, is_debit: bo
 
 @helper
 def _both(sums: Words, cell: I64, debit: I64, credit: I64, low: U64, middle: U64, high: U64) -> bool:
-    """Take a number off the debited account's sum and add it to the credited one's, where these count; return whether
-    the sums can hold it."""
+    """Subtract a value from the debited account's cell and add it to the credited account's cell.
+
+    A negative offset excludes that account. Returns False on overflow.
+    """
     fits = debit < 0 or _grow(sums, cell + debit, low, middle, high, True)
     return (credit < 0 or _grow(sums, cell + credit, low, middle, high, False)) and fits
 
 
 @helper
 def _names(row: npt.NDArray[np.uint64], account: npt.NDArray[np.uint64]) -> bool:
-    """Whether a row is about an account."""
-    debits = row[DEBIT] == account[0] and row[DEBIT + 1] == account[1]
-    return bool(debits or (row[CREDIT] == account[0] and row[CREDIT + 1] == account[1]))
+    """Return whether a row debits or credits `account`."""
+    is_debited = row[DEBIT] == account[0] and row[DEBIT + 1] == account[1]
+    return bool(is_debited or (row[CREDIT] == account[0] and row[CREDIT + 1] == account[1]))
 
 
 @helper
 def _day_at(ends: npt.NDArray[np.uint64] | Cells, one: U64 | I64) -> int:
-    """Return the number of the closed day that a time belongs to, by their cuts, or a date, by theirs; that of days
-    where it is behind them all."""
+    """Return the index of the first closed day whose cutoff or date is at least `value`, or the number of days."""
     low, high = 0, len(ends)
     while low < high:
         middle = (low + high) >> 1
@@ -237,7 +249,7 @@ def _day_at(ends: npt.NDArray[np.uint64] | Cells, one: U64 | I64) -> int:
 
 @helper
 def _date_of(value_ns: U64, is_dated: bool, keeps_date: bool, cuts_ns: npt.NDArray[np.uint64], dates: Cells) -> I64:
-    """Return an entry's date, days since 1970; -1 where it is behind all closed days."""
+    """Return the date on which an entry counts, in days since 1970, or -1 if that is after all closed days."""
     if value_ns <= _EARLY:
         return 0
     if is_dated and value_ns % _DAY == ZERO:
@@ -283,22 +295,22 @@ def _add(
     held: Words,
     later: Flags,
 ) -> int:
-    """Add movements, which `rows` have at `offsets`; return how many, or `_TOO_LARGE`. `later`: see `add_entries`."""
-    pays = paid_by[0] != ZERO or paid_by[1] != ZERO
-    for at in range(count):
-        debit, credit = of_accounts[debited[at]], of_accounts[credited[at]]
+    """Add movements to the sums, as `add_entries` describes. Return their count, or `_TOO_LARGE` on overflow."""
+    has_payer = paid_by[0] != ZERO or paid_by[1] != ZERO
+    for index in range(count):
+        debit, credit = of_accounts[debited[index]], of_accounts[credited[index]]
         if debit < 0 and credit < 0:
             continue
-        is_paid = pays and _names(rows[offsets[at]], paid_by)
-        date = _date_of(value_ns[at], dated[at], is_paid, cuts_ns, dates)
-        column, day = max(date - first_date, 0), _day_at(cuts_ns, booked_ns[at])
-        is_behind = date < 0 or column >= len(weights)
-        if len(later) and (is_behind or day >= len(cuts_ns)):
-            later[at] = True
+        is_paid = has_payer and _names(rows[offsets[index]], paid_by)
+        date = _date_of(value_ns[index], dated[index], is_paid, cuts_ns, dates)
+        column, day = max(date - first_date, 0), _day_at(cuts_ns, booked_ns[index])
+        is_after_last_day = date < 0 or column >= len(weights)
+        if len(later) and (is_after_last_day or day >= len(cuts_ns)):
+            later[index] = True
             continue
-        if is_behind:
+        if is_after_last_day:
             continue
-        low, high, fits = amounts[at, 0], amounts[at, 1], True
+        low, high, fits = amounts[index, 0], amounts[index, 1], True
         if day < len(cuts_ns):
             cell = of_dates[column] + of_days[day]
             fits = _both(weighed, cell, debit, credit, *_times(low, high, weights[column]))
@@ -313,15 +325,18 @@ def _add(
 
 @entry(types.int64(types.uint64[:, ::1], types.uint64, types.uint64[:, ::1]))
 def _weigh_more(held: Words, more: U64, weighed: Words) -> int:
-    """Add what is held, times a weight, to what is weighed; return the number of accounts, or `_TOO_LARGE`."""
-    for at in range(len(held)):
-        low, middle, high = held[at, 0], held[at, 1], held[at, 2]
+    """Add each unweighted sum times `extra_weight` to the weighted sum.
+
+    Return the number of accounts, or `_TOO_LARGE`.
+    """
+    for index in range(len(held)):
+        low, middle, high = held[index, 0], held[index, 1], held[index, 2]
         is_debit = high & TOP_BIT != ZERO
         if is_debit:
             low, middle, high = ~low + ONE, ~middle, ~high
             if low == ZERO:
                 middle += ONE
                 high += ONE if middle == ZERO else ZERO
-        if high != ZERO or not _grow(weighed, at, *_times(low, middle, more), is_debit):
+        if high != ZERO or not _grow(weighed, index, *_times(low, middle, more), is_debit):
             return _TOO_LARGE
     return len(held)

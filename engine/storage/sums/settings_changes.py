@@ -1,4 +1,4 @@
-"""How the settings came about: what each record of a journal changed, by the names of the settings."""
+"""Reconstructs the history of a group's settings from the journal."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
@@ -13,31 +13,33 @@ from engine.storage.journal.journal import Journal
 
 
 class SettingsChanged(NamedTuple):
-    """A record that changed settings."""
+    """A journal block that changed the settings, with the differences that it made."""
 
     block: Block
     behind: Settings
-    """As they were then."""
+    """The settings after the block."""
     lines: list[tuple[str, str, str]]
-    """Of each setting: its name, its value before, and behind."""
+    """(name, old value, new value) for each setting that changed."""
 
 
 def settings_changed(
     journal: Journal, positions: Sequence[int], before: Settings | None = None
 ) -> Iterator[SettingsChanged]:
-    """Yield what the records at these positions changed, one after another. before: the settings that they found."""
-    was = {} if before is None else described(before)
-    for block, behind in settings_behind(journal, positions, before):
-        now = described(behind)
-        names = (name for name in {**was, **now} if was.get(name) != now.get(name))
-        yield SettingsChanged(block, behind, [(name, was.get(name, ""), now.get(name, "")) for name in names])
-        was = now
+    """Yield the settings change made by the block at each of `positions`. `before` is the settings before the first."""
+    old_values = {} if before is None else described(before)
+    for block, settings in settings_behind(journal, positions, before):
+        new_values = described(settings)
+        names = (name for name in {**old_values, **new_values} if old_values.get(name) != new_values.get(name))
+        yield SettingsChanged(
+            block, settings, [(name, old_values.get(name, ""), new_values.get(name, "")) for name in names]
+        )
+        old_values = new_values
 
 
 def settings_behind(
     journal: Journal, positions: Iterable[int], before: Settings | None = None
 ) -> Iterator[tuple[Block, Settings]]:
-    """Yield the records at these positions, each with the settings behind it. before: as above."""
+    """Yield the block at each of `positions` with the settings after it. `before` is the settings before the first."""
     for position in positions:
         block = journal.block_at(position)
         if block is None:
@@ -47,25 +49,25 @@ def settings_behind(
 
 
 def first_closed_by(journal: Journal, settings: Settings) -> Calendar:
-    """Return the calendar by which the first business day was closed: later ones change nothing about days before."""
-    for _, behind in settings_behind(journal, (0, *settings.changes)):
-        if behind.days.closed:
-            return behind.days.calendar
+    """Return the calendar under which the first business day was closed. Later calendars do not affect earlier days."""
+    for _, settings_after in settings_behind(journal, (0, *settings.changes)):
+        if settings_after.days.closed:
+            return settings_after.days.calendar
     return settings.days.calendar
 
 
 def cuts_noted(journal: Journal, settings: Settings | None) -> tuple[int, ...]:
-    """Return where a group learned of each cut in its settings."""
-    noted: tuple[int, ...] = ()
+    """Return the journal position at which this group recorded each cutover in its settings."""
+    cutover_positions: tuple[int, ...] = ()
     if settings is not None and settings.cuts:
         positions = (0, *settings.changes)
-        for position, (_, behind) in zip(positions, settings_behind(journal, positions), strict=False):
-            noted = noting_cuts(noted, behind, position)
-    return noted
+        for position, (_, settings_after) in zip(positions, settings_behind(journal, positions), strict=False):
+            cutover_positions = noting_cuts(cutover_positions, settings_after, position)
+    return cutover_positions
 
 
 def _behind(block: Block, before: Settings | None) -> Settings:
-    """Return the settings behind a block that changed them."""
+    """Return the settings after a block that changed them."""
     if before is None or kind_of(block.preamble) != RecordKind.CHANGE:
         return decode_settings(block.extra)
     return changed(before, decode_change(block.extra)) or before

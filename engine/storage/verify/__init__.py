@@ -1,1 +1,1 @@
-"""Offline verification of a data folder, from genesis: nothing is believed but the journal's own chain of hashes."""
+"""Verifies a data folder offline from its first block, trusting nothing but the journal's hash chain."""

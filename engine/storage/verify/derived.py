@@ -1,4 +1,6 @@
-"""What derives from the journal: the idempotency index, the checkpoint and the views must say what the journal says."""
+"""Checks that the data derived from the journal (the id index, the checkpoint and the views) agrees with the
+journal.
+"""
 
 import ctypes
 from typing import Final
@@ -41,121 +43,153 @@ _NOT_FIRST: Final = np.array([*np.flatnonzero(IS_LATER), Step.EXPIRE], np.uint8)
 
 
 class IdCheck:
-    """Every stored id leads to its row, and to no other; what followers did is known."""
+    """Checks that the id index maps every stored id to its row, and that its dependent totals match the journal."""
 
     def __init__(self, ids: IdempotencyIndex, journal: Journal) -> None:
-        """`ids` over the runs as saved."""
+        """Start checking `ids`, which must hold only its saved runs. The rest of the journal is indexed here."""
         self._ids, self._journal = ids, journal
         self._covered = ids.covered_position
         ids.add_blocks(journal.blocks_from(self._covered))
         self._in_runs = 0
         self._followed: dict[bytes, tuple[int, int]] = {}
         self._committed: dict[bytes, list[int]] = {}
-        """Of reservations, what their COMMITs posted, one after another."""
+        """The amounts of each reservation's COMMITs in journal order, keyed by the reservation's id."""
 
     @property
     def covered_position(self) -> int:
-        """How far the saved runs reach."""
+        """The journal position that the saved id runs cover."""
         return self._covered
 
     def check(self, block: Block) -> None:
-        """Look up every id of one block. Raises CHECK_FAILED, naming the position."""
+        """Look up every id of one block in the index.
+
+        Raises `EngineStopped(CHECK_FAILED)` with the position of a mismatch.
+        """
         records, steps = as_records(block.rows), steps_of_rows(block.rows)
-        own = np.flatnonzero(np.isin(records["kind"], _WITH_ID) & ~np.isin(steps, _NOT_FIRST))
-        entries = self._look_up(
-            block.rows[own, 0:2], own + block.header.first_position, np.isin(own, legs_behind_first(block.rows))
+        indexed_rows = np.flatnonzero(np.isin(records["kind"], _WITH_ID) & ~np.isin(steps, _NOT_FIRST))
+        entry_count = self._look_up(
+            block.rows[indexed_rows, 0:2],
+            indexed_rows + block.header.first_position,
+            np.isin(indexed_rows, legs_behind_first(block.rows)),
         )
-        later = later_of_block(block)
-        if later is not None:
-            positions = later.positions.astype(np.int64)
-            entries += self._look_up(later.chain_ids, positions, np.zeros(len(positions), np.bool_))
+        later_steps = later_of_block(block)
+        if later_steps is not None:
+            positions = later_steps.positions.astype(np.int64)
+            entry_count += self._look_up(later_steps.chain_ids, positions, np.zeros(len(positions), np.bool_))
         if block.header.end_position <= self._covered:
-            self._in_runs += entries
-        elsewhere = (records["kind"] == Kind.REVERSE) & np.isin(steps, _NOT_FIRST)
-        followers = np.isin(records["kind"], [*FOLLOWERS, Kind.EXPIRE]) & (steps != Step.RESERVE) & ~elsewhere
-        for row in records[followers]:
+            self._in_runs += entry_count
+        is_participant_reversal = (records["kind"] == Kind.REVERSE) & np.isin(steps, _NOT_FIRST)
+        is_dependent = (
+            np.isin(records["kind"], [*FOLLOWERS, Kind.EXPIRE]) & (steps != Step.RESERVE) & ~is_participant_reversal
+        )
+        for row in records[is_dependent]:
             if took_effect(int(row["outcome"])):
                 self._note(row)
 
     def finish(self) -> None:
-        """Compare what followers did, and count: the runs hold nothing else."""
-        stored = sum(run.entries for run in self._ids.stored.runs[Family.IDS])
-        expect(stored == self._in_runs, f"the id runs hold {stored} ids, the journal has {self._in_runs} there")
+        """Compare the dependent totals with the journal, and check that the runs have no extra entries."""
+        stored_count = sum(run.entries for run in self._ids.stored.runs[Family.IDS])
+        expect(
+            stored_count == self._in_runs, f"the id runs hold {stored_count} ids, the journal has {self._in_runs} there"
+        )
         for run in self._ids.stored.runs[Family.FOLLOWED]:
-            for words in run.parts:
-                is_known = all(name in self._followed for name in _names_in(words))
-                expect(is_known, f"id run {run.number} has followers of transfers that none follows in the journal")
+            for run_part in run.parts:
+                is_known = all(transfer_id in self._followed for transfer_id in _names_in(run_part))
+                expect(
+                    is_known,
+                    f"id run {run.number} has totals for transfers that have no dependent transfer in the journal",
+                )
         items = list(self._followed.items())
         for first in range(0, len(items), _IDS_PER_LOOK):
-            part = items[first : first + _IDS_PER_LOOK]
-            names = np.frombuffer(b"".join(name for name, _ in part), np.uint64).reshape(-1, 2)
-            found, committed = self._ids.followed(np.array(names)), self._ids.committed(np.array(names)).tolist()
-            for number, (name, (reversed_sum, ended)) in enumerate(part):
-                low, high = (found.reversed[number] | found.expired[number]).tolist()
-                same = (low | high << 64, int(found.ended[number])) == (reversed_sum, ended)
-                same &= self._may_be_committed(name, committed[number][0] | committed[number][1] << 64)
-                expect(same, f"what became of transfer {name.hex()} is not what its followers in the journal did")
+            batch = items[first : first + _IDS_PER_LOOK]
+            transfer_ids = np.frombuffer(b"".join(transfer_id for transfer_id, _ in batch), np.uint64).reshape(-1, 2)
+            totals, committed = (
+                self._ids.followed(np.array(transfer_ids)),
+                self._ids.committed(np.array(transfer_ids)).tolist(),
+            )
+            for index, (transfer_id, (reversed_sum, ended)) in enumerate(batch):
+                low, high = (totals.reversed[index] | totals.expired[index]).tolist()
+                same = (low | high << 64, int(totals.ended[index])) == (reversed_sum, ended)
+                same &= self._may_be_committed(transfer_id, committed[index][0] | committed[index][1] << 64)
+                expect(
+                    same,
+                    f"the id index's totals for transfer {transfer_id.hex()} do not match its dependent transfers in "
+                    "the journal",
+                )
 
     def _look_up(self, ids: Words, positions: npt.NDArray[np.int64], repeats: npt.NDArray[np.bool_]) -> int:
-        """Find the rows at these positions by their ids; return how many entries they have. repeats: of which rows an
-        earlier one may have the id, and the only entry."""
-        numbers, entries = self._ids.find_ids(np.ascontiguousarray(ids))
-        places = entries[:, 1].astype(np.int64)
-        hits = numbers[places == positions[numbers]]
-        times = np.bincount(hits, minlength=len(ids))
-        if (repeats & (times == 0)).any():
-            earlier = (repeats & (times == 0))[numbers] & (places < positions[numbers])
-            found, index = np.unique(entries[earlier, 1], return_inverse=True)
-            same = (self._journal.rows_at(found)[index.reshape(-1), :2] == ids[numbers[earlier]]).all(axis=1)
-            times[numbers[earlier][same]] = 1
-        if (times != 1).any():
-            position = int(positions[np.flatnonzero(times != 1)[0]])
-            raise differs(f"the id of the journal row at position {position} is not found where it stands")
+        """Check that the index finds each id at its position exactly once, and return the number of matching entries.
+
+        `may_repeat` marks rows whose id may belong to an earlier row, which then has the only entry.
+        """
+        key_indexes, entries = self._ids.find_ids(np.ascontiguousarray(ids))
+        indexed_positions = entries[:, 1].astype(np.int64)
+        hits = key_indexes[indexed_positions == positions[key_indexes]]
+        hit_counts = np.bincount(hits, minlength=len(ids))
+        if (repeats & (hit_counts == 0)).any():
+            earlier = (repeats & (hit_counts == 0))[key_indexes] & (indexed_positions < positions[key_indexes])
+            earlier_positions, index = np.unique(entries[earlier, 1], return_inverse=True)
+            same = (self._journal.rows_at(earlier_positions)[index.reshape(-1), :2] == ids[key_indexes[earlier]]).all(
+                axis=1
+            )
+            hit_counts[key_indexes[earlier][same]] = 1
+        if (hit_counts != 1).any():
+            position = int(positions[np.flatnonzero(hit_counts != 1)[0]])
+            raise differs(f"the id index does not lead to the journal row at position {position}")
         return len(hits)
 
     def _may_be_committed(self, name: bytes, told: int) -> bool:
-        """Whether so much may be told of a reservation: all, or, as older engines did not count it, what came last."""
+        """Return whether `indexed_total` is the sum of a reservation's last few COMMITs.
+
+        Early releases did not index committed amounts, so the first COMMITs may be missing.
+        """
         amounts = self._committed.get(name, [])
         return told in (sum(amounts[first:]) for first in range(len(amounts) + 1))
 
     def _note(self, row: np.void) -> None:
-        followed = row["id" if row["kind"] == Kind.EXPIRE else "followed"].tobytes()
-        amount, ended = self._followed.get(followed, (0, 0))
+        original_id = row["id" if row["kind"] == Kind.EXPIRE else "followed"].tobytes()
+        amount, ended = self._followed.get(original_id, (0, 0))
         moved = int(row["amount_low"]) | int(row["amount_high"]) << 64
         if row["kind"] in (Kind.REVERSE, Kind.EXPIRE):
             amount += moved
         elif row["kind"] == Kind.COMMIT:
-            self._committed.setdefault(followed, []).append(moved)
-        self._followed[followed] = (amount, max(ended, _ENDINGS[Kind(row["kind"])]))
+            self._committed.setdefault(original_id, []).append(moved)
+        self._followed[original_id] = (amount, max(ended, _ENDINGS[Kind(row["kind"])]))
 
 
 def _names_in(part: MappedWords) -> list[bytes]:
-    """Return the ids in a part of a `FOLLOWED` run."""
+    """Return the original transfer ids in one part of a `FOLLOWED` run."""
     width = WIDTH[Family.FOLLOWED]
     words = np.ctypeslib.as_array((ctypes.c_uint64 * (part.entries * width)).from_address(part.address))
-    return [name.tobytes() for name in words.reshape(-1, width)[:, 1:3]]
+    return [transfer_id.tobytes() for transfer_id in words.reshape(-1, width)[:, 1:3]]
 
 
 def check_checkpoint(checkpoints: Checkpoints, group: int, book: Book) -> None:
-    """Compare the saved checkpoint with a book rolled forward to its position."""
-    saved, place = checkpoints.load(group), f"the checkpoint at position {checkpoints.manifest.next_position}"
-    expect(saved.scalars() == book.scalars(), f"{place} has {saved.scalars()}, the journal gives {book.scalars()}")
-    expect(saved.settings == book.settings, f"{place} has other settings than the journal")
-    expect(saved.places == book.places, f"{place} has other places of subscriptions than the journal")
-    expect(saved.awaited == book.awaited, f"{place} waits for other accounts to go than the journal")
+    """Compare the saved checkpoint with a ledger state that was replayed to the checkpoint's position."""
+    saved, subject = checkpoints.load(group), f"the checkpoint at position {checkpoints.manifest.next_position}"
+    expect(saved.scalars() == book.scalars(), f"{subject} has {saved.scalars()}, the journal gives {book.scalars()}")
+    expect(saved.settings == book.settings, f"{subject} has other settings than the journal")
+    expect(saved.places == book.places, f"{subject} has other subscription cursors than the journal")
+    expect(saved.awaited == book.awaited, f"{subject} has another pending cutover than the journal")
     differing = np.flatnonzero((saved.account_rows() != book.account_rows()).any(axis=1))
     if len(differing):
-        name = book.account_rows()[differing[0], 0:2].tobytes().hex()
-        raise differs(f"{place} has another account {name} than the journal gives, and {len(differing) - 1} others")
+        account_id = book.account_rows()[differing[0], 0:2].tobytes().hex()
+        raise differs(
+            f"{subject} has another account {account_id} than the journal gives, and {len(differing) - 1} others"
+        )
     same_days = (saved.day_ends, saved.zones) == (book.day_ends, book.zones)
     same = same_days and np.array_equal(saved.allowance_rows(), book.allowance_rows())
-    expect(same, f"{place} has other limits over time, or has counted otherwise, than the journal gives")
+    expect(same, f"{subject} has other velocity limits, or other usage of them, than the journal gives")
     same = np.array_equal(_by_word(saved.open_reservations(), 12), _by_word(book.open_reservations(), 12))
-    expect(same, f"{place} has other open reservations than the journal gives")
-    kept, given = _by_word(saved.open_chains(), 6), _by_word(book.open_chains(), 6)
-    if len(kept) == len(given):  # an engine that saved chains without their bodies was right too
-        given[kept[:, BODY] == 0, BODY] = 0
-    expect(np.array_equal(kept, given), f"{place} has other open chains than the journal gives")
+    expect(same, f"{subject} has other open reservations than the journal gives")
+    saved_transactions, replayed_transactions = _by_word(saved.open_chains(), 6), _by_word(book.open_chains(), 6)
+    # Earlier releases saved open transactions without their transfer fields, which is also valid.
+    if len(saved_transactions) == len(replayed_transactions):
+        replayed_transactions[saved_transactions[:, BODY] == 0, BODY] = 0
+    expect(
+        np.array_equal(saved_transactions, replayed_transactions),
+        f"{subject} has other open cross-group transactions than the journal gives",
+    )
 
 
 def _by_word(rows: Words, position_word: int) -> Words:
@@ -164,7 +198,7 @@ def _by_word(rows: Words, position_word: int) -> Words:
 
 
 def check_views(views: ViewStore, store: Store, book: Book) -> int:
-    """Make every run of the views again and compare; return the position they reach."""
+    """Rebuild every run of the views and compare it with the stored run. Return the position that the views cover."""
     manifest = views.manifest()
     _check_origin(manifest, store.journal)
     expected_first = 0
@@ -180,26 +214,26 @@ def _check_origin(manifest: Manifest, journal: Journal) -> None:
     if manifest.runs:
         block = journal.block_of(manifest.log_index)
         same = block is not None and block.header.hash == manifest.hash
-        expect(same, "the views were made of another journal (delete them: they are built anew)")
+        expect(same, "the views were built from another journal (delete them: they are rebuilt automatically)")
 
 
 def _check_run(reader: RunReader, run: RunInfo, store: Store, book: Book) -> None:
-    place = f"the views of positions {run.first_position} to {run.end_position - 1}"
+    subject = f"the views of positions {run.first_position} to {run.end_position - 1}"
     tail, last_ns = Tail(run.first_position), 0
     for block in store.journal.blocks_from(run.first_position):
         if block.header.first_position >= run.end_position:
             break
         if block.header.rows:
-            expect(tail.append(store.texts.block_as_found(block), book), f"{place} name an account that is not there")
+            expect(tail.append(store.texts.block_as_found(block), book), f"{subject} name an account that is not there")
             last_ns = int(block.rows[-1, 13])
     info, sections = make_run(tail, last_ns)
     if run.first_booked_ns == NOT_NOTED:
         info = structs.replace(info, first_booked_ns=NOT_NOTED, last_booked_ns=NOT_NOTED)
-        sections |= dict.fromkeys((one for one in Section if one.name.startswith("BOOKED")), _NONE)
+        sections |= dict.fromkeys((section for section in Section if section.name.startswith("BOOKED")), _NONE)
     if not is_listed(run):
         info = structs.replace(info, mentions=run.mentions, first_mentioned_ns=run.first_mentioned_ns)
         sections[Section.MENTIONS] = sections[Section.MENTION_TIMES] = _NONE
-    expect(info == run, f"{place} are noted as {run}, the journal gives {info}")
+    expect(info == run, f"{subject} are noted as {run}, the journal gives {info}")
     stored = reader.sections(run)
     for section in Section:
-        expect(np.array_equal(stored[section], sections[section]), f"{place} differ in {section.name.lower()}")
+        expect(np.array_equal(stored[section], sections[section]), f"{subject} differ in {section.name.lower()}")

@@ -1,4 +1,4 @@
-"""Outcomes: the plain model judges every stored row again and must say the same, bit for bit (I11)."""
+"""Checks every stored outcome against the pure-Python reference model, which must reproduce each row exactly (I11)."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -39,81 +39,99 @@ _LOW: Final = (1 << _AMOUNT_BITS) - 1
 _SHORT_ELSEWHERE: Final = np.array([Outcome.INSUFFICIENT_FUNDS, Outcome.CREDIT_LIMIT_EXCEEDED], np.uint64)
 _BALANCES: Final = (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)
 _SENT: Final = np.uint64(0xFFFFFFFF)
-"""Of a row's last word: code, kind and flags."""
+"""Mask for the bits of a row's last word that the caller supplies: code, kind and flags."""
 
 
 class _Rules(CutModel):
-    """The journal does not keep how much another group found to balance where this one refused it, only what was asked
-    for. The refusal is right if some amount up to that gives it: the larger one is, the earlier the rule that fails."""
+    """The reference model, extended to check refusals of balancing transfers whose amount another group determined.
+
+    For such a refusal, the journal keeps only the requested amount. The refusal is accepted if some amount up to the
+    requested one produces it. Binary search finds that amount, because a larger amount fails an earlier rule.
+    """
 
     refusals: Mapping[bytes, int] = {}
-    """Of the block that is judged, by id."""
+    """The stored refusal outcomes of the block being checked, keyed by transfer id."""
 
     def _judge(self, received: Received) -> Judged | AnsweredState:
-        judge, leg = super()._judge, received.legs[0]
-        judged, stored = judge(received), self.refusals.get(leg.event.id, 0)
-        far = (flag for flag, group in zip(_BALANCES, leg.side, strict=True) if group != self.group)
-        is_unknown = leg.event.kind == Kind.POST and any(leg.event.flags & flag for flag in far)
-        if received.step is not Step.DECIDE or not is_unknown or not stored:
-            return judged
+        validate, leg = super()._judge, received.legs[0]
+        validation, stored_outcome = validate(received), self.refusals.get(leg.event.id, 0)
+        remote_flags = (flag for flag, group in zip(_BALANCES, leg.side, strict=True) if group != self.group)
+        is_amount_unknown = leg.event.kind == Kind.POST and any(leg.event.flags & flag for flag in remote_flags)
+        if received.step is not Step.DECIDE or not is_amount_unknown or not stored_outcome:
+            return validation
 
         def comes_earlier(one: Judged | AnsweredState) -> bool:
-            return isinstance(one, Judged) and one.reason != 0 and rank_of(one.reason) < rank_of(stored)
+            return isinstance(one, Judged) and one.reason != 0 and rank_of(one.reason) < rank_of(stored_outcome)
 
-        least, most = 0, leg.amount if comes_earlier(judged) else 0
-        while most - least > 1:
-            middle = (least + most) // 2
-            tried = judge(received._replace(legs=[leg._replace(amount=middle)]))
-            least, most, judged = (least, middle, judged) if comes_earlier(tried) else (middle, most, tried)
-        return judged
+        low, high = 0, leg.amount if comes_earlier(validation) else 0
+        while high - low > 1:
+            middle = (low + high) // 2
+            tried = validate(received._replace(legs=[leg._replace(amount=middle)]))
+            low, high, validation = (low, middle, validation) if comes_earlier(tried) else (middle, high, tried)
+        return validation
 
 
 class Outcomes:
-    """Judges block after block; at the end, compares all state with a book that was rolled forward."""
+    """Replays journal blocks through the reference model, and finally compares the model's state with the
+    ledger state.
+    """
 
     def __init__(self, group: int, becomes: tuple[int, ...] = ()) -> None:
-        """Begin before genesis. becomes: see `engine.core.ledger_state.Book`."""
+        """Start with an empty model. `later_groups` has the meaning of `StoreRole.becomes`."""
         self._model = _Rules(group, becomes=becomes)
 
     def judge(self, block: Block) -> None:
-        """Judge one block again. Raises CHECK_FAILED, naming the first row that differs."""
-        answer, extra = self._answer(block)
+        """Check one block against the model. Raises `EngineStopped(CHECK_FAILED)` for the first row that differs."""
+        expected, extra = self._answer(block)
         header = block.header
-        if answer.timestamp_ns != header.timestamp_ns:
+        if expected.timestamp_ns != header.timestamp_ns:
             raise differs(
                 f"the block at position {header.first_position} was applied at another time than its rows say"
             )
         packed = block.rows.tobytes()
-        if b"".join(answer.rows) != packed:
-            _explain(block, answer, packed)
-        asked = dict(zip(block.requested_index.tolist(), _amounts(block), strict=True))
-        expect(asked == answer.asked, f"the block at position {header.first_position} keeps other requested amounts")
+        if b"".join(expected.rows) != packed:
+            _explain(block, expected, packed)
+        requested = dict(zip(block.requested_index.tolist(), _amounts(block), strict=True))
+        expect(
+            requested == expected.asked, f"the block at position {header.first_position} keeps other requested amounts"
+        )
         expect(extra == block.extra, f"the block at position {header.first_position} keeps other steps than the rules")
 
     def compare(self, book: Book) -> None:
-        """Compare all accounts and open reservations with the book's."""
+        """Compare the model's accounts, velocity limits, open reservations and open transactions with the
+        ledger state.
+        """
         model = self._model
-        expect(len(model.accounts) == book.account_count, "the book has another number of accounts than the rules give")
+        expect(
+            len(model.accounts) == book.account_count,
+            "the ledger state has another number of accounts than the rules give",
+        )
         rows = book.account_rows().reshape(-1).view(ACCOUNT)
-        numbers = {name: number for number, name in enumerate(model.accounts)}
-        for number, (row, (name, account)) in enumerate(zip(rows, model.accounts.items(), strict=True)):
-            partner = numbers[account.partner] + 1 if account.partner else account.pair
+        row_by_id = {stored_id: number for number, stored_id in enumerate(model.accounts)}
+        for number, (row, (stored_id, account)) in enumerate(zip(rows, model.accounts.items(), strict=True)):
+            partner = row_by_id[account.partner] + 1 if account.partner else account.pair
             expect(
-                _account_fields(row) == _model_fields(name, account, partner),
-                f"account {name.hex()}, row {number}, differs",
+                _account_fields(row) == _model_fields(stored_id, account, partner),
+                f"account {stored_id.hex()}, row {number}, differs",
             )
         same = book.allowance_rows().tolist() == model.allowance_rows()
-        expect(same, "limits over time, or what counts in them, differ from what the rules give")
-        held = {stored.event.id: stored.remaining for stored in model.history.values() if stored.is_open}
-        found = {row[0:2].tobytes(): _amount(row[6], row[7]) for row in book.open_reservations()}
-        expect(held == found, "the open reservations differ from those that the rules give")
-        secured = {name: logged for name, logged in model.states.items() if logged.state is State.RESERVED}
-        opened = {row[0:2].tobytes(): row[2:4].tobytes() for row in book.open_chains()}
-        digests = {name: logged.chain.digest for name, logged in secured.items()}
-        expect(digests == opened, "the open chains differ from those that the rules give")
+        expect(same, "the velocity limits, or their usage, differ from what the rules give")
+        expected_reservations = {
+            stored.event.id: stored.remaining for stored in model.history.values() if stored.is_open
+        }
+        actual_reservations = {row[0:2].tobytes(): _amount(row[6], row[7]) for row in book.open_reservations()}
+        expect(
+            expected_reservations == actual_reservations, "the open reservations differ from those that the rules give"
+        )
+        prepared = {stored_id: state for stored_id, state in model.states.items() if state.state is State.RESERVED}
+        actual_digests = {row[0:2].tobytes(): row[2:4].tobytes() for row in book.open_chains()}
+        digests = {stored_id: state.chain.digest for stored_id, state in prepared.items()}
+        expect(digests == actual_digests, "the open cross-group transactions differ from those that the rules give")
 
     def _answer(self, block: Block) -> tuple[Answer | StepAnswer, bytes]:
-        """Return what the rules make of a block, and the extra that they keep."""
+        """Apply a block's requests to the model, and return its result and the extra section that the block should
+        have.
+        """
         time_ns, self._model.rules = block.header.timestamp_ns, version_of(block.preamble)
         if block.extra and kind_of(block.preamble) == RecordKind.SETTINGS:
             return self._model.apply_settings(decode_settings(block.extra), time_ns), block.extra
@@ -124,78 +142,90 @@ class Outcomes:
         steps = steps_of_block(block)
         if steps is not None:
             refused = steps.rows[outcomes_of(steps.rows[:, 15]) > EFFECT_MAX]
-            self._model.refusals = {one.id: one.outcome for one in unpack(refused.tobytes())}
-            judged = self._model.apply_steps(self._with_buckets(_as_sent(block, steps), block), time_ns)
-            _check_digests(block, steps, judged)
-            return judged, judged.extra
-        units, burned = _units(block)
-        return self._model.apply_units(units, time_ns, burned), b""
+            self._model.refusals = {event.id: event.outcome for event in unpack(refused.tobytes())}
+            step_result = self._model.apply_steps(self._with_buckets(_as_sent(block, steps), block), time_ns)
+            _check_digests(block, steps, step_result)
+            return step_result, step_result.extra
+        chains, conflicting_chains = _units(block)
+        return self._model.apply_units(chains, time_ns, conflicting_chains), b""
 
     def _with_buckets(self, steps: StepRecord, block: Block) -> StepRecord:
-        """Return steps with what there was to balance in split accounts, where the other side refused it.
+        """Return the steps with the amounts added that refused balancing transfers found in this group's buckets.
 
-        The journal keeps what was asked for, and a bucket that has less is short. It was judged all the same once no
-        other bucket had any more: for all that was here."""
+        The journal keeps only the requested amount, for which the bucket would be underfunded. The engine validated the
+        transfer anyway once no other bucket had funds, using the amount that was available here.
+        """
         outcomes = outcomes_of(block.rows[len(block.rows) - len(steps.rows) :, 15])
-        is_told = np.repeat((steps.steps["step"] == Step.DECIDE) | measured(steps.steps), steps.steps["rows"])
-        known, found = set(steps.amounts["row"].tolist()), dict[int, int]()
-        for row in np.flatnonzero(is_told & (outcomes > EFFECT_MAX)).tolist():
+        has_reported_amount = np.repeat(
+            (steps.steps["step"] == Step.DECIDE) | measured(steps.steps), steps.steps["rows"]
+        )
+        rows_with_amounts, available_by_row = set(steps.amounts["row"].tolist()), dict[int, int]()
+        for row in np.flatnonzero(has_reported_amount & (outcomes > EFFECT_MAX)).tolist():
             (event,) = unpack(steps.rows[row].tobytes())
-            most = self._left_in_buckets(event, steps.sides[row].tolist())
-            if row not in known and most is not None and most < event.amount:
-                found[row] = most
-        return steps._replace(amounts=_with_amounts(steps.amounts, found))
+            available = self._left_in_buckets(event, steps.sides[row].tolist())
+            if row not in rows_with_amounts and available is not None and available < event.amount:
+                available_by_row[row] = available
+        return steps._replace(amounts=_with_amounts(steps.amounts, available_by_row))
 
     def _left_in_buckets(self, event: Event, side: list[int]) -> int | None:
-        """Return how much a balancing transfer finds in this group's buckets; None of others."""
-        model, most = self._model, list[int]()
-        places = zip((event.debit, event.credit), side, strict=True)
-        debit, credit = (model.accounts.get(name) if group == model.group else None for name, group in places)
+        """Return the amount that a balancing transfer can move in this group's split accounts, or None for other
+        transfers.
+        """
+        model, available = self._model, list[int]()
+        account_groups = zip((event.debit, event.credit), side, strict=True)
+        debit, credit = (
+            model.accounts.get(account_id) if group == model.group else None for account_id, group in account_groups
+        )
         if event.kind == Kind.POST and event.flags & Flag.BALANCING_DEBIT and debit is not None and debit.is_head:
-            most.append(max(0, model.available_to_debit(debit)))
+            available.append(max(0, model.available_to_debit(debit)))
         if event.kind == Kind.POST and event.flags & Flag.BALANCING_CREDIT and credit is not None and credit.is_head:
-            most.append(max(0, model.available_to_credit(credit)))
-        return min(most, default=None)
+            available.append(max(0, model.available_to_credit(credit)))
+        return min(available, default=None)
 
 
 def _check_digests(block: Block, steps: StepRecord, judged: StepAnswer) -> None:
-    """A chain's digest must be that of its bodies and plan: whoever obeys a coordinator trusts it."""
-    for step, answered in zip(steps.steps, judged.answers, strict=True):
-        digest = b"" if answered.logged is None else answered.logged.chain.digest
-        name = step["chain_id"].tobytes().hex()
-        place = f"the block at position {block.header.first_position}"
-        expect(step["digest"].tobytes() == digest, f"{place} has another digest, or another life, of chain {name}")
+    """Check that each step's digest matches its transfers and plan, because participants trust that digest."""
+    for step, response in zip(steps.steps, judged.answers, strict=True):
+        digest = b"" if response.logged is None else response.logged.chain.digest
+        transaction_id = step["chain_id"].tobytes().hex()
+        subject = f"the block at position {block.header.first_position}"
+        expect(
+            step["digest"].tobytes() == digest,
+            f"{subject} has another digest, or another history, for transaction {transaction_id}",
+        )
 
 
 def _as_sent(block: Block, steps: StepRecord) -> StepRecord:
-    """Return the steps as they were logged: rows without what apply gave them, and with the amounts asked for."""
+    """Return the steps as they were in the log: with the requested amounts, and without timestamps or outcomes."""
     rows = steps.rows.copy()
     rows[:, 6:8] = block.requested()[len(block.rows) - len(rows) :]
     rows[:, 13] = 0
-    whole = np.repeat(np.isin(steps.steps["step"], [int(step) for step in WHOLE]), steps.steps["rows"])
-    leg = np.where(whole, np.uint64(0), (rows[:, 15] >> LEG_SHIFT) & LEG_MASK)
+    has_all_legs = np.repeat(np.isin(steps.steps["step"], [int(step) for step in WHOLE]), steps.steps["rows"])
+    leg = np.where(has_all_legs, np.uint64(0), (rows[:, 15] >> LEG_SHIFT) & LEG_MASK)
     outcomes = outcomes_of(rows[:, 15])
     rows[:, 15] = (rows[:, 15] & _SENT) | leg << LEG_SHIFT
     return steps._replace(rows=rows, amounts=_amounts_sent(steps, rows, outcomes))
 
 
 def _amounts_sent(steps: StepRecord, rows: Words, outcomes: npt.NDArray[np.uint64]) -> npt.NDArray[np.void]:
-    """Return the amounts that were told beside the rows.
+    """Return the amounts that were sent along with the steps' rows.
 
-    The journal does not keep what another group had secured of a transfer that was refused because it was too little:
-    whatever it was, nothing gives the same refusal.
+    If a transfer was refused because another group had prepared too little, the journal does not keep that amount. Zero
+    is substituted, because it produces the same refusal.
     """
-    decides = np.repeat(steps.steps["step"] == Step.DECIDE, steps.steps["rows"])
-    short = np.flatnonzero(decides & np.isin(outcomes, _SHORT_ELSEWHERE))
-    deciders = np.repeat(steps.steps["decider"], steps.steps["rows"])
-    found = [
-        row for row in short.tolist() if _is_measured_elsewhere(rows[row], steps.sides[row].tolist(), deciders[row])
+    is_decide_row = np.repeat(steps.steps["step"] == Step.DECIDE, steps.steps["rows"])
+    underfunded_rows = np.flatnonzero(is_decide_row & np.isin(outcomes, _SHORT_ELSEWHERE))
+    coordinators = np.repeat(steps.steps["decider"], steps.steps["rows"])
+    zeroed_rows = [
+        row
+        for row in underfunded_rows.tolist()
+        if _is_measured_elsewhere(rows[row], steps.sides[row].tolist(), coordinators[row])
     ]
-    return _with_amounts(steps.amounts, dict.fromkeys(found, 0))
+    return _with_amounts(steps.amounts, dict.fromkeys(zeroed_rows, 0))
 
 
 def _with_amounts(amounts: npt.NDArray[np.void], told: Mapping[int, int]) -> npt.NDArray[np.void]:
-    """Return the amounts beside steps with those of other rows."""
+    """Return the steps' amounts with entries added for more rows, sorted by row."""
     if not told:
         return amounts
     added = np.zeros(len(told), STEP_AMOUNT)
@@ -207,42 +237,47 @@ def _with_amounts(amounts: npt.NDArray[np.void], told: Mapping[int, int]) -> npt
 
 
 def _is_measured_elsewhere(row: npt.NDArray[np.uint64], side: list[int], decider: int) -> bool:
-    """Whether the coordinator says how much moves, and another group how much can."""
+    """Return whether the coordinator decides a transfer's amount while another group determines how much is
+    available.
+    """
     (event,) = unpack(row.tobytes())
     if event.kind == Kind.REVERSE:
         return event.amount == AMOUNT_ALL
-    balances = event.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) == Flag.BALANCING_CREDIT
-    return event.kind == Kind.POST and balances and side[0] != side[1] == decider
+    is_balancing_credit = event.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) == Flag.BALANCING_CREDIT
+    return event.kind == Kind.POST and is_balancing_credit and side[0] != side[1] == decider
 
 
 def _units(block: Block) -> tuple[list[list[Event]], set[int]]:
-    """Return what was asked, cut as it was stored, and which units met a known id: those of CHAIN_FAILED legs alone."""
-    units: list[list[Event]] = []
-    burned: set[int] = set()
-    for row, asked in zip(unpack(block.rows.tobytes()), block.requested().tolist(), strict=True):
+    """Return a block's requests grouped into chains, and the indexes of the chains that reused a stored id.
+
+    A chain that reused an id is recognized by having only CHAIN_FAILED legs.
+    """
+    chains: list[list[Event]] = []
+    conflicting_chains: set[int] = set()
+    for row, requested in zip(unpack(block.rows.tobytes()), block.requested().tolist(), strict=True):
         if row.kind == Kind.EXPIRE:
             continue
         if row.leg == 0:
-            burned.add(len(units))
-            units.append([])
+            conflicting_chains.add(len(chains))
+            chains.append([])
         if row.outcome != Outcome.CHAIN_FAILED:
-            burned.discard(len(units) - 1)
-        event = row._replace(amount=asked[0] | asked[1] << _AMOUNT_BITS, timestamp=0, outcome=0, leg=0)
-        units[-1].append(event)
-    return units, burned
+            conflicting_chains.discard(len(chains) - 1)
+        event = row._replace(amount=requested[0] | requested[1] << _AMOUNT_BITS, timestamp=0, outcome=0, leg=0)
+        chains[-1].append(event)
+    return chains, conflicting_chains
 
 
 def _explain(block: Block, answer: Answer | StepAnswer, packed: bytes) -> None:
-    """Raise for the first row that differs."""
-    stored = [packed[at : at + RECORD_BYTES] for at in range(0, len(packed), RECORD_BYTES)]
-    for number, (found, given) in enumerate(zip(stored, answer.rows, strict=False)):
-        if found != given:
+    """Raise `EngineStopped(CHECK_FAILED)` describing the first row that differs from the model's result."""
+    stored = [packed[offset : offset + RECORD_BYTES] for offset in range(0, len(packed), RECORD_BYTES)]
+    for number, (stored_row, expected_row) in enumerate(zip(stored, answer.rows, strict=False)):
+        if stored_row != expected_row:
             position = block.header.first_position + number
-            ((row), (rule)) = (*unpack(found), *unpack(given))
-            field = next(name for name in Event._fields if getattr(row, name) != getattr(rule, name))
+            ((row), (expected_event)) = (*unpack(stored_row), *unpack(expected_row))
+            field = next(name for name in Event._fields if getattr(row, name) != getattr(expected_event, name))
             raise differs(
                 f"the journal row at position {position} has {field} {getattr(row, field)!r}, the rules give "
-                f"{getattr(rule, field)!r}"
+                f"{getattr(expected_event, field)!r}"
             )
     raise differs(
         f"the block at position {block.header.first_position} has {len(stored)} rows, the rules give {len(answer.rows)}"
@@ -258,7 +293,7 @@ def _amount(low: np.uint64, high: np.uint64) -> int:
 
 
 def _account_fields(row: np.void) -> tuple[object, ...]:
-    """Return an account row in the order of `_model_fields`."""
+    """Return the fields of an account row in the order that `_model_fields` uses."""
     sides = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "overdraft")
     amounts = (_amount(row[f"{side}_low"], row[f"{side}_high"]) for side in sides)
     names = ("created_at", "ledger", "version", "code", "flags", "partner", "position")

@@ -1,4 +1,4 @@
-"""What a verification found."""
+"""The result of verifying a data folder, and the errors that verification raises."""
 
 from typing import NamedTuple
 
@@ -8,51 +8,56 @@ from engine.storage.sums.audit import TransitBalance, TrialBalance
 
 
 class Noted(NamedTuple):
-    """A head that an auditor wrote down earlier: the journal must still contain it."""
+    """A log index and state hash that an auditor recorded earlier. The journal must still contain them."""
 
     log_index: int
     hash: bytes
 
 
 class Report(NamedTuple):
-    """All of it was checked and fits; a verification that finds a difference raises instead."""
+    """The summary of a data folder that passed verification. A failed verification raises an error instead."""
 
     head: Head
     blocks: int
     accounts: int
     open_reservations: int
     open_chains: int
-    """Cross-group transactions that are secured and wait for their coordinator's decision."""
+    """The number of prepared cross-group transactions that are waiting for their coordinator's decision."""
     transits: tuple[TransitBalance, ...]
-    """Money on its way, by other group and ledger: to be held against that group's."""
+    """The money in transit, by other group and ledger. Compare it with the other group's report."""
     ledgers: tuple[TrialBalance, ...]
     outcomes_judged: bool
-    """Whether every outcome was judged again by the plain model."""
+    """Whether the reference model checked every outcome."""
     checkpoint_position: int
     id_runs_position: int
     views_position: int | None
-    """None if the folder has no views."""
+    """The journal position that the views cover, or None if the folder has no views."""
     own_log_index: int
-    """How far the group's own log is applied: the journal of one that was added begins as another group's."""
+    """The last applied index of the group's own Raft log.
+
+    It can differ from the head's index, because a resharded group's journal starts with another group's.
+    """
     elapsed_s: float
 
     def sentence(self) -> str:
-        """Say it in one sentence."""
-        judged = "judged again by the rules" if self.outcomes_judged else "replayed (not judged again)"
+        """Format the summary as one line of output."""
+        checked = (
+            "all outcomes checked against the rules" if self.outcomes_judged else "replayed (outcomes not checked)"
+        )
         return (
             f"verified {self.head.next_position} journal rows in {self.blocks} blocks up to log index "
-            f"{self.head.log_index}: {judged}; {self.accounts} accounts in {len(self.ledgers)} ledgers are even, "
-            f"{self.open_reservations} open reservations and {self.open_chains} open chains explain "
-            f"what is held; head hash {self.head.hash.hex()}"
+            f"{self.head.log_index}: {checked}; {self.accounts} accounts in {len(self.ledgers)} ledgers balance, "
+            f"{self.open_reservations} open reservations and {self.open_chains} open cross-group transactions "
+            f"explain the reserved amounts; head hash {self.head.hash.hex()}"
         )
 
 
 def differs(what: str) -> EngineStopped:
-    """Bytes are whole, but do not say what the rules or the journal say."""
+    """Build the `CHECK_FAILED` error for data that is intact but contradicts the rules or the journal."""
     return EngineStopped(ExitCode.CHECK_FAILED, f"{what}: keep this folder for the inquiry and replace the replica")
 
 
 def expect(condition: bool, what: str) -> None:
-    """Raise `differs(what)` unless the condition holds."""
+    """Raise `EngineStopped(CHECK_FAILED)` describing `problem`, unless `condition` holds."""
     if not condition:
         raise differs(what)

@@ -1,4 +1,4 @@
-"""Verify a data folder offline: one pass over the journal, everything else held against it."""
+"""Verifies a data folder offline, by reading the journal once and comparing all other data with it."""
 
 import time
 from collections.abc import Iterator
@@ -25,60 +25,67 @@ from engine.storage.verify.outcomes import Outcomes
 from engine.storage.verify.report import Noted, Report, expect
 from engine.storage.views.run_store import ViewStore
 
-# The audit chain: every block whole, behind the right one, numbered without gaps.
+# The hash chain: every block must be intact, link to its predecessor and leave no gap in positions.
 
 
 def checked_blocks(journal: Journal, head: Head, noted: Noted | None) -> Iterator[Block]:
-    """Yield every block from genesis on, each checked against the one before; at the end, the last against `head`.
+    """Yield every block from the first, verifying each against its predecessor and the last against `head`.
 
-    A block's arrays are valid until the next one is asked for. Raises DATA_DAMAGED, naming the block.
+    A block's arrays are valid only until the next block is requested. Raises `EngineStopped(DATA_DAMAGED)`, naming the
+    block.
     """
-    before, noted_seen = Head(), noted is None
+    previous_head, has_seen_audited_head = Head(), noted is None
     for key, data in journal.raw_blocks(lambda cursor: bool(cursor.first())):
-        block = _checked(key, data, before)
+        block = _checked(key, data, previous_head)
         header = block.header
-        before = Head(header.log_index, header.term, header.end_position, header.hash)
+        previous_head = Head(header.log_index, header.term, header.end_position, header.hash)
         if noted is not None and header.log_index == noted.log_index:
-            noted_seen = True
+            has_seen_audited_head = True
             if header.hash != noted.hash:
                 raise damaged(
                     f"the block of log index {noted.log_index} has hash {header.hash.hex()}, and {noted.hash.hex()} "
                     "was noted: the journal was rewritten"
                 )
         yield block
-    if not noted_seen and noted is not None:
+    if not has_seen_audited_head and noted is not None:
         raise damaged(f"the journal has no block of log index {noted.log_index}, whose hash was noted")
-    if before != head:
+    if previous_head != head:
         raise damaged(
-            f"the journal ends at log index {before.log_index}, position {before.next_position}, the store's head says "
-            f"{head.log_index}, {head.next_position}"
+            f"the journal ends at log index {previous_head.log_index}, position {previous_head.next_position}, "
+            f"the store's head says {head.log_index}, {head.next_position}"
         )
 
 
 def _checked(key: tuple[int, int], data: memoryview, before: Head) -> Block:
-    place = f"the journal block at position {key[0]} (log index {key[1]})"
+    subject = f"the journal block at position {key[0]} (log index {key[1]})"
     try:
         header = check_block(data, before.hash if before.log_index else GENESIS_HASH)
     except BlockDamaged as error:
-        raise damaged(f"{place} is damaged, {error}") from error
+        raise damaged(f"{subject} is damaged, {error}") from error
     if key != (header.first_position, header.log_index):
-        raise damaged(f"{place} says that it is at {header.first_position} (log index {header.log_index})")
+        raise damaged(f"{subject} says that it is at {header.first_position} (log index {header.log_index})")
     if header.first_position != before.next_position:
-        raise damaged(f"{place} follows position {before.next_position}: rows are missing")
+        raise damaged(f"{subject} follows position {before.next_position}: rows are missing")
     is_same_log = header.log_index >> INDEX_SHIFT == before.log_index >> INDEX_SHIFT
     if header.log_index <= before.log_index or (header.term < before.term and is_same_log):
-        raise damaged(f"{place} of term {header.term} follows log index {before.log_index} of term {before.term}")
+        raise damaged(f"{subject} of term {header.term} follows log index {before.log_index} of term {before.term}")
     return decode_block(data)
 
 
 def verify(path: Path, *, noted: Noted | None = None, outcomes: bool = True) -> Report:
-    """Verify the data folder at `path`, which no process may have open; nothing is changed.
+    """Verify the data folder at `path` without changing it. No process may have the folder open.
 
-    Checks: the pages of LMDB's files; the chain of hashes from genesis, which must contain `noted`; with `outcomes`,
-    that the plain model gives every row, balance and reservation (slow: some 50 µs and 1 KB of memory a transfer);
-    that all ids, the checkpoint and the views are what the journal gives; that every ledger's book is even, and open
-    reservations and chains explain what is held. Raises `EngineStopped`: DATA_DAMAGED for bytes that are not what they
-    were, CHECK_FAILED for a difference; one sentence that names the place.
+    The checks are:
+
+    - the page structure of LMDB's files;
+    - the hash chain from the first block, which must contain `audited_head`;
+    - if `outcomes` is true, that the reference model reproduces every row, balance and reservation, which takes about
+      50 µs and 1 KB of memory per transfer;
+    - that the id index, the checkpoint and the views match the journal;
+    - that every ledger balances, and that open reservations and transactions account for all reserved amounts.
+
+    Raises `EngineStopped` with a one-sentence message that names the location: DATA_DAMAGED for corruption, and
+    CHECK_FAILED for a mismatch.
     """
     started = time.monotonic()
     with open_existing(path) as folder:
@@ -96,46 +103,51 @@ def _map_bytes(environment: Path) -> int:
 
 def _verify(store: Store, folder: DataFolder, noted: Noted | None, outcomes: bool) -> Report:
     group = folder.identity.group if folder.identity else 0
-    role, head, begun = store.role_in(None, group), store.head(), store.begun()
-    book, judge = Book(role.group, becomes=role.becomes), Outcomes(*role)
+    role, head, origin = store.role_in(None, group), store.head(), store.begun()
+    book, outcome_checker = Book(role.group, becomes=role.becomes), Outcomes(*role)
     checkpoints = Checkpoints(store)
-    saved, blocks, beside = checkpoints.manifest, 0, Values()
+    checkpoint, block_count, metadata = checkpoints.manifest, 0, Values()
     with _index_of(store) as ids:
-        check = IdCheck(ids, store.journal)
+        id_checker = IdCheck(ids, store.journal)
         for block in checked_blocks(store.journal, head, noted):
-            blocks += 1
+            block_count += 1
             if outcomes:
-                judge.judge(block)
+                outcome_checker.judge(block)
             replay_block(book, block)
-            check.check(block)
-            note_change(beside, block)
+            id_checker.check(block)
+            note_change(metadata, block)
             expect(
                 store.texts.has(block), f"log record {block.header.log_index} brought other texts than the store has"
             )
-            if block.header.log_index == saved.log_index:
-                expect(block.header.hash == saved.hash, "the checkpoint notes another hash than the journal has there")
+            if block.header.log_index == checkpoint.log_index:
+                expect(
+                    block.header.hash == checkpoint.hash, "the checkpoint notes another hash than the journal has there"
+                )
                 check_checkpoint(checkpoints, group, book)
-        check.finish()
+        id_checker.finish()
         reader = StateReader(book, ids, store.journal)
-        chains = open_chains(book, reader, -1, book.open_chain_count)
-    expect(saved.log_index <= head.log_index, f"the checkpoint stands at log index {saved.log_index}, past the end")
-    expect(store.beside.is_just(beside), "the store has other names of accounts than the journal gives")
+        open_transactions = open_chains(book, reader, -1, book.open_chain_count)
+    expect(
+        checkpoint.log_index <= head.log_index,
+        f"the checkpoint stands at log index {checkpoint.log_index}, past the end",
+    )
+    expect(store.beside.is_just(metadata), "the store has other names of accounts than the journal gives")
     if outcomes:
-        judge.compare(book)
-    _check_sums(book, chains)
+        outcome_checker.compare(book)
+    _check_sums(book, open_transactions)
     return Report(
         head=head,
-        blocks=blocks,
+        blocks=block_count,
         accounts=book.accounts_here,
         open_reservations=book.open_reservation_count,
-        open_chains=len(chains),
+        open_chains=len(open_transactions),
         transits=tuple(transit_balances(book)),
         ledgers=tuple(trial_balances(book)),
         outcomes_judged=outcomes,
-        checkpoint_position=saved.next_position,
-        id_runs_position=check.covered_position,
+        checkpoint_position=checkpoint.next_position,
+        id_runs_position=id_checker.covered_position,
         views_position=_check_views(folder, store, book),
-        own_log_index=own_index(head.log_index, group, copies=begun is not None and begun.copies),
+        own_log_index=own_index(head.log_index, group, copies=origin is not None and origin.copies),
         elapsed_s=0,
     )
 
@@ -150,16 +162,21 @@ def _index_of(store: Store) -> Iterator[IdempotencyIndex]:
 
 
 def _check_sums(book: Book, secured: list[OpenChain]) -> None:
-    """I1 and I7."""
-    by_need, older = ([one.logged for one in secured if one.by_need is asked] for asked in (True, False))
-    held, chains = reserved_totals(book), secured_totals(book.group, by_need, older)
+    """Check that every ledger balances (I1), and that open reservations and transactions explain its reserved total
+    (I7).
+    """
+    current, older = (
+        [transaction.logged for transaction in secured if transaction.by_need is uses_peak]
+        for uses_peak in (True, False)
+    )
+    reservation_totals, transaction_totals = reserved_totals(book), secured_totals(book.group, current, older)
     for balance in trial_balances(book):
         ledger = f"ledger {balance.ledger}"
-        expect(balance.is_even, f"the book of {ledger} is not even: {balance}")
-        explained = held.get(balance.ledger, 0) + chains.get(balance.ledger, 0)
+        expect(balance.is_even, f"{ledger} does not balance: {balance}")
+        explained = reservation_totals.get(balance.ledger, 0) + transaction_totals.get(balance.ledger, 0)
         expect(
             balance.is_held_by(explained),
-            f"{ledger} holds {balance.debits_reserved} as reserved, its open reservations and chains explain "
+            f"{ledger} holds {balance.debits_reserved} as reserved, its open reservations and transactions explain "
             f"{explained}",
         )
 

@@ -1,5 +1,7 @@
-"""Read models, built from the journal off the hot path: statements and as-of balances.
+"""The views are read models for statements, past balances and transfer searches, built from the journal in the
+background.
 
-They have an LMDB environment of their own and a thread of their own; they can be deleted at any time and are then built
-anew. Every answer says how far they are.
+They have their own LMDB environment and their own thread, so they do not delay payments. The newest rows are indexed in
+memory (`tail`), and older rows in immutable runs (`run`). The views can be deleted and are then rebuilt. Every response
+says how much of the journal they cover.
 """

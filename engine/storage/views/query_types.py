@@ -1,4 +1,4 @@
-"""What is asked of the views, and what they answer."""
+"""The request and response types of the views."""
 
 import struct
 from enum import IntEnum
@@ -17,86 +17,93 @@ TIME_MAX: Final = (1 << 64) - 1
 
 
 class Basis(IntEnum):
-    """Which clock orders and bounds a statement; numbered as in the contract."""
+    """Selects the time that orders and bounds a statement. The values match the protobuf API."""
 
     BOOKED = 1
-    """`timestamp`: when the engine booked it; of a transfer between groups, when it was decided."""
+    """Order by `timestamp`, the time of booking. For a cross-group transfer, that is the time of the decision."""
     VALUE = 2
-    """`effective_at`, the business date; `timestamp` where that is none."""
+    """Order by `effective_at`, the value date, or by `timestamp` for a transfer without one."""
 
 
 class Covered(NamedTuple):
-    """How far the views are."""
+    """Marks how much of the journal the views have indexed."""
 
     log_index: int = 0
     position: int = 0
-    """All journal rows below are in."""
+    """All journal rows below this position are indexed."""
     timestamp_ns: int = 0
-    """Of the last row."""
+    """The timestamp of the last indexed row."""
 
 
 class Posted(NamedTuple):
-    """What was posted to an account, minor units."""
+    """An account's total debits and credits, in minor units."""
 
     debits: int = 0
     credits: int = 0
 
 
 class Resume(NamedTuple):
-    """Where the next page of a statement begins: behind a line, with the sums after it. Pages join without gaps and
-    without repetition, whatever is booked in between."""
+    """The cursor for a statement's next page: the last line returned and the running totals after it.
+
+    Pages have no gaps or repeats, whatever is booked between two requests.
+    """
 
     time_ns: int
     position: int
     end_position: int
-    """Value basis: rows from here on came after the first page and are left out, as they may belong before it."""
+    """For the value basis, rows from this position on are omitted.
+
+    They were booked after the first page, and might sort before it.
+    """
     posted: Posted
 
     def pack(self) -> bytes:
-        """Return it as bytes, for a page token (which the service seals)."""
+        """Encode the cursor for a page token, which the service seals."""
         sums = (self.posted.debits.to_bytes(16, "little"), self.posted.credits.to_bytes(16, "little"))
         return _RESUME.pack(self.time_ns, self.position, self.end_position, *sums)
 
     @classmethod
     def unpack(cls, data: bytes) -> "Resume":
-        """Inverse of `pack`; raises ValueError on anything else."""
+        """Decode a cursor that `pack` encoded. Raises `ValueError` if the length is wrong."""
         if len(data) != _RESUME.size:
-            raise ValueError(f"a place to resume at has {_RESUME.size} bytes, not {len(data)}")
+            raise ValueError(f"a statement cursor must have {_RESUME.size} bytes; got {len(data)}")
         time_ns, position, end, debits, credits_ = _RESUME.unpack(data)
         return cls(time_ns, position, end, Posted(int.from_bytes(debits, "little"), int.from_bytes(credits_, "little")))
 
 
 class Page(NamedTuple):
-    """n lines of a statement, in the order of its basis; the same time in the order of the journal."""
+    """One page of a statement, with n lines ordered by the basis's time and then by journal position."""
 
     rows: Words
-    """Shape (n, 16): the journal rows, each with the time at which it is booked."""
+    """Shape (n, 16): the journal rows, with their booking times as timestamps."""
     positions: U64Array
-    """Shape (n,)."""
+    """Shape (n,): the journal position of each line."""
     debited: npt.NDArray[np.bool_]
-    """Shape (n,): whether the line debits the account (a REVERSE debits the account that its original credited)."""
+    """Shape (n,): whether the line debits the account. A REVERSE debits the account that its original credited."""
     posted: Words
-    """Shape (n, 4): debits and credits (low, high each) posted to the account, after each line."""
+    """Shape (n, 4): the account's total debits and credits after each line, each as a low and a high word."""
     resume: Resume | None
-    """For the next page; None if this is the last."""
+    """The cursor for the next page, or None if this is the last page."""
     covered: Covered
 
 
 class Seen(NamedTuple):
-    """What the views hold at one moment."""
+    """A consistent snapshot of the views' runs and tail, for answering one query."""
 
     runs: tuple[RunInfo, ...]
     tail: Movements
     mentions: Mentions
-    """Of the tail."""
+    """The search index entries of the tail."""
     tail_position: int
     tail_first_ns: int
-    """Nothing in the tail is booked earlier."""
+    """A lower bound on the booking times in the tail."""
     covered: Covered
 
     def told_from(self, position: int) -> "Seen":
-        """Return what came at a position or later. A cut of accounts stands there: no run has rows of both its sides,
-        nor the tail once it is covered."""
+        """Return the part of the snapshot from `position` on, which must be the position of a cutover.
+
+        No run spans a cutover, and neither does the tail once the views have passed it.
+        """
         runs = tuple(run for run in self.runs if run.first_position >= position)
         if self.tail_position >= position:
             return self._replace(runs=runs)
@@ -105,10 +112,10 @@ class Seen(NamedTuple):
 
 
 class Asked(NamedTuple):
-    """A statement: times from `from_ns` to before `to_ns`."""
+    """A request for one page of an account's statement, covering times from `from_ns` up to but excluding `to_ns`."""
 
     account: int
-    """Row in the account table."""
+    """The account's row in the account table."""
     basis: Basis
     from_ns: int
     to_ns: int
@@ -120,6 +127,6 @@ _RESUME: Final = struct.Struct("<QQQ16s16s")
 
 
 def posted_of(words: U64Array) -> Posted:
-    """Return sums as stored: debits and credits, low and high word each."""
+    """Decode stored totals, which are debits and credits as a low and a high word each."""
     low, high, credits_low, credits_high = (int(word) for word in words)
     return Posted(low + (high << 64), credits_low + (credits_high << 64))

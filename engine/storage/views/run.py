@@ -1,13 +1,19 @@
-"""A run: the entries of some 256 thousand journal rows by account, with sums, so that no page adds up from genesis.
+"""Builds and reads a view run, which indexes several hundred thousand journal rows by account.
 
-Runs end where the journal says, not where somebody asked: `verify` can make any run again.
+A run also stores running sums, so that no statement page has to add up an account's whole history. Runs end on block
+boundaries, so `verify` can rebuild any run from the journal.
 
-An entry is one u32: offset from the run's first position << 1 | 1 if the account was debited. Entries lie by account,
-in each account in the order of the *journal*; for accounts with entries that are booked at another time than their
-rows' once more as *booked*, and for accounts with a caller's `effective_at` among them once more by *value*, with the
-times. An account without a list of its own is in the order of the one before. Accounts with 16 entries or more have
-sums: what their first 256, 512, ... and all entries of this run debited and credited; a shorter list is added up from
-the journal."""
+An entry is one u32: the row's offset from the run's first position << 1, plus 1 if the account was debited. Entries are
+grouped by account, and are stored in up to three orders:
+
+- *journal* order, for every account;
+- *booked* order with times, for accounts with an entry whose booking time differs from its row's timestamp;
+- *value* order with times, for accounts with an entry that has a caller's `effective_at`.
+
+An account without a list in one order uses the order listed before it. For an account with 16 entries or more, the run
+stores the total debits and credits of the first 256, 512, ... entries and of all entries. Shorter lists are summed from
+the journal.
+"""
 
 from collections.abc import Callable
 from enum import IntEnum
@@ -31,7 +37,10 @@ U64Array = npt.NDArray[np.uint64]
 
 
 class Section(IntEnum):
-    """Parts of a run, each one LMDB value. Format of the views: append members, never renumber."""
+    """The arrays that make up a view run, each one LMDB value.
+
+    The values are stored, so append members and never renumber.
+    """
 
     ACCOUNTS = 1
     STARTS = 2
@@ -54,49 +63,57 @@ class Section(IntEnum):
     BOOKED_SUMS = 26
     BOOKED_TIMES = 27
     MENTIONS = 31
-    """See `engine.storage.views.search_index`; older engines made none."""
+    """The search index (`engine.storage.views.search_index`). Runs from the first release have none."""
     MENTION_TIMES = 32
 
 
 JOURNAL: Final = 0
 VALUE: Final = Section.VALUE_ACCOUNTS - Section.ACCOUNTS
 BOOKED: Final = Section.BOOKED_ACCOUNTS - Section.ACCOUNTS
-"""Added to the first six sections."""
+"""Offset that turns one of the first six sections into its counterpart in booked order."""
 _TIMES: Final = Section.VALUE_TIMES - VALUE
 
 Sections: TypeAlias = dict[Section, npt.NDArray[Any]]
-"""u64 words in sections of sums and of times, u32 in the others."""
+"""The arrays of one run by section. Sums, times and the search index are u64, and the other sections are u32."""
 
 
 class AccountEntries(NamedTuple):
-    """One account's entries in one run, c of them, in one order."""
+    """One account's c entries in one run, in one order."""
 
     entries: U32Array
-    """Shape (c,)."""
+    """Shape (c,): each entry is the row's offset << 1, plus 1 for a debit."""
     sums: Words
-    """Shape (s, 4): debits and credits (low, high each) of the first 256, 512, ... and of all entries; s may be 0."""
+    """Shape (s, 4): total debits and credits (low and high word each) of the first 256, 512, ... entries and of all
+    entries. s may be 0.
+    """
     times: U64Array
-    """Shape (c,): on the clock of the order, ascending; empty in the order of the journal."""
+    """Shape (c,): the ascending booking or value times of the entries. Empty for journal order."""
 
 
 def build_run(movements: Movements, rest: Callable[[], None] = lambda: None) -> Sections:
-    """Lay out the entries of n movements. Between two steps it may `rest`."""
+    """Build a run's entry and sum sections from its movements.
+
+    `pause` is called between steps to yield the processor.
+    """
     keys = _by_account(movements, rest)
     sections = _sections(keys, movements, JOURNAL)
     rest()
-    for order, clock, differ in (
+    for order, order_times, is_reordered in (
         (VALUE, movements.value_ns, movements.dated),
         (BOOKED, movements.booked_ns, movements.late),
     ):
-        chosen = keys[_of_accounts_with(differ, keys, movements)] if differ.any() else keys[:0]
-        in_order, times = _by_time(chosen, clock[_movement_of(chosen)])
+        selected_keys = keys[_of_accounts_with(is_reordered, keys, movements)] if is_reordered.any() else keys[:0]
+        in_order, times = _by_time(selected_keys, order_times[_movement_of(selected_keys)])
         sections |= _sections(in_order, movements, order)
         sections[Section(_TIMES + order)] = times
     return sections
 
 
 def entries_of(sections: Sections, account: int, order: int) -> AccountEntries:
-    """Find one account's entries, as views; in an order other than the journal's only where it has a list there."""
+    """Return views of one account's entries in one order.
+
+    The result is empty if the account has no list in that order.
+    """
     start, end = _range_of(sections, Section.ACCOUNTS + order, account)
     first, last = _range_of(sections, Section.SUM_ACCOUNTS + order, account)
     times = sections[Section(_TIMES + order)][start:end] if order != JOURNAL else _NO_TIMES
@@ -106,31 +123,34 @@ def entries_of(sections: Sections, account: int, order: int) -> AccountEntries:
 
 def _range_of(sections: Sections, accounts_section: int, account: int) -> tuple[int, int]:
     accounts, starts = sections[Section(accounts_section)], sections[Section(accounts_section + 1)]
-    at = int(accounts.searchsorted(np.uint32(account)))
-    if at == len(accounts) or accounts[at] != account:
+    index = int(accounts.searchsorted(np.uint32(account)))
+    if index == len(accounts) or accounts[index] != account:
         return 0, 0
-    start, end = fetched(starts[at : at + 2]).tolist()
+    start, end = fetched(starts[index : index + 2]).tolist()
     return start, end
 
 
 _AHEAD: Final = 24
-"""So many entries before its amount is added up, it is fetched."""
+"""Number of entries by which the prefetch of an amount runs ahead of the summing."""
 _DIGIT_BITS: Final = 11
 _DIGIT_MASK: Final = np.uint64((1 << _DIGIT_BITS) - 1)
 _NO_TIMES: Final = np.empty(0, np.uint64)
 _MOVES_AN_ENTRY: Final = 8
 _MOVES_MIN: Final = 64
 _SORTED_APART_MAX: Final = 1024
-"""Accounts of one run."""
+"""Maximum number of accounts in a run that are sorted individually. With more, all entries are sorted at once."""
 
 
 def _by_account(movements: Movements, rest: Callable[[], None]) -> U64Array:
-    """Return a key for each entry, shape (2n,), in the order of the journal within each account: see `_sections`."""
+    """Return one sort key per entry, shape (2n,), ordered by account and then by position.
+
+    `_build_sections` describes the key.
+    """
     count = len(movements.offsets)
     keys, spare = np.empty(2 * count, np.uint64), np.empty(2 * count, np.uint64)
     _make_keys(movements.debited, movements.credited, keys)
-    rows = 1 + int(max(movements.debited.max(), movements.credited.max())) if count else 0
-    for digit in range(-(-rows.bit_length() // _DIGIT_BITS)):
+    account_row_limit = 1 + int(max(movements.debited.max(), movements.credited.max())) if count else 0
+    for digit in range(-(-account_row_limit.bit_length() // _DIGIT_BITS)):
         rest()
         _sort_by_digit(keys, np.uint64(32 + digit * _DIGIT_BITS), np.zeros(1 << _DIGIT_BITS, np.int64), spare)
         keys, spare = spare, keys
@@ -138,40 +158,42 @@ def _by_account(movements: Movements, rest: Callable[[], None]) -> U64Array:
 
 
 def _by_time(keys: U64Array, times: U64Array) -> tuple[U64Array, U64Array]:
-    """Return the entries of each account, whose keys are in order, by their times, and these; those of one time stay in
-    the order of the journal.
+    """Sort each account's entries by time, keeping journal order for equal times. Return the keys and their times.
 
-    Nearly all are in order already: what other groups decided is late by milliseconds. That is much for the few
-    accounts that have a good part of all entries, transit accounts first of all: these are sorted by themselves. Where
-    callers date back by days, all are, at once.
+    Insertion sort handles most accounts, because another group's decision is only milliseconds late. Very busy
+    accounts, such as transit accounts, would need too many moves and are sorted individually. If callers backdate
+    widely, all entries are sorted at once.
     """
-    moved, their_times = keys.copy(), times.copy()
-    left = np.empty((_SORTED_APART_MAX, 2), np.int64)
-    found = _insert_by_time(moved, their_times, left)
-    if found < 0:
-        in_order = np.lexsort((times, keys >> SHIFT_32))  # it is stable
+    sorted_keys, sorted_times = keys.copy(), times.copy()
+    unsorted_ranges = np.empty((_SORTED_APART_MAX, 2), np.int64)
+    unsorted_count = _insert_by_time(sorted_keys, sorted_times, unsorted_ranges)
+    if unsorted_count < 0:
+        in_order = np.lexsort((times, keys >> SHIFT_32))  # This sort is stable.
         return keys[in_order], times[in_order]
-    for start, end in left[:found].tolist():
-        order = np.argsort(their_times[start:end], kind="stable")
-        moved[start:end], their_times[start:end] = moved[start:end][order], their_times[start:end][order]
-    return moved, their_times
+    for start, end in unsorted_ranges[:unsorted_count].tolist():
+        order = np.argsort(sorted_times[start:end], kind="stable")
+        sorted_keys[start:end], sorted_times[start:end] = sorted_keys[start:end][order], sorted_times[start:end][order]
+    return sorted_keys, sorted_times
 
 
 @entry("i8(u8[::1], u8[::1], i8[:, ::1])")
 def _insert_by_time(keys: U64Array, times: U64Array, left: npt.NDArray[np.int64]) -> int:
-    """Sort both in place, by time within each account. Those that take too many moves are `left`, shape (a, 2), half
-    sorted: (first, end) of each. Return how many these are, -1 if too many."""
+    """Insertion-sort `keys` and `times` in place by time within each account, giving up on accounts that need too many
+    moves.
+
+    Their (start, end) ranges go to `unsorted_ranges`, shape (a, 2). Returns their count, or -1 if they do not fit.
+    """
     count, start = 0, 0
     while start < len(keys):
         account, end, moves_left = keys[start] >> SHIFT_32, start + 1, _MOVES_MIN
         while end < len(keys) and keys[end] >> SHIFT_32 == account:
             if moves_left > 0:
-                key, time, at = keys[end], times[end], end
-                while at > start and times[at - 1] > time:
-                    keys[at], times[at] = keys[at - 1], times[at - 1]
-                    at -= 1
-                keys[at], times[at] = key, time
-                moves_left += _MOVES_AN_ENTRY - (end - at)
+                key, time, index = keys[end], times[end], end
+                while index > start and times[index - 1] > time:
+                    keys[index], times[index] = keys[index - 1], times[index - 1]
+                    index -= 1
+                keys[index], times[index] = key, time
+                moves_left += _MOVES_AN_ENTRY - (end - index)
             end += 1
         if moves_left <= 0:
             if count == len(left):
@@ -184,35 +206,35 @@ def _insert_by_time(keys: U64Array, times: U64Array, left: npt.NDArray[np.int64]
 
 @entry("void(u4[::1], u4[::1], u8[::1])")
 def _make_keys(debited: U32Array, credited: U32Array, keys: U64Array) -> None:
-    for number in range(len(debited)):
-        low = np.uint64(number) << ONE
-        keys[2 * number] = (np.uint64(credited[number]) << SHIFT_32) | low
-        keys[2 * number + 1] = (np.uint64(debited[number]) << SHIFT_32) | low | ONE
+    for index in range(len(debited)):
+        low = np.uint64(index) << ONE
+        keys[2 * index] = (np.uint64(credited[index]) << SHIFT_32) | low
+        keys[2 * index + 1] = (np.uint64(debited[index]) << SHIFT_32) | low | ONE
 
 
 @entry("void(u8[::1], u8, i8[::1], u8[::1])")
 def _sort_by_digit(keys: U64Array, shift: np.uint64, starts: npt.NDArray[np.int64], out: U64Array) -> None:
-    """Copy the keys in order of the digit at `shift`, equal ones as they came. `starts`: zeros."""
-    for number in range(len(keys)):
-        starts[(keys[number] >> shift) & _DIGIT_MASK] += 1
+    """Run one stable radix sort pass on the digit at `shift`, from `keys` into `out`. `starts` must be zeroed."""
+    for index in range(len(keys)):
+        starts[(keys[index] >> shift) & _DIGIT_MASK] += 1
     start = 0
     for digit in range(len(starts)):
         count = starts[digit]
         starts[digit] = start
         start += count
-    for number in range(len(keys)):
-        digit = (keys[number] >> shift) & _DIGIT_MASK
-        out[starts[digit]] = keys[number]
+    for index in range(len(keys)):
+        digit = (keys[index] >> shift) & _DIGIT_MASK
+        out[starts[digit]] = keys[index]
         starts[digit] += 1
 
 
 def _of_accounts_with(differ: npt.NDArray[np.bool_], keys: U64Array, movements: Movements) -> npt.NDArray[np.bool_]:
-    """Return which entries, by their keys, are of accounts with one of the movements that `differ`."""
+    """Return which entry keys belong to an account that has a movement marked in `is_reordered`."""
     accounts = np.zeros(int(keys[-1] >> SHIFT_32) + 1, np.bool_)
     accounts[movements.debited[differ]] = True
     accounts[movements.credited[differ]] = True
-    found: npt.NDArray[np.bool_] = accounts[(keys >> SHIFT_32).astype(np.int64)]
-    return found
+    is_selected: npt.NDArray[np.bool_] = accounts[(keys >> SHIFT_32).astype(np.int64)]
+    return is_selected
 
 
 def _movement_of(keys: U64Array) -> npt.NDArray[np.int64]:
@@ -220,11 +242,11 @@ def _movement_of(keys: U64Array) -> npt.NDArray[np.int64]:
 
 
 def _sections(keys: U64Array, movements: Movements, order: int) -> Sections:
-    """Make the six sections of entries that are in order; a key is account << 32 | movement << 1 | debited."""
+    """Build the six sections for one order from sorted keys. A key is `account << 32 | movement << 1 | debited`."""
     accounts, starts = np.empty(len(keys), np.uint32), np.empty(len(keys) + 1, np.uint32)
     entries = np.empty(len(keys), np.uint32)
-    found = _list_entries(keys, movements.offsets, accounts, starts, entries)
-    accounts, starts = accounts[:found].copy(), starts[: found + 1].copy()
+    account_count = _list_entries(keys, movements.offsets, accounts, starts, entries)
+    accounts, starts = accounts[:account_count].copy(), starts[: account_count + 1].copy()
     lengths = np.diff(starts)
     summed = np.flatnonzero(lengths >= SUMMED_ENTRIES_MIN)
     counts = -(-lengths[summed].astype(np.int64) // ENTRIES_PER_SUM)
@@ -243,26 +265,26 @@ def _sections(keys: U64Array, movements: Movements, order: int) -> Sections:
 
 @entry("i8(u8[::1], u4[::1], u4[::1], u4[::1], u4[::1])")
 def _list_entries(keys: U64Array, offsets: U32Array, accounts: U32Array, starts: U32Array, entries: U32Array) -> int:
-    """Write the entries, and for each account its number and its first entry; return how many accounts there are."""
+    """Write the entries, and each account's row and first entry index. Return the number of accounts."""
     count = 0
-    for at in range(len(keys)):
-        account = np.uint32(keys[at] >> SHIFT_32)
+    for index in range(len(keys)):
+        account = np.uint32(keys[index] >> SHIFT_32)
         if count == 0 or accounts[count - 1] != account:
-            accounts[count], starts[count] = account, np.uint32(at)
+            accounts[count], starts[count] = account, np.uint32(index)
             count += 1
-        low = keys[at] & HALF
-        entries[at] = np.uint32((np.uint64(offsets[np.int64(low >> ONE)]) << ONE) | (low & ONE))
+        low = keys[index] & HALF
+        entries[index] = np.uint32((np.uint64(offsets[np.int64(low >> ONE)]) << ONE) | (low & ONE))
     starts[count] = np.uint32(len(keys))
     return count
 
 
 @helper
 def add_to(total: U64Array, side: int, low: np.uint64, high: np.uint64) -> None:
-    """Add an amount to the debits (side 0) or credits (1) of `total`, shape (4,)."""
-    at = 2 * side
-    total[at] += low
-    carry = np.uint64(1) if total[at] < low else np.uint64(0)
-    total[at + 1] += high + carry
+    """Add an amount to the debits (side 0) or the credits (side 1) of `total`, shape (4,)."""
+    low_word = 2 * side
+    total[low_word] += low
+    carry = np.uint64(1) if total[low_word] < low else np.uint64(0)
+    total[low_word + 1] += high + carry
 
 
 @entry("void(u8[::1], u8[:, ::1], u4[::1], i8[::1], u4[::1], u8[:, ::1])")
@@ -274,20 +296,21 @@ def _add_up(
     sum_starts: U32Array,
     sums: Words,
 ) -> None:
-    for number in range(len(summed)):
-        start, end = np.int64(starts[summed[number]]), np.int64(starts[summed[number] + 1])
+    for summed_index in range(len(summed)):
+        start, end = np.int64(starts[summed[summed_index]]), np.int64(starts[summed[summed_index] + 1])
         debits_low = debits_high = credits_low = credits_high = ZERO
-        for at in range(start, end):
-            if at + _AHEAD < len(keys):
-                prefetch(amounts, np.int64((keys[at + _AHEAD] & HALF) >> ONE), 0)
-            movement = np.int64((keys[at] & HALF) >> ONE)
-            debited = ZERO - (keys[at] & ONE)  # a mask: which side it is cannot be guessed, so nothing branches
+        for index in range(start, end):
+            if index + _AHEAD < len(keys):
+                prefetch(amounts, np.int64((keys[index + _AHEAD] & HALF) >> ONE), 0)
+            movement = np.int64((keys[index] & HALF) >> ONE)
+            # Use a mask, because the processor cannot predict a branch on the side.
+            debited = ZERO - (keys[index] & ONE)
             low, high = amounts[movement, 0], amounts[movement, 1]
             debits_low += low & debited
             debits_high += (high & debited) + np.uint64(debits_low < low & debited)
             credits_low += low & ~debited
             credits_high += (high & ~debited) + np.uint64(credits_low < low & ~debited)
-            done = at + 1 - start
-            if done % ENTRIES_PER_SUM == 0 or at + 1 == end:
-                total = sums[sum_starts[number] + (done - 1) // ENTRIES_PER_SUM]
+            entries_done = index + 1 - start
+            if entries_done % ENTRIES_PER_SUM == 0 or index + 1 == end:
+                total = sums[sum_starts[summed_index] + (entries_done - 1) // ENTRIES_PER_SUM]
                 total[0], total[1], total[2], total[3] = debits_low, debits_high, credits_low, credits_high

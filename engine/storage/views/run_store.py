@@ -1,4 +1,4 @@
-"""Runs of entries in LMDB, and how far they reach."""
+"""Stores the views' runs in their own LMDB environment, with the manifest that lists them."""
 
 import logging
 from collections.abc import Callable, Iterator
@@ -26,96 +26,105 @@ STATE: Final = b"state"
 MANIFEST_KEY: Final = b"manifest"
 MANIFEST_VERSION: Final = 1
 MENTIONS_VERSION: Final = 2
-"""Of runs that mention what they do now, by the hash of now."""
-_WIDE: Final = frozenset(one for one in Section if one.name.endswith(("SUMS", "TIMES", "MENTIONS")))
-"""Sections of u64; the others are of u32."""
+"""Current version of a run's search index, which fixes the indexed fields and the hash. Older indexes are rebuilt."""
+_WIDE: Final = frozenset(section for section in Section if section.name.endswith(("SUMS", "TIMES", "MENTIONS")))
+"""The sections whose elements are u64. All others are u32."""
 ALONE_BYTES_MIN: Final = 1 << 20
-"""A larger section goes to the disk by itself: whoever syncs a log there waits for what was written before."""
+"""A section larger than this is written in its own transaction, because a sync of the Raft log on the same disk waits
+for earlier writes.
+"""
 
 
 NOT_NOTED: Final = -1
 
 Kept: TypeAlias = dict[tuple[int, Section], npt.NDArray[Any]]
-"""Large sections, by the first position of their run, where they lie in LMDB's map. They stay there
-(`engine.storage.jit`), since a run's sections are written once: those that an older engine made are read only
-when they were made anew. A search needs a few of their pages, and reads no others."""
+"""Cache of large sections in LMDB's memory map, keyed by their run's first position and the section.
+
+The addresses stay valid (`engine.storage.jit`), because a section is written once. An outdated search index is not read
+until it has been rebuilt. A search touches only the few pages that it needs.
+"""
 
 
 class RunInfo(msgspec.Struct, frozen=True):
-    """One run, as the manifest names it."""
+    """The manifest's description of one view run."""
 
     first_position: int
     end_position: int
     first_value_ns: int
-    """The earliest and the latest value time of its movements; both 0 if it has none."""
+    """The earliest value time of the run's movements. It and `last_value_ns` are 0 if there are no movements."""
     last_value_ns: int
     last_ns: int
-    """Timestamp of its last row."""
+    """The timestamp of the run's last row."""
     first_booked_ns: int = NOT_NOTED
-    """As for value times, of when they are booked. Not noted by older engines, in whose runs that rises with
-    positions."""
+    """The earliest booking time of the run's movements.
+
+    It is `NOT_RECORDED` in runs from old releases, where booking times increase with positions.
+    """
     last_booked_ns: int = NOT_NOTED
     mentions: int = 0
-    """`MENTIONS_VERSION` when they were made; 0: an older engine made the run, without any."""
+    """The version of the run's search index, or 0 if an old release wrote the run without one."""
     first_mentioned_ns: int = 0
-    """The earliest time at which a transfer that it mentions is booked."""
+    """The earliest booking time of any transfer in the run's search index."""
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """The runs, in order, without gaps from position 0 on."""
+    """The stored list of view runs, which cover the journal in order and without gaps from position 0."""
 
     runs: tuple[RunInfo, ...] = ()
     log_index: int = 0
-    """Of the last block in them."""
+    """The log index of the last block that the runs cover."""
     hash: bytes = GENESIS_HASH
-    """Of that block: runs that were made of another journal are dropped."""
+    """The hash of the last block that the runs cover. Runs that were built from another journal are dropped."""
     version: int = MANIFEST_VERSION
 
     @property
     def end_position(self) -> int:
-        """The first position that is in no run."""
+        """The first journal position that no run covers."""
         return self.runs[-1].end_position if self.runs else 0
 
 
 def noted(runs: tuple[RunInfo, ...]) -> tuple[RunInfo, ...]:
-    """Return runs, in order, with bounds of their booked times where those are not noted."""
-    found: list[RunInfo] = []
+    """Return the runs with their booking time bounds filled in where an old release did not record them."""
+    completed: list[RunInfo] = []
     for run in runs:
         first_ns, last_ns = run.first_booked_ns, run.last_booked_ns
         if first_ns == NOT_NOTED:
-            first_ns, last_ns = found[-1].last_ns if found else 0, run.last_ns
-        found.append(msgspec.structs.replace(run, first_booked_ns=first_ns, last_booked_ns=last_ns))
-    return tuple(found)
+            first_ns, last_ns = completed[-1].last_ns if completed else 0, run.last_ns
+        completed.append(msgspec.structs.replace(run, first_booked_ns=first_ns, last_booked_ns=last_ns))
+    return tuple(completed)
 
 
 class ViewStore:
-    """The views' environment. Written by one thread, read by any."""
+    """The LMDB environment of the views. One thread writes, and any thread may read."""
 
     def __init__(self, folder: Path, *, map_bytes_max: int, readonly: bool = False) -> None:
-        """Open or create it; an offline tool opens it read-only. Raises `EngineStopped`."""
+        """Open or create the environment in `folder`. Offline tools pass `readonly`. Raises `EngineStopped`."""
         self._folder = folder
         self._environment = open_environment(folder, map_bytes_max=map_bytes_max, readonly=readonly)
         self._ahead = ValuesAhead(self._environment)
         self._kept: Kept = {}
         self.is_damaged = False
-        """Whether a write met pages that cannot be read."""
+        """Whether a write failed because of damaged pages."""
         with explained(folder):
             self._runs = self._environment.open_db(DATABASE, create=not readonly)
             self._state = self._environment.open_db(STATE, create=not readonly)
 
     def close(self) -> None:
-        """Close the environment, once nobody reads."""
+        """Close the environment. No thread may still be reading."""
         self._kept.clear()
         self._environment.close()
 
     def manifest(self) -> Manifest:
-        """Return the manifest as last committed."""
+        """Return the last committed manifest, or an empty one."""
         with self._environment.begin(db=self._state) as transaction:
-            found = transaction.get(MANIFEST_KEY)
-        return Manifest() if found is None else unseal(found, Manifest, self._folder)
+            sealed = transaction.get(MANIFEST_KEY)
+        return Manifest() if sealed is None else unseal(sealed, Manifest, self._folder)
 
     def manifest_for(self, journal: Journal) -> Manifest:
-        """Return the manifest if its runs were made of this journal; else drop them all."""
+        """Return the manifest if its runs were built from this journal.
+
+        Otherwise delete all runs and return an empty manifest.
+        """
         manifest = self.manifest()
         if not manifest.runs:
             return manifest
@@ -133,9 +142,11 @@ class ViewStore:
     def add(
         self, manifest: Manifest, sections: Sections, number: int = -1, rest: Callable[[], None] = lambda: None
     ) -> None:
-        """Write sections of the last run of `manifest`, or of another one, and let them count. Between two transactions
-        it may `rest`. What a write that was interrupted left of them counts for nothing, and is written again. Raises
-        `EngineStopped`."""
+        """Write the sections of the run at `run_index` in `manifest`, by default the last, and then write the manifest.
+
+        `pause` is called between transactions. Sections from an interrupted write are ignored and later overwritten.
+        Raises `EngineStopped`.
+        """
         try:
             self._add(manifest, sections, manifest.runs[number].first_position, rest)
         except EngineStopped as stopped:
@@ -158,52 +169,59 @@ class ViewStore:
 
     @contextmanager
     def reading(self) -> Iterator["RunReader"]:
-        """Read runs within one block; what it gave is void behind it."""
+        """Open a read transaction on the runs. The arrays that it returns are valid only inside the `with` block."""
         with self._environment.begin(db=self._runs, buffers=True) as transaction:
             yield RunReader(transaction, self._ahead, self._kept)
 
 
 class RunReader:
-    """Maps sections within one read transaction."""
+    """Reads the sections of view runs within one read transaction."""
 
     def __init__(self, transaction: lmdb.Transaction, ahead: ValuesAhead, kept: Kept) -> None:
-        """Read in `transaction`, of the database of runs. `kept`: what was mapped before."""
+        """Read from `transaction`, which is on the runs database.
+
+        `cache` holds the large sections that were mapped earlier.
+        """
         self._transaction, self._ahead, self._kept = transaction, ahead, kept
 
     def sections(self, run: RunInfo) -> Sections:
-        """Map a run's sections, read-only, each when it is first asked for."""
+        """Return a run's read-only sections. Each is mapped when it is first accessed."""
         return _Mapped(self._transaction.cursor(), self._ahead, run.first_position, self._kept)
 
 
 class _Mapped(dict[Section, npt.NDArray[Any]]):
+    """A dictionary of one run's sections that loads each section on first access."""
+
     def __init__(self, cursor: lmdb.Cursor, ahead: ValuesAhead, first_position: int, kept: Kept) -> None:
         super().__init__()
         self._cursor, self._ahead, self._first_position, self._kept = cursor, ahead, first_position, kept
 
     def __missing__(self, section: Section) -> npt.NDArray[Any]:
-        kept = self._first_position, section
-        words = self._kept.get(kept)
+        cache_key = self._first_position, section
+        words = self._kept.get(cache_key)
         if words is None:
-            is_there = self._cursor.set_key(_key(self._first_position, section))
-            found = self._ahead.value(self._cursor) if is_there else b""
-            kind = np.uint64 if section in _WIDE else np.uint32
-            if len(found) <= COPIED_BYTES_MAX:  # it may lie at any even address
-                words = np.frombuffer(bytes(found), kind)
+            exists = self._cursor.set_key(_key(self._first_position, section))
+            value = self._ahead.value(self._cursor) if exists else b""
+            dtype = np.uint64 if section in _WIDE else np.uint32
+            if len(value) <= COPIED_BYTES_MAX:  # Copy a small value, because it may move and may be unaligned.
+                words = np.frombuffer(bytes(value), dtype)
             else:
-                words = self._kept[kept] = np.frombuffer(found, kind)
+                words = self._kept[cache_key] = np.frombuffer(value, dtype)
         self[section] = words
         return words
 
 
 def open_views(folder: Path, journal: Journal, map_bytes_max: int) -> tuple[ViewStore, Manifest]:
-    """Open or create the views of a journal. What is damaged is dropped: all of it can be made again. Raises
-    `EngineStopped`."""
+    """Open or create the views of a journal.
+
+    Damaged views are deleted, because they can be rebuilt. Raises `EngineStopped`.
+    """
     try:
         return _opened(folder, journal, map_bytes_max)
     except EngineStopped as stopped:
         if stopped.code is not ExitCode.DATA_DAMAGED:
             raise
-        LOG.warning("%s is damaged (%s): its read models are made anew from the journal", folder, stopped.__cause__)
+        LOG.warning("%s is damaged (%s): its read models are rebuilt from the journal", folder, stopped.__cause__)
     discard(folder)
     return _opened(folder, journal, map_bytes_max)
 
@@ -218,7 +236,7 @@ def _opened(folder: Path, journal: Journal, map_bytes_max: int) -> tuple[ViewSto
 
 
 def discard(folder: Path) -> None:
-    """Delete the views in a folder that nobody has open."""
+    """Delete the views' files. No process may have them open."""
     for name in (DATA_FILE, LOCK_FILE):
         (folder / name).unlink(missing_ok=True)
 

@@ -1,13 +1,22 @@
-"""What transfers are found by beside the entries of accounts: a *mention* is one u64, and the time of booking.
+"""The search index of the views, which finds transfers by reference, by original transfer, or by account if they moved
+no money.
 
-From the top: 32 bits of the hash of a reference or account, the offset from the run's first position, and 1 if this
-group tells the transfer where all groups are asked. In a run they lie by hash, then by time; in the tail as the journal
-has them. Mentioned are references, those of accounts under a hash of their own, what a transfer follows, and both
-accounts of transfers that moved nothing: holds, releases, refusals. What moved has entries. So a plain transfer without
-a reference has no mention.
+An index entry is one u64 and a booking time. From the top, the word holds 32 bits of the hash of the search term, the
+row's offset from the run's first position, and a bit that is 1 if this group reports the transfer in a search of all
+groups. In a run, entries are sorted by hash and then by time. In the tail, they are in journal order.
 
-Of a cross-group transaction a group mentions what ends it there, once; its coordinator tells it. What it follows is
-mentioned with every step."""
+These terms are indexed, each kind under its own hash seed:
+
+- the reference of a transfer;
+- the reference of an account;
+- the id of a dependent transfer's original;
+- both accounts of a transfer that posted nothing, such as a reservation, a release or a refusal.
+
+Posted transfers are found through the accounts' entries, so a plain transfer without a reference has no index entry.
+
+For a cross-group transaction, each group indexes only the step that ends it there, and the coordinator reports it. The
+original transfer's id is indexed for every step.
+"""
 
 from typing import Final, NamedTuple
 
@@ -41,10 +50,13 @@ REFERENCES: Final = 0x7265666572656E63
 ACCOUNT_REFERENCES: Final = 0x6163636F756E7473
 ACCOUNTS: Final = 0x6E616D6564206279
 FOLLOWED: Final = 0x666F6C6C6F776564
-"""Mixed into the seed, so that one list serves all four."""
+"""Salt for the ids of original transfers.
+
+Each kind of search term has its own salt, so that one index serves all four.
+"""
 PER_ROW_MAX: Final = 4
 NEVER_NS: Final = (1 << 63) - 1
-"""The first time of a run without mentions."""
+"""The value of the earliest booking time if there are no index entries."""
 
 _CONFLICT_MIN: Final = np.uint64(10)
 _CONFLICT_MAX: Final = np.uint64(39)
@@ -56,7 +68,7 @@ _OF_FOLLOWED: Final = np.uint64(FOLLOWED)
 
 _PAGE_WORDS: Final = 512
 _HEAD_WORDS: Final = 2
-"""Before the first mention, on its page."""
+"""Size of LMDB's page header in words, which precedes the first index entry."""
 _GUESSES: Final = 4
 
 _NO_SIDES: Final[Sides] = np.empty((0, 2), np.uint16)
@@ -74,7 +86,7 @@ def _add(
     entry_word: np.uint64,
     booked_ns: np.uint64,
 ) -> int:
-    """Append the mention of a name, shape (2,); return the new count."""
+    """Append an index entry for the 128-bit search term `term`, shape (2,), and return the new count."""
     mentions[count] = (hash_id(name[0], name[1], seed) & UPPER) | entry_word
     mentioned_ns[count] = booked_ns
     return count + 1
@@ -100,72 +112,77 @@ def _collect(
     mentioned_ns: U64Array,
     count: int,
 ) -> int:
-    """Append the mentions of a block's rows, and their times, behind `count` others; return the new count. `times`,
-    `sides`: as for movements. `told`: of the last rows, whether this group tells them."""
-    local = len(rows) - len(sides)
-    for at in range(len(rows)):
-        meta = rows[at, 15]
-        kind, outcome = (meta >> KIND_SHIFT) & BYTE, (meta >> OUTCOME_SHIFT) & SIXTEEN_BITS
+    """Append the index entries for a block's rows after the first `count` entries, and return the new count.
+
+    `times` holds the booking times, or is empty if they equal the timestamps. `sides` and `is_reported` describe the
+    block's last rows, which belong to cross-group steps.
+    """
+    local_row_count = len(rows) - len(sides)
+    for row in range(len(rows)):
+        last_word = rows[row, 15]
+        kind, outcome = (last_word >> KIND_SHIFT) & BYTE, (last_word >> OUTCOME_SHIFT) & SIXTEEN_BITS
         took_effect = outcome != ZERO and outcome <= LAST_EFFECTIVE
-        place = (first_offset + np.uint64(at)) << ONE
-        booked_ns = times[at] if len(times) else rows[at, 13]
-        has_reference = rows[at, 10] | rows[at, 11] != ZERO
+        offset_bits = (first_offset + np.uint64(row)) << ONE
+        booked_ns = times[row] if len(times) else rows[row, 13]
+        has_reference = rows[row, 10] | rows[row, 11] != ZERO
         if kind == KIND_CREATE_ACCOUNT:
             if has_reference and took_effect:
                 seeded = seed ^ _OF_ACCOUNT_REFERENCE
-                count = _add(mentions, mentioned_ns, count, rows[at, 10:12], seeded, place | ONE, booked_ns)
+                count = _add(mentions, mentioned_ns, count, rows[row, 10:12], seeded, offset_bits | ONE, booked_ns)
             continue
-        if kind == KIND_EXPIRE:  # its id is the reservation's
-            count = _add(mentions, mentioned_ns, count, rows[at, 0:2], seed ^ _OF_FOLLOWED, place, booked_ns)
+        if kind == KIND_EXPIRE:  # An EXPIRE row carries its reservation's id.
+            count = _add(mentions, mentioned_ns, count, rows[row, 0:2], seed ^ _OF_FOLLOWED, offset_bits, booked_ns)
             continue
-        is_anothers = _CONFLICT_MIN <= outcome <= _CONFLICT_MAX  # what the id names is another transfer
-        if kind == ZERO or kind > KIND_REVERSE or is_anothers or FULL in (rows[at, 2], rows[at, 4]):
+        is_id_conflict = _CONFLICT_MIN <= outcome <= _CONFLICT_MAX  # The id belongs to another transfer.
+        if kind == ZERO or kind > KIND_REVERSE or is_id_conflict or FULL in (rows[row, 2], rows[row, 4]):
             continue
         if kind >= KIND_COMMIT:
-            count = _add(mentions, mentioned_ns, count, rows[at, 8:10], seed ^ _OF_FOLLOWED, place, booked_ns)
-        if meta >> STEP_SHIFT == STEP_RESERVE and outcome == OUTCOME_SECURED:
-            continue  # what ends it comes later
+            count = _add(mentions, mentioned_ns, count, rows[row, 8:10], seed ^ _OF_FOLLOWED, offset_bits, booked_ns)
+        if last_word >> STEP_SHIFT == STEP_RESERVE and outcome == OUTCOME_SECURED:
+            continue  # A later step ends this transaction and is indexed instead.
         if has_reference:
-            entry_word = place | (ONE if at < local or told[at - local] else ZERO)
+            entry_word = offset_bits | (ONE if row < local_row_count or told[row - local_row_count] else ZERO)
             seeded = seed ^ _OF_REFERENCE
-            count = _add(mentions, mentioned_ns, count, rows[at, 10:12], seeded, entry_word, booked_ns)
+            count = _add(mentions, mentioned_ns, count, rows[row, 10:12], seeded, entry_word, booked_ns)
         if took_effect and kind in (KIND_POST, KIND_COMMIT, KIND_REVERSE):
             continue
         for side in range(2):
-            if at < local or np.uint64(sides[at - local, side]) == group:
-                name = rows[at, 2 + 2 * side : 4 + 2 * side]
-                count = _add(mentions, mentioned_ns, count, name, seed ^ _OF_ACCOUNT, place, booked_ns)
+            if row < local_row_count or np.uint64(sides[row - local_row_count, side]) == group:
+                account_id = rows[row, 2 + 2 * side : 4 + 2 * side]
+                count = _add(mentions, mentioned_ns, count, account_id, seed ^ _OF_ACCOUNT, offset_bits, booked_ns)
     return count
 
 
 class Mentions(NamedTuple):
-    """n mentions."""
+    """A set of n search index entries with their booking times."""
 
     words: U64Array
-    """Shape (n,)."""
+    """Shape (n,): the entries, each packing a term's hash, a row offset and the reporting bit."""
     times: U64Array
-    """Shape (n,): when the transfers are booked."""
+    """Shape (n,): the booking time of each entry's transfer."""
 
     def first_ns(self) -> int:
-        """Return the earliest time; `NEVER_NS` if nothing is mentioned."""
+        """Return the earliest booking time, or `NEVER_NS` if there are no entries."""
         return int(self.times.min(initial=np.uint64(NEVER_NS)))
 
     def in_order(self) -> "Mentions":
-        """Return them by hash, time and offset."""
+        """Return the entries sorted by hash, time and offset."""
         words = np.sort(self.words)
         times = np.empty(1 + int(_offsets_in(words).max(initial=0)), np.uint64)
-        times[_offsets_in(self.words)] = self.times  # a row has one time, whatever it mentions
+        times[_offsets_in(self.words)] = self.times  # All entries of one row share its time.
         return Mentions(words, times[_offsets_in(words)])._by_time()
 
     def picked(self, name: np.uint64) -> "Mentions":
-        """Return those of a hashed name, of mentions in the order of the journal."""
-        # Half of each word, where it lies: without an array in between this takes a seventh of the time.
-        chosen = np.flatnonzero(self.words.view("<u4")[1::2] == np.uint32(name >> SHIFT_32))
-        return Mentions(self.words[chosen], self.times[chosen])._by_time()
+        """Return the entries that match a hashed term, sorted by time. The entries must be in journal order."""
+        # Compare the high halves in place, which is seven times as fast as building a shifted array.
+        matches = np.flatnonzero(self.words.view("<u4")[1::2] == np.uint32(name >> SHIFT_32))
+        return Mentions(self.words[matches], self.times[matches])._by_time()
 
     def _by_time(self) -> "Mentions":
-        """Return what lies by hash and offset by hash, time and offset: the same, but for what other groups decided
-        earlier."""
+        """Re-sort entries from (hash, offset) order to (hash, time, offset) order.
+
+        The two differ only for transfers that another group decided earlier.
+        """
         words, times = self
         if not ((times[1:] < times[:-1]) & (words[1:] >> SHIFT_32 == words[:-1] >> SHIFT_32)).any():
             return self
@@ -178,75 +195,86 @@ def _offsets_in(words: U64Array) -> U64Array:
 
 
 def stretch_of(words: U64Array, name: np.uint64) -> slice:
-    """Return where those of a hashed name are among mentions that lie by hash."""
+    """Return the slice of sorted index entries that match a hashed term."""
     first = _first_from(words, name)
     if first == len(words) or words[first] & UPPER != name:
         return slice(0, 0)
     end, step = first, _PAGE_WORDS
-    while end < len(words):  # few have many
-        more = int(words[end : end + step].searchsorted(name | HALF, "right"))
-        end += more
-        if more < step:
+    while end < len(words):  # Usually one iteration, because few terms have many entries.
+        match_count = int(words[end : end + step].searchsorted(name | HALF, "right"))
+        end += match_count
+        if match_count < step:
             break
         step *= 2
     return slice(first, end)
 
 
 def _first_from(words: U64Array, name: np.uint64) -> int:
-    """Return how many mentions come before a hashed name. Hashes are spread evenly, so it is looked for where it should
-    be: that reads a page or two, where halving reads ten, each of them from the disk if nobody asked of late."""
+    """Return the index of the first entry whose hash is at least `term_hash`.
+
+    Hashes are uniform, so an interpolated guess reads a page or two. Binary search would read about ten, each possibly
+    from disk.
+    """
     low, high = 0, len(words)
-    at = int(name) * high >> 64
+    guess = int(name) * high >> 64
     for _ in range(_GUESSES):
-        page = (at + _HEAD_WORDS) // _PAGE_WORDS * _PAGE_WORDS - _HEAD_WORDS
+        page = (guess + _HEAD_WORDS) // _PAGE_WORDS * _PAGE_WORDS - _HEAD_WORDS
         first, end = max(low, page), min(high, page + _PAGE_WORDS)
-        found = int(words[first:end].searchsorted(name))
-        if 0 < found < end - first:
-            return first + found
-        if found:
-            low = at = end
+        index_in_page = int(words[first:end].searchsorted(name))
+        if 0 < index_in_page < end - first:
+            return first + index_in_page
+        if index_in_page:
+            low = guess = end
         else:
-            high, at = first, first - 1
+            high, guess = first, first - 1
         if low >= high:
             return low
     return low + int(words[low:high].searchsorted(name))
 
 
 def ranges(starts: npt.NDArray[np.int64], ends: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-    """Return the numbers from each start to before its end, one stretch after the other."""
-    some = ends > starts
-    return np.concatenate([np.empty(0, np.int64), *map(np.arange, starts[some].tolist(), ends[some].tolist())])
+    """Return the concatenation of the half-open integer ranges from each start to its end."""
+    is_nonempty = ends > starts
+    return np.concatenate(
+        [np.empty(0, np.int64), *map(np.arange, starts[is_nonempty].tolist(), ends[is_nonempty].tolist())]
+    )
 
 
 def hashed(name: bytes, role: int, seed: int) -> np.uint64:
-    """Return a name in a role as mentions have it. Others may have the same hash: their rows tell."""
-    half: np.uint64 = hashes_of(np.frombuffer(name, np.uint64).reshape(1, 2), seed ^ role)[0] & UPPER
-    return half
+    """Hash a search term with the salt of its kind. Terms can collide, so the caller must check the matching rows."""
+    term_hash: np.uint64 = hashes_of(np.frombuffer(name, np.uint64).reshape(1, 2), seed ^ role)[0] & UPPER
+    return term_hash
 
 
 class MentionTail:
-    """Mentions from one position on. Appended to by one thread; others read what `seen` gave them."""
+    """The search index entries of the rows that are not in a run yet.
+
+    One thread appends, and other threads read snapshots.
+    """
 
     def __init__(self, rows: int) -> None:
-        """Have room for the mentions of `rows` journal rows; what is never written takes no memory."""
+        """Reserve space for the entries of `rows` journal rows. Pages that are never written use no memory."""
         self._mentions = Mentions(np.empty(PER_ROW_MAX * rows, np.uint64), np.empty(PER_ROW_MAX * rows, np.uint64))
         self._count = 0
 
     def append(self, block: Block, offset: int, book: Book, sides: Sides | None, times: U64Array | None) -> None:
-        """Append what a block mentions whose rows begin at `offset`. `sides`, `times`: of its steps, if it has any."""
+        """Append the index entries of a block whose rows start at `offset`.
+
+        `sides` and `times` are None if it has no steps.
+        """
         rows, group = block.rows, book.group_at(block.header.first_position)
         self._ensure_room(PER_ROW_MAX * len(rows))
-        told = _NOT_SAID if sides is None else _told_here(block, len(sides), group)
+        is_reported = _NOT_SAID if sides is None else _told_here(block, len(sides), group)
         if not book.tells(block.header.first_position):
             steps = 0 if sides is None else len(sides)
             local = np.full((len(rows) - steps, 2), group, np.uint16)
             sides = local if sides is None else np.concatenate((local, sides))
-            told = np.zeros(len(rows), np.bool_)
+            is_reported = np.zeros(len(rows), np.bool_)
         self._count = _collect(
             rows if rows.flags.aligned else np.array(rows),
             _NO_TIMES if times is None else times,
             _NO_SIDES if sides is None else sides,
-            told,
+            is_reported,
             np.uint64(group),
             np.uint64(offset),
             np.uint64(book.hash_seed),
@@ -255,26 +283,26 @@ class MentionTail:
         )
 
     def seen(self) -> Mentions:
-        """Return what is there now; what is appended later does not change it."""
-        mentions, count = self._mentions, self._count
-        return Mentions(mentions.words[:count], mentions.times[:count])
+        """Return the current entries as views that later appends do not change."""
+        entries, count = self._mentions, self._count
+        return Mentions(entries.words[:count], entries.times[:count])
 
     def _ensure_room(self, more: int) -> None:
-        have = len(self._mentions.words)
-        if self._count + more <= have:
+        capacity = len(self._mentions.words)
+        if self._count + more <= capacity:
             return
-        grown = Mentions(*(np.empty(max(2 * have, self._count + more), np.uint64) for _ in range(2)))
+        grown = Mentions(*(np.empty(max(2 * capacity, self._count + more), np.uint64) for _ in range(2)))
         for old, new in zip(self._mentions, grown, strict=True):
             new[: self._count] = old[: self._count]
         self._mentions = grown
 
 
 def _told_here(block: Block, rows: int, group: int) -> npt.NDArray[np.bool_]:
-    """Tell which of a block's last rows, those of its steps, end a transaction at its coordinator, this group."""
+    """Return which of a block's last `row_count` rows end a cross-group transaction that this group coordinates."""
     steps = steps_of_rows(block.rows[len(block.rows) - rows :])
-    told: npt.NDArray[np.bool_] = steps == Step.DECIDE
+    is_reported: npt.NDArray[np.bool_] = steps == Step.DECIDE
     aborted = steps == Step.ABORT
     record = steps_of_block(block) if aborted.any() else None
     if record is not None:
-        told |= aborted & (np.repeat(record.steps["decider"], record.steps["rows"]) == group)
-    return told
+        is_reported |= aborted & (np.repeat(record.steps["decider"], record.steps["rows"]) == group)
+    return is_reported

@@ -1,7 +1,7 @@
-"""Statements and as-of balances, from runs, tail and journal.
+"""Computes account statements and past balances from the view runs, the tail and the journal.
 
-A page costs a look into each run (a whole run's part of a balance is one stored sum), at most 255 rows of the journal
-per list that is cut, and its own lines.
+A page costs one lookup per run, because a whole run contributes a single stored sum to a balance. It also reads its own
+lines, and at most 255 journal rows for each run that the time boundary splits.
 """
 
 from typing import Final, NamedTuple
@@ -28,21 +28,21 @@ from engine.storage.views.run import (
 from engine.storage.views.run_store import RunInfo, RunReader
 from engine.storage.views.tail import Movements
 
-# Lines of a statement, as columns.
+# Statement lines, stored as columns.
 
 
 class Lines(NamedTuple):
-    """n lines; see `answers.Page`."""
+    """A set of n statement lines as parallel arrays. `query_types.StatementPage` describes the columns."""
 
     rows: Words
     positions: U64Array
     debited: npt.NDArray[np.bool_]
     times: U64Array
-    """Shape (n,): on the clock of the statement's basis."""
+    """Shape (n,): each line's booking time or value time, according to the statement's basis."""
 
     @classmethod
     def none(cls) -> "Lines":
-        """Return no lines."""
+        """Return an empty set of lines."""
         return cls(
             np.empty((0, RECORD_WORDS), np.uint64),
             np.empty(0, np.uint64),
@@ -51,36 +51,36 @@ class Lines(NamedTuple):
         )
 
     def plus(self, other: "Lines") -> "Lines":
-        """Return these, then the others."""
+        """Return these lines with `other` appended."""
         return Lines._make(np.concatenate(pair) for pair in zip(self, other, strict=True))
 
     def first(self, count: int) -> "Lines":
-        """Return at most the first `count`."""
+        """Return at most the first `count` lines."""
         return Lines._make(values[:count] for values in self)
 
     def in_order(self) -> "Lines":
-        """Return them by time, then by position."""
+        """Return the lines sorted by time and then by position."""
         order = np.lexsort((self.positions, self.times))
         return Lines._make(values[order] for values in self)
 
     def behind(self, after: tuple[int, int]) -> "Lines":
-        """Return those behind a (time, position)."""
+        """Return the lines that sort after a (time, position) pair."""
         time_ns, position = np.uint64(after[0]), after[1]
-        chosen = (self.times > time_ns) | ((self.times == time_ns) & (self.positions.astype(np.int64) > position))
-        return Lines._make(values[chosen] for values in self)
+        is_after = (self.times > time_ns) | ((self.times == time_ns) & (self.positions.astype(np.int64) > position))
+        return Lines._make(values[is_after] for values in self)
 
 
 @entry("void(u8[::1], u8[:, ::1], b1[::1], u8[:, ::1])")
 def run_up(total: U64Array, rows: Words, debited: npt.NDArray[np.bool_], sums: Words) -> None:
-    """Fill `sums`, shape (n, 4), with what was posted after each line; `total` is what was before."""
-    for at in range(len(rows)):
-        add_to(total, 0 if debited[at] else 1, rows[at, 6], rows[at, 7])
+    """Fill `sums`, shape (n, 4), with the running totals after each line, starting from the opening `total`."""
+    for line in range(len(rows)):
+        add_to(total, 0 if debited[line] else 1, rows[line, 6], rows[line, 7])
         for word in range(4):
-            sums[at, word] = total[word]
+            sums[line, word] = total[word]
 
 
 def fetch(journal: Journal, first_position: int, entries: U32Array, basis: Basis) -> Lines:
-    """Read the rows of some entries of a run, or of a tail, that begins at `first_position`."""
+    """Read the statement lines for entries of the run or tail that starts at `first_position`."""
     positions = (entries >> np.uint32(1)).astype(np.uint64) + np.uint64(first_position)
     rows = journal.booked_at(positions)
     times = rows[:, 13].copy()
@@ -89,11 +89,11 @@ def fetch(journal: Journal, first_position: int, entries: U32Array, basis: Basis
     return Lines(rows, positions, (entries & np.uint32(1)).astype(np.bool_), times)
 
 
-# Adding up one account's entries: stored sums, amounts, and rows of the journal.
+# An account's totals combine stored sums, amounts in the tail and journal rows.
 
 
 class Sums:
-    """Adds up stored sums, amounts, and journal rows, which are fetched together at the end."""
+    """Accumulates an account's debits and credits. The journal rows that it needs are read together at the end."""
 
     def __init__(self) -> None:
         self._posted = [0, 0]
@@ -101,27 +101,27 @@ class Sums:
         self._debited: list[npt.NDArray[np.bool_]] = []
 
     def add_first(self, run: RunInfo, listed: AccountEntries, count: int) -> None:
-        """Add an account's first `count` entries of a run, in one order."""
+        """Add the first `count` of an account's entries in a run, using a stored sum for as many as possible."""
         if not count:
             return
         begin = 0
         if count == len(listed.entries) and len(listed.sums):
             begin = self._add_sum(listed.sums[-1], count)
         elif count >= ENTRIES_PER_SUM:
-            number = count // ENTRIES_PER_SUM
-            begin = self._add_sum(listed.sums[number - 1], number * ENTRIES_PER_SUM)
+            full_sums = count // ENTRIES_PER_SUM
+            begin = self._add_sum(listed.sums[full_sums - 1], full_sums * ENTRIES_PER_SUM)
         entries = listed.entries[begin:count]
         self._positions.append((entries >> np.uint32(1)).astype(np.uint64) + np.uint64(run.first_position))
         self._debited.append((entries & np.uint32(1)).astype(np.bool_))
 
     def add_amounts(self, amounts: Words, side: int) -> None:
-        """Add amounts, shape (n, 2), to debits (0) or credits (1)."""
+        """Add `amounts`, shape (n, 2), to the debits (side 0) or the credits (side 1)."""
         for word in range(2):
             halves = int((amounts[:, word] & HALF).sum()), int((amounts[:, word] >> SHIFT_32).sum())
             self._posted[side] += (halves[0] + (halves[1] << 32)) << (64 * word)
 
     def total(self, journal: Journal) -> Posted:
-        """Fetch what is missing, and return the sums."""
+        """Read the pending journal rows, and return the total debits and credits."""
         if self._positions:
             debited = np.concatenate(self._debited)
             amounts = journal.rows_at(np.concatenate(self._positions))[:, 6:8]
@@ -140,19 +140,19 @@ __all__ = ["TIME_MAX", "Basis", "Covered", "Page", "Posted", "Resume", "Statemen
 
 
 class _Clock(NamedTuple):
-    """How a basis orders entries: where runs and tail have its times."""
+    """Selects the entry lists and the times that a statement basis uses."""
 
     orders: tuple[int, ...]
-    """Lists of a run in which an account's entries may be; where it has none, they are in the order of the journal."""
+    """The run's orders to try for an account, most specific first. Journal order is the fallback."""
 
     def bounds(self, run: RunInfo) -> tuple[int, int]:
-        """Return the earliest and the latest time of a run."""
+        """Return the earliest and the latest time in a run, on this basis."""
         if self is _BY_VALUE:
             return run.first_value_ns, run.last_value_ns
         return run.first_booked_ns, run.last_booked_ns
 
     def times(self, tail: Movements) -> U64Array:
-        """Return the times of the tail's movements."""
+        """Return the times of the tail's movements, on this basis."""
         return tail.value_ns if self is _BY_VALUE else tail.booked_ns
 
 
@@ -161,45 +161,45 @@ _CLOCKS: Final = {Basis.BOOKED: _Clock((BOOKED,)), Basis.VALUE: _BY_VALUE}
 
 
 class Statements:
-    """Answers from one moment's view. For one call; any thread."""
+    """Answers statement and balance queries from one snapshot of the views. Create one per request, on any thread."""
 
     def __init__(self, seen: Seen, reader: RunReader, journal: Journal) -> None:
-        """`reader` is within its transaction."""
+        """Use a snapshot of the views. The read transaction of `reader` must stay open."""
         self._seen, self._reader, self._journal = seen, reader, journal
         self._positions: dict[int, int] = {}
 
     def balance_before(self, account: int, basis: Basis, time_ns: int) -> Posted:
-        """Return what was posted before `time_ns` on the basis's clock."""
-        sums, clock = Sums(), _CLOCKS[basis]
+        """Return an account's total posted debits and credits before `time_ns`, on the given basis."""
+        sums, time_basis = Sums(), _CLOCKS[basis]
         for run in self._seen.runs:
-            self._add_run(sums, run, account, clock, time_ns)
+            self._add_run(sums, run, account, time_basis, time_ns)
         tail = self._seen.tail
         for side, accounts in enumerate((tail.debited, tail.credited)):
-            chosen = np.flatnonzero((accounts == account) & (clock.times(tail) < np.uint64(time_ns)))
-            sums.add_amounts(tail.amounts[chosen], side)
+            selected = np.flatnonzero((accounts == account) & (time_basis.times(tail) < np.uint64(time_ns)))
+            sums.add_amounts(tail.amounts[selected], side)
         return sums.total(self._journal)
 
     def page(self, asked: Asked) -> Page:
-        """Return a page of a statement."""
-        resume = asked.resume
-        posted = resume.posted if resume else self.balance_before(asked.account, asked.basis, asked.from_ns)
+        """Return one page of an account's statement, with running totals."""
+        cursor = asked.resume
+        posted = cursor.posted if cursor else self.balance_before(asked.account, asked.basis, asked.from_ns)
         end_position = self._seen.covered.position
-        if resume and asked.basis is Basis.VALUE:
-            end_position = min(end_position, resume.end_position)
-        after = (resume.time_ns, resume.position) if resume else (asked.from_ns, -1)
+        if cursor and asked.basis is Basis.VALUE:
+            end_position = min(end_position, cursor.end_position)
+        after = (cursor.time_ns, cursor.position) if cursor else (asked.from_ns, -1)
         lines = self._lines(asked, _CLOCKS[asked.basis], after, end_position)
-        more = len(lines.positions) > asked.limit
+        has_more = len(lines.positions) > asked.limit
         lines = lines.first(asked.limit)
         sums = np.empty((len(lines.positions), 4), np.uint64)
         opening = np.array(_words_of(posted.debits) + _words_of(posted.credits), np.uint64)
         run_up(opening, lines.rows, lines.debited, sums)
-        following = None
-        if more:
-            following = Resume(int(lines.times[-1]), int(lines.positions[-1]), end_position, posted_of(sums[-1]))
-        return Page(lines.rows, lines.positions, lines.debited, sums, following, self._seen.covered)
+        next_cursor = None
+        if has_more:
+            next_cursor = Resume(int(lines.times[-1]), int(lines.positions[-1]), end_position, posted_of(sums[-1]))
+        return Page(lines.rows, lines.positions, lines.debited, sums, next_cursor, self._seen.covered)
 
     def _position_at(self, time_ns: int) -> int:
-        """Return the position behind all rows whose own timestamp is before `time_ns`."""
+        """Return the position after all indexed rows whose timestamp is before `time_ns`."""
         if time_ns > self._seen.covered.timestamp_ns:
             return self._seen.covered.position
         if time_ns not in self._positions:
@@ -207,80 +207,90 @@ class Statements:
         return self._positions[time_ns]
 
     def _listed(self, sections: Sections, account: int, clock: _Clock) -> AccountEntries | None:
-        """Find one account's entries of a run in a list that has their times."""
+        """Return an account's entries in a run from the first list that has times, or None if it has only journal
+        order.
+        """
         for order in clock.orders:
-            listed = entries_of(sections, account, order)
-            if len(listed.entries):
-                return listed
+            account_entries = entries_of(sections, account, order)
+            if len(account_entries.entries):
+                return account_entries
         return None
 
-    # -- sums
+    # Balances.
 
     def _add_run(self, sums: Sums, run: RunInfo, account: int, clock: _Clock, time_ns: int) -> None:
         first_ns, last_ns = clock.bounds(run)
         if first_ns >= time_ns:
             return
         sections = self._reader.sections(run)
-        listed = self._listed(sections, account, clock) if last_ns >= time_ns else None
-        if listed is not None:
-            sums.add_first(run, listed, int(np.searchsorted(listed.times, np.uint64(time_ns))))
+        account_entries = self._listed(sections, account, clock) if last_ns >= time_ns else None
+        if account_entries is not None:
+            sums.add_first(run, account_entries, int(np.searchsorted(account_entries.times, np.uint64(time_ns))))
             return
-        listed = entries_of(sections, account, JOURNAL)
-        whole = last_ns < time_ns
+        account_entries = entries_of(sections, account, JOURNAL)
+        is_entire_run = last_ns < time_ns
         sums.add_first(
-            run, listed, len(listed.entries) if whole else _cut(listed.entries, run, self._position_at(time_ns))
+            run,
+            account_entries,
+            len(account_entries.entries)
+            if is_entire_run
+            else _cut(account_entries.entries, run, self._position_at(time_ns)),
         )
 
-    # -- lines
+    # Statement lines.
 
     def _lines(self, asked: Asked, clock: _Clock, after: tuple[int, int], end_position: int) -> Lines:
-        """Return up to limit + 1 lines behind `after` (time, position)."""
-        found = self._tail_lines(asked, clock, after, end_position)
+        """Return up to `limit` + 1 lines that sort after `after`, a (time, position) pair."""
+        lines = self._tail_lines(asked, clock, after, end_position)
         bounds = [(clock.bounds(run), run) for run in self._seen.runs]
-        behind = [(first_ns, run) for (first_ns, last_ns), run in bounds if last_ns >= after[0]]
-        for first_ns, run in sorted(behind, key=lambda one: one[0]):
-            enough = int((found.times < np.uint64(first_ns)).sum()) > asked.limit
-            if enough or first_ns >= asked.to_ns:
+        candidate_runs = [(first_ns, run) for (first_ns, last_ns), run in bounds if last_ns >= after[0]]
+        for first_ns, run in sorted(candidate_runs, key=lambda candidate: candidate[0]):
+            has_enough = int((lines.times < np.uint64(first_ns)).sum()) > asked.limit
+            if has_enough or first_ns >= asked.to_ns:
                 break
             if run.first_position < end_position:
-                found = found.plus(self._run_lines(asked, clock, run, after, end_position))
-        return found.in_order().first(asked.limit + 1)
+                lines = lines.plus(self._run_lines(asked, clock, run, after, end_position))
+        return lines.in_order().first(asked.limit + 1)
 
     def _run_lines(self, asked: Asked, clock: _Clock, run: RunInfo, after: tuple[int, int], end_position: int) -> Lines:
-        """Return up to limit + 1 lines of one run, behind `after`."""
+        """Return up to `limit` + 1 lines of one run that sort after `after`, a (time, position) pair."""
         sections = self._reader.sections(run)
-        listed = self._listed(sections, asked.account, clock)
-        if listed is None:
+        account_entries = self._listed(sections, asked.account, clock)
+        if account_entries is None:
             entries = entries_of(sections, asked.account, JOURNAL).entries
             start, end = self._position_at(after[0]), min(self._position_at(asked.to_ns), end_position)
-            # A row booked at the very time may stand before the line to go on behind: one more, then look.
-            within = entries[_cut(entries, run, start) : _cut(entries, run, end)][: asked.limit + 2]
-            return fetch(self._journal, run.first_position, within, asked.basis).behind(after).first(asked.limit + 1)
-        same, later = (
-            np.searchsorted(listed.times, np.uint64(after[0])),
-            np.searchsorted(listed.times, np.uint64(after[0]), side="right"),
+            # A row at exactly the cursor's time may precede the cursor, so read one extra row and then filter.
+            page_entries = entries[_cut(entries, run, start) : _cut(entries, run, end)][: asked.limit + 2]
+            return (
+                fetch(self._journal, run.first_position, page_entries, asked.basis).behind(after).first(asked.limit + 1)
+            )
+        equal_start, equal_end = (
+            np.searchsorted(account_entries.times, np.uint64(after[0])),
+            np.searchsorted(account_entries.times, np.uint64(after[0]), side="right"),
         )
-        start = int(same) + _cut(listed.entries[same:later], run, after[1] + 1)
-        within = listed.entries[start : int(np.searchsorted(listed.times, np.uint64(asked.to_ns)))]
+        start = int(equal_start) + _cut(account_entries.entries[equal_start:equal_end], run, after[1] + 1)
+        page_entries = account_entries.entries[
+            start : int(np.searchsorted(account_entries.times, np.uint64(asked.to_ns)))
+        ]
         if run.end_position > end_position:
-            within = within[within >> np.uint32(1) < end_position - run.first_position]
-        return fetch(self._journal, run.first_position, within[: asked.limit + 1], asked.basis)
+            page_entries = page_entries[page_entries >> np.uint32(1) < end_position - run.first_position]
+        return fetch(self._journal, run.first_position, page_entries[: asked.limit + 1], asked.basis)
 
     def _tail_lines(self, asked: Asked, clock: _Clock, after: tuple[int, int], end_position: int) -> Lines:
         tail, first = self._seen.tail, self._seen.tail_position
         times, offsets = clock.times(tail), tail.offsets.astype(np.int64)
-        chosen = (tail.debited == asked.account) | (tail.credited == asked.account)
-        chosen &= offsets < end_position - first
-        same = (times == np.uint64(after[0])) & (offsets > after[1] - first)
-        chosen &= ((times > np.uint64(after[0])) | same) & (times < np.uint64(asked.to_ns))
-        numbers = np.flatnonzero(chosen)
-        numbers = numbers[np.argsort(times[numbers], kind="stable")][: asked.limit + 1]
-        debited = (tail.debited[numbers] == asked.account).astype(np.uint32)
-        return fetch(self._journal, first, tail.offsets[numbers] << np.uint32(1) | debited, asked.basis)
+        is_selected = (tail.debited == asked.account) | (tail.credited == asked.account)
+        is_selected &= offsets < end_position - first
+        is_tied_after = (times == np.uint64(after[0])) & (offsets > after[1] - first)
+        is_selected &= ((times > np.uint64(after[0])) | is_tied_after) & (times < np.uint64(asked.to_ns))
+        indexes = np.flatnonzero(is_selected)
+        indexes = indexes[np.argsort(times[indexes], kind="stable")][: asked.limit + 1]
+        debited = (tail.debited[indexes] == asked.account).astype(np.uint32)
+        return fetch(self._journal, first, tail.offsets[indexes] << np.uint32(1) | debited, asked.basis)
 
 
 def _cut(entries: U32Array, run: RunInfo, position: int) -> int:
-    """Return how many of a run's entries, in the order of the journal, are before `position`."""
+    """Return how many of a run's entries, which must be in journal order, are before `position`."""
     offset = min(max(0, position - run.first_position), 1 << 31)
     return int(np.searchsorted(entries, np.uint64(offset << 1)))
 

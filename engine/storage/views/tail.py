@@ -1,11 +1,12 @@
-"""The newest movements of money, in memory, as the journal has them: searched by scanning, until a run is made of them.
+"""Holds the newest movements in memory, in journal order. Queries scan them until they become a view run.
 
-A *movement* is a journal row that posted money: a POST, COMMIT or REVERSE that took effect. It has two entries, one
-for the account debited and one for the account credited; a REVERSE names the accounts as its original does and moves
-the other way. Accounts are named by their row in the account table, which is for ever.
+A *movement* is a journal row that posted money: a POST, COMMIT or REVERSE that took effect. It has one entry for the
+debited account and one for the credited account. A REVERSE lists the accounts as its original does, but moves money the
+other way. Accounts are identified by their rows in the account table, which never change.
 
-Of a cross-group transaction, the rows of its DECIDE, COMMIT and HOLD are movements, where this group runs a side of the
-leg; the side that another group runs is the transit account with that group."""
+In a cross-group transaction, the rows of the DECIDE, COMMIT and HOLD steps are movements if this group owns one of the
+leg's accounts. The other group's account is replaced with the transit account for that group.
+"""
 
 from typing import Any, Final, NamedTuple, cast
 
@@ -27,39 +28,39 @@ from engine.storage.journal.step_rows import booked_times, sides_of_block
 from engine.storage.views.search_index import NEVER_NS, Mentions, MentionTail
 
 RUN_ROWS: Final = 1 << 19
-"""Journal rows of one run; the tail takes 12 MiB when full."""
+"""Number of journal rows at which the tail becomes a run."""
 
 _LEDGER_MASK: Final = np.uint64(0xFFFFFFFF)
 _AHEAD: Final = 32
-"""Journal rows whose accounts are fetched together: what the cache lacks for them is on its way for all at once."""
+"""Number of journal rows whose accounts are prefetched together, so that their cache misses overlap."""
 
 
 class Movements(NamedTuple):
-    """n movements in the order of the journal."""
+    """A set of n posted transfers in journal order, as parallel arrays."""
 
     offsets: npt.NDArray[np.uint32]
-    """Shape (n,): journal positions, less the first position of the tail or run."""
+    """Shape (n,): each journal position minus the first position of the tail or run."""
     debited: npt.NDArray[np.uint32]
-    """Shape (n,): account rows."""
+    """Shape (n,): the debited account's row in the account table."""
     credited: npt.NDArray[np.uint32]
     amounts: Words
-    """Shape (n, 2), minor units."""
+    """Shape (n, 2): the amounts in minor units, as a low and a high word."""
     value_ns: npt.NDArray[np.uint64]
-    """Shape (n,): `effective_at`, or when it is booked where that is none."""
+    """Shape (n,): the value time, which is `effective_at` if the caller gave one and otherwise the booking time."""
     booked_ns: npt.NDArray[np.uint64]
-    """Shape (n,): in the order of the journal, but for what other groups decided earlier."""
+    """Shape (n,): the booking times. They ascend, except for transfers that another group decided earlier."""
     dated: npt.NDArray[np.bool_]
     """Shape (n,): whether the caller gave an `effective_at`."""
     late: npt.NDArray[np.bool_]
-    """Shape (n,): whether it is booked at another time than its row's."""
+    """Shape (n,): whether the booking time differs from the row's timestamp."""
 
     def first(self, count: int) -> "Movements":
-        """Return the first `count` of them, as views."""
+        """Return views of the first `count` movements."""
         return Movements._make(values[:count] for values in self)
 
 
 def room_for(rows: int) -> Movements:
-    """Return unfilled arrays for the movements of so many journal rows."""
+    """Allocate uninitialized arrays for the movements of `rows` journal rows."""
     return Movements(
         np.empty(rows, np.uint32),
         np.empty(rows, np.uint32),
@@ -82,7 +83,7 @@ def _account(
     side: np.uint64,
     group: np.uint64,
 ) -> int:
-    """Return the row of the account at `word`, or of the transit account with the group that has it."""
+    """Return the table row of the account whose id is at `word`, or of the transit account if another group owns it."""
     low, high = row[word], row[word + 1]
     if side != group:
         low, high = FULL, transit_high(side, row[14] & _LEDGER_MASK)
@@ -100,15 +101,15 @@ def _is_movement(meta: np.uint64) -> bool:
 def _fetch_accounts(
     slots: npt.NDArray[np.uint64], accounts: Words, seed: np.uint64, rows: Words, first: int, end: int
 ) -> None:
-    """Fetch what `find_hashed` will look at for the accounts that some rows name."""
-    for at in range(first, end):
-        if _is_movement(rows[at, 15]):
-            want_slot(slots, hash_id(rows[at, 2], rows[at, 3], seed))
-            want_slot(slots, hash_id(rows[at, 4], rows[at, 5], seed))
-    for at in range(first, end):
-        if _is_movement(rows[at, 15]):
+    """Prefetch the hash slots and rows that `find_hashed` will read for the accounts of some journal rows."""
+    for index in range(first, end):
+        if _is_movement(rows[index, 15]):
+            want_slot(slots, hash_id(rows[index, 2], rows[index, 3], seed))
+            want_slot(slots, hash_id(rows[index, 4], rows[index, 5], seed))
+    for index in range(first, end):
+        if _is_movement(rows[index, 15]):
             for word in (2, 4):
-                want_id(slots, accounts, hash_id(rows[at, word], rows[at, word + 1], seed))
+                want_id(slots, accounts, hash_id(rows[index, word], rows[index, word + 1], seed))
 
 
 @entry(
@@ -141,32 +142,34 @@ def _collect(
     late: npt.NDArray[np.bool_],
     count: int,
 ) -> int:
-    """Append the movements among a block's rows behind `count` others; return the new count, -1 if an account is
-    unknown. `times`: when the rows are booked; none if that is their timestamps. `sides` are those of the last rows;
-    the ones before are local."""
-    local = len(rows) - len(sides)
-    for at in range(len(rows)):
-        if at % _AHEAD == 0:
-            _fetch_accounts(slots, accounts, seed, rows, at, min(at + _AHEAD, len(rows)))
-        if not _is_movement(rows[at, 15]):
+    """Append a block's movements after the first `count`, and return the new count, or -1 if an account is unknown.
+
+    `times` holds the booking times, or is empty if they equal the timestamps. `sides` describes the block's last rows,
+    and the rows before those are local.
+    """
+    local_row_count = len(rows) - len(sides)
+    for index in range(len(rows)):
+        if index % _AHEAD == 0:
+            _fetch_accounts(slots, accounts, seed, rows, index, min(index + _AHEAD, len(rows)))
+        if not _is_movement(rows[index, 15]):
             continue
-        debit_side = np.uint64(sides[at - local, 0]) if at >= local else group
-        credit_side = np.uint64(sides[at - local, 1]) if at >= local else group
+        debit_side = np.uint64(sides[index - local_row_count, 0]) if index >= local_row_count else group
+        credit_side = np.uint64(sides[index - local_row_count, 1]) if index >= local_row_count else group
         if group not in (debit_side, credit_side):
             continue
-        debit = _account(slots, accounts, seed, rows[at], 2, debit_side, group)
-        credit = _account(slots, accounts, seed, rows[at], 4, credit_side, group)
+        debit = _account(slots, accounts, seed, rows[index], 2, debit_side, group)
+        credit = _account(slots, accounts, seed, rows[index], 4, credit_side, group)
         if debit < 0 or credit < 0:
             return -1
-        if (rows[at, 15] >> KIND_SHIFT) & BYTE == KIND_REVERSE:
+        if (rows[index, 15] >> KIND_SHIFT) & BYTE == KIND_REVERSE:
             debit, credit = credit, debit
-        offsets[count] = first_offset + np.uint64(at)
+        offsets[count] = first_offset + np.uint64(index)
         debited[count], credited[count] = debit, credit
-        amounts[count, 0], amounts[count, 1] = rows[at, 6], rows[at, 7]
-        dated[count] = rows[at, 12] != ZERO
-        booked_ns[count] = times[at] if len(times) else rows[at, 13]
-        late[count] = booked_ns[count] != rows[at, 13]
-        value_ns[count] = rows[at, 12] if dated[count] else booked_ns[count]
+        amounts[count, 0], amounts[count, 1] = rows[index, 6], rows[index, 7]
+        dated[count] = rows[index, 12] != ZERO
+        booked_ns[count] = times[index] if len(times) else rows[index, 13]
+        late[count] = booked_ns[count] != rows[index, 13]
+        value_ns[count] = rows[index, 12] if dated[count] else booked_ns[count]
         count += 1
     return count
 
@@ -185,10 +188,13 @@ def collect(
     count: int,
     group: int | None = None,
 ) -> int:
-    """Append the movements among a block's rows, the first of which has this offset, behind `count` others; return the
-    new count, -1 if an account is not in the book yet. `times` and `sides`: as `journal.step_rows` has them;
-    group: from whose log the rows come, if not the book's."""
-    tables = book.tables  # once: the apply thread replaces it as a whole when tables grow
+    """Append a block's movements to `into` after the first `count`, and return the new count.
+
+    Returns -1 if an account is not visible in the ledger state yet. `offset` is the offset of the block's first row.
+    `times` and `sides` come from `journal.step_rows`. `group` is the group that logged the rows, if that is not the
+    ledger state's group.
+    """
+    tables = book.tables  # Read this once, because the apply thread replaces the whole object when a table grows.
     return _collect(
         rows if rows.flags.aligned else np.array(rows),
         _NO_TIMES if times is None else times,
@@ -204,24 +210,29 @@ def collect(
 
 
 class Tail:
-    """Movements from `first_position` on. Appended to by one thread; others read what `seen` gave them."""
+    """The movements and search entries from `first_position` on that are not in a run yet.
+
+    One thread appends, and other threads read snapshots.
+    """
 
     def __init__(self, first_position: int, rows: int = RUN_ROWS) -> None:
-        """Have room for the movements of `rows` journal rows, and of one block more."""
+        """Allocate space for the movements of `rows` journal rows. The arrays grow if a block needs more."""
         self.first_position = first_position
         self.end_position = first_position
         self.first_ns = NEVER_NS
-        """Nothing here is booked earlier."""
+        """A lower bound on the booking times in the tail."""
         self._movements = room_for(rows)
         self._mentions = MentionTail(rows)
         self._count = 0
 
     def append(self, block: Block, book: Book) -> bool:
-        """Append one block's movements and mentions; False if an account is not in the book yet, and then nothing is
-        appended."""
+        """Append a block's movements and search entries.
+
+        If an account is not in the ledger state yet, append nothing and return False.
+        """
         rows, sides, times = block.rows, sides_of_block(block), booked_times(block)
         self._ensure_room(len(rows))
-        if len(rows):  # before others see them
+        if len(rows):  # Update the bound before readers can see the rows.
             self.first_ns = min(self.first_ns, int(rows[0, 13] if times is None else times.min()))
         offset = self.end_position - self.first_position
         group = book.group_at(block.header.first_position)
@@ -234,18 +245,18 @@ class Tail:
         return True
 
     def seen(self) -> Movements:
-        """Return what is there now; what is appended later does not change it."""
+        """Return the current movements as views that later appends do not change."""
         return self._movements.first(self._count)
 
     def mentions(self) -> Mentions:
-        """Return what is mentioned there now, likewise."""
+        """Return the current search entries as views that later appends do not change."""
         return self._mentions.seen()
 
     def _ensure_room(self, rows: int) -> None:
-        have = len(self._movements.offsets)
-        if self._count + rows <= have:
+        capacity = len(self._movements.offsets)
+        if self._count + rows <= capacity:
             return
-        grown = room_for(max(2 * have, self._count + rows))
+        grown = room_for(max(2 * capacity, self._count + rows))
         columns = cast("tuple[npt.NDArray[Any], ...]", self.seen()), cast("tuple[npt.NDArray[Any], ...]", grown)
         for old, new in zip(*columns, strict=True):
             np.copyto(new[: self._count], old)

@@ -1,8 +1,9 @@
-"""Transfers found again: those of an account, those with a reference; by time, and by position where that is the same.
+"""Searches transfers by account or by reference, ordered by booking time and then by position.
 
-Each run and the tail has lists of them in that order. What else is asked for is looked up in the rows, of which a page
-reads a bounded number: it may have fewer lines than it could, and say where to go on. What is booked between two pages
-is booked later, or earlier in a list that begins with the newest, so that it moves nothing."""
+Each run and the tail list their transfers in that order. The other filters are applied to the journal rows, and a page
+reads a bounded number of rows. A page may therefore be short and still return a cursor. Transfers that are booked
+between two requests sort after all earlier ones, so they do not shift the pages.
+"""
 
 from collections.abc import Iterable, Sequence
 from functools import cache
@@ -54,83 +55,98 @@ from engine.storage.views.search_index import (
 )
 
 ROWS_MAX: Final = 8192
-"""Looked at for one page, about."""
+"""Approximate limit on the journal rows examined for one page."""
 AMOUNT_MAX: Final = (1 << 128) - 1
 TRANSFER_KINDS: Final = frozenset((Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE, Kind.REVERSE))
 
 Key: TypeAlias = tuple[int, int]
-"""(time of booking, position): the order of all that is found."""
+"""The sort key of search results: (booking time, position)."""
 
 _MASK_64: Final = (1 << 64) - 1
 _MENTIONS: Final = Section.MENTIONS
 
 
 class Wanted(NamedTuple):
-    """Which transfers; an empty set asks for all. At least an account or a reference is given."""
+    """The filter of a transfer search. An account or a reference is required, and an empty set matches everything."""
 
     account: bytes | None = None
     reference: bytes | None = None
-    """Then a group tells only what it decides, so that all groups together tell each transfer once;"""
+    """The reference to match.
+
+    Each group then returns only the transfers that it decided, so that a search of all groups returns each transfer
+    once.
+    """
     ledger: int = 0
-    """0: any."""
+    """The ledger to match, or 0 for any ledger."""
     debited: bool | None = None
-    """Whether the account is debited; a REVERSE debits the account that its original credited."""
+    """True for debits of the account, False for credits, None for both.
+
+    A REVERSE debits the account that its original credited.
+    """
     kinds: frozenset[int] = TRANSFER_KINDS
     codes: frozenset[int] = frozenset()
     from_ns: int = 0
     to_ns: int = TIME_MAX
-    """The first time no longer wanted."""
+    """The exclusive upper bound on the booking time."""
     amount_min: int = 0
     amount_max: int = AMOUNT_MAX
-    """But any RELEASE is found: its row does not say what it gave back, and whoever reads its reservation picks."""
+    """The largest amount to match.
+
+    Every RELEASE passes the amount filter, because its row has no amount. The caller filters it after reading the
+    reservation.
+    """
     with_refusals: bool = False
     open_holds: bool = False
-    """Only reservations of the account that are open; some may end meanwhile."""
+    """If true, match only the account's open reservations. Some may end during the search."""
     in_place_of: frozenset[int] = frozenset()
-    """or also what others decide, if any groups are named here: whoever asks picks theirs."""
+    """If any groups are listed, a search by reference also returns transfers that other groups decided.
+
+    The caller selects those of the listed groups.
+    """
 
     reference_forms: tuple[bytes, ...] = ()
-    """References that are as good as the one given."""
+    """Other references that are equivalent to `reference`."""
 
     @property
     def is_by_reference(self) -> bool:
-        """Whether the list of the reference is gone through, not that of the account."""
+        """Whether the search walks the reference's index entries rather than the account's entries."""
         return self.reference is not None and not self.open_holds
 
 
 class Stretch(NamedTuple):
-    """Which part of all that is found."""
+    """Selects one page of search results by direction, size and cursor."""
 
     newest_first: bool
     limit: int
     behind: Key | None = None
-    """Where the page before ended."""
+    """The sort key at which the previous page ended, or None for the first page."""
 
 
 class Found(NamedTuple):
-    """n transfers, in the order asked for."""
+    """One page of n transfers from a search, in the requested order."""
 
     rows: Words
-    """Shape (n, 16): by which this group ended them, each with the time at which it is booked, and the reference by
-    which it is found."""
+    """Shape (n, 16): the rows that ended the transfers in this group, with booking times and the callers' own
+    references.
+    """
     stored: StoredRows
-    """The same as the journal has them, but for the time."""
+    """The same rows as the journal stores them, except that the timestamps are booking times."""
     positions: U64Array
-    """Shape (n,): where these stand."""
+    """Shape (n,): the journal position of each row."""
     behind: Key | None
-    """Where the next page begins; None at the end."""
+    """The cursor for the next page, or None if this is the last page."""
     covered: Covered
 
 
 class _List(NamedTuple):
-    """Some transfers of a run or the tail, ascending by key."""
+    """Candidate transfers from one run or from the tail, in ascending sort order."""
 
     positions: U64Array
     times: U64Array | None
-    """None: those of the rows themselves."""
+    """The booking times, or None if they equal the rows' timestamps."""
 
     def part(self, first: int, end: int) -> "_List":
-        """Return a stretch of it."""
+        """Return the candidates from index `first` up to `end`."""
         return _List(self.positions[first:end], None if self.times is None else self.times[first:end])
 
 
@@ -138,104 +154,129 @@ _NOTHING: Final = _List(np.empty(0, np.uint64), None)
 
 
 class _Part(NamedTuple):
-    """A run, or the tail."""
+    """A run, or the tail if `run` is None, with the bounds of its booking times."""
 
     run: RunInfo | None
     first_ns: int
-    """None of its transfers is booked earlier,"""
+    """A lower bound on the booking times of the segment's transfers."""
     last_ns: int
-    """or later."""
+    """An upper bound on the booking times of the segment's transfers."""
 
 
 class Finding:
-    """Answers from one moment's view. For one call; any thread."""
+    """Searches transfers in one snapshot of the views. Create one per request, on any thread."""
 
     def __init__(self, seen: Seen, reader: RunReader, journal: Journal, book: Book, texts: StoredTexts) -> None:
-        """`reader` is within its transaction; of the book only the tables of accounts and holds are read."""
+        """Use a snapshot of the views.
+
+        The read transaction of `reader` must stay open. Only the account and reservation tables of the ledger state are
+        read.
+        """
         self._seen, self._reader, self._journal, self._book = seen, reader, journal, book
         self._texts = texts
         self._behind: dict[int, int] = {}
 
     def page(self, wanted: Wanted, account_row: int, stretch: Stretch) -> Found:
-        """Return some of the transfers wanted. `account_row`: of the account, where it is not found by reference."""
+        """Return one page of the transfers that match `query`.
+
+        `account_row` is used unless the search is by reference.
+        """
         first, end = (wanted.from_ns, -1), (wanted.to_ns, -1)
         if stretch.behind is not None and stretch.newest_first:
             end = min(end, stretch.behind)
         elif stretch.behind is not None:
             first = max(first, (stretch.behind[0], stretch.behind[1] + 1))
-        named, role = [wanted.account], ACCOUNTS
+        terms, salt = [wanted.account], ACCOUNTS
         if wanted.is_by_reference:
-            named, role = [wanted.reference, *wanted.reference_forms], REFERENCES
-        names = dict.fromkeys(hashed(one or NO_ID, role, self._book.hash_seed) for one in named)
+            terms, salt = [wanted.reference, *wanted.reference_forms], REFERENCES
+        term_hashes = dict.fromkeys(hashed(term or NO_ID, salt, self._book.hash_seed) for term in terms)
         page = _Page(self._journal, self._texts, wanted, stretch, end if stretch.newest_first else first)
         if wanted.open_holds:
-            holds = open_holds(self._book, account_row, self._seen.covered.position)
-            page.take(holds.part(self._cut(holds, first), self._cut(holds, end)), stretch.limit + 1)
+            reservations = open_holds(self._book, account_row, self._seen.covered.position)
+            page.take(
+                reservations.part(self._cut(reservations, first), self._cut(reservations, end)), stretch.limit + 1
+            )
             return page.found(self._seen.covered)
-        for part in self._parts(newest_first=stretch.newest_first):
-            if part.last_ns < first[0] or part.first_ns > end[0]:
+        for segment in self._parts(newest_first=stretch.newest_first):
+            if segment.last_ns < first[0] or segment.first_ns > end[0]:
                 continue
-            if page.is_full_before(part):
+            if page.is_full_before(segment):
                 break
-            lists = [one for name in names for one in self._lists(part, wanted, account_row, name)]
-            lists = [one for one in lists if len(one.positions)]
-            if lists:
-                count = stretch.limit + 1 - page.count_before(part)
-                for one in lists:
-                    page.take(one.part(self._cut(one, first), self._cut(one, end)), count)
+            candidate_lists = [
+                candidates
+                for term_hash in term_hashes
+                for candidates in self._lists(segment, wanted, account_row, term_hash)
+            ]
+            candidate_lists = [candidates for candidates in candidate_lists if len(candidates.positions)]
+            if candidate_lists:
+                count = stretch.limit + 1 - page.count_before(segment)
+                for candidates in candidate_lists:
+                    page.take(candidates.part(self._cut(candidates, first), self._cut(candidates, end)), count)
         return page.found(self._seen.covered)
 
     def accounts(self, references: Iterable[bytes], behind: int, limit: int) -> tuple[U64Array, int | None]:
-        """Return the positions of up to `limit` CREATE_ACCOUNTs with any of these references, oldest first, and where
-        to go on."""
-        parts = self._parts(newest_first=False)
-        names = dict.fromkeys(hashed(one, ACCOUNT_REFERENCES, self._book.hash_seed) for one in references)
-        found = np.concatenate([self._mentioned(part, name).positions for part in parts for name in names])
-        found = np.sort(found[found.astype(np.int64) > behind])
-        return found[:limit], int(found[limit - 1]) if len(found) > limit else None
+        """Return the positions of up to `limit` CREATE_ACCOUNT rows with any of the references, oldest first, and the
+        next cursor.
+        """
+        segments = self._parts(newest_first=False)
+        term_hashes = dict.fromkeys(
+            hashed(reference, ACCOUNT_REFERENCES, self._book.hash_seed) for reference in references
+        )
+        positions = np.concatenate(
+            [self._mentioned(segment, term_hash).positions for segment in segments for term_hash in term_hashes]
+        )
+        positions = np.sort(positions[positions.astype(np.int64) > behind])
+        return positions[:limit], int(positions[limit - 1]) if len(positions) > limit else None
 
     def followers(self, transfer: bytes, most: int) -> tuple[Words, U64Array]:
-        """Return the rows, shape (n, 16), by which others followed a transfer here, or it expired, and their positions,
-        ascending: the first ones, at most so many."""
-        name = hashed(transfer, FOLLOWED, self._book.hash_seed)
-        found = [self._mentioned(part, name).positions for part in self._parts(newest_first=False)]
-        positions = np.sort(np.concatenate(found))[:most]
+        """Return up to `limit` rows, shape (n, 16), that depend on a transfer or expire it, and their ascending
+        positions.
+        """
+        term_hash = hashed(transfer, FOLLOWED, self._book.hash_seed)
+        position_arrays = [self._mentioned(segment, term_hash).positions for segment in self._parts(newest_first=False)]
+        positions = np.sort(np.concatenate(position_arrays))[:most]
         rows = self._journal.rows_at(positions)
         expired = kinds_of(rows[:, LAST]) == Kind.EXPIRE
-        followers = np.flatnonzero(np.where(expired, _is(rows, ID, transfer), _is(rows, FOLLOWED_ID, transfer)))
-        return rows[followers], positions[followers]
+        matches = np.flatnonzero(np.where(expired, _is(rows, ID, transfer), _is(rows, FOLLOWED_ID, transfer)))
+        return rows[matches], positions[matches]
 
     def mentioning(self, names: Sequence[bytes], role: int, to_ns: int, most: int) -> Words | None:
-        """Return the rows, shape (n, 16), that mention any of these in a role, and are booked before a time; a hash may
-        have led to others. None if there are more than `most`."""
+        """Return the rows, shape (n, 16), that are indexed under any of `terms` and booked before `to_ns`.
+
+        Hash collisions may add other rows. Returns None if there are more than `limit`.
+        """
         if not names:
             return np.empty((0, RECORD_WORDS), np.uint64)
         hashes = hashes_of(np.frombuffer(b"".join(names), np.uint64).reshape(-1, 2), self._book.hash_seed ^ role)
-        hashes, found, count = np.unique(hashes & UPPER), list[U64Array](), 0
-        for part in self._parts(newest_first=False):
-            if part.first_ns >= to_ns:
+        hashes, position_arrays, count = np.unique(hashes & UPPER), list[U64Array](), 0
+        for segment in self._parts(newest_first=False):
+            if segment.first_ns >= to_ns:
                 break
-            if part.run is None:
+            if segment.run is None:
                 first, (words, times) = self._seen.tail_position, self._seen.mentions
-                chosen = np.flatnonzero(np.isin(words & UPPER, hashes))
+                selected = np.flatnonzero(np.isin(words & UPPER, hashes))
             else:
-                first, sections = part.run.first_position, self._reader.sections(part.run)
+                first, sections = segment.run.first_position, self._reader.sections(segment.run)
                 words, times = sections[_MENTIONS], sections[Section.MENTION_TIMES]
-                chosen = ranges(np.searchsorted(words, hashes), np.searchsorted(words, hashes | HALF, "right"))
-            chosen = chosen[times[chosen] < np.uint64(to_ns)]
-            found.append(((words[chosen] & HALF) >> ONE) + np.uint64(first))
-            count += len(chosen)
+                selected = ranges(np.searchsorted(words, hashes), np.searchsorted(words, hashes | HALF, "right"))
+            selected = selected[times[selected] < np.uint64(to_ns)]
+            position_arrays.append(((words[selected] & HALF) >> ONE) + np.uint64(first))
+            count += len(selected)
             if count > most:
                 return None
-        return self._journal.rows_at(np.unique(np.concatenate(found))) if count else self.mentioning([], role, 0, 0)
+        return (
+            self._journal.rows_at(np.unique(np.concatenate(position_arrays)))
+            if count
+            else self.mentioning([], role, 0, 0)
+        )
 
-    # -- lists
+    # Candidate lists.
 
     def _parts(self, *, newest_first: bool) -> list[_Part]:
-        """Return the runs and the tail, in the order in which their first transfers come."""
-        parts = [_Part(run, _first_ns(run), run.last_ns) for run in self._seen.runs]
-        parts.append(_Part(None, self._seen.tail_first_ns, TIME_MAX))
-        return sorted(parts, key=lambda part: -part.last_ns if newest_first else part.first_ns)
+        """Return the runs and the tail, in the order in which the search reaches them."""
+        segments = [_Part(run, _first_ns(run), run.last_ns) for run in self._seen.runs]
+        segments.append(_Part(None, self._seen.tail_first_ns, TIME_MAX))
+        return sorted(segments, key=lambda segment: -segment.last_ns if newest_first else segment.first_ns)
 
     def _lists(self, part: _Part, wanted: Wanted, account_row: int, name: np.uint64) -> list[_List]:
         if wanted.is_by_reference:
@@ -243,19 +284,19 @@ class Finding:
         return [self._moves(part, account_row), self._mentioned(part, name)]
 
     def _moves(self, part: _Part, account_row: int) -> _List:
-        """Return by what an account's money moved."""
+        """Return the transfers in one segment that posted money to or from an account."""
         if part.run is None:
             tail = self._seen.tail
-            numbers = np.flatnonzero((tail.debited == account_row) | (tail.credited == account_row))
-            numbers = numbers[np.argsort(tail.booked_ns[numbers], kind="stable")]
-            return _List(tail.offsets[numbers] + np.uint64(self._seen.tail_position), tail.booked_ns[numbers])
+            indexes = np.flatnonzero((tail.debited == account_row) | (tail.credited == account_row))
+            indexes = indexes[np.argsort(tail.booked_ns[indexes], kind="stable")]
+            return _List(tail.offsets[indexes] + np.uint64(self._seen.tail_position), tail.booked_ns[indexes])
         sections = self._reader.sections(part.run)
-        listed, times = entries_of(sections, account_row, BOOKED), None
-        if len(listed.entries):
-            times = listed.times
+        account_entries, times = entries_of(sections, account_row, BOOKED), None
+        if len(account_entries.entries):
+            times = account_entries.times
         else:
-            listed = entries_of(sections, account_row, JOURNAL)
-        return _List((fetched(listed.entries) >> np.uint32(1)) + np.uint64(part.run.first_position), times)
+            account_entries = entries_of(sections, account_row, JOURNAL)
+        return _List((fetched(account_entries.entries) >> np.uint32(1)) + np.uint64(part.run.first_position), times)
 
     def _mentioned(self, part: _Part, name: np.uint64, *, told_here: bool = False) -> _List:
         if part.run is None:
@@ -263,28 +304,30 @@ class Finding:
         else:
             sections, first = self._reader.sections(part.run), part.run.first_position
             words = sections[_MENTIONS]
-            there = stretch_of(words, name)
-            if there.start == there.stop:
+            term_slice = stretch_of(words, name)
+            if term_slice.start == term_slice.stop:
                 return _NOTHING
-            words, times = words[there], fetched(sections[Section.MENTION_TIMES][there])
+            words, times = words[term_slice], fetched(sections[Section.MENTION_TIMES][term_slice])
         if told_here:
-            chosen = words & ONE != 0
-            words, times = words[chosen], times[chosen]
+            selected = words & ONE != 0
+            words, times = words[selected], times[selected]
         return _List(((words & HALF) >> ONE) + np.uint64(first), times)
 
     def _cut(self, one: _List, key: Key) -> int:
-        """Return how many of a list come before a key."""
+        """Return how many of the candidates sort before `key`."""
         time_ns, position = key
         if one.times is None:
             first = self._position_at(time_ns)
-            if position > first:  # one row at most is between
+            if position > first:  # At most one row has exactly this time.
                 first = min(position, self._position_at(time_ns + 1))
             return int(one.positions.searchsorted(np.uint64(first)))
-        same, later = (int(np.searchsorted(one.times, np.uint64(time_ns), side)) for side in ("left", "right"))
-        return same + int(np.searchsorted(one.positions[same:later], np.uint64(max(0, position))))
+        equal_start, equal_end = (
+            int(np.searchsorted(one.times, np.uint64(time_ns), side)) for side in ("left", "right")
+        )
+        return equal_start + int(np.searchsorted(one.positions[equal_start:equal_end], np.uint64(max(0, position))))
 
     def _position_at(self, time_ns: int) -> int:
-        """Return the position behind all rows that were stored before `time_ns`."""
+        """Return the position after all indexed rows whose timestamp is before `time_ns`."""
         if time_ns > self._seen.covered.timestamp_ns:
             return self._seen.covered.position
         if time_ns not in self._behind:
@@ -293,7 +336,7 @@ class Finding:
 
 
 class _Page:
-    """Collects what passes, until it is known what comes first."""
+    """Collects matching transfers from several segments until the contents of one page are certain."""
 
     def __init__(self, journal: Journal, texts: StoredTexts, wanted: Wanted, stretch: Stretch, begin: Key) -> None:
         self._journal, self._texts, self._begin = journal, texts, begin
@@ -302,153 +345,159 @@ class _Page:
         self._positions = np.empty(0, np.uint64)
         self._looked = 0
         self._seen_to: Key | None = None
-        """Where looking ended early; what comes behind is for another page."""
+        """The key at which the scan stopped early. Transfers beyond it belong to a later page."""
 
     def is_full_before(self, part: _Part) -> bool:
-        """Whether nothing of a part, or of those behind it, comes on this page."""
+        """Return whether the page is finished, so that this segment and all later ones can be skipped."""
         if not self._looked:
             return False
-        seen_to, border = self._seen_to, (part.first_ns, -1)
+        scan_limit, border = self._seen_to, (part.first_ns, -1)
         if self._newest_first:
             border = (part.last_ns + 1, -1)
-            goes_on, is_behind = border < self._begin, seen_to is not None and seen_to >= border
+            has_advanced, is_past_limit = border < self._begin, scan_limit is not None and scan_limit >= border
         else:
-            goes_on, is_behind = border > self._begin, seen_to is not None and seen_to <= border
-        if is_behind:
+            has_advanced, is_past_limit = border > self._begin, scan_limit is not None and scan_limit <= border
+        if is_past_limit:
             return True
-        if self._looked >= ROWS_MAX and goes_on:  # else no page would ever get further
+        # Stop only after passing the cursor, or paging would never advance.
+        if self._looked >= ROWS_MAX and has_advanced:
             self._end_at(border)
             return True
         return len(self._rows) > self._limit and self.count_before(part) > self._limit
 
     def count_before(self, part: _Part) -> int:
-        """Return how many were found that come before all of a part."""
+        """Return how many of the collected transfers sort before every transfer of a segment."""
         times = self._rows[:, TIMESTAMP]
         return int((times > part.last_ns if self._newest_first else times < part.first_ns).sum())
 
     def take(self, one: _List, count: int) -> None:
-        """Look through a list, from its end if the newest come first, until it has given so many: what is found of a
-        page, and whether more follow."""
-        taken, size, total = 0, count, len(one.positions)
-        passed = 0
-        while taken < total and passed < count:
-            if taken >= ROWS_MAX:
+        """Scan a candidate list in search order until `count` rows match, or until the limit on examined rows is
+        reached.
+        """
+        examined, size, total = 0, count, len(one.positions)
+        matched = 0
+        while examined < total and matched < count:
+            if examined >= ROWS_MAX:
                 return
-            size = min(size, total - taken)
-            some = (
-                one.part(total - taken - size, total - taken) if self._newest_first else one.part(taken, taken + size)
+            size = min(size, total - examined)
+            batch = (
+                one.part(total - examined - size, total - examined)
+                if self._newest_first
+                else one.part(examined, examined + size)
             )
-            stored = self._journal.stored_at(some.positions)
-            if some.times is not None:
-                stored.rows[:, TIMESTAMP] = some.times
+            stored = self._journal.stored_at(batch.positions)
+            if batch.times is not None:
+                stored.rows[:, TIMESTAMP] = batch.times
             rows = self._texts.as_found(stored.rows)
-            chosen = np.flatnonzero(_passes(rows, self._wanted))
-            self._rows = np.concatenate((self._rows, rows[chosen]))
-            self._stored = self._stored.followed_by(stored.chosen(chosen))
-            self._positions = np.concatenate((self._positions, some.positions[chosen]))
-            taken, passed, self._looked = taken + size, passed + len(chosen), self._looked + size
-            at = 0 if self._newest_first else -1
-            if taken >= ROWS_MAX and taken < total:
-                self._end_at((int(rows[at, TIMESTAMP]), int(some.positions[at])))
+            selected = np.flatnonzero(_passes(rows, self._wanted))
+            self._rows = np.concatenate((self._rows, rows[selected]))
+            self._stored = self._stored.followed_by(stored.chosen(selected))
+            self._positions = np.concatenate((self._positions, batch.positions[selected]))
+            examined, matched, self._looked = examined + size, matched + len(selected), self._looked + size
+            last_index = 0 if self._newest_first else -1
+            if examined >= ROWS_MAX and examined < total:
+                self._end_at((int(rows[last_index, TIMESTAMP]), int(batch.positions[last_index])))
             size = min(4 * size, ROWS_MAX)
 
     def found(self, covered: Covered) -> Found:
-        """Return the page."""
+        """Sort the collected transfers, and return the page and its cursor."""
         order = np.lexsort((self._positions, self._rows[:, TIMESTAMP]))
         if self._newest_first:
             order = order[::-1]
         rows, positions = self._rows[order], self._positions[order]
         keys = list(zip(rows[:, TIMESTAMP].tolist(), positions.tolist(), strict=True))
-        count, behind = len(keys), self._seen_to
-        if behind is not None:
+        count, cursor = len(keys), self._seen_to
+        if cursor is not None:
             count = sum(self._is_seen(key) for key in keys)
         if count > self._limit:
-            count, behind = self._limit, keys[self._limit - 1]
-        return Found(rows[:count], self._stored.chosen(order[:count]), positions[:count], behind, covered)
+            count, cursor = self._limit, keys[self._limit - 1]
+        return Found(rows[:count], self._stored.chosen(order[:count]), positions[:count], cursor, covered)
 
     def _end_at(self, key: Key) -> None:
         if self._seen_to is None or self._is_seen(key):
             self._seen_to = key
 
     def _is_seen(self, key: Key) -> bool:
-        seen_to = self._seen_to or key
-        return key >= seen_to if self._newest_first else key <= seen_to
+        scan_limit = self._seen_to or key
+        return key >= scan_limit if self._newest_first else key <= scan_limit
 
 
 def open_holds(book: Book, account_row: int, end_position: int) -> _List:
-    """Return an account's open reservations from before a position. Any thread: those that open or end meanwhile may be
-    among them or not."""
-    tables = book.tables  # once: the apply thread replaces it as a whole when tables grow
+    """Return an account's open reservations that were made before `end_position`.
+
+    Any thread may call this. Reservations that open or end during the call may or may not be included.
+    """
+    tables = book.tables  # Read this once, because the apply thread replaces the whole object when a table grows.
     rows = tables.reservations[: int(tables.counters[RESERVATION_HIGH])]
     accounts = rows[:, ROWS]
-    ours = (accounts & HALF == account_row) | (accounts >> SHIFT_32 == account_row)
-    found = rows[np.flatnonzero(ours & (rows[:, OPEN] != 0))]
-    found = found[found[:, POSITION] < np.uint64(end_position)]
-    found = found[np.lexsort((found[:, POSITION], found[:, RESERVED_AT]))]
-    return _List(found[:, POSITION].copy(), found[:, RESERVED_AT].copy())
+    is_on_account = (accounts & HALF == account_row) | (accounts >> SHIFT_32 == account_row)
+    reservations = rows[np.flatnonzero(is_on_account & (rows[:, OPEN] != 0))]
+    reservations = reservations[reservations[:, POSITION] < np.uint64(end_position)]
+    reservations = reservations[np.lexsort((reservations[:, POSITION], reservations[:, RESERVED_AT]))]
+    return _List(reservations[:, POSITION].copy(), reservations[:, RESERVED_AT].copy())
 
 
 def is_listed(run: RunInfo) -> bool:
-    """Whether a run says what it mentions: those of older engines do not."""
+    """Return whether a run has a search index of the current version."""
     return run.mentions == MENTIONS_VERSION
 
 
 def _first_ns(run: RunInfo) -> int:
-    """Return the earliest time at which a transfer of a run is booked."""
+    """Return the earliest booking time of any transfer in a run."""
     has_moves = run.last_booked_ns != 0
     return min(run.first_booked_ns, run.first_mentioned_ns) if has_moves else run.first_mentioned_ns
 
 
 def _passes(rows: Words, wanted: Wanted) -> npt.NDArray[np.bool_]:
-    """Tell which rows, shape (n, 16), are wanted. A hash may have led to others."""
-    meta = rows[:, LAST]
-    kinds = kinds_of(meta)
-    passes: npt.NDArray[np.bool_] = _among(wanted.kinds or TRANSFER_KINDS)[kinds]
+    """Return which rows, shape (n, 16), match the search filter. This also removes hash collisions."""
+    last_words = rows[:, LAST]
+    kinds = kinds_of(last_words)
+    matches: npt.NDArray[np.bool_] = _among(wanted.kinds or TRANSFER_KINDS)[kinds]
     if not wanted.with_refusals:
-        passes &= outcomes_of(meta) <= LAST_EFFECTIVE
+        matches &= outcomes_of(last_words) <= LAST_EFFECTIVE
     if wanted.ledger:
-        passes &= rows[:, LEDGER] & HALF == wanted.ledger
+        matches &= rows[:, LEDGER] & HALF == wanted.ledger
     if wanted.codes:
-        passes &= np.isin(codes_of(meta), list(wanted.codes))
+        matches &= np.isin(codes_of(last_words), list(wanted.codes))
     if wanted.reference is not None:
-        passes &= is_any(rows, REFERENCE, (wanted.reference, *wanted.reference_forms))
+        matches &= is_any(rows, REFERENCE, (wanted.reference, *wanted.reference_forms))
     if wanted.account is not None:
         debits, credits = _is(rows, DEBIT, wanted.account), _is(rows, CREDIT, wanted.account)
-        passes &= debits | credits
+        matches &= debits | credits
         if wanted.debited is not None:
-            passes &= (debits != (kinds == Kind.REVERSE)) == wanted.debited
+            matches &= (debits != (kinds == Kind.REVERSE)) == wanted.debited
     if (wanted.amount_min, wanted.amount_max) != (0, AMOUNT_MAX):
         is_within = ~_is_less(rows, wanted.amount_min) & (_is_less(rows, wanted.amount_max + 1))
-        passes &= is_within | (kinds == Kind.RELEASE)
-    return passes
+        matches &= is_within | (kinds == Kind.RELEASE)
+    return matches
 
 
 @cache
 def _among(kinds: frozenset[int]) -> npt.NDArray[np.bool_]:
-    """Tell of each kind, shape (256,), whether it is one of these; there are few sets of them."""
+    """Return a lookup table, shape (256,), for membership in `kinds`. It is cached, because few such sets exist."""
     return np.isin(np.arange(256), list(kinds))
 
 
 def _is(rows: Words, word: int, name: bytes) -> npt.NDArray[np.bool_]:
     low, high = np.frombuffer(name, np.uint64)
-    found: npt.NDArray[np.bool_] = (rows[:, word] == low) & (rows[:, word + 1] == high)
-    return found
+    is_equal: npt.NDArray[np.bool_] = (rows[:, word] == low) & (rows[:, word + 1] == high)
+    return is_equal
 
 
 def is_any(rows: Words, word: int, names: Iterable[bytes]) -> npt.NDArray[np.bool_]:
-    """Tell which rows, shape (n, 16), have one of some names in two words."""
-    found = np.zeros(len(rows), np.bool_)
-    for name in names:
-        found |= _is(rows, word, name)
-    return found
+    """Return which rows, shape (n, 16), hold one of the 16-byte `values` in the two words from `word`."""
+    matches = np.zeros(len(rows), np.bool_)
+    for value in names:
+        matches |= _is(rows, word, value)
+    return matches
 
 
 def _is_less(rows: Words, amount: int) -> npt.NDArray[np.bool_]:
-    """Tell whose amount is below a number of up to 2^128."""
+    """Return which rows have an amount below `amount`, which may be as large as 2^128."""
     if amount > AMOUNT_MAX:
         return np.ones(len(rows), np.bool_)
     low, high = np.uint64(amount & _MASK_64), np.uint64(amount >> 64)
-    found: npt.NDArray[np.bool_] = (rows[:, AMOUNT + 1] < high) | (
+    is_below: npt.NDArray[np.bool_] = (rows[:, AMOUNT + 1] < high) | (
         (rows[:, AMOUNT + 1] == high) & (rows[:, AMOUNT] < low)
     )
-    return found
+    return is_below

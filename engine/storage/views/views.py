@@ -1,4 +1,4 @@
-"""The views of one replica: a thread that follows the journal, and the questions that any thread may ask."""
+"""The views of one replica: a thread that indexes the journal, and the queries that any thread may run."""
 
 import contextlib
 import logging
@@ -33,86 +33,100 @@ from engine.storage.views.statements import Statements
 from engine.storage.views.tail import RUN_ROWS, Tail
 from engine.storage.views.transfer_search import Finding, Found, Stretch, Wanted, is_listed
 
-# What reservations held of an account at a moment of the past: those that were made by then, less what ended them.
+# An account's reserved amount at a past time is the reservations made by then, minus what had ended them.
 
 ROWS_MAX: Final = 8192
-"""Looked at for one answer: reservations, releases and refusals of the account, then what followed the reservations."""
+"""Maximum number of rows that each of the two searches for a past reserved amount may read: first the account's
+reservations, releases and refusals, and then their dependent transfers.
+"""
 
 
 def held_at(finding: Finding, account: bytes, to_ns: int) -> Posted | None:
-    """Return what was held of an account's debits and credits before a time; None if that takes too long to say."""
-    named = finding.mentioning([account], ACCOUNTS, to_ns, ROWS_MAX)
-    if named is None:
+    """Return an account's reserved debits and credits just before `to_ns`, or None if that needs too many rows."""
+    account_rows = finding.mentioning([account], ACCOUNTS, to_ns, ROWS_MAX)
+    if account_rows is None:
         return None
-    holds = [
+    reservations = [
         event
-        for event in unpack(named.tobytes())
+        for event in unpack(account_rows.tobytes())
         if event.kind == Kind.RESERVE and took_effect(event.outcome) and account in (event.debit, event.credit)
     ]
-    followers = finding.mentioning([event.id for event in holds], FOLLOWED, to_ns, ROWS_MAX)
-    if followers is None:
+    dependents = finding.mentioning([event.id for event in reservations], FOLLOWED, to_ns, ROWS_MAX)
+    if dependents is None:
         return None
-    left = _left_of(holds, unpack(followers.tobytes()))
+    remaining = _left_of(reservations, unpack(dependents.tobytes()))
     return Posted(
-        sum(left[event.id] for event in holds if event.debit == account),
-        sum(left[event.id] for event in holds if event.credit == account),
+        sum(remaining[event.id] for event in reservations if event.debit == account),
+        sum(remaining[event.id] for event in reservations if event.credit == account),
     )
 
 
 def _left_of(holds: Iterable[Event], followers: Iterable[Event]) -> dict[bytes, int]:
-    """Return what is left of reservations, by id, after what followed them, in any order."""
-    left, ended = {event.id: event.amount for event in holds}, set[bytes]()
+    """Return the remaining amount of each reservation, by id, after its dependent transfers, which may be in
+    any order.
+    """
+    remaining, ended = {event.id: event.amount for event in holds}, set[bytes]()
     for event in followers:
         if event.kind == Kind.EXPIRE:
             ended.add(event.id)
-        elif event.followed in left and took_effect(event.outcome) and event.step != Step.RESERVE:
-            left[event.followed] -= event.amount
+        elif event.followed in remaining and took_effect(event.outcome) and event.step != Step.RESERVE:
+            remaining[event.followed] -= event.amount
             if event.kind != Kind.COMMIT or not event.flags & Flag.KEEP_REST:
                 ended.add(event.followed)
-    return {name: 0 if name in ended else amount for name, amount in left.items()}
+    return {reservation_id: 0 if reservation_id in ended else amount for reservation_id, amount in remaining.items()}
 
 
 LOG: Final = logging.getLogger(__name__)
 
 PACE_S: Final = 0.05
-"""Between two looks at the journal while nobody waits: many blocks at a time cost less than each by itself."""
+"""Interval between polls of the journal while no query waits. Indexing many blocks at once is cheaper."""
 IDLE_S: Final = 1.0
 QUIET_S: Final = 0.2
-"""After so long without anything new a tail that is half full becomes a run. Under load it waits until it is full:
-sorting it takes a processor from what is posted."""
+"""After this long without new blocks, a half-full tail becomes a run.
+
+Under load the tail fills up first, because sorting it takes a processor away from payments.
+"""
 REST_S_MAX: Final = 0.05
 REST_MULTIPLE: Final = 2
-"""While nobody waits, each step of making a run is followed by a rest of so many times what it took: the replicas of a
-group make their runs at the same moment, often on one machine, and whoever posts would wait for all of them."""
+"""While no query waits, each step of building a run is followed by a pause this many times as long.
+
+A group's replicas build runs at the same time, often on one machine, and would otherwise delay payments together.
+"""
 RESTING_ROWS_MAX: Final = 1 << 17
-"""But not with so many journal rows to index: what is older than twice that has to be read from the store."""
+"""The indexer stops pausing if it lags by more rows than this, because rows twice as old must be read from LMDB."""
 BLOCKS_PER_STEP: Final = 256
-"""Blocks indexed in one read transaction, which holds old pages while it lasts."""
+"""Number of blocks indexed per read transaction, because an open reader keeps LMDB from reusing pages."""
 SMALL_ROWS: Final = 64
-"""A block with fewer costs mostly what any block does."""
+"""A block with fewer rows than this is small, meaning that the fixed cost per block dominates its indexing."""
 JOINED_ROWS_MAX: Final = 256
 ENTRIES_MAX: Final = 8190
-"""Lines of one page."""
+"""Maximum number of lines on one statement page."""
 _RETRIES_MAX: Final = 100
 RETRY_S_MIN: Final = 1.0
-"""After a failure that may pass the views go on so much later, each time twice as late until a run is written,"""
+"""Initial delay before the views retry after a transient failure. It doubles each time until a run is written."""
 RETRY_S_MAX: Final = 60.0
-"""but no later than this."""
+"""Upper bound on the delay before the views retry after a transient failure."""
 _PASSING: Final = {
     ExitCode.DISK_FULL: "no space is left for {folder}: free some",
     ExitCode.SYNC_FAILED: "the disk refused to store {folder}: check it",
     ExitCode.FAILED: "{failure}",
 }
-"""What may pass without a restart: nothing is lost by another try, as all here is made of the journal."""
+"""Messages for the failures that may clear without a restart.
+
+Retrying is safe, because the views are derived from the journal.
+"""
 
 
 class Views:
-    """Statements and as-of balances. `start` begins to follow the journal; see the methods for threads."""
+    """Serves statements, past balances and searches from read models that a background thread builds.
+
+    Any thread may query.
+    """
 
     def __init__(
         self, folder: Path, store: Store, book: Book, *, map_bytes_max: int = MAP_BYTES_MAX, run_rows: int = RUN_ROWS
     ) -> None:
-        """Open the views in `folder`; runs of another journal are dropped. Raises `EngineStopped`."""
+        """Open the views in `folder`, dropping runs that were built from another journal. Raises `EngineStopped`."""
         self._journal, self._texts = store.journal, store.texts
         self._folder, self._map_bytes_max = folder, map_bytes_max
         self._book, self._run_rows = book, run_rows
@@ -127,24 +141,24 @@ class Views:
         self._retries = 0
         self._apart_s = RETRY_S_MIN
         self.failure: EngineStopped | None = None
-        """Why nothing is read at present."""
+        """The error that currently prevents queries, or None."""
         self._thread = threads.thread("views", self._run, gives_way=True)
 
     def _begin_with(self, manifest: Manifest) -> None:
-        """Stand behind the runs that are stored."""
+        """Reset the in-memory state to the end of the stored runs."""
         self._manifest, self._runs, self._last_hash = manifest, noted(manifest.runs), manifest.hash
         last_ns = manifest.runs[-1].last_ns if manifest.runs else 0
         self._covered = Covered(manifest.log_index, manifest.end_position, last_ns)
         self._tail = Tail(manifest.end_position, self._run_rows)
 
-    # -- for the owner
+    # Lifecycle.
 
     def start(self) -> None:
-        """Begin to follow the journal."""
+        """Start the thread that indexes the journal."""
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread and close; the store must still be open."""
+        """Stop the indexing thread and close the views. The store must still be open."""
         with self._changed:
             self._stopping = True
             self._changed.notify_all()
@@ -155,20 +169,26 @@ class Views:
         self._store.close()
 
     def wake(self) -> None:
-        """The store saved blocks. Any thread; returns at once."""
+        """Notify the indexing thread that the store saved new blocks.
+
+        Any thread may call this, and it does not block.
+        """
         self._saved.set()
 
-    # -- for anyone
+    # Queries, which any thread may run.
 
     @property
     def covered(self) -> Covered:
-        """How far the views are."""
+        """How much of the journal the views have indexed."""
         return self._covered
 
     def wait(self, log_index: int, deadline_s: float) -> bool:
-        """Wait until the views cover what the store had saved of `log_index`, or the deadline (`time.monotonic`) has
-        passed: then False. Raises what they failed by, until they go on."""
-        if self._covered.log_index >= log_index:  # as mostly: the thread need not be woken
+        """Wait until the views have indexed the saved journal up to `log_index`.
+
+        Returns False if `deadline_s`, a `time.monotonic` value, passes first. Raises the views' failure while they are
+        failed.
+        """
+        if self._covered.log_index >= log_index:  # The usual case, which need not wake the thread.
             self._require_sound()
             return True
         with self._changed:
@@ -187,31 +207,40 @@ class Views:
     def balance_at(
         self, account_id: bytes, basis: Basis, time_ns: int, row: int = EVER
     ) -> tuple[Posted, Covered] | None:
-        """Return what was posted to an account up to and including `time_ns`; None if there is no such account. `row`:
-        the position of one that showed this balance; it may be older than what this group tells of the account."""
+        """Return an account's posted totals up to and including `time_ns`, or None if the account does not exist.
+
+        `row_position` is the position of a row whose balance is wanted. It may precede the cutover from which this
+        group reports the account.
+        """
         account = self._account(account_id)
         if account is None:
             return None
-        with self._statements(account_id, row) as (statements, seen):
-            return statements.balance_before(account, basis, time_ns + 1), seen.covered
+        with self._statements(account_id, row) as (statements, snapshot):
+            return statements.balance_before(account, basis, time_ns + 1), snapshot.covered
 
     def held_at(self, account_id: bytes, time_ns: int) -> Posted | None:
-        """Return what reservations held of an account's debits and credits, up to and including `time_ns`; None where
-        that is not known: see `engine.storage.views.views`."""
-        relaid = self._book.relaid
-        if relaid is not None and relaid.told_from(words_of(account_id)):
-            return None  # another group has what was reserved before
+        """Return an account's reserved debits and credits up to and including `time_ns`.
+
+        Returns None if resharding moved the account, if it has too many reservations, or if the search index is being
+        rebuilt.
+        """
+        reshard_history = self._book.relaid
+        if reshard_history is not None and reshard_history.told_from(words_of(account_id)):
+            return None  # Another group has the earlier reservations.
         try:
-            with self._finding() as finding:
-                return held_at(finding, account_id, time_ns + 1)
+            with self._finding() as searcher:
+                return held_at(searcher, account_id, time_ns + 1)
         except StillListing:
             return None
 
     def list_entries(
         self, account_id: bytes, basis: Basis, from_ns: int, to_ns: int, limit: int, resume: Resume | None = None
     ) -> Page | None:
-        """Return lines of a statement from `from_ns` to before `to_ns`, at most `limit`; None if there is no such
-        account. `resume` is the one of the page before, of the same statement."""
+        """Return up to `limit` statement lines from `from_ns` up to but excluding `to_ns`, or None if the account does
+        not exist.
+
+        `cursor` comes from the previous page of the same statement.
+        """
         account = self._account(account_id)
         if account is None:
             return None
@@ -219,55 +248,61 @@ class Views:
             return statements.page(Asked(account, basis, from_ns, to_ns, min(limit, ENTRIES_MAX), resume))
 
     def find(self, wanted: Wanted, stretch: Stretch) -> Found | None:
-        """Return a page of the transfers of an account, or of those with a reference; None if there is no such account.
-        Raises `StillListing`."""
+        """Return one page of the transfers of an account or with a reference, or None if the account does not exist.
+
+        Raises `SearchIndexNotReady`.
+        """
         account = self._account(wanted.account) if wanted.account and not wanted.is_by_reference else 0
         if account is None:
             return None
-        with self._finding(None if wanted.is_by_reference else wanted.account) as finding:
-            return finding.page(wanted, account, stretch)
+        with self._finding(None if wanted.is_by_reference else wanted.account) as searcher:
+            return searcher.page(wanted, account, stretch)
 
     def find_accounts(
         self, references: Iterable[bytes], behind: int, limit: int
     ) -> tuple[U64Array, int | None, Covered]:
-        """Return the positions at which accounts with any of these references were created, at most `limit`, oldest
-        first, and behind which to go on, if there are more. Raises `StillListing`."""
-        with self._finding() as finding:
-            return *finding.accounts(references, behind, limit), self._covered
+        """Return the creation positions of up to `limit` accounts with any of the references, oldest first.
+
+        The result also has the next cursor, or None at the end, and the views' progress. Raises `SearchIndexNotReady`.
+        """
+        with self._finding() as searcher:
+            return *searcher.accounts(references, behind, limit), self._covered
 
     def followers(self, transfer: bytes, most: int) -> tuple[Words, U64Array]:
-        """Return the first rows, at most so many, by which others followed a transfer here, or it expired, and their
-        positions. Raises `StillListing`."""
-        with self._finding() as finding:
-            return finding.followers(transfer, most)
+        """Return up to `limit` rows that depend on a transfer or expire it, and their positions.
+
+        Raises `SearchIndexNotReady`.
+        """
+        with self._finding() as searcher:
+            return searcher.followers(transfer, most)
 
     @contextlib.contextmanager
     def _finding(self, account_id: bytes | None = None) -> Iterator[Finding]:
-        with self._reading(account_id) as (seen, reader):
-            listed = sum(map(is_listed, seen.runs))
-            if listed < len(seen.runs):
-                raise StillListing(listed, len(seen.runs))
-            yield Finding(seen, reader, self._journal, self._book, self._texts)
+        with self._reading(account_id) as (snapshot, reader):
+            indexed_runs = sum(map(is_listed, snapshot.runs))
+            if indexed_runs < len(snapshot.runs):
+                raise StillListing(indexed_runs, len(snapshot.runs))
+            yield Finding(snapshot, reader, self._journal, self._book, self._texts)
 
     @contextlib.contextmanager
     def _statements(self, account_id: bytes, row: int = EVER) -> Iterator[tuple[Statements, Seen]]:
-        with self._reading(account_id, row) as (seen, reader):
-            yield Statements(seen, reader, self._journal), seen
+        with self._reading(account_id, row) as (snapshot, reader):
+            yield Statements(snapshot, reader, self._journal), snapshot
 
     @contextlib.contextmanager
     def _reading(self, account_id: bytes | None = None, row: int = EVER) -> Iterator[tuple[Seen, RunReader]]:
         with self._changed:
             self._require_sound()
             tail = self._tail
-            seen = Seen(self._runs, tail.seen(), tail.mentions(), tail.first_position, tail.first_ns, self._covered)
+            snapshot = Seen(self._runs, tail.seen(), tail.mentions(), tail.first_position, tail.first_ns, self._covered)
             self._readers += 1
         try:
-            relaid = self._book.relaid
-            if account_id and relaid is not None:
-                first = relaid.told_from(words_of(account_id))
-                seen = seen.told_from(first) if first <= row else seen
+            reshard_history = self._book.relaid
+            if account_id and reshard_history is not None:
+                first = reshard_history.told_from(words_of(account_id))
+                snapshot = snapshot.told_from(first) if first <= row else snapshot
             with self._store.reading() as reader:
-                yield seen, reader
+                yield snapshot, reader
         finally:
             with self._changed:
                 self._readers -= 1
@@ -275,16 +310,17 @@ class Views:
                     self._changed.notify_all()
 
     def _account(self, account_id: bytes) -> int | None:
-        tables = self._book.tables  # once: the apply thread replaces it as a whole when tables grow
-        ids, found = words_of(account_id), np.empty(1, np.int64)
-        find_rows(tables.account_slots, tables.accounts, ids, np.uint64(self._book.hash_seed), found)
-        return None if found[0] < 0 else int(found[0])
+        # Read this once, because the apply thread replaces the whole object when a table grows.
+        tables = self._book.tables
+        ids, rows = words_of(account_id), np.empty(1, np.int64)
+        find_rows(tables.account_slots, tables.accounts, ids, np.uint64(self._book.hash_seed), rows)
+        return None if rows[0] < 0 else int(rows[0])
 
     def _require_sound(self) -> None:
         if self.failure is not None:
             raise self.failure
 
-    # -- on the thread
+    # The indexing thread.
 
     def _run(self) -> None:
         while not self._stopping:
@@ -294,7 +330,7 @@ class Views:
                 self._follow()
             except EngineStopped as stopped:
                 failure = stopped
-            except Exception as error:  # of no kind foreseen: the views rest, money goes on moving
+            except Exception as error:  # An unexpected error pauses the views but must not stop payments.
                 failure = EngineStopped(ExitCode.FAILED, f"the read models failed ({error!r}): report this")
             else:
                 return
@@ -302,7 +338,7 @@ class Views:
                 return
 
     def _follow(self) -> None:
-        """Bring the views on until they are to stop."""
+        """Index new journal blocks until the views are stopped."""
         while not self._stopping:
             self._saved.clear()
             while self._step() and not self._stopping:
@@ -315,26 +351,31 @@ class Views:
             self._pause(PACE_S)
 
     def _rest_after(self, failure: EngineStopped) -> bool:
-        """Refuse to answer, and say why; return whether that may pass, once it is time to look, or to stop."""
-        words = _PASSING.get(failure.code, "")
+        """Make queries raise `failure`.
+
+        If it is transient, wait for the retry delay and return True, and otherwise return False.
+        """
+        template = _PASSING.get(failure.code, "")
         if self._store.is_damaged:
-            words = "{folder} is damaged, and made anew from the journal"
-        if words:
-            said = words.format(folder=self._folder, failure=failure)
-            failure = EngineStopped(failure.code, f"{said}; the read models are tried again within a minute")
+            template = "{folder} is damaged, and is rebuilt from the journal"
+        if template:
+            message = template.format(folder=self._folder, failure=failure)
+            failure = EngineStopped(failure.code, f"{message}; the read models are tried again within a minute")
         LOG.warning("%s", failure)
         with self._changed:
             self.failure = failure
             self._changed.notify_all()
-            if words:
+            if template:
                 self._changed.wait_for(lambda: self._stopping, self._apart_s)
-                self._changed.wait_for(lambda: self._stopping or not self._readers)  # each is short
+                self._changed.wait_for(lambda: self._stopping or not self._readers)  # Reads are short.
                 self._apart_s = min(2 * self._apart_s, RETRY_S_MAX)
-        return bool(words)
+        return bool(template)
 
     def _begin_again(self) -> None:
-        """Go on from what is stored of the views, and answer again: after a write that failed LMDB may refuse all
-        others until it is opened anew."""
+        """Reopen the views and resume from the stored runs.
+
+        After a failed write, LMDB may refuse all writes until it is reopened.
+        """
         self._store.close()
         if self._store.is_damaged:
             discard(self._folder)
@@ -342,17 +383,19 @@ class Views:
         with self._changed:
             self._begin_with(manifest)
             self._retries, self.failure = 0, None
-        LOG.info("the read models go on behind position %d", manifest.end_position)
+        LOG.info("the read models resume from position %d", manifest.end_position)
 
     def _step(self) -> bool:
-        """Index some blocks; return whether there may be more."""
+        """Index the next few blocks, and return whether any progress was made."""
         covered = self._covered
         with contextlib.closing(self._journal.blocks_after(covered.position, covered.log_index)) as blocks:
-            some = self._paced(islice(blocks, BLOCKS_PER_STEP))
-            for block in joined(some, min(JOINED_ROWS_MAX, self._room(self._run_rows))):
-                relaid = self._book.relaid
-                if relaid and relaid.has_cut_within(self._tail.first_position, block.header.first_position):
-                    self._make_run()  # whole runs are told, or not: see `Seen.told_from`
+            paced_blocks = self._paced(islice(blocks, BLOCKS_PER_STEP))
+            for block in joined(paced_blocks, min(JOINED_ROWS_MAX, self._room(self._run_rows))):
+                reshard_history = self._book.relaid
+                if reshard_history and reshard_history.has_cut_within(
+                    self._tail.first_position, block.header.first_position
+                ):
+                    self._make_run()  # A run must not span a cutover. See `ViewsSnapshot.from_position`.
                 if not self._tail.append(self._texts.block_as_found(block), self._book):
                     self._retry(block.header.first_position)
                     return False
@@ -366,20 +409,20 @@ class Views:
         return self._covered is not covered
 
     def _has(self, rows: int) -> bool:
-        """Whether the tail has so many journal rows."""
+        """Return whether the tail covers at least `rows` journal rows."""
         return self._room(rows) <= 0
 
     def _room(self, rows: int) -> int:
-        """Return how many journal rows the tail lacks to have so many."""
+        """Return how many more journal rows the tail needs to cover `rows`."""
         return rows - (self._tail.end_position - self._tail.first_position)
 
     def _paced(self, blocks: Iterable[Block]) -> Iterator[Block]:
-        """Yield blocks; small ones with rests between them, unless somebody waits or much is to do."""
+        """Yield blocks, pausing between small ones unless a query is waiting or the views lag."""
         pieces = threads.Pieces()
         for block in blocks:
             yield block
-            is_near = self._book.next_position - self._covered.position <= RESTING_ROWS_MAX
-            if block.header.rows < SMALL_ROWS and is_near and not (self._waiting or self._stopping):
+            is_caught_up = self._book.next_position - self._covered.position <= RESTING_ROWS_MAX
+            if block.header.rows < SMALL_ROWS and is_caught_up and not (self._waiting or self._stopping):
                 pieces.rest()
 
     def _publish(self, covered: Covered) -> None:
@@ -390,12 +433,16 @@ class Views:
                 self._changed.notify_all()
 
     def _retry(self, position: int) -> None:
-        """An account of the block is not visible to this thread yet: look again soon, but not for ever."""
+        """Wait briefly for a block's account to become visible to this thread.
+
+        Raises `EngineStopped` after too many tries.
+        """
         self._retries += 1
         if self._retries > _RETRIES_MAX:
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED,
-                f"the block at position {position} names an account that the book lacks: run `verify` on this replica",
+                f"the block at position {position} names an account that the ledger state does not have: "
+                "run `verify` on this replica",
             )
         time.sleep(PACE_S)
 
@@ -410,51 +457,56 @@ class Views:
             self._runs = (*self._runs, info)
 
     def _rest(self) -> None:
-        """Leave processors and disk to others between two steps, unless somebody waits or much is to do."""
+        """Yield the processor and the disk between two steps, unless a query is waiting or the views lag."""
         if self._book.next_position - self._covered.position <= RESTING_ROWS_MAX:
             self._pause(min(REST_S_MAX, REST_MULTIPLE * (time.monotonic() - self._worked_since_s)))
         self._worked_since_s = time.monotonic()
 
     def _pause(self, pause_s: float) -> None:
-        """Do nothing for so long, but only while nobody waits."""
-        self._urgent.clear()  # first: whoever comes from now on ends the pause
+        """Sleep for `pause_s`, or until a query starts waiting."""
+        self._urgent.clear()  # Clear this first, so that any query that arrives from now on ends the pause.
         if not (self._waiting or self._stopping):
             self._urgent.wait(pause_s)
 
     def _list_older(self) -> bool:
-        """List what the newest run mentions that an older engine made; return whether there was one."""
-        older = [number for number, run in enumerate(self._manifest.runs) if not is_listed(run)]
-        if not older:
+        """Build the search index of the newest run that has no current one. Return whether there was such a run."""
+        unindexed = [run_index for run_index, run in enumerate(self._manifest.runs) if not is_listed(run)]
+        if not unindexed:
             return False
-        run, tail = self._manifest.runs[older[-1]], MentionTail(self._run_rows)
+        run, tail = self._manifest.runs[unindexed[-1]], MentionTail(self._run_rows)
         with contextlib.closing(self._journal.blocks_from(run.first_position)) as blocks:
             for block in blocks:
                 if block.header.first_position >= run.end_position:
                     break
                 sides, times = sides_of_block(block), booked_times(block)
-                found, offset = self._texts.block_as_found(block), block.header.first_position - run.first_position
-                tail.append(found, offset, self._book, sides, times)
-        listed = [*self._manifest.runs]
-        listed[older[-1]], sections = with_mentions(run, tail.seen())
-        manifest = msgspec.structs.replace(self._manifest, runs=tuple(listed))
-        self._store.add(manifest, sections, older[-1])
+                restored_block, offset = (
+                    self._texts.block_as_found(block),
+                    block.header.first_position - run.first_position,
+                )
+                tail.append(restored_block, offset, self._book, sides, times)
+        runs = [*self._manifest.runs]
+        runs[unindexed[-1]], sections = with_mentions(run, tail.seen())
+        manifest = msgspec.structs.replace(self._manifest, runs=tuple(runs))
+        self._store.add(manifest, sections, unindexed[-1])
         with self._changed:
             self._manifest, self._runs = manifest, noted(manifest.runs)
         return True
 
 
 class StillListing(Exception):
-    """What an older engine's runs mention is not listed yet."""
+    """Raised if a search arrives while runs from an earlier release are still being indexed."""
 
     def __init__(self, done: int, runs: int) -> None:
         super().__init__(
-            f"what an earlier version stored is still being indexed ({100 * done // runs} % done); ask again later"
+            f"data stored by an earlier version is still being indexed ({100 * done // runs} % done); try again later"
         )
 
 
 def joined(blocks: Iterable[Block], rows_max: int) -> Iterator[Block]:
-    """Yield blocks; small ones that have nothing but rows as one, which is yielded once it has so many. Its header is
-    that of the last, but for where its rows begin."""
+    """Yield blocks, combining consecutive small blocks without an extra section until they have `rows_max` rows.
+
+    A combined block has the header of its last block, except for the first position and the row count.
+    """
     rows, last = bytearray(), None
 
     def as_one(last: Block) -> Block:
@@ -466,7 +518,8 @@ def joined(blocks: Iterable[Block], rows_max: int) -> Iterator[Block]:
     for block in blocks:
         is_small = block.header.rows < SMALL_ROWS and not block.extra
         if is_small:
-            rows += block.rows.tobytes()  # they are valid until the next block is asked for
+            # Copy the rows, because they are valid only until the next block is read.
+            rows += block.rows.tobytes()
             last = block
         if last is not None and (not is_small or len(rows) >= rows_max * RECORD_BYTES):
             yield as_one(last)
@@ -478,26 +531,28 @@ def joined(blocks: Iterable[Block], rows_max: int) -> Iterator[Block]:
 
 
 def words_of(account_id: bytes) -> Words:
-    """Return an id as the tables have it, shape (1, 2)."""
+    """Convert an account id to the tables' representation, shape (1, 2)."""
     return np.frombuffer(account_id, np.uint64).reshape(1, 2).copy()
 
 
 def make_run(tail: Tail, last_ns: int, rest: Callable[[], None] = lambda: None) -> tuple[RunInfo, Sections]:
-    """Make a run of all rows of a tail, of which the last one's timestamp is `last_ns`. Between two steps it may
-    `rest`."""
+    """Build a run from all rows of a tail, whose last row has the timestamp `last_ns`.
+
+    `pause` is called between steps.
+    """
     movements = tail.seen()
     value, booked = (_bounds(times) for times in (movements.value_ns, movements.booked_ns))
     run = RunInfo(tail.first_position, tail.end_position, *value, last_ns, *booked)
-    run, mentions = with_mentions(run, tail.mentions())
+    run, search_entries = with_mentions(run, tail.mentions())
     rest()
-    return run, build_run(movements, rest) | mentions
+    return run, build_run(movements, rest) | search_entries
 
 
 def with_mentions(run: RunInfo, mentions: Mentions) -> tuple[RunInfo, Sections]:
-    """Return a run that says that its mentions are listed, and their sections."""
-    listed = msgspec.structs.replace(run, mentions=MENTIONS_VERSION, first_mentioned_ns=mentions.first_ns())
+    """Return the run's description marked as having a search index, and the sections of that index."""
+    indexed_run = msgspec.structs.replace(run, mentions=MENTIONS_VERSION, first_mentioned_ns=mentions.first_ns())
     words, times = mentions.in_order()
-    return listed, {Section.MENTIONS: words, Section.MENTION_TIMES: times}
+    return indexed_run, {Section.MENTIONS: words, Section.MENTION_TIMES: times}
 
 
 def _bounds(times: U64Array) -> tuple[int, int]:

@@ -78,7 +78,7 @@ async def test_no_snapshot_is_made_or_collected_where_it_would_fill_the_disk(
         assert store.must_go().startswith("free 1 MB on the disk of ")
         free[0] = 1 << 40
         assert (await store.make()).path.exists()
-        with pytest.raises(EngineStopped, match="nobody waits"):
+        with pytest.raises(EngineStopped, match="no longer needed"):
             write_snapshot(machine.store, IDENTITY, tmp_path / "other", lambda: False)
         assert not list(tmp_path.glob("other*"))
         machine.close()

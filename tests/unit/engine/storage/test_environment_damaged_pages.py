@@ -57,7 +57,7 @@ def test_no_row_is_read_of_a_block_that_the_disk_has_altered(tmp_path: Path, row
             file.write(data)
         journal.check_again()
         for read in (journal.rows_at, journal.booked_at, lambda _: next(journal.blocks_from(last))):
-            with pytest.raises(JournalDamaged, match="hash does not fit"):
+            with pytest.raises(JournalDamaged, match="hash does not match"):
                 read(asked)
         machine.abandon()
 

@@ -38,7 +38,7 @@ def test_a_folder_of_another_cluster_group_or_replica_is_refused_and_left_alone(
 @pytest.mark.parametrize("name", ["file", "file/data"])
 def test_a_folder_that_cannot_be_made_is_the_files_fault(tmp_path: Path, name: str) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(EngineStopped, match=r"cannot be made .*correct `folder` in cluster\.yml") as stopped:
+    with pytest.raises(EngineStopped, match=r"cannot be created .*correct `folder` in cluster\.yml") as stopped:
         open_folder(tmp_path / name, OURS)
     assert stopped.value.code == ExitCode.CONFIG_INVALID
 

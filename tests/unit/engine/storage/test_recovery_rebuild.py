@@ -65,7 +65,7 @@ def test_an_id_that_the_disk_alters_while_it_is_asked_for_is_not_posted_again(tm
         part = machine._ids.stored.runs[Family.IDS][0].parts[0]
         keys, wanted = keys_in(part), machine._ids._keys_of(decode_log_record(records[2]).rows[-1:, :2].copy())
         flip_bit(tmp_path / "store", part.address + 16 * int(np.searchsorted(keys, wanted[0])) + byte)
-        with pytest.raises(EngineStopped, match="start again") as stopped:
+        with pytest.raises(EngineStopped, match="restart this replica") as stopped:
             apply_all(machine, records[2:3])
         assert stopped.value.code == ExitCode.INDEX_DAMAGED
     with opened(tmp_path, limits) as machine:
@@ -84,6 +84,6 @@ def test_what_was_reversed_is_not_forgotten_as_the_disk_alters_it(tmp_path: Path
     assert ids.known.followed(reversed_ids).reversed[:, 0].all()
     part = ids.known.stored.runs[Family.FOLLOWED][0].parts[0]
     flip_bit(tmp_path, part.address + 8 * (WIDTH[Family.FOLLOWED] * 3000 + 3))
-    with pytest.raises(EngineStopped, match="start again"):
+    with pytest.raises(EngineStopped, match="restart this replica"):
         ids.known.followed(reversed_ids)
     ids.close()

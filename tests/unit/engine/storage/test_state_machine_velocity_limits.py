@@ -153,5 +153,5 @@ def test_a_checkpoint_has_allowances_with_their_chunk_and_for_nobody_else(tmp_pa
         rows = machine.book.allowance_rows()
         assert [allowance_in(row).day.spent for row in rows.tolist()] == [7, 0, 0, 0]
         rows[0, 6] += np.uint64(1)
-        with pytest.raises(EngineStopped, match="has counted otherwise"):
+        with pytest.raises(EngineStopped, match="other usage of them"):
             check_checkpoint(machine._checkpoints, 0, machine.book)

@@ -53,7 +53,7 @@ def test_a_damaged_byte_is_not_merged(tmp_path: Path) -> None:
         if run == 3:
             ids.settle()
             flip_bit(tmp_path, ids.known.stored.runs[Family.IDS][0].parts[0].address + 1000)
-    with pytest.raises(EngineStopped, match="start again") as stopped:
+    with pytest.raises(EngineStopped, match="restart this replica") as stopped:
         ids.settle()
     assert stopped.value.code == ExitCode.INDEX_DAMAGED
     ids.close()

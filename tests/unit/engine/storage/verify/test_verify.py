@@ -273,7 +273,7 @@ def test_an_id_run_that_says_something_else_is_a_difference(
         words[first + word] ^= np.uint64(1 << bit)
 
     change_words(copy, b"runs", bytes([family]), change)
-    refused(copy, ExitCode.CHECK_FAILED, "is not found where it stands|what became of|that none follows")
+    refused(copy, ExitCode.CHECK_FAILED, "does not lead to|do not match its dependent|have no dependent")
 
 
 @pytest.mark.parametrize(

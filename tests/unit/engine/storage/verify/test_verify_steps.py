@@ -72,7 +72,7 @@ def test_a_group_with_open_chains_is_verified(copy: Path, log: list[Logged]) -> 
     assert report.open_chains > 0
     assert report.transits
     assert report.views_position
-    assert f"{report.open_chains} open chains" in report.sentence()
+    assert f"{report.open_chains} open cross-group transactions" in report.sentence()
 
 
 def test_open_chains_of_a_checkpoint_must_be_those_of_the_journal(copy: Path) -> None:
@@ -81,7 +81,7 @@ def test_open_chains_of_a_checkpoint_must_be_those_of_the_journal(copy: Path) ->
         rows = bytearray(cursor.value()[:-8])
         rows[16] ^= 1  # a digest
         cursor.put(cursor.key(), with_checksum(bytes(rows)))
-    refused(copy, ExitCode.CHECK_FAILED, "other open chains")
+    refused(copy, ExitCode.CHECK_FAILED, "other open cross-group transactions")
 
 
 def change_step(
