@@ -1,1 +1,1 @@
-"""Benchmarks: workloads, load and reports. Run one at a time; conservation is checked after every run."""
+"""Benchmarks, load generators and reports. Run one benchmark at a time; runs check that no money was lost."""

@@ -1,8 +1,8 @@
-"""`python -m bench.adding`: what callers notice of a group that is added while they post. One JSON line.
+"""`python -m bench.adding`: measures post latency while a group is added, and prints one JSON line.
 
-Two groups of three replicas, which have a history, serve posts at a steady rate, each between two accounts of many. A
-third group is added by the commands that operators use: it copies a group's journal, and takes half of its accounts. A
-call that fails voids the run.
+Two groups of three replicas with existing history serve posts between random accounts at a steady rate. The operator
+commands then add a third group, which copies one group's journal and takes over half of its accounts. Any failed call
+invalidates the run.
 """
 
 import argparse
@@ -28,17 +28,17 @@ BATCH_TRANSFERS: Final = 8000
 SEED: Final = 1
 WAIT_S_MAX: Final = 300.0
 LOOK_S: Final = 2.0
-"""How often an operator looks whether the group has its accounts: each look starts a command."""
+"""Interval between checks that the new group owns its accounts. Each check starts a process."""
 CALL_S_MAX: Final = 60.0
 
 
 def main() -> None:
-    """Run the benchmark and print its one line."""
+    """Run the benchmark and print its JSON line."""
     parser = parser_of("bench.adding", __doc__)
-    parser.add_argument("--accounts", type=at_least(2), default=20_000, help="which pay each other")
-    parser.add_argument("--thousands", type=at_least(0), default=1000, help="transfers that are there before")
-    parser.add_argument("--live", type=at_least(1), default=100, help="posts a second")
-    parser.add_argument("--for", type=at_least(1), default=15, dest="for_s", help="seconds, before and afterwards")
+    parser.add_argument("--accounts", type=at_least(2), default=20_000, help="number of accounts that pay each other")
+    parser.add_argument("--thousands", type=at_least(0), default=1000, help="thousands of transfers to post first")
+    parser.add_argument("--live", type=at_least(1), default=100, help="live posts per second")
+    parser.add_argument("--for", type=at_least(1), default=15, dest="for_s", help="seconds to measure before and after")
     options, machine = parser.parse_args(), MachineRun()
     with Engine(replicas=3, groups=2) as engine:
         report = asyncio.run(_run(engine, options))
@@ -60,7 +60,7 @@ async def _run(engine: Engine, options: argparse.Namespace) -> dict[str, object]
 
 async def _grow(client: AsyncClient, cluster: Path, options: argparse.Namespace) -> dict[str, object]:
     ids, rng = account_ids(options.accounts, SEED), random.Random(SEED)
-    accounts = [one.tobytes() for one in ids]
+    accounts = [account_id.tobytes() for account_id in ids]
 
     async def pay() -> None:
         debit, credit = rng.sample(accounts, 2)
@@ -69,7 +69,7 @@ async def _grow(client: AsyncClient, cluster: Path, options: argparse.Namespace)
             raise RuntimeError(f"a payment ended with {result.outcome.name}")
 
     async with live_posts(pay, options.live) as posts:
-        say("live posts alone")
+        say("measuring live posts before the change")
         await asyncio.sleep(options.for_s)
         posts.clear()
         await asyncio.sleep(options.for_s)
@@ -79,10 +79,10 @@ async def _grow(client: AsyncClient, cluster: Path, options: argparse.Namespace)
         await run_command("up", "--folder", str(cluster), "--reload")
         reloaded_s, reloading = time.monotonic() - began_s, taken(posts)
         async with asyncio.timeout(WAIT_S_MAX):
-            while not all(one["slots"] for one in await _groups(cluster)):
+            while not all(group["slots"] for group in await _groups(cluster)):
                 await asyncio.sleep(LOOK_S)
         moved_s, moving = time.monotonic() - began_s - reloaded_s, taken(posts)
-        say("live posts alone")
+        say("measuring live posts after the change")
         await asyncio.sleep(options.for_s)
         after = taken(posts)
     return {
@@ -100,8 +100,8 @@ async def _grow(client: AsyncClient, cluster: Path, options: argparse.Namespace)
 
 
 async def _groups(cluster: Path) -> list[dict[str, int]]:
-    found: list[dict[str, int]] = json.loads(await run_command("groups", "list", "--folder", str(cluster), "--json"))
-    return found
+    groups: list[dict[str, int]] = json.loads(await run_command("groups", "list", "--folder", str(cluster), "--json"))
+    return groups
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""`python -m bench.archive`: what a backup takes, and what it costs those who post meanwhile; then the restore.
+"""`python -m bench.archive`: measures backup time, the effect of a backup on posting, and restore time.
 
-One group of three replicas gets millions of transfers, is backed up, and grows on in turns, with `backup --follow`
-beside it and without. The restored cluster must hold every balance.
+One group of three replicas receives millions of transfers and is backed up. It then receives more load, alternately
+with and without `backup --follow` running. The restored cluster must have every balance right.
 """
 
 import argparse
@@ -27,21 +27,21 @@ SEED: Final = 1
 
 
 def main() -> None:
-    """Run it, and print one line."""
+    """Run the benchmark and print its JSON line."""
     options, machine = _options(), MachineRun()
-    with tempfile.TemporaryDirectory(prefix="bench-archive-") as made:
-        folder = Path(made)
+    with tempfile.TemporaryDirectory(prefix="bench-archive-") as temporary:
+        folder = Path(temporary)
         with running_cluster(folder, replicas=3) as cluster:
-            found, load = asyncio.run(_back_up(cluster, folder, options))
+            report, load = asyncio.run(_back_up(cluster, folder, options))
         archive, restored = folder / "archive", folder / "new" / "cluster"
         restored.parent.mkdir()
         say("restoring")
-        found["restore_s"] = timed("restore", str(archive), "--to", str(restored), "--replicas", "1")
+        report["restore_s"] = timed("restore", str(archive), "--to", str(restored), "--replicas", "1")
         with running_cluster(restored.parent, replicas=1) as cluster:
-            found["differences"] = asyncio.run(_differences(cluster, load))
-    print(json.dumps({**machine.figures(), **found}))
-    if found["differences"]:
-        sys.exit("the restored balances differ from the batches: the figures above are void")
+            report["differences"] = asyncio.run(_differences(cluster, load))
+    print(json.dumps({**machine.figures(), **report}))
+    if report["differences"]:
+        sys.exit("the restored balances do not match the posted batches, so the results above are invalid")
 
 
 async def _back_up(cluster: BenchCluster, folder: Path, options: argparse.Namespace) -> tuple[dict[str, Any], Load]:
@@ -57,14 +57,16 @@ async def _back_up(cluster: BenchCluster, folder: Path, options: argparse.Namesp
         first_s = await asyncio.to_thread(timed, *backup)
         await load.post(stub, MILLION_BATCHES // 10)
         next_s = await asyncio.to_thread(timed, *backup)
-        alone, beside = list[float](), list[float]()
+        rates_without_backup, rates_with_backup = list[float](), list[float]()
         for _ in range(options.turns):
-            say("a million without a backup, and one beside it")
-            alone.append(await load.post(stub, MILLION_BATCHES))
+            say("posting a million transfers without a backup, then a million during a backup")
+            rates_without_backup.append(await load.post(stub, MILLION_BATCHES))
             with _following(backup, folder / "following.txt"):
-                beside.append(await load.post(stub, MILLION_BATCHES))
+                rates_with_backup.append(await load.post(stub, MILLION_BATCHES))
         await asyncio.to_thread(timed, *backup)
-    ratio = statistics.median(beside) / statistics.median(alone) if alone else None
+    ratio = (
+        statistics.median(rates_with_backup) / statistics.median(rates_without_backup) if rates_without_backup else None
+    )
     return {"first_backup_s": first_s, "next_backup_s": next_s, "rate_beside_a_backup": ratio}, load
 
 
@@ -76,7 +78,7 @@ async def _differences(cluster: BenchCluster, load: Load) -> int:
 
 @contextmanager
 def _following(backup: tuple[str, ...], output: Path) -> Iterator[None]:
-    """Keep the archive seconds behind the cluster."""
+    """Run `backup --follow` for the duration of the block."""
     with output.open("wb") as text:
         process = subprocess.Popen([executable(), *backup, "--follow"], stdout=text, stderr=text)
     try:
@@ -90,7 +92,7 @@ def _following(backup: tuple[str, ...], output: Path) -> Iterator[None]:
 
 
 def timed(*arguments: str) -> float:
-    """Run a command; return how long it took, seconds."""
+    """Run a `posting-engine` command and return its duration in seconds."""
     began_s = time.monotonic()
     subprocess.run([executable(), *arguments], check=True, stdout=subprocess.DEVNULL)
     return round(time.monotonic() - began_s, 2)
@@ -98,8 +100,10 @@ def timed(*arguments: str) -> float:
 
 def _options() -> argparse.Namespace:
     parser = parser_of("bench.archive", __doc__)
-    parser.add_argument("--millions", type=at_least(1), default=10, help="transfers before the first backup")
-    parser.add_argument("--turns", type=at_least(0), default=3, help="a million without a backup, and one beside it")
+    parser.add_argument(
+        "--millions", type=at_least(1), default=10, help="millions of transfers before the first backup"
+    )
+    parser.add_argument("--turns", type=at_least(0), default=3, help="rounds of posting without and with a backup")
     return parser.parse_args()
 
 

@@ -1,4 +1,4 @@
-"""Packed batches for load: random transfers between known accounts, made before the clock starts."""
+"""Builds packed batches of random transfers for load tests, before timing starts."""
 
 from typing import Final
 
@@ -11,7 +11,7 @@ AMOUNT_MAX: Final = 100
 
 
 def account_ids(count: int, seed: int) -> npt.NDArray[np.uint64]:
-    """Return `count` random account ids as words, shape (count, 2)."""
+    """Return `count` random account ids as pairs of uint64, shape (count, 2)."""
     return np.random.default_rng([seed, 1]).integers(1, 1 << 63, (count, 2), dtype=np.uint64)
 
 
@@ -26,7 +26,7 @@ def time_ordered_ids(count: int, first: int, rng: np.random.Generator) -> npt.ND
 def uniform_batch(
     accounts: npt.NDArray[np.uint64], count: int, first: int, *, ledger: int, rng: np.random.Generator
 ) -> Words:
-    """Make `count` POSTs of 1 to 100 minor units between uniformly drawn, different accounts, shape (count, 16)."""
+    """Build `count` POSTs of 1 to 100 minor units between random distinct accounts, shape (count, 16)."""
     debit = rng.integers(0, len(accounts), count)
     credit = (debit + 1 + rng.integers(0, len(accounts) - 1, count)) % len(accounts)
     return batch_between(accounts, np.stack((debit, credit), axis=1), first, ledger=ledger, rng=rng)
@@ -40,24 +40,25 @@ def batch_between(
     ledger: int,
     rng: np.random.Generator,
 ) -> Words:
-    """Make a POST of 1 to 100 minor units for each pair (debit, credit) of account numbers, shape (len(pairs), 16)."""
+    """Build a POST of 1 to 100 minor units per (debit, credit) pair of account indexes, shape (len(pairs), 16)."""
     count = len(pairs)
-    words = np.zeros((count, RECORD_WORDS), np.uint64)
-    words[:, 0:2] = time_ordered_ids(count, first, rng)
-    words[:, 2:4] = accounts[pairs[:, 0]]
-    words[:, 4:6] = accounts[pairs[:, 1]]
-    words[:, 6] = rng.integers(1, AMOUNT_MAX + 1, count)
-    words[:, 14] = ledger
-    words[:, 15] = np.uint64(1) | np.uint64(Kind.POST << 16)
-    return words
+    rows = np.zeros((count, RECORD_WORDS), np.uint64)
+    rows[:, 0:2] = time_ordered_ids(count, first, rng)
+    rows[:, 2:4] = accounts[pairs[:, 0]]
+    rows[:, 4:6] = accounts[pairs[:, 1]]
+    rows[:, 6] = rng.integers(1, AMOUNT_MAX + 1, count)
+    rows[:, 14] = ledger
+    rows[:, 15] = np.uint64(1) | np.uint64(Kind.POST << 16)
+    return rows
 
 
 def drawn_pairs(
     groups: npt.NDArray[np.uint16], count: int, *, crossing: bool, rng: np.random.Generator
 ) -> npt.NDArray[np.int64]:
-    """Draw pairs of different accounts, all of them within a group or all of them crossing, shape (count, 2).
+    """Draw pairs of distinct accounts that are all cross-group or all within a group, shape (count, 2).
 
-    groups: of each account, shape (n,). Debits are drawn uniformly; each credit is the next account that fits.
+    `groups` holds each account's group, shape (n,). Debit accounts are drawn uniformly. Each credit account is the
+    first suitable account from a random starting point.
     """
     debit = rng.integers(0, len(groups), count)
     credit = (debit + 1 + rng.integers(0, len(groups) - 1, count)) % len(groups)
@@ -66,7 +67,7 @@ def drawn_pairs(
     return np.stack((debit, credit), axis=1)
 
 
-# Holds: a RESERVE and the COMMIT that ends it, made of transfers that would move the same money.
+# Reservations: a POST is turned into a RESERVE and a COMMIT that together move the same money.
 
 HOLD_TIMEOUT_S: Final = 3600
 _TIMEOUT_SHIFT: Final = np.uint64(32)
@@ -74,7 +75,7 @@ _LEDGER_MASK: Final = np.uint64((1 << 32) - 1)
 
 
 def reserving(words: Words) -> Words:
-    """Return RESERVEs of what these POSTs would move, shape (n, 16)."""
+    """Convert POST rows into RESERVE rows for the same accounts and amounts, shape (n, 16)."""
     reserves = words.copy()
     reserves[:, 14] |= np.uint64(HOLD_TIMEOUT_S) << _TIMEOUT_SHIFT
     reserves[:, 15] = np.uint64(1 | Kind.RESERVE << 16)
@@ -82,7 +83,7 @@ def reserving(words: Words) -> Words:
 
 
 def committing(words: Words, ids: npt.NDArray[np.uint64]) -> Words:
-    """Return the COMMITs that end these transfers, if they are RESERVEs, under ids of their own, shape (n, 2)."""
+    """Build the COMMIT row for each reservation in `rows`. `ids` holds the ids of the commits, shape (n, 2)."""
     commits = words.copy()
     commits[:, 8:10] = words[:, 0:2]
     commits[:, 0:2] = ids
@@ -91,11 +92,11 @@ def committing(words: Words, ids: npt.NDArray[np.uint64]) -> Words:
     return commits
 
 
-# What the balances must be after a run, summed from the batches themselves: nothing of the engine takes part.
+# Expected balances are computed from the batches alone, so that they are independent of the engine.
 
 
 def expected_balances(batches: list[Words], ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-    """Sum each account's credits less debits, shape (n,), minor units; `ids` are the accounts, shape (n, 2)."""
+    """Return credits minus debits per account in minor units, shape (n,). `ids` lists the accounts, shape (n, 2)."""
     order = np.argsort(_joined(ids))
     ascending = _joined(ids)[order]
     total = np.zeros(len(ids), np.int64)
@@ -107,5 +108,5 @@ def expected_balances(batches: list[Words], ids: npt.NDArray[np.uint64]) -> npt.
 
 
 def _joined(words: npt.NDArray[np.uint64]) -> npt.NDArray[np.void]:
-    """View pairs of words as one comparable value each, shape (n,)."""
+    """View each pair of uint64 as one sortable value, shape (n,)."""
     return np.ascontiguousarray(words).view([("low", "<u8"), ("high", "<u8")]).ravel()

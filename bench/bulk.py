@@ -1,4 +1,4 @@
-"""Bulk load: packed batches, a few calls in flight, from one asyncio client; every answer is counted."""
+"""Posts packed batches from one asyncio client with a few calls in flight, and checks every result."""
 
 import asyncio
 import time
@@ -27,12 +27,12 @@ Stub: TypeAlias = "posting_service_pb2_grpc.PostingServiceAsyncStub"
 
 
 class BulkRun(NamedTuple):
-    """What one bulk run did."""
+    """Transfer count, duration and call latencies of one bulk run."""
 
     posted: int
     seconds: float
     latencies_ms: tuple[float, ...]
-    """One per call, sorted."""
+    """Latency of each call, in ascending order."""
 
 
 def open_stub(address: str, credentials: grpc.ChannelCredentials | None = None) -> tuple[grpc.aio.Channel, Stub]:
@@ -49,16 +49,16 @@ async def create_accounts(
     flags: Sequence["account_pb2.AccountFlag"] = (),
     debit_limits: account_pb2.Limits | None = None,
 ) -> None:
-    """Create accounts of one ledger, unlimited without flags; raise RuntimeError if any is not created."""
+    """Create accounts in one ledger, with no limits by default. Raise RuntimeError if any account is not created."""
     accounts = [
         account_pb2.Account(id=row.tobytes(), ledger=ledger, code=1, flags=flags, debit_limits=debit_limits)
         for row in ids
     ]
     for start in range(0, len(accounts), ACCOUNTS_A_CALL):
         request = posting_service_pb2.CreateAccountsRequest(accounts=accounts[start : start + ACCOUNTS_A_CALL])
-        answer = await stub.CreateAccounts(request, timeout=CALL_S_MAX)
-        if any(int(result.outcome) != Outcome.ACCOUNT_CREATED for result in answer.results):
-            raise RuntimeError(f"an account was not created: {answer.results[0]}")
+        response = await stub.CreateAccounts(request, timeout=CALL_S_MAX)
+        if any(int(result.outcome) != Outcome.ACCOUNT_CREATED for result in response.results):
+            raise RuntimeError(f"an account was not created: {response.results[0]}")
 
 
 async def post_batches(stub: Stub, batches: Sequence[bytes], *, in_flight: int = CALLS_IN_FLIGHT) -> BulkRun:
@@ -72,9 +72,9 @@ async def post_batches(stub: Stub, batches: Sequence[bytes], *, in_flight: int =
         for packed in waiting:
             sent = time.perf_counter()
             request = posting_service_pb2.PostTransfersRequest(packed=packed)
-            answer = await stub.PostTransfers(request, timeout=CALL_S_MAX)
+            response = await stub.PostTransfers(request, timeout=CALL_S_MAX)
             latencies.append((time.perf_counter() - sent) * 1e3)
-            posted += _count_posted(answer)
+            posted += _count_posted(response)
 
     started = time.perf_counter()
     await asyncio.gather(*(caller() for _ in range(in_flight)))
@@ -89,13 +89,13 @@ def _count_posted(answer: posting_service_pb2.PostTransfersResponse) -> int:
 
 
 async def balances(stub: Stub, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-    """Read credits less debits posted of each account, linearizable, shape (n,), minor units."""
-    found = []
+    """Return posted credits minus debits per account in minor units, shape (n,), using linearizable reads."""
+    net_balances = []
     for start in range(0, len(ids), ACCOUNTS_A_CALL):
-        chosen = [row.tobytes() for row in ids[start : start + ACCOUNTS_A_CALL]]
-        answer = await stub.GetAccounts(posting_service_pb2.GetAccountsRequest(ids=chosen), timeout=CALL_S_MAX)
-        found += [_net(one.state.balances) for one in answer.accounts]
-    return np.array(found, np.int64)
+        requested_ids = [row.tobytes() for row in ids[start : start + ACCOUNTS_A_CALL]]
+        response = await stub.GetAccounts(posting_service_pb2.GetAccountsRequest(ids=requested_ids), timeout=CALL_S_MAX)
+        net_balances += [_net(account.state.balances) for account in response.accounts]
+    return np.array(net_balances, np.int64)
 
 
 def _net(balances_of: account_pb2.Balances) -> int:
@@ -103,29 +103,29 @@ def _net(balances_of: account_pb2.Balances) -> int:
 
 
 class Load:
-    """Batches between all accounts, made before they are posted, and the balances that they leave."""
+    """A reproducible stream of random batches, together with the balances that they should produce."""
 
     def __init__(self, seed: int, accounts: int = ACCOUNTS) -> None:
-        """The same seed gives the same batches behind the same number of them."""
+        """Create the stream. The same seed and the same sequence of `take` calls produce the same batches."""
         self.ids, self._seed = account_ids(accounts, seed), seed
         self.batches, self.expected = 0, np.zeros(accounts, np.int64)
 
     def take(self, count: int) -> list[bytes]:
-        """Return the next batches, packed."""
+        """Return the next `count` packed batches, and add them to the expected balances."""
         rng = np.random.default_rng([self._seed, self.batches])
-        made = [
+        batches = [
             uniform_batch(self.ids, BATCH_TRANSFERS, 1 + number * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
             for number in range(self.batches, self.batches + count)
         ]
         self.batches += count
-        self.expected += expected_balances(made, self.ids)
-        return [batch.tobytes() for batch in made]
+        self.expected += expected_balances(batches, self.ids)
+        return [batch.tobytes() for batch in batches]
 
     async def post(self, stub: Stub, count: int) -> float:
-        """Post the next batches; return the transfers a second."""
+        """Post the next `count` batches and return the rate in transfers per second."""
         run = await post_batches(stub, self.take(count))
         return run.posted / run.seconds
 
     async def differences(self, stub: Stub, moved: npt.NDArray[np.int64] | int = 0) -> int:
-        """Return how many accounts do not hold what they must; moved: what was posted beside the batches."""
+        """Count the accounts with a wrong balance. `moved` holds balance changes made outside these batches."""
         return int((await balances(stub, self.ids) != self.expected + moved).sum())

@@ -1,4 +1,4 @@
-"""A cluster for one benchmark: started by the product's own command in a folder of its own, stopped at the end."""
+"""Starts and stops a benchmark's cluster with `posting-engine up`, and handles benchmark failures."""
 
 import asyncio
 import json
@@ -25,36 +25,36 @@ from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Fault
 from postingengine.testing import executable
 
-# The command that operators use, run by benchmarks beside other work.
+# Running operator commands concurrently with a benchmark.
 
 COMMAND_S_MAX: Final = 600
 
 
 async def run_command(*words: str) -> bytes:
-    """Run `posting-engine` with these words; return what it prints. Raises RuntimeError if it does not end well."""
+    """Run `posting-engine` with the given arguments and return its output. Raise RuntimeError if it fails."""
     process = await asyncio.create_subprocess_exec(executable(), *words, stdout=asyncio.subprocess.PIPE)
-    told, _ = await asyncio.wait_for(process.communicate(), COMMAND_S_MAX)
+    output, _ = await asyncio.wait_for(process.communicate(), COMMAND_S_MAX)
     if process.returncode:
-        why = f"`posting-engine {' '.join(words)}` ended with exit code {process.returncode}"
-        raise RuntimeError(f"{why}: {told.decode()[-2000:]}")
-    return told
+        message = f"`posting-engine {' '.join(words)}` ended with exit code {process.returncode}"
+        raise RuntimeError(f"{message}: {output.decode()[-2000:]}")
+    return output
 
 
-# What a benchmark does just now, for people who wait for its figures.
+# Progress messages.
 
 
 def say(what: str) -> None:
-    """Tell it on standard error, with the time: standard output has the figures alone."""
+    """Print a timestamped progress message to standard error, because standard output is reserved for results."""
     print(f"{time.strftime('%H:%M:%S')} {what}", file=sys.stderr, flush=True)
 
 
 READY_S_MAX: Final = 180
 STOP_S_MAX: Final = 60
-"""Both are more than `up` takes before it gives up, and says why."""
+"""The start and stop timeouts are longer than those of `up`, so that `up` can report its own error first."""
 
 
 class BenchCluster(NamedTuple):
-    """A running cluster."""
+    """Addresses and process ids of a running benchmark cluster."""
 
     folder: Path
     router: str
@@ -62,24 +62,24 @@ class BenchCluster(NamedTuple):
     node_pids: tuple[int, ...]
     router_pids: tuple[int, ...]
     metrics: tuple[str, ...] = ()
-    """Where each replica serves its metrics."""
+    """Metrics address of each replica."""
     credentials: grpc.ChannelCredentials | None = None
-    """What callers of a secure cluster show."""
+    """Client credentials, if the cluster uses TLS."""
 
     def node_usage(self) -> list[Usage]:
-        """Return what each replica's process has used so far."""
+        """Return the CPU and memory usage of each replica process."""
         return [usage_of(pid) for pid in self.node_pids]
 
     def node_cpu_s(self) -> float:
         """Return the CPU time that all replicas have used so far, seconds."""
-        return sum(one.cpu_s for one in self.node_usage())
+        return sum(usage.cpu_s for usage in self.node_usage())
 
     def node_written_bytes(self) -> int:
-        """Return what all replicas have had the kernel write to disks so far."""
+        """Return the total bytes that the replicas have written to disk so far."""
         return sum(map(written_bytes_of, self.node_pids))
 
     def router_usage(self) -> list[Usage]:
-        """Return what each router's process has used so far."""
+        """Return the CPU and memory usage of each router process."""
         return [usage_of(pid) for pid in self.router_pids]
 
     def data_bytes(self) -> int:
@@ -110,7 +110,7 @@ def running_cluster(folder: Path, *, replicas: int, groups: int = 1, secure: boo
 
 
 def stop(process: "subprocess.Popen[bytes]", by: signal.Signals = signal.SIGTERM) -> None:
-    """Ask a server to stop, by the signal that it knows; kill it only when it does not within `STOP_S_MAX`."""
+    """Stop a server with the given signal. If it is still running after `STOP_S_MAX`, kill it and raise."""
     process.send_signal(by)
     try:
         process.wait(STOP_S_MAX)
@@ -138,27 +138,30 @@ def _describe(state: dict[str, object], folder: Path) -> BenchCluster:
         folder,
         str(state["router"]),
         tuple(node["pid"] for node in nodes),
-        tuple(one["pid"] for one in routers),
+        tuple(router["pid"] for router in routers),
         tuple(node["metrics"] for node in nodes if "metrics" in node),
         own_credentials(load_config(folder / FILE_NAME)),
     )
 
 
-# When a cluster is idle: nothing is asked of it, and it has done what earlier work left behind.
+# Idle detection: a cluster is idle when it has no requests and has finished its background work.
 
 WINDOW_S: Final = 1.0
 RESTING_SHARE_MAX: Final = 0.08
-"""Of one processor, for each replica, over a window. At rest one takes a third of it, for ticks and heartbeats."""
+"""Highest share of one CPU that an idle replica uses. Timers and heartbeats take about a third of this."""
 RESTING_BYTES_MAX: Final = 256 << 10
-"""Written by all replicas together, over a window. One that rests writes nothing, but for a mark in its log; one that
-still merges what bulk load left takes little of a processor, writes megabytes, and what it syncs delays posts."""
+"""Most bytes that all idle replicas together write per window.
+
+An idle replica writes only an occasional log marker. A replica that is still merging after a bulk load uses little CPU,
+but it writes megabytes and its syncs delay posts.
+"""
 REST_S_MAX: Final = 120.0
 
 
 async def until_idle(cluster: BenchCluster) -> float:
-    """Wait until the replicas have merged and saved what was posted before; return how many seconds that took.
+    """Wait until the replicas have finished merging and checkpointing, and return the seconds waited.
 
-    Raises RuntimeError if they do not come to rest within `REST_S_MAX`.
+    Raises RuntimeError if they are still busy after `REST_S_MAX`.
     """
     loop = asyncio.get_running_loop()
     began_s, cpu_s, written_bytes = loop.time(), cluster.node_cpu_s(), cluster.node_written_bytes()
@@ -170,16 +173,16 @@ async def until_idle(cluster: BenchCluster) -> float:
         share = (cpu_s - cpu_s_before) / (loop.time() - window_began_s) / len(cluster.node_pids)
         if share < RESTING_SHARE_MAX and written_bytes - written_bytes_before < RESTING_BYTES_MAX:
             return loop.time() - began_s
-    raise RuntimeError(f"the replicas are still at work after {REST_S_MAX:.0f} s: an idle figure would not be one")
+    raise RuntimeError(f"the replicas are still busy after {REST_S_MAX:.0f} s, so idle latency cannot be measured")
 
 
-# How a benchmark ends that is stopped, or fails: with one sentence, and with its servers and folders gone.
+# A benchmark that is interrupted or fails prints one sentence and removes its servers and folders.
 
-STOPPED: Final = "Stopped, and with it all that it had started."
+STOPPED: Final = "Stopped the benchmark and every process that it started."
 
 
 def run_benchmark(main: Callable[[], None]) -> None:
-    """Run a benchmark's `main`. SIGTERM, which `timeout` sends, ends it like Ctrl-C: what it began is cleared away."""
+    """Run a benchmark's `main`, treating SIGTERM like Ctrl-C so that cleanup also runs under `timeout`."""
     signal.signal(signal.SIGTERM, _interrupt)
     try:
         main()
@@ -187,19 +190,19 @@ def run_benchmark(main: Callable[[], None]) -> None:
         print(STOPPED, file=sys.stderr)
         sys.exit(ExitCode.FAILED)
     except Exception as error:
-        if not (why := sentence_of(error)):
+        if not (message := sentence_of(error)):
             raise
-        print(f"The benchmark failed: {why}", file=sys.stderr)
+        print(f"The benchmark failed: {message}", file=sys.stderr)
         sys.exit(error.code if isinstance(error, EngineStopped) else ExitCode.FAILED)
 
 
 def end_at_once() -> None:
-    """Let Ctrl-C, which a terminal sends to all of a benchmark's processes, end this one without a trace of its own."""
+    """Make Ctrl-C end this child process immediately, without a traceback."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 def sentence_of(error: BaseException) -> str:
-    """Say what happened; empty for what nobody foresaw: its trace says more."""
+    """Describe an expected error in one sentence. Return "" for an unexpected error, which needs its traceback."""
     if isinstance(error, BaseExceptionGroup):
         return sentence_of(error.exceptions[0])
     if isinstance(error, grpc.RpcError):
@@ -210,6 +213,6 @@ def sentence_of(error: BaseException) -> str:
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
-    """Do what Ctrl-C does just now; also where a shell has let this process ignore that."""
-    of_ctrl_c = signal.getsignal(signal.SIGINT)
-    (of_ctrl_c if callable(of_ctrl_c) else signal.default_int_handler)(number, frame)
+    """Call the current SIGINT handler, or raise KeyboardInterrupt if the shell set SIGINT to be ignored."""
+    sigint_handler = signal.getsignal(signal.SIGINT)
+    (sigint_handler if callable(sigint_handler) else signal.default_int_handler)(number, frame)

@@ -1,4 +1,4 @@
-"""What a transfer between two groups costs, beside one within a group: bulk batches and single posts of either kind."""
+"""Compares the cost of cross-group transfers with transfers within a group, in bulk and one at a time."""
 
 import asyncio
 import statistics
@@ -26,27 +26,27 @@ SETTLE_PAUSE_S: Final = 0.5
 
 
 class CrossOptions(NamedTuple):
-    """How much is measured."""
+    """Size and seed of the cross-group benchmark."""
 
     batches: int
-    """Bulk batches of each kind."""
+    """Number of bulk batches to post, once within groups and once across groups."""
     idle_posts: int
-    """Single posts of each kind."""
+    """Number of single posts to make, once within groups and once across groups."""
     seed: int
 
 
 class _Measured(NamedTuple):
-    """One kind of transfer: all of them crossing, or none."""
+    """Results for either the cross-group transfers or the local transfers."""
 
     bulk: BulkRun
     idle: SingleRun
     cpu_us: float
-    """CPU of all nodes, microseconds a transfer, up to the last COMMIT."""
+    """CPU microseconds per transfer over all nodes, including the background commits."""
     batches: list[Words]
 
 
 async def cross_figures(cluster: BenchCluster, options: CrossOptions) -> dict[str, object]:
-    """Return the figures of a fresh cluster of several groups."""
+    """Run the comparison on a fresh cluster of several groups and return its metrics."""
     rng, ids = np.random.default_rng(options.seed), account_ids(ACCOUNTS, options.seed)
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
@@ -55,9 +55,12 @@ async def cross_figures(cluster: BenchCluster, options: CrossOptions) -> dict[st
         local = await bench.measure(crossing=False)
         cross = await bench.measure(crossing=True)
         await bench.until_settled()
-        found = await balances(stub, ids)
+        actual = await balances(stub, ids)
     expected = expected_balances([*local.batches, *cross.batches], ids) + local.idle.moved + cross.idle.moved
-    idle_ms = {name: statistics.median(one.idle.latencies_ms) for name, one in (("cross", cross), ("local", local))}
+    idle_ms = {
+        name: statistics.median(measurement.idle.latencies_ms)
+        for name, measurement in (("cross", cross), ("local", local))
+    }
     return {
         "cross_group_transfers_per_s": round(cross.bulk.posted / cross.bulk.seconds),
         "cross_group_local_transfers_per_s": round(local.bulk.posted / local.bulk.seconds),
@@ -67,12 +70,12 @@ async def cross_figures(cluster: BenchCluster, options: CrossOptions) -> dict[st
         "cross_group_idle_post_ms_p50": round(idle_ms["cross"], 2),
         "cross_group_local_idle_post_ms_p50": round(idle_ms["local"], 2),
         "cross_group_idle_post_ratio": round(idle_ms["cross"] / idle_ms["local"], 2),
-        "cross_group_differences": int((found != expected).sum()),
+        "cross_group_differences": int((actual != expected).sum()),
     }
 
 
 class _Bench:
-    """Both kinds, on the same cluster."""
+    """Measures local and cross-group transfers on the same cluster."""
 
     def __init__(
         self, cluster: BenchCluster, options: CrossOptions, ids: npt.NDArray[np.uint64], rng: np.random.Generator
@@ -81,7 +84,7 @@ class _Bench:
         self._groups, self._posted = groups_of(cluster, ids), 0
 
     async def measure(self, *, crossing: bool) -> _Measured:
-        """Post bulk batches, wait until nothing is open and the replicas rest, then post one at a time."""
+        """Post bulk batches, wait until the cluster is idle, and then post single transfers one at a time."""
         options, warm_up = self._options, WARM_UP_BATCHES
         say(f"bulk, then posts one at a time, {'between' if crossing else 'within'} groups")
         batches = [self._batch(crossing) for _ in range(warm_up + options.batches)]
@@ -110,16 +113,19 @@ class _Bench:
         return batch_between(self._ids, pairs, self._posted, ledger=LEDGER, rng=self._rng)
 
     async def until_settled(self) -> None:
-        """Wait until no chain is open: COMMITs follow their callers' answers."""
+        """Wait until no cross-group transaction is open, because commits finish after the caller gets its response."""
         channel, _ = open_stub(self._cluster.router, self._cluster.credentials)
         async with channel:
             admin = admin_service_pb2_grpc.AdminServiceStub(channel)
             loop = asyncio.get_running_loop()
             until_s = loop.time() + SETTLE_S_MAX
-            await asyncio.sleep(SETTLE_PAUSE_S)  # an audit reads every open chain: not while there are thousands
+            # Pause first, because an audit reads every open transaction and there may be thousands.
+            await asyncio.sleep(SETTLE_PAUSE_S)
             while _open_chains((await admin.Audit(admin_service_pb2.AuditRequest())).groups):
                 if loop.time() > until_s:
-                    raise RuntimeError("chains are still open: the figures would leave their end out")
+                    raise RuntimeError(
+                        "cross-group transactions are still open, so the results would omit the cost of their commits"
+                    )
                 await asyncio.sleep(SETTLE_PAUSE_S)
 
 
@@ -128,7 +134,7 @@ def _open_chains(groups: Sequence[admin_service_pb2.GroupAudit]) -> int:
 
 
 def groups_of(cluster: BenchCluster, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint16]:
-    """Return the group of each account, shape (n,), by the cluster's own file; ids: shape (n, 2)."""
+    """Return each account's group according to cluster.yml, shape (n,). `ids` has shape (n, 2)."""
     settings = initial_settings(load_config(cluster.folder / FILE_NAME))
     slots = slots_of(np.ascontiguousarray(ids), 0, settings.hash_seed, settings.placement_hash)
     return np.array(group_of_slots(settings), np.uint16)[slots]

@@ -1,8 +1,8 @@
-"""`python -m bench.day`: what a bank's day costs beside live posts: closing, a payroll, interest. One JSON line.
+"""`python -m bench.day`: measures payroll, day close and interest jobs, and prints one JSON line.
 
-One group of three replicas pays a payroll alone, and another one beside live posts, which come at a steady rate and are
-timed from the moment at which each was due. Then days are closed while bulk batches take all that is left of the
-machine. Interest is booked for everybody, and credited. A job that left somebody out voids the run.
+One group of three replicas runs a payroll alone, and then another during live posts. Live posts arrive at a steady rate
+and are timed from their scheduled start. Days are then closed while bulk batches saturate the machine. Finally,
+interest is accrued and credited for every customer. A job that skips an account invalidates the run.
 """
 
 import argparse
@@ -35,19 +35,19 @@ from postingengine.v1.admin_service_pb2 import CloseDayRequest
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 
 CUSTOMERS: Final = 200
-"""The code of the accounts that are paid, and earn."""
+"""Account code of the accounts that receive wages and earn interest."""
 BATCH_TRANSFERS: Final = 8000
 BATCHES_AT_ONCE: Final = 32
 CALL_S_MAX: Final = 60.0
 ALONE_S: Final = 5.0
-"""How long live posts are measured before a job begins, and bulk goes on before a day is closed."""
+"""Duration of the baseline before a job starts, and of the bulk load before the first day is closed."""
 PAUSE_S: Final = 0.5
 PAYS: Final = "employer"
 NAMED: Final = (PAYS, "expense", "accrued", "buyer", "shop")
 
 
 def main() -> None:
-    """Run the benchmark and print its one line."""
+    """Run the benchmark and print its JSON line."""
     options, machine = _options(), MachineRun()
     with (
         tempfile.TemporaryDirectory(prefix="bench-day-") as name,
@@ -59,9 +59,11 @@ def main() -> None:
 
 def _options() -> argparse.Namespace:
     parser = parser_of("bench.day", __doc__)
-    parser.add_argument("--days", type=at_least(1), default=10, help="to close, one after another")
-    parser.add_argument("--employees", type=at_least(1), default=60_000, help="to pay, and to give interest")
-    parser.add_argument("--live", type=at_least(1), default=300, help="posts a second beside all this")
+    parser.add_argument("--days", type=at_least(1), default=10, help="number of days to close in sequence")
+    parser.add_argument(
+        "--employees", type=at_least(1), default=60_000, help="accounts that receive wages and interest"
+    )
+    parser.add_argument("--live", type=at_least(1), default=300, help="concurrent live posts per second")
     return parser.parse_args()
 
 
@@ -76,18 +78,18 @@ async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace)
         f"{today:%Y-%m-%d}",
     )
     terms = ("--ledger", str(LEDGER), "--code", str(CUSTOMERS), "--day", days[-1])
-    agreed = ("--percent", "2.5", "--from", "name:expense", "--to", "name:accrued", "--since", days[0])
+    rate_options = ("--percent", "2.5", "--from", "name:expense", "--to", "name:accrued", "--since", days[0])
     async with AsyncClient(cluster.router, timeout_s=CALL_S_MAX) as client:
         await _open_accounts(client, options.employees, today - timedelta(options.days))
         say("a payroll alone")
         alone_s = await _job(cluster, "payroll", *payroll)
         pay = partial(client.post, id_of_name("buyer"), id_of_name("shop"), 1, ledger=LEDGER)
         async with live_posts(pay, options.live) as posts:
-            say("a payroll beside live posts")
+            say("a payroll during live posts")
             await asyncio.sleep(ALONE_S)
             before = taken(posts)
-            beside_s = await _job(cluster, "payroll", *payroll, "--name", "another")
-            beside = taken(posts)
+            with_live_s = await _job(cluster, "payroll", *payroll, "--name", "another")
+            during_payroll = taken(posts)
             say(f"closing {options.days} days under full load")
             with _bulk(cluster.router):
                 await asyncio.sleep(ALONE_S)
@@ -95,18 +97,18 @@ async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace)
                 closes = await _close(cluster.router, days)
             under_bulk = taken(posts)
         say("interest")
-        interest_s = await _job(cluster, "interest", *terms, *agreed)
+        interest_s = await _job(cluster, "interest", *terms, *rate_options)
         capitalised_s = await _job(cluster, "capitalise", *terms)
     is_closing = [any(begun_s <= post.due_s <= over_s for begun_s, over_s in closes) for post in under_bulk]
-    closing = [post for post, is_beside in zip(under_bulk, is_closing, strict=True) if is_beside]
-    others = [post for post, is_beside in zip(under_bulk, is_closing, strict=True) if not is_beside]
+    closing = [post for post, during_close in zip(under_bulk, is_closing, strict=True) if during_close]
+    others = [post for post, during_close in zip(under_bulk, is_closing, strict=True) if not during_close]
     return {
         "employees": options.employees,
         "payroll_alone_s": round(alone_s, 2),
-        "payroll_beside_live_s": round(beside_s, 2),
+        "payroll_beside_live_s": round(with_live_s, 2),
         "live_posts_per_s": options.live,
         **waits("live_ms_before", before),
-        **waits("live_ms_beside_payroll", beside),
+        **waits("live_ms_beside_payroll", during_payroll),
         "close_ms_p50": round(float(np.median([over_s - begun_s for begun_s, over_s in closes])) * 1e3, 1),
         "close_ms_worst": round(max(over_s - begun_s for begun_s, over_s in closes) * 1e3, 1),
         **waits("live_ms_under_bulk", others),
@@ -117,16 +119,18 @@ async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace)
 
 
 async def _open_accounts(client: AsyncClient, employees: int, since: datetime) -> None:
-    """Open the accounts; who is paid has had something `since` then."""
-    paid = [Account(id_of_name(f"employee-{number}"), LEDGER, code=CUSTOMERS) for number in range(employees)]
-    everybody = [*(Account(id_of_name(name), LEDGER) for name in NAMED), *paid]
-    for start in range(0, len(everybody), BATCH_TRANSFERS):
-        (await client.create_accounts(everybody[start : start + BATCH_TRANSFERS])).results()
-    pays = id_of_name(PAYS)
+    """Create the accounts, and give each employee an opening balance that is effective at `since`."""
+    employee_accounts = [
+        Account(id_of_name(f"employee-{number}"), LEDGER, code=CUSTOMERS) for number in range(employees)
+    ]
+    accounts = [*(Account(id_of_name(name), LEDGER) for name in NAMED), *employee_accounts]
+    for start in range(0, len(accounts), BATCH_TRANSFERS):
+        (await client.create_accounts(accounts[start : start + BATCH_TRANSFERS])).results()
+    employer = id_of_name(PAYS)
     for start in range(0, employees, BATCH_TRANSFERS):
         batch = b"".join(
-            pack(Kind.POST, new_id(), pays, one.id, 100_000 + number, LEDGER, effective_at=since)
-            for number, one in enumerate(paid[start : start + BATCH_TRANSFERS])
+            pack(Kind.POST, new_id(), employer, account.id, 100_000 + number, LEDGER, effective_at=since)
+            for number, account in enumerate(employee_accounts[start : start + BATCH_TRANSFERS])
         )
         (await client.post_batch(batch)).results()
 
@@ -140,7 +144,7 @@ def _payroll(file: Path, employees: int) -> str:
 
 
 async def _job(cluster: BenchCluster, *words: str) -> float:
-    """Run a job by the command that operators use; return how long it took, seconds."""
+    """Run `posting-engine job run` and return its duration in seconds."""
     began_s = time.monotonic()
     await run_command("job", "run", *words, "--server", cluster.router, "--json")
     return time.monotonic() - began_s
@@ -148,7 +152,7 @@ async def _job(cluster: BenchCluster, *words: str) -> float:
 
 @contextmanager
 def _bulk(address: str) -> Iterator[None]:
-    """Have another process post as much as goes."""
+    """Post bulk load at full speed from a child process for the duration of the block."""
     process = multiprocessing.get_context("spawn").Process(target=_post_for_ever, args=(address,), daemon=True)
     process.start()
     try:
@@ -173,14 +177,14 @@ async def _post_bulk(address: str) -> None:
         for number in itertools.count():
             first = 1 + number * BATCHES_AT_ONCE * BATCH_TRANSFERS
             batches = [
-                uniform_batch(ids, BATCH_TRANSFERS, first + at * BATCH_TRANSFERS, ledger=LEDGER, rng=rng).tobytes()
-                for at in range(BATCHES_AT_ONCE)
+                uniform_batch(ids, BATCH_TRANSFERS, first + index * BATCH_TRANSFERS, ledger=LEDGER, rng=rng).tobytes()
+                for index in range(BATCHES_AT_ONCE)
             ]
             await post_batches(stub, batches)
 
 
 async def _close(address: str, days: Sequence[str]) -> list[tuple[float, float]]:
-    """Close days, with a pause before each; return when each call began and was answered."""
+    """Close each day after a short pause, and return the start and end time of each call."""
     calls = []
     async with open_channel(address) as channel:
         stub: Any = AdminServiceStub(channel)

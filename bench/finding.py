@@ -1,8 +1,8 @@
-"""`python -m bench.finding`: how quickly transfers are found again among millions, and what their indexes take.
+"""`python -m bench.finding`: measures search latency and index size over millions of transfers.
 
-Bulk batches go to one group of three replicas, each transfer with a reference of its own, one in a thousand by a busy
-account. Then one caller after another asks the router, linearizable: for a reference, and for the newest 50 of the busy
-account. What is found is compared with what was sent.
+Bulk batches go to one group of three replicas. Each transfer has a unique reference, and one in a thousand debits the
+same busy account. Linearizable searches then run one at a time through the router: by reference, and for the busy
+account's 50 newest transfers. Search results are checked against the posted transfers.
 """
 
 import argparse
@@ -31,15 +31,15 @@ BATCHES_AT_ONCE: Final = 128
 BUSY_EVERY: Final = 1000
 NEWEST: Final = 50
 IN_ORDER: Final = 8
-"""The last batches, which have these, are sent one by one: none overtakes another."""
+"""Number of final batches that are sent one at a time, so that the newest transfers have a known order."""
 KEPT: Final = 7
-"""Of each batch one transfer is looked for by its reference."""
+"""Index of the row in each batch that is later searched for by reference."""
 VERSION_4: Final = np.uint64(0x4 << 52)
 VERSION_BITS: Final = np.uint64(0xF << 52)
 
 
 def main() -> None:
-    """Run the benchmark and print its one line."""
+    """Run the benchmark and print its JSON line."""
     options, machine = _options(), MachineRun()
     with (
         tempfile.TemporaryDirectory(prefix="bench-finding-") as name,
@@ -51,9 +51,9 @@ def main() -> None:
 
 def _options() -> argparse.Namespace:
     parser = parser_of("bench.finding", __doc__)
-    parser.add_argument("--millions", type=at_least(1), default=10, help="transfers to search")
-    parser.add_argument("--searches", type=at_least(100), default=1000, help="of each sort")
-    parser.add_argument("--seed", type=at_least(0), default=1, help="of accounts, amounts and references")
+    parser.add_argument("--millions", type=at_least(1), default=10, help="millions of transfers to search")
+    parser.add_argument("--searches", type=at_least(100), default=1000, help="number of searches of each kind")
+    parser.add_argument("--seed", type=at_least(0), default=1, help="random seed for the workload")
     return parser.parse_args()
 
 
@@ -63,27 +63,29 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
     async with channel, AsyncClient(cluster.router) as client:
         await create_accounts(stub, ids, ledger=LEDGER)
         before = _views_bytes(cluster)
-        began_s, kept, busy = time.monotonic(), list[tuple[bytes, bytes]](), list[bytes]()
+        began_s, samples, busy = time.monotonic(), list[tuple[bytes, bytes]](), list[bytes]()
         count = -(-options.millions * 1_000_000 // BATCH_TRANSFERS)
         for first in range(0, count, BATCHES_AT_ONCE):
             say(f"{first * BATCH_TRANSFERS / 1e6:.0f} million transfers are posted")
-            await _post(stub, ids, range(first, min(first + BATCHES_AT_ONCE, count)), rng, kept, busy)
+            await _post(stub, ids, range(first, min(first + BATCHES_AT_ONCE, count)), rng, samples, busy)
         posted_s = time.monotonic() - began_s
         say("waiting for the indexes, then searching")
-        await _newest(client, ids[0].tobytes())  # once the indexes are there
+        await _newest(client, ids[0].tobytes())  # Returns after the indexes have caught up.
         listed_s = time.monotonic() - began_s - posted_s
-        looked_for = [kept[at] for at in rng.integers(0, len(kept), options.searches)]
+        targets = [samples[index] for index in rng.integers(0, len(samples), options.searches)]
 
         async def by_reference(number: int) -> None:
-            reference, wanted = looked_for[number]
-            found = [one.transfer.id async for one in client.find_transfers(reference=reference)]
-            if found != [wanted]:
-                raise RuntimeError(f"{len(found)} transfers were found by a reference that one has")
+            reference, expected_id = targets[number]
+            found_ids = [match.transfer.id async for match in client.find_transfers(reference=reference)]
+            if found_ids != [expected_id]:
+                raise RuntimeError(
+                    f"a search by a unique reference returned {len(found_ids)} transfers, or the wrong transfer"
+                )
 
         async def newest(_: int) -> None:
-            found = {one.transfer.id for one in await _newest(client, ids[0].tobytes())}
-            if found != set(busy[-NEWEST:]):
-                raise RuntimeError("the newest of an account are others than those sent last")
+            found_ids = {match.transfer.id for match in await _newest(client, ids[0].tobytes())}
+            if found_ids != set(busy[-NEWEST:]):
+                raise RuntimeError("the newest transfers of the account are not the ones that were posted last")
 
         return {
             "transfers": count * BATCH_TRANSFERS,
@@ -104,12 +106,13 @@ async def _post(
     kept: list[tuple[bytes, bytes]],
     busy: list[bytes],
 ) -> None:
-    """Post batches of these numbers; note what is to be found."""
+    """Post the numbered batches, and record sample references and the busy account's transfer ids."""
     batches = []
     for number in numbers:
         batch = uniform_batch(ids[1:], BATCH_TRANSFERS, 1 + number * BATCH_TRANSFERS, ledger=LEDGER, rng=rng)
         references = rng.integers(1, 1 << 63, (BATCH_TRANSFERS, 2), np.uint64)
-        references[:, 0] = references[:, 0] & ~VERSION_BITS | VERSION_4  # as of random UUIDs
+        # Give the references the version bits of random UUIDs.
+        references[:, 0] = references[:, 0] & ~VERSION_BITS | VERSION_4
         batch[:, REFERENCE : REFERENCE + 2] = references
         batch[::BUSY_EVERY, DEBIT : DEBIT + 2] = ids[0]
         busy += [row.tobytes() for row in batch[::BUSY_EVERY, ID : ID + 2]]
@@ -126,18 +129,18 @@ async def _newest(client: AsyncClient, account: bytes) -> list[StoredTransfer]:
 
 
 async def _timed(name: str, search: Callable[[int], Awaitable[None]], count: int) -> dict[str, float]:
-    """Search one after the other."""
+    """Run `count` searches in sequence and return the p50 and p99 latency in milliseconds."""
     times_ms = []
     for number in range(count):
         began_s = time.perf_counter()
         await search(number)
         times_ms.append((time.perf_counter() - began_s) * 1e3)
-    median, most = np.percentile(times_ms, (50, 99))
-    return {f"{name}_p50": round(float(median), 2), f"{name}_p99": round(float(most), 2)}
+    median, p99 = np.percentile(times_ms, (50, 99))
+    return {f"{name}_p50": round(float(median), 2), f"{name}_p99": round(float(p99), 2)}
 
 
 def _views_bytes(cluster: BenchCluster) -> int:
-    """Return what the read models of all replicas take on their disks."""
+    """Return the disk space used by the read models of all replicas."""
     return sum(bytes_on_disk(folder) for folder in cluster.folder.rglob(VIEWS_FOLDER) if folder.is_dir())
 
 

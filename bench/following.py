@@ -1,9 +1,9 @@
-"""`python -m bench.following`: what a subscriber of everything costs posting, and how far it is behind. One JSON line.
+"""`python -m bench.following`: measures the cost and lag of a subscriber to all events, as one JSON line.
 
-One fresh cluster takes the same bulk load in turns, with and without a subscriber: a process of its own, with the
-client that users have. The first seconds of a turn are not counted: telling leaves posting the processors once these
-have been full for some time. Then posts come at half the rate that was measured, in steady calls. At the end every
-event must have been told, and every balance is compared with what NumPy sums.
+A fresh cluster takes bulk load alternately with and without a subscriber, which is a separate process using the Python
+client. The first seconds of each round are not counted, because event publishing yields the CPU to posting only after a
+period of saturation. Posts then arrive steadily at half the measured rate. At the end, every event must have been
+delivered, and every balance is compared with the sum of the batches.
 """
 
 import argparse
@@ -36,34 +36,34 @@ TOLD_S_MAX: Final = 60.0
 
 
 class Turn(NamedTuple):
-    """A stretch of bulk load."""
+    """Throughput and CPU cost of one round of bulk load."""
 
     per_s: float
-    """Transfers."""
+    """Transfers per second."""
     cpu_us: float
-    """A transfer, of everybody together: a figure that other work on the machine hardly moves."""
+    """CPU microseconds per transfer over all processes. Other load on the machine barely affects this value."""
 
 
 class Subscriber(NamedTuple):
-    """A process that follows everything."""
+    """A child process that subscribes to all events, and the pipe to it."""
 
     pid: int
     line: Connection
 
 
 class Told(NamedTuple):
-    """What a subscriber saw of a stretch of load."""
+    """A subscriber's measurements for one round of load."""
 
     lags_ms: tuple[float, float]
-    """From booking to the subscriber: the median, and what 99 of 100 events stay below."""
+    """The p50 and p99 delay from posting a transfer to receiving its event."""
     cpu_us: float
-    """Of its process, an event."""
+    """The subscriber's CPU microseconds per event."""
     behind_s: float
-    """How long it went on once the last call was answered."""
+    """Time that the subscriber needed to catch up after the last post completed."""
 
 
 def main() -> None:
-    """Run the benchmark and print its one line."""
+    """Run the benchmark and print its JSON line."""
     options, machine = _options(), MachineRun()
     with (
         tempfile.TemporaryDirectory(prefix="bench-following-") as name,
@@ -72,57 +72,59 @@ def main() -> None:
         report = asyncio.run(_run(cluster, options))
     print(json.dumps(machine.figures() | report))
     if report["differences"]:
-        sys.exit("the balances differ from the batches: the figures above are void")
+        sys.exit("the balances do not match the posted batches, so the results above are invalid")
 
 
 def _options() -> argparse.Namespace:
     parser = parser_of("bench.following", __doc__)
     parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=3)
-    parser.add_argument("--turns", type=at_least(1), default=3, help="with a subscriber, and as many without")
-    parser.add_argument("--batches", type=at_least(1), default=150, help="bulk batches of 8190 transfers in a turn")
-    parser.add_argument("--before", type=at_least(0), default=300, help="batches before them that are not counted")
-    parser.add_argument("--half-batches", type=at_least(1), default=150, help="the same at half load")
-    parser.add_argument("--seed", type=at_least(0), default=1, help="of accounts and amounts")
+    parser.add_argument("--turns", type=at_least(1), default=3, help="rounds, each with and without a subscriber")
+    parser.add_argument("--batches", type=at_least(1), default=150, help="measured batches of 8190 transfers per round")
+    parser.add_argument("--before", type=at_least(0), default=300, help="warm-up batches per round")
+    parser.add_argument("--half-batches", type=at_least(1), default=150, help="batches to post at half load")
+    parser.add_argument("--seed", type=at_least(0), default=1, help="random seed for accounts and amounts")
     return parser.parse_args()
 
 
 async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
     load = Load(options.seed)
     channel, stub = open_stub(cluster.router)
-    alone: list[Turn] = []
-    followed: list[Turn] = []
-    told: list[Told] = []
+    unsubscribed: list[Turn] = []
+    subscribed: list[Turn] = []
+    reports: list[Told] = []
     async with channel:
         await create_accounts(stub, load.ids, ledger=LEDGER)
         for turn in range(options.turns):
-            say(f"turn {turn + 1} of {options.turns}")
-            for is_followed in (turn % 2 == 0, turn % 2 == 1):  # they take turns in being first, too
-                before, counted = load.take(options.before), load.take(options.batches)
-                if not is_followed:
-                    alone.append(await _bulk(cluster, stub, before, counted))
+            say(f"round {turn + 1} of {options.turns}")
+            for has_subscriber in (turn % 2 == 0, turn % 2 == 1):  # Alternate which variant runs first.
+                warm_up, counted = load.take(options.before), load.take(options.batches)
+                if not has_subscriber:
+                    unsubscribed.append(await _bulk(cluster, stub, warm_up, counted))
                     continue
                 with _subscriber(cluster.router) as subscriber:
-                    followed.append(await _bulk(cluster, stub, before, counted, subscriber.pid))
-                    told.append(await _told(subscriber, len(before) + len(counted)))
-        rate = statistics.median(one.per_s for one in alone) / 2
+                    subscribed.append(await _bulk(cluster, stub, warm_up, counted, subscriber.pid))
+                    reports.append(await _told(subscriber, len(warm_up) + len(counted)))
+        rate = statistics.median(result.per_s for result in unsubscribed) / 2
         say("at half load")
         steady = load.take(options.half_batches)
         with _subscriber(cluster.router) as subscriber:
-            answered_ms = await _steadily(stub, steady, rate)
+            call_ms = await _steadily(stub, steady, rate)
             half = await _told(subscriber, len(steady))
         differences = await load.differences(stub)
     return {
         "replicas": options.replicas,
-        "alone_transfers_per_s": round(statistics.median(one.per_s for one in alone)),
-        "followed_transfers_per_s": round(statistics.median(one.per_s for one in followed)),
-        "cost_share": round(1 - statistics.median(b.per_s / a.per_s for a, b in zip(alone, followed, strict=True)), 3),
-        "alone_cpu_us": round(statistics.median(one.cpu_us for one in alone), 2),
-        "followed_cpu_us": round(statistics.median(one.cpu_us for one in followed), 2),
-        "behind_s": round(statistics.median(one.behind_s for one in told), 2),
-        "subscriber_cpu_us_per_event": round(statistics.median(one.cpu_us for one in told), 2),
+        "alone_transfers_per_s": round(statistics.median(result.per_s for result in unsubscribed)),
+        "followed_transfers_per_s": round(statistics.median(result.per_s for result in subscribed)),
+        "cost_share": round(
+            1 - statistics.median(b.per_s / a.per_s for a, b in zip(unsubscribed, subscribed, strict=True)), 3
+        ),
+        "alone_cpu_us": round(statistics.median(result.cpu_us for result in unsubscribed), 2),
+        "followed_cpu_us": round(statistics.median(result.cpu_us for result in subscribed), 2),
+        "behind_s": round(statistics.median(report.behind_s for report in reports), 2),
+        "subscriber_cpu_us_per_event": round(statistics.median(report.cpu_us for report in reports), 2),
         "half_load_transfers_per_s": round(rate),
-        "half_load_call_ms_p50": round(answered_ms[0]),
-        "half_load_call_ms_p99": round(answered_ms[1]),
+        "half_load_call_ms_p50": round(call_ms[0]),
+        "half_load_call_ms_p99": round(call_ms[1]),
         "half_load_lag_ms_p50": round(half.lags_ms[0]),
         "half_load_lag_ms_p99": round(half.lags_ms[1]),
         "differences": differences,
@@ -136,11 +138,11 @@ async def _bulk(
     counted: Sequence[bytes],
     subscriber: int | None = None,
 ) -> Turn:
-    """Post as fast as it goes. subscriber: its process, if there is one."""
+    """Post at full speed and measure the counted batches. `subscriber` is the subscriber's pid, if one is running."""
 
     def cpu_s() -> float:
-        served = [*cluster.node_usage(), *cluster.router_usage(), *([usage_of(subscriber)] if subscriber else [])]
-        return time.process_time() + sum(one.cpu_s for one in served)
+        usages = [*cluster.node_usage(), *cluster.router_usage(), *([usage_of(subscriber)] if subscriber else [])]
+        return time.process_time() + sum(usage.cpu_s for usage in usages)
 
     await post_batches(stub, before)
     before_s = cpu_s()
@@ -149,8 +151,7 @@ async def _bulk(
 
 
 async def _steadily(stub: Stub, batches: Sequence[bytes], rate: float) -> tuple[float, float]:
-    """Post so many transfers a second, whether the calls before are answered or not; return how long answers take, as
-    `Told.lags_ms` has it."""
+    """Post `rate` transfers per second without waiting for responses. Return the p50 and p99 call latency in ms."""
     calls: list[asyncio.Task[BulkRun]] = []
     began_s = time.monotonic()
     for number, packed in enumerate(batches):
@@ -162,35 +163,35 @@ async def _steadily(stub: Stub, batches: Sequence[bytes], rate: float) -> tuple[
 
 @contextmanager
 def _subscriber(address: str) -> Iterator[Subscriber]:
-    """Let a process follow everything from now on."""
+    """Start a process that subscribes to all new events, and kill it after the block."""
     context = multiprocessing.get_context("spawn")
-    here, there = context.Pipe()
-    process = context.Process(target=_follow, args=(address, there), daemon=True)
+    parent_end, child_end = context.Pipe()
+    process = context.Process(target=_follow, args=(address, child_end), daemon=True)
     process.start()
     try:
-        if not here.poll(TOLD_S_MAX):
-            raise RuntimeError("the subscriber is told nothing")
-        here.recv()
-        yield Subscriber(process.pid or 0, here)
+        if not parent_end.poll(TOLD_S_MAX):
+            raise RuntimeError("the subscriber did not start receiving events")
+        parent_end.recv()
+        yield Subscriber(process.pid or 0, parent_end)
     finally:
         process.kill()
         process.join()
 
 
 async def _told(subscriber: Subscriber, batches: int) -> Told:
-    """Return what the subscriber saw, once it was told all of so many batches."""
+    """Wait until the subscriber has received the events of `batches` batches, and return its report."""
     subscriber.line.send((batches * BATCH_TRANSFERS, time.monotonic()))
     if not await asyncio.to_thread(subscriber.line.poll, TOLD_S_MAX):
-        raise RuntimeError("the subscriber was not told every event")
-    found: Told = subscriber.line.recv()
-    return found
+        raise RuntimeError("the subscriber did not receive every event")
+    report: Told = subscriber.line.recv()
+    return report
 
 
 def _follow(address: str, line: Connection) -> None:
-    """Follow everything, in a process of its own."""
+    """Receive all events and report their lag through the pipe. Runs in the child process."""
     end_at_once()
     lags: list[npt.NDArray[np.float64]] = []
-    wanted: tuple[int, float] | None = None
+    target: tuple[int, float] | None = None
     events, cpu_s = 0, 0.0
     with Client(address) as client, closing(client.event_batches()) as batches:
         for batch in batches:
@@ -201,17 +202,17 @@ def _follow(address: str, line: Connection) -> None:
                 booked = as_words(batch.packed)[:, TIMESTAMP].astype(np.int64)
                 lags.append((time.time_ns() - booked) / 1e6)
                 events += len(batch)
-            if wanted is None and line.poll():
-                wanted = line.recv()
-            if wanted is not None and events >= wanted[0]:
-                behind_s = time.monotonic() - wanted[1]
+            if target is None and line.poll():
+                target = line.recv()
+            if target is not None and events >= target[0]:
+                behind_s = time.monotonic() - target[1]
                 line.send(Told(_percentiles(lags), (time.process_time() - cpu_s) / events * 1e6, behind_s))
                 return
 
 
 def _percentiles(lags: Sequence[npt.NDArray[np.float64]]) -> tuple[float, float]:
-    median, most = np.percentile(np.concatenate(lags), (50, 99))
-    return float(median), float(most)
+    median, p99 = np.percentile(np.concatenate(lags), (50, 99))
+    return float(median), float(p99)
 
 
 if __name__ == "__main__":

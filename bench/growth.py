@@ -1,8 +1,8 @@
-"""`python -m bench.growth`: what a growing ledger costs, million by million: rate, memory, disk, and the start.
+"""`python -m bench.growth`: measures rate, memory, disk and startup time as a ledger grows by millions.
 
-Bulk batches go to one group of three replicas, as in `bench.smoke`. With `--folder` the data stay, and the next run
-goes on where this one ended, or was stopped: so a ledger grows over several runs. At the end every balance is compared
-with the sum of all batches, those of earlier runs included.
+Bulk batches go to one group of three replicas, as in `bench.smoke`. With `--folder` the data is kept, and the next run
+continues where this one stopped. At the end, every balance is compared with the sum of all batches, including those of
+earlier runs.
 """
 
 import argparse
@@ -25,25 +25,25 @@ from bench.usage import resident_mb
 
 SEED: Final = 1
 BOOKS: Final = "expected.npy"
-"""The balances so far, beside the cluster, and behind them how many batches made them."""
+"""File next to the cluster that holds the expected balances, followed by the number of batches posted."""
 
 
 class Million(NamedTuple):
-    """What was seen while a ledger grew by a million."""
+    """Measurements taken after each million transfers."""
 
     million: int
-    """Which one, from 1 on."""
+    """Number of millions posted so far."""
     per_s: int
     own_mb: int
-    """Resident memory of the largest replica that is its own."""
+    """Anonymous resident memory of the largest replica."""
     mapped_mb: int
-    """Resident pages of files: the kernel takes them back when memory is short."""
+    """File-backed resident memory of that replica, which the kernel can reclaim."""
     disk_mb: int
-    """Of all replicas."""
+    """Disk space used by all replicas."""
 
 
 def main() -> None:
-    """Let the ledger grow, and print one line."""
+    """Run the benchmark and print its JSON line."""
     options, machine = _options(), MachineRun()
     with ExitStack() as stack:
         if options.folder is None:
@@ -55,32 +55,33 @@ def main() -> None:
         began_s = time.monotonic()
         cluster = stack.enter_context(running_cluster(folder, replicas=3))
         started_s = time.monotonic() - began_s
-        found = asyncio.run(grow(cluster, folder / BOOKS, options))
-    print(json.dumps({**machine.figures(), "start_s": round(started_s, 1), **found}))
-    if found["differences"]:
-        sys.exit("balances differ from the batches: the figures above are void")
+        report = asyncio.run(grow(cluster, folder / BOOKS, options))
+    print(json.dumps({**machine.figures(), "start_s": round(started_s, 1), **report}))
+    if report["differences"]:
+        sys.exit("the balances do not match the posted batches, so the results above are invalid")
 
 
 async def grow(cluster: BenchCluster, books: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Post million after million; `books` has what earlier runs left, and gets what this one leaves."""
+    """Post a million transfers at a time, saving the expected balances so that a later run can continue."""
     load, until_s = Load(SEED, ACCOUNTS), time.monotonic() + options.seconds
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
         if books.exists():
-            kept = np.load(books)
-            load.expected, load.batches = kept[:-1], int(kept[-1])
+            saved = np.load(books)
+            load.expected, load.batches = saved[:-1], int(saved[-1])
         else:
             await create_accounts(stub, load.ids, ledger=LEDGER)
-            np.save(books, np.append(load.expected, load.batches))  # a run that is stopped from here on can go on
-        grown: list[Million] = []
-        while len(grown) < options.millions and time.monotonic() < until_s:
+            # From here on, an interrupted run can be continued.
+            np.save(books, np.append(load.expected, load.batches))
+        samples: list[Million] = []
+        while len(samples) < options.millions and time.monotonic() < until_s:
             per_s = await load.post(stub, MILLION_BATCHES)
             np.save(books, np.append(load.expected, load.batches))
-            grown.append(_seen(cluster, round(per_s), load.batches))
-            words = "million {}: {:,} transfers a second; a replica has {} MB, and {} of files; {} MB on all disks"
-            print(words.format(*grown[-1]), file=sys.stderr)
+            samples.append(_seen(cluster, round(per_s), load.batches))
+            template = "million {}: {:,} transfers a second; a replica has {} MB, and {} of files; {} MB on all disks"
+            print(template.format(*samples[-1]), file=sys.stderr)
         differences = await load.differences(stub)
-    return {"millions": [million._asdict() for million in grown], "differences": differences}
+    return {"millions": [million._asdict() for million in samples], "differences": differences}
 
 
 def _seen(cluster: BenchCluster, per_s: int, batches: int) -> Million:
@@ -92,9 +93,15 @@ def _seen(cluster: BenchCluster, per_s: int, batches: int) -> Million:
 
 def _options() -> argparse.Namespace:
     parser = parser_of("bench.growth", __doc__)
-    parser.add_argument("--folder", type=Path, help="where the ledger is kept, to grow on; none: thrown away")
-    parser.add_argument("--millions", type=at_least(1), default=10, help="transfers, unless the time is over before")
-    parser.add_argument("--seconds", type=seconds, default=200.0, help="no million begins behind them")
+    parser.add_argument(
+        "--folder", type=Path, help="folder that keeps the ledger between runs; default: a temporary one"
+    )
+    parser.add_argument(
+        "--millions", type=at_least(1), default=10, help="millions of transfers to post, time permitting"
+    )
+    parser.add_argument(
+        "--seconds", type=seconds, default=200.0, help="start no further million after this many seconds"
+    )
     return parser.parse_args()
 
 

@@ -1,4 +1,4 @@
-"""Live posts beside whatever else a benchmark does: at a steady rate, each timed from the moment when it was due."""
+"""Generates live posts at a steady rate during a benchmark, timing each from its scheduled start."""
 
 import asyncio
 import time
@@ -10,7 +10,7 @@ import numpy as np
 
 
 class Post(NamedTuple):
-    """One live post."""
+    """Scheduled start and latency of one live post."""
 
     due_s: float
     waited_ms: float
@@ -18,7 +18,7 @@ class Post(NamedTuple):
 
 @asynccontextmanager
 async def live_posts(pay: Callable[[], Awaitable[object]], rate: int) -> AsyncIterator[list[Post]]:
-    """Let `pay` be called at a steady rate, posts a second; the list grows with each answer."""
+    """Call `pay` `rate` times per second during the block, and yield a list that gains an entry per response."""
     posts: list[Post] = []
 
     async def post(due_s: float) -> None:
@@ -27,31 +27,31 @@ async def live_posts(pay: Callable[[], Awaitable[object]], rate: int) -> AsyncIt
 
     async def go_on(calls: asyncio.TaskGroup) -> None:
         due_s = time.monotonic()
-        while not over.is_set():
+        while not stopped.is_set():
             calls.create_task(post(due_s))
             due_s += 1 / rate
             await asyncio.sleep(max(0.0, due_s - time.monotonic()))
 
-    over = asyncio.Event()
+    stopped = asyncio.Event()
     async with asyncio.TaskGroup() as calls:
         calls.create_task(go_on(calls))
         try:
             yield posts
         finally:
-            over.set()
+            stopped.set()
 
 
 def taken(posts: list[Post]) -> list[Post]:
-    """Return what was answered since the last time."""
-    taken = posts[:]
+    """Remove and return the posts that have completed since the previous call."""
+    completed = posts[:]
     posts.clear()
-    return taken
+    return completed
 
 
 def waits(name: str, posts: Sequence[Post]) -> dict[str, float]:
-    """Return how long answers took, as figures of this name."""
-    waited = [post.waited_ms for post in posts] or [0.0]
+    """Return the p50 and p99 latency of the posts, under keys that start with `name`."""
+    latencies_ms = [post.waited_ms for post in posts] or [0.0]
     return {
-        f"{name}_p50": round(float(np.median(waited)), 1),
-        f"{name}_p99": round(float(np.percentile(waited, 99)), 1),
+        f"{name}_p50": round(float(np.median(latencies_ms)), 1),
+        f"{name}_p99": round(float(np.percentile(latencies_ms, 99)), 1),
     }

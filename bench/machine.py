@@ -1,4 +1,4 @@
-"""What the machine gave a benchmark: two runs compare only where this does, too."""
+"""Records machine speed and load during a benchmark, because runs are comparable only under equal conditions."""
 
 import os
 import platform
@@ -13,32 +13,32 @@ LOOP_SAMPLES: Final = 15
 
 
 class Processors(NamedTuple):
-    """Ticks of all processors since the start of this machine (proc(5))."""
+    """CPU ticks of all processors since boot, from /proc/stat."""
 
     ticks: int
     stolen: int
-    """While something was to be run here, and the host ran something else."""
+    """Ticks in which this virtual machine was runnable but the host ran something else."""
 
     def stolen_share_since(self, before: "Processors") -> float:
-        """Return the part of the time from `before` to now that the host took, 0 to 1."""
+        """Return the share of CPU time that the host took since `before`, from 0 to 1."""
         return round((self.stolen - before.stolen) / max(self.ticks - before.ticks, 1), 3)
 
 
 def processors() -> Processors:
-    """Read what the processors have done so far."""
+    """Read the current CPU tick counters."""
     ticks = [int(text) for text in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]]
     return Processors(sum(ticks), ticks[-1])
 
 
 class MachineRun:
-    """From its making to `figures`: one run of a benchmark."""
+    """Tracks machine conditions from its creation until `figures` is called."""
 
     def __init__(self) -> None:
         self._load_before, self._fixed_loop_ms_before = os.getloadavg()[0], fixed_loop_ms()
         self._before = processors()
 
     def figures(self) -> dict[str, object]:
-        """Return the interpreter, the load before, what a fixed loop took then and takes now, and the stolen share."""
+        """Return the Python version, initial load, calibration loop times and share of stolen CPU time."""
         return {
             "python": f"{platform.python_version()} of {sys.base_prefix}",
             "load_before": round(self._load_before, 2),
@@ -49,7 +49,7 @@ class MachineRun:
 
 
 def fixed_loop_ms() -> float:
-    """Return the median time of the same loop, milliseconds: on a shared host it may double within a second."""
+    """Return the median milliseconds of a calibration loop. On a shared host this can double within a second."""
     return round(statistics.median(_loop_s() for _ in range(LOOP_SAMPLES)) * 1e3, 1)
 
 

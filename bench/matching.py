@@ -1,7 +1,7 @@
-"""`python -m bench.matching`: how long `posting-engine match` takes for a large statement and account, and its memory.
+"""`python -m bench.matching`: measures time and memory of `posting-engine match` on a large statement.
 
-Entries are posted to one account of a group of three replicas, each with a reference of its own. The statement, a file
-of camt.053, tells some of them. The command takes the lines, reads the account, and has to match them all.
+Entries with unique references are posted to one account in a group of three replicas. A camt.053 statement lists some
+of them. The command must match every statement line to its entry.
 """
 
 import argparse
@@ -24,14 +24,14 @@ from postingengine.transfers import Kind, pack
 BATCH_TRANSFERS: Final = 8000
 COMMAND_S_MAX: Final = 600
 AMOUNTS: Final = 977
-"""So few different ones that most lines share theirs with others."""
+"""Number of distinct amounts. It is small, so that most lines share their amount with other lines."""
 
 
 def main() -> None:
-    """Run the benchmark and print its one line."""
+    """Run the benchmark and print its JSON line."""
     parser = parser_of("bench.matching", __doc__)
-    parser.add_argument("--lines", type=at_least(1), default=100_000, help="in the statement")
-    parser.add_argument("--entries", type=at_least(1), default=1_000_000, help="of the account")
+    parser.add_argument("--lines", type=at_least(1), default=100_000, help="number of lines in the statement")
+    parser.add_argument("--entries", type=at_least(1), default=1_000_000, help="number of entries in the account")
     options, machine = parser.parse_args(), MachineRun()
     with Engine(ledgers=["EUR:2"], replicas=3) as engine, tempfile.TemporaryDirectory() as folder:
         say(f"posting {options.entries} entries")
@@ -50,7 +50,7 @@ def _match(address: str, file: Path, options: argparse.Namespace) -> dict[str, o
     took_s = time.monotonic() - began_s
     matched = json.loads(done.stdout)["states"]["matched"]
     if set(matched.values()) != {min(options.lines, options.entries)}:
-        raise RuntimeError(f"{matched} are matched, and all lines should be")
+        raise RuntimeError(f"expected every line to match, but the matched counts are {matched}")
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return {
         "lines": options.lines,
@@ -76,7 +76,7 @@ def _post(client: Client, count: int) -> list[tuple[str, int]]:
 
 
 def _statement(booked: list[tuple[str, int]]) -> Iterator[str]:
-    """Yield a statement of camt.053 that tells these payments."""
+    """Yield the XML of a camt.053 statement that lists the given (reference, amount) payments."""
     day = time.strftime("%Y-%m-%d", time.gmtime())
 
     def balance(code: str, units: int) -> str:

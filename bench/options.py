@@ -1,4 +1,4 @@
-"""Types of options that benchmarks share: a value that makes no sense is refused before anything starts."""
+"""Argparse types shared by the benchmarks, which reject invalid values before any server starts."""
 
 import argparse
 import math
@@ -14,7 +14,7 @@ SECONDS_MAX: Final = 3600
 
 
 def at_least(least: int, most: float = math.inf) -> Callable[[str], int]:
-    """Return the type of a whole number with a lower bound, and maybe an upper one."""
+    """Return an argparse type for an integer with a lower bound and an optional upper bound."""
     upper = "on" if most == math.inf else f"to {most}"
 
     def whole(text: str) -> int:
@@ -26,7 +26,7 @@ def at_least(least: int, most: float = math.inf) -> Callable[[str], int]:
 
 
 def share(text: str) -> float:
-    """Read a part of a whole; below 0 where the option says what that means."""
+    """Parse a fraction of at most 1. Negative values are allowed, because some options give them a meaning."""
     try:
         value = float(text)
     except ValueError:
@@ -37,14 +37,14 @@ def share(text: str) -> float:
 
 
 def part(text: str) -> float:
-    """Read a part of a whole, from 0 to 1."""
+    """Parse a fraction from 0 to 1."""
     if share(text) < 0:
         raise argparse.ArgumentTypeError(f"{text} is not a share from 0 to 1")
     return share(text)
 
 
 def number(text: str) -> float:
-    """Read a finite number from 0 on."""
+    """Parse a finite, non-negative number."""
     return _up_to(sys.float_info.max, text, "a number from 0 on")
 
 
@@ -59,51 +59,51 @@ def _up_to(most: float, text: str, what: str) -> float:
 
 
 def above_zero(text: str) -> float:
-    """Read a finite number that something is divided by, or lasts."""
+    """Parse a finite number greater than 0."""
     if not number(text):
         raise argparse.ArgumentTypeError(f"{text} is not a number above 0")
     return number(text)
 
 
 def rates(text: str) -> tuple[float, ...]:
-    """Read rates with commas between, in ascending order."""
+    """Parse comma-separated rates and return them in ascending order."""
     return tuple(sorted(map(above_zero, text.split(",")))) if text else ()
 
 
 def some_of(noun: str, names: Collection[str]) -> Callable[[str], tuple[str, ...]]:
-    """Return the type of a choice of several names, with commas between."""
+    """Return an argparse type for a comma-separated selection from `names`."""
 
     def chosen(text: str) -> tuple[str, ...]:
-        found = tuple(text.split(","))
-        unknown = sorted(set(found) - set(names))
+        selected = tuple(text.split(","))
+        unknown = sorted(set(selected) - set(names))
         if unknown:
             raise argparse.ArgumentTypeError(f"no {noun} {unknown[0]}; choose of {','.join(names)}")
-        return found
+        return selected
 
     return chosen
 
 
 def seconds(text: str) -> float:
-    """Read a length of time."""
+    """Parse a duration in seconds, from 0 to `SECONDS_MAX`."""
     return _up_to(SECONDS_MAX, text, f"a number of seconds from 0 to {SECONDS_MAX}")
 
 
 def some_seconds(text: str) -> float:
-    """Read a length of time in which something is to happen."""
+    """Parse a duration in seconds that must be greater than 0."""
     if not seconds(text):
         raise argparse.ArgumentTypeError(f"within {text} seconds nothing can be measured")
     return seconds(text)
 
 
 def program(path: Path) -> Path:
-    """Return a program's whole path; raises RuntimeError if this user cannot run it."""
-    if (found := shutil.which(path)) is None:
-        raise RuntimeError(f"{path} is no program that you may run")
-    return Path(found).resolve()
+    """Return the absolute path of a program. Raise RuntimeError if the current user cannot run it."""
+    if (resolved := shutil.which(path)) is None:
+        raise RuntimeError(f"{path} does not exist or is not executable")
+    return Path(resolved).resolve()
 
 
 def report_folder(path: str) -> Path:
-    """Make the folder that a report goes to, before anything is measured; raises OSError if that is not possible."""
+    """Create the report folder and check that it is writable before measuring. Raise OSError otherwise."""
     folder = Path(path)
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryFile(dir=folder):
@@ -111,7 +111,7 @@ def report_folder(path: str) -> Path:
 
 
 def parser_of(module: str, docstring: str | None) -> argparse.ArgumentParser:
-    """Return a parser that is named as it is run, and whose help shows every default."""
+    """Create the argument parser for `python -m MODULE`, with defaults shown in its help."""
     return argparse.ArgumentParser(
         prog=f"python -m {module}",
         description=(docstring or "").strip().splitlines()[0],

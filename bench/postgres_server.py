@@ -1,4 +1,4 @@
-"""PostgreSQL as the machine's packages brought it: where its programs are, and who may run them."""
+"""Locates the installed PostgreSQL server programs and runs them as a non-root user."""
 
 import os
 import shutil
@@ -10,19 +10,19 @@ NOT_INSTALLED: Final = "PostgreSQL's server is not installed: Debian's package i
 
 
 def programs() -> Path | None:
-    """Return the folder of `initdb` and `postgres`, of the newest version; None if there is none."""
-    found = shutil.which("initdb")
-    if found:
-        return Path(found).resolve().parent
+    """Return the folder with `initdb` and `postgres`: from PATH, else Debian's newest version, else None."""
+    initdb = shutil.which("initdb")
+    if initdb:
+        return Path(initdb).resolve().parent
     installed = sorted(DEBIAN.glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
     return installed[-1].parent if installed else None
 
 
 def as_owner(folder: Path) -> list[str]:
-    """Return what to put before a command with its data below `folder`: these programs refuse to run as root.
+    """Return the command prefix that runs PostgreSQL as a non-root user, because it refuses to run as root.
 
-    Gives the folder away if this process is root's. `subprocess` could change the user, too, but would fork for it, and
-    a process that has spoken gRPC may stand still in that.
+    If this process is root, `folder` is handed over to the user `nobody`. The `user` argument of `subprocess` is not
+    used, because it forks, and forking can hang a process that has used gRPC.
     """
     if os.getuid():
         return []

@@ -1,7 +1,7 @@
-"""`make bench-secure`: what TLS on every port costs. One JSON line.
+"""`make bench-secure`: measures the cost of TLS on every port, and prints one JSON line.
 
-Two fresh clusters, one of them secure, post the same in turns of a second, so that whatever else the machine does meets
-both. At the end every balance of both is compared with what NumPy sums.
+Two fresh clusters, one with TLS, receive the same load in alternating rounds of about a second, so that other load on
+the machine affects both equally. At the end, the balances of both are compared with the sum of the batches.
 """
 
 import argparse
@@ -33,16 +33,16 @@ PLAIN, SECURE = "plain", "secure"
 
 
 class Side(NamedTuple):
-    """One of the clusters, and how it is asked."""
+    """One of the two clusters, with the client settings used to call it."""
 
     cluster: BenchCluster
     shown: Shown | None
-    """With the paths of its certificates, as callers have them: only then posts go by links."""
+    """Credentials that include the certificate paths, which the client needs to use the binary transport."""
     stub: Stub
 
 
 def main() -> None:
-    """Run the benchmark and print its one line."""
+    """Run the benchmark and print its JSON line."""
     options, machine = _options(), MachineRun()
     with tempfile.TemporaryDirectory(prefix="bench-secure-") as name:
         for side in (PLAIN, SECURE):
@@ -54,26 +54,28 @@ def main() -> None:
             report = machine.figures() | asyncio.run(_run(plain, secure, options))
     print(json.dumps(report))
     if report["differences"]:
-        sys.exit("the balances differ from the batches: the figures above are void")
+        sys.exit("the balances do not match the posted batches, so the results above are invalid")
 
 
 def _options() -> argparse.Namespace:
     parser = parser_of("bench.secure", __doc__)
-    parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=3, help="of each cluster")
-    parser.add_argument("--turns", type=at_least(1), default=7, help="of each cluster, in each of the three parts")
-    parser.add_argument("--batches", type=at_least(1), default=24, help="bulk batches of 8190 transfers in a turn")
-    parser.add_argument("--singles", type=at_least(1), default=40_000, help="single posts in a turn, 256 in flight")
-    parser.add_argument("--idle-posts", type=at_least(1), default=100, help="posts one at a time in a turn, at rest")
-    parser.add_argument("--seed", type=at_least(0), default=1, help="of accounts and amounts")
+    parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=3, help="replicas per cluster")
+    parser.add_argument(
+        "--turns", type=at_least(1), default=7, help="rounds per cluster for each of the three workloads"
+    )
+    parser.add_argument("--batches", type=at_least(1), default=24, help="batches of 8190 transfers per round")
+    parser.add_argument("--singles", type=at_least(1), default=40_000, help="single posts per round, 256 in flight")
+    parser.add_argument("--idle-posts", type=at_least(1), default=100, help="sequential posts per round, when idle")
+    parser.add_argument("--seed", type=at_least(0), default=1, help="random seed for accounts and amounts")
     return parser.parse_args()
 
 
 async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
-    shown = shown_to(None, secure.folder, None, None, None)
+    credentials = shown_to(None, secure.folder, None, None, None)
     plain_channel, plain_stub = open_stub(plain.router)
     secure_channel, secure_stub = open_stub(secure.router, secure.credentials)
     async with plain_channel, secure_channel:
-        sides = {PLAIN: Side(plain, None, plain_stub), SECURE: Side(secure, shown, secure_stub)}
+        sides = {PLAIN: Side(plain, None, plain_stub), SECURE: Side(secure, credentials, secure_stub)}
         return await _compare(sides, options)
 
 
@@ -109,11 +111,11 @@ async def _compare(sides: dict[str, Side], options: argparse.Namespace) -> dict[
     async def alone(name: str, _: int) -> float:
         return statistics.median((await singles(name, options.idle_posts, 1)).latencies_ms)
 
-    say(f"bulk, in {options.turns + 1} turns")
+    say(f"bulk, in {options.turns + 1} rounds")
     bulk_rates = await _in_turns(bulk, options.turns)
     say("single posts")
     rates = await _in_turns(in_flight, options.turns)
-    say("posts one at a time, once the replicas rest")
+    say("sequential posts, after the replicas are idle")
     for side in sides.values():
         await until_idle(side.cluster)
     latencies = await _in_turns(alone, options.turns)
@@ -123,26 +125,25 @@ async def _compare(sides: dict[str, Side], options: argparse.Namespace) -> dict[
         "bulk_ratio": _ratio(bulk_rates),
         **_figures(f"in_flight_{SINGLES_IN_FLIGHT}_transfers_per_s", rates),
         f"in_flight_{SINGLES_IN_FLIGHT}_ratio": _ratio(rates),
-        **{f"idle_post_ms_p50_{name}": round(statistics.median(found), 2) for name, found in latencies.items()},
+        **{f"idle_post_ms_p50_{name}": round(statistics.median(values), 2) for name, values in latencies.items()},
         "idle_post_ms_more": round(statistics.median(map(float.__sub__, latencies[SECURE], latencies[PLAIN])), 2),
-        **{what: round(statistics.median(found), 2) for what, found in cpu_us.items()},
+        **{metric: round(statistics.median(values), 2) for metric, values in cpu_us.items()},
         "differences": sum([await load.differences(side.stub, moved[name]) for name, side in sides.items()]),
     }
 
 
 async def _in_turns(measure: Callable[[str, int], Awaitable[float]], turns: int) -> dict[str, list[float]]:
-    """Return what each side did in each turn but the first, which warms up; they take turns in being first, too."""
-    found: dict[str, list[float]] = {PLAIN: [], SECURE: []}
+    """Measure both clusters in alternating order, and return their results without the warm-up round."""
+    results: dict[str, list[float]] = {PLAIN: [], SECURE: []}
     for turn in range(turns + 1):
         for name in (PLAIN, SECURE) if turn % 2 else (SECURE, PLAIN):
-            found[name].append(await measure(name, turn))
-    return {name: figures[1:] for name, figures in found.items()}
+            results[name].append(await measure(name, turn))
+    return {name: values[1:] for name, values in results.items()}
 
 
 def _cpu_s(side: Side) -> float:
-    """Return the processor time that the client, the router and the replicas have used so far: a figure that other work
-    on the machine hardly moves."""
-    return time.process_time() + sum(one.cpu_s for one in side.cluster.router_usage()) + side.cluster.node_cpu_s()
+    """Return the total CPU time of the client, router and replicas. Other load on the machine barely affects it."""
+    return time.process_time() + sum(usage.cpu_s for usage in side.cluster.router_usage()) + side.cluster.node_cpu_s()
 
 
 def _figures(what: str, found: dict[str, list[float]]) -> dict[str, int]:
@@ -150,7 +151,7 @@ def _figures(what: str, found: dict[str, list[float]]) -> dict[str, int]:
 
 
 def _ratio(rates: dict[str, list[float]]) -> float:
-    """Return the median of what the secure side did in a turn, against the other one's next to it."""
+    """Return the median over all rounds of the TLS rate divided by the plaintext rate."""
     return round(statistics.median(map(float.__truediv__, rates[SECURE], rates[PLAIN])), 2)
 
 

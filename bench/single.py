@@ -1,4 +1,4 @@
-"""Single posts through the client library: many in flight from one asyncio client, or one after the other."""
+"""Posts single transfers through the asyncio client, either concurrently or one at a time."""
 
 import asyncio
 import time
@@ -13,18 +13,18 @@ from postingengine.certificates import Shown
 
 
 class SingleRun(NamedTuple):
-    """What one run of single posts did."""
+    """Count, duration, latencies and balance changes of one run of single posts."""
 
     posted: int
     seconds: float
     latencies_ms: tuple[float, ...]
-    """One per post, sorted."""
+    """Latency of each post, in ascending order."""
     moved: npt.NDArray[np.int64]
-    """Shape (n,): what the posts added to each account, minor units."""
+    """Net change of each account's balance in minor units, shape (n,)."""
 
 
 def pairs_in_turn(accounts: int, count: int) -> npt.NDArray[np.int64]:
-    """Return pairs (debit, credit) of different accounts' numbers in turn, about `count` of them, shape (n, 2)."""
+    """Return about `count` (debit, credit) pairs of distinct account indexes in round-robin order, shape (n, 2)."""
     numbers = np.arange(count)
     pairs: npt.NDArray[np.int64] = np.stack((numbers % accounts, (numbers * 7 + 1) % accounts), axis=1)
     different: npt.NDArray[np.int64] = pairs[pairs[:, 0] != pairs[:, 1]]
@@ -40,7 +40,7 @@ async def post_singles(
     in_flight: int,
     credentials: grpc.ChannelCredentials | Shown | None = None,
 ) -> SingleRun:
-    """Post transfers of 1 by single `post()` calls, `in_flight` at a time, between pairs (debit, credit) of `ids`.
+    """Post one minor unit per (debit, credit) pair of indexes into `ids`, with `in_flight` concurrent `post()` calls.
 
     Raises RuntimeError unless every transfer is POSTED.
     """
@@ -71,7 +71,7 @@ async def post_one_by_one(
     ledger: int,
     credentials: grpc.ChannelCredentials | Shown | None = None,
 ) -> SingleRun:
-    """Post transfers, each after the answer to the one before: the latency of an idle cluster."""
+    """Post the transfers one at a time, to measure the latency of an idle cluster."""
     return await post_singles(address, ids, pairs, ledger, in_flight=1, credentials=credentials)
 
 

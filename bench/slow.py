@@ -1,8 +1,9 @@
-"""What the slow ones among single posts waited for: one JSON line.
+"""Finds the causes of slow single posts, and prints one JSON line.
 
-Posts go one at a time to a group of three that rests. After each, the kernel's account of every thread of the cluster
-is read (`schedstat` of proc(5)): the servers do nothing for it. A slow post is put down to the thread that ran for
-longer than usual meanwhile. If none did, to the processors where the loops waited for one, else to the disk.
+Posts go one at a time to an idle group of three replicas. After each post, the benchmark reads every thread's
+`schedstat` (see proc(5)), which costs the servers nothing. A slow post is attributed to the thread that ran longer than
+usual. If no thread did, it is attributed to CPU contention if the event loops waited for a CPU, and otherwise to the
+disk.
 """
 
 import asyncio
@@ -28,45 +29,48 @@ from bench.single import pairs_in_turn
 from postingengine import Client
 
 WARM_UP_POSTS: Final = 500
-"""Threads that begin with their first job exist after so many."""
+"""Number of warm-up posts, enough for all lazily started threads to exist."""
 LOOP: Final = "loop"
 OTHERS: Final = "other work on the processors"
 DISK: Final = "the disk, or the host"
 EXPLAINED_SHARE_MIN: Final = 1 / 3
-"""Of what a post took above the median: so much must a cause have taken."""
+"""Share of a post's excess over the median latency that a cause must account for."""
 
 Times = npt.NDArray[np.float64]
 
 
 def causes(took_ms: Times, ran_ms: Times, waited_ms: Times, names: Sequence[str], slow_ms: float) -> Counter[str]:
-    """Count the slow posts by their causes. took_ms: shape (posts,). ran_ms, waited_ms: how long each thread was on a
-    processor, and ready for one, during each post, shape (posts, threads)."""
+    """Count the slow posts by cause.
+
+    `took_ms` holds the latencies, shape (posts,). `ran_ms` and `waited_ms` hold how long each thread ran and waited for
+    a CPU during each post, shape (posts, threads).
+    """
     loops = [name.endswith(LOOP) for name in names]
     ran_more = ran_ms - np.median(ran_ms, axis=0)
     waited_more = (waited_ms - np.median(waited_ms, axis=0))[:, loops].sum(axis=1)
     needed_ms = (took_ms - np.median(took_ms)) * EXPLAINED_SHARE_MIN
-    found = Counter[str]()
+    counts = Counter[str]()
     for post in np.flatnonzero(took_ms > slow_ms):
         if ran_more[post].max() >= needed_ms[post]:
-            found[names[ran_more[post].argmax()]] += 1
+            counts[names[ran_more[post].argmax()]] += 1
         else:
-            found[OTHERS if waited_more[post] >= needed_ms[post] else DISK] += 1
-    return found
+            counts[OTHERS if waited_more[post] >= needed_ms[post] else DISK] += 1
+    return counts
 
 
 def _threads(cluster: BenchCluster) -> list[tuple[str, Path]]:
-    """Return the name and the folder in /proc of the caller, and of each thread of the servers."""
-    found = [(f"caller {LOOP}", Path("/proc/thread-self"))]
+    """Return the name and /proc folder of the calling thread and of every server thread."""
+    threads = [(f"caller {LOOP}", Path("/proc/thread-self"))]
     for kind, pids in (("replica", cluster.node_pids), ("router", cluster.router_pids)):
         for number, pid in enumerate(pids, 1):
             for task in Path(f"/proc/{pid}/task").iterdir():
                 name = LOOP if task.name == str(pid) else (task / "comm").read_text().strip()
-                found.append((f"{kind} {number} {name}", task))
-    return found
+                threads.append((f"{kind} {number} {name}", task))
+    return threads
 
 
 def traced(cluster: BenchCluster, accounts: Sequence[bytes], posts: int, slow_ms: float) -> dict[str, object]:
-    """Post, and return the figures. Raises RuntimeError unless every transfer is POSTED."""
+    """Post while sampling thread statistics, and return the metrics. Raise RuntimeError if a post is refused."""
     pairs = pairs_in_turn(len(accounts), WARM_UP_POSTS + posts).tolist()
     with Client(cluster.router) as client, ExitStack() as opened:
 
@@ -80,17 +84,19 @@ def traced(cluster: BenchCluster, accounts: Sequence[bytes], posts: int, slow_ms
             post_ms(*pair)
         names, tasks = zip(*_threads(cluster), strict=True)
         files = [opened.enter_context((task / "schedstat").open("rb", buffering=0)).fileno() for task in tasks]
-        took, readings = [], [[_read(file) for file in files]]
+        latencies_ms, readings = [], [[_read(file) for file in files]]
         for pair in pairs[WARM_UP_POSTS:]:
-            took.append(post_ms(*pair))
+            latencies_ms.append(post_ms(*pair))
             readings.append([_read(file) for file in files])
-    so_far_ns = np.maximum.accumulate([[list(map(int, one.split()[:2])) for one in reading] for reading in readings])
+    so_far_ns = np.maximum.accumulate(
+        [[list(map(int, schedstat.split()[:2])) for schedstat in reading] for reading in readings]
+    )
     ran_ms, waited_ms = np.diff(so_far_ns, axis=0).transpose(2, 0, 1) / 1e6
     each_us = {name: round(ms * 1e3) for name, ms in zip(names, ran_ms.mean(axis=0), strict=True) if ms >= 0.001}
     return {
-        "posts": len(took),
-        "post_ms": {f"p{share}": round(float(np.percentile(took, share)), 2) for share in (50, 90, 99, 99.9)},
-        "slow_posts_by_cause": dict(causes(np.array(took), ran_ms, waited_ms, names, slow_ms).most_common()),
+        "posts": len(latencies_ms),
+        "post_ms": {f"p{share}": round(float(np.percentile(latencies_ms, share)), 2) for share in (50, 90, 99, 99.9)},
+        "slow_posts_by_cause": dict(causes(np.array(latencies_ms), ran_ms, waited_ms, names, slow_ms).most_common()),
         "cpu_us_per_post": each_us,
     }
 
@@ -112,9 +118,9 @@ async def _prepared(cluster: BenchCluster) -> list[bytes]:
 
 
 def main() -> None:
-    """Run the benchmark and print its one line."""
+    """Run the benchmark and print its JSON line."""
     parser = parser_of("bench.slow", __doc__)
-    parser.add_argument("--posts", type=at_least(1), default=5000, help="one at a time")
+    parser.add_argument("--posts", type=at_least(1), default=5000, help="number of sequential posts")
     parser.add_argument("--slow-ms", type=above_zero, default=2.0, help="a post that takes longer is slow")
     options, machine = parser.parse_args(), MachineRun()
     with tempfile.TemporaryDirectory(prefix="bench-slow-") as name, running_cluster(Path(name), replicas=3) as cluster:

@@ -1,10 +1,12 @@
-"""`make bench-smoke`: one JSON line that says what the engine does on this machine.
+"""`make bench-smoke`: measures throughput and latency on this machine, and prints one JSON line.
 
-Bulk (packed batches of 8190 between 10,000 accounts), single posts (256 in flight from one asyncio client) and, once
-the replicas rest (`bench.cluster`), posts one at a time go through the router of a fresh cluster, every acknowledged
-write synced. At the end every balance is compared with what NumPy sums from the same batches: a figure from a run
-that lost or doubled a cent is no figure. Then a second cluster, of two groups, is asked for transfers that all cross,
-and for local ones to compare with (`bench.cross`).
+Three workloads go through the router of a fresh cluster, with every acknowledged write synced:
+1. Packed batches of 8190 transfers between 10,000 accounts.
+2. Single posts, 256 in flight from one asyncio client.
+3. Posts one at a time, after the replicas are idle.
+
+Every balance is then compared with the sum of the batches, and any difference invalidates the run. Finally, a second
+cluster of two groups compares cross-group transfers with local ones (see `bench.cross`).
 """
 
 import argparse
@@ -43,11 +45,11 @@ from postingengine.v1.account_pb2 import Limits
 WARM_UP_BATCHES: Final = 12
 SINGLES_IN_FLIGHT: Final = 256
 ROOMY: Final = Limits(payment_max=uint128(10**6), day_max=uint128(10**12), month_max=uint128(10**13))
-"""Each payment is judged and counted, and none refused."""
+"""Velocity limits so high that every payment is checked and counted but none is refused."""
 
 
 def main() -> None:
-    """Run the benchmark and print its one line."""
+    """Run the benchmark and print its JSON line."""
     options, machine = _options(), MachineRun()
     with (
         tempfile.TemporaryDirectory(prefix="bench-smoke-") as name,
@@ -59,34 +61,34 @@ def main() -> None:
     report = machine.figures() | report
     print(json.dumps(report))
     if report["differences"] or report.get("cross_group_differences"):
-        sys.exit("the balances differ from the batches: the figures above are void")
+        sys.exit("the balances do not match the posted batches, so the results above are invalid")
 
 
 def _options() -> argparse.Namespace:
     parser = parser_of("bench.smoke", __doc__)
-    parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=3, help="of each group")
+    parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=3, help="replicas per group")
     parser.add_argument("--batches", type=at_least(1), default=240, help="bulk batches of 8190 transfers")
     parser.add_argument("--singles", type=at_least(1), default=150_000, help="single posts, 256 in flight")
-    parser.add_argument("--idle-posts", type=at_least(1), default=1000, help="posts one at a time, at rest")
+    parser.add_argument("--idle-posts", type=at_least(1), default=1000, help="sequential posts on the idle cluster")
     parser.add_argument(
-        "--cross-batches", type=at_least(0), default=60, help="bulk batches over two groups; 0: leave it out"
+        "--cross-batches", type=at_least(0), default=60, help="bulk batches across two groups; 0 skips them"
     )
-    parser.add_argument("--limits", action="store_true", help="within a group, every payer has limits over time")
-    parser.add_argument("--secure", action="store_true", help="every port speaks TLS")
+    parser.add_argument("--limits", action="store_true", help="give every payer in the one-group run velocity limits")
+    parser.add_argument("--secure", action="store_true", help="use TLS on every port")
     parser.add_argument(
-        "--seed", type=at_least(0), default=1, help="of accounts and amounts: equal seeds post equal transfers"
+        "--seed", type=at_least(0), default=1, help="random seed; the same seed posts the same transfers"
     )
     return parser.parse_args()
 
 
 def _cross(options: argparse.Namespace) -> dict[str, object]:
-    """Measure what crosses groups, on a cluster of its own."""
-    wanted = CrossOptions(options.cross_batches, options.idle_posts, options.seed)
+    """Run the cross-group benchmark on a separate cluster."""
+    cross_options = CrossOptions(options.cross_batches, options.idle_posts, options.seed)
     with (
         tempfile.TemporaryDirectory(prefix="bench-smoke-") as name,
         running_cluster(Path(name), replicas=options.replicas, groups=2, secure=options.secure) as cluster,
     ):
-        return asyncio.run(cross_figures(cluster, wanted))
+        return asyncio.run(cross_figures(cluster, cross_options))
 
 
 async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
@@ -109,22 +111,22 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         after, client_after = cluster.node_usage(), time.process_time()
         router_after = cluster.router_usage()
         disk = cluster.data_bytes()
-        turns = pairs_in_turn(ACCOUNTS, options.singles)
+        pairs = pairs_in_turn(ACCOUNTS, options.singles)
         say(f"{options.singles} single posts, {SINGLES_IN_FLIGHT} in flight")
         before_singles = _cpu_s(cluster)
         singles = await post_singles(
-            cluster.router, ids, turns, LEDGER, in_flight=SINGLES_IN_FLIGHT, credentials=cluster.credentials
+            cluster.router, ids, pairs, LEDGER, in_flight=SINGLES_IN_FLIGHT, credentials=cluster.credentials
         )
         singles_used = _cpu_each(before_singles, _cpu_s(cluster), singles.posted / 1e6)
-        say("waiting until the replicas rest")
-        rested_s = await until_idle(cluster)
+        say("waiting until the replicas are idle")
+        idle_after_s = await until_idle(cluster)
         say(f"{options.idle_posts} posts, one at a time")
         before_idle, processors_before = _cpu_s(cluster), processors()
-        idle_turns = pairs_in_turn(ACCOUNTS, options.idle_posts)
-        idle = await post_one_by_one(cluster.router, ids, idle_turns, LEDGER, cluster.credentials)
+        idle_pairs = pairs_in_turn(ACCOUNTS, options.idle_posts)
+        idle = await post_one_by_one(cluster.router, ids, idle_pairs, LEDGER, cluster.credentials)
         idle_used = _cpu_each(before_idle, _cpu_s(cluster), idle.posted / 1e6)
         idle_stolen = processors().stolen_share_since(processors_before)
-        found = await balances(stub, ids)
+        actual = await balances(stub, ids)
     expected = expected_balances(batches, ids) + singles.moved + idle.moved
     cpu = [(b.cpu_s - a.cpu_s) / bulk.posted * 1e6 for a, b in zip(before, after, strict=True)]
     router_cpu = sum(b.cpu_s - a.cpu_s for a, b in zip(router_before, router_after, strict=True))
@@ -137,26 +139,26 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         f"in_flight_{SINGLES_IN_FLIGHT}_cpu_us": singles_used,
         "idle_post_cpu_us": idle_used,
         "idle_post_stolen_share": idle_stolen,
-        "idle_after_s": round(rested_s, 1),
-        "rss_mb_per_replica": round(max(one.rss_mb for one in after)),
+        "idle_after_s": round(idle_after_s, 1),
+        "rss_mb_per_replica": round(max(usage.rss_mb for usage in after)),
         "bytes_on_disk_per_transfer": round(disk / len(cluster.node_pids) / (count * BATCH_TRANSFERS)),
         "bytes_on_disk_growth_per_transfer": round((disk - disk_before) / len(cluster.node_pids) / bulk.posted),
         "transfers": count * BATCH_TRANSFERS + singles.posted + idle.posted,
-        "differences": int((found != expected).sum()),
+        "differences": int((actual != expected).sum()),
     }
 
 
 def _cpu_s(cluster: BenchCluster) -> dict[str, float]:
-    """Return what each side has used so far, seconds: a figure that other work on the machine hardly moves."""
+    """Return the CPU seconds used so far by the client, the routers and the replicas."""
     return {
         "client": time.process_time(),
-        "router": sum(one.cpu_s for one in cluster.router_usage()),
+        "router": sum(usage.cpu_s for usage in cluster.router_usage()),
         "replicas": cluster.node_cpu_s(),
     }
 
 
 def _cpu_each(before: dict[str, float], after: dict[str, float], million_posts: float) -> dict[str, float]:
-    """Return microseconds a post, by side."""
+    """Return the CPU microseconds per post for the client, the routers and the replicas."""
     return {side: round((after[side] - before[side]) / million_posts, 1) for side in before}
 
 
@@ -166,7 +168,7 @@ def _bulk_figures(bulk: BulkRun, cpu_us: list[float]) -> dict[str, object]:
         "bulk_call_ms_p50": round(statistics.median(bulk.latencies_ms), 1),
         "bulk_call_ms_p99": round(bulk.latencies_ms[int(len(bulk.latencies_ms) * 0.99)], 1),
         "replica_cpu_us_per_transfer": round(max(cpu_us), 3),
-        "replica_cpu_us_per_transfer_each": [round(one, 3) for one in cpu_us],
+        "replica_cpu_us_per_transfer_each": [round(replica_us, 3) for replica_us in cpu_us],
     }
 
 

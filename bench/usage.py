@@ -1,4 +1,4 @@
-"""What processes use, from the kernel's own accounting (proc(5)): CPU seconds, memory, what they write."""
+"""Reads the CPU time, memory and disk writes of processes from /proc."""
 
 import contextlib
 import os
@@ -11,7 +11,7 @@ DISK_BLOCK_BYTES: Final = 512
 
 
 class Usage(NamedTuple):
-    """Use of one process so far."""
+    """CPU time and memory of one process."""
 
     cpu_s: float
     """User and system time of all its threads, seconds."""
@@ -20,14 +20,14 @@ class Usage(NamedTuple):
 
 
 def usage_of(pid: int) -> Usage:
-    """Read the use of a live process; raises FileNotFoundError if it is gone."""
+    """Read the usage of a running process. Raise FileNotFoundError if it has exited."""
     stat = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
     resident_pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return Usage((int(stat[11]) + int(stat[12])) / TICKS_PER_S, resident_pages * PAGE_BYTES / 1e6)
 
 
 def written_bytes_of(pid: int) -> int:
-    """Read how much a live process had the kernel write to disks so far; raises FileNotFoundError if it is gone."""
+    """Return the bytes that a process has written to disk. Raise FileNotFoundError if it has exited."""
     counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
     return int(counters["write_bytes"])
 
@@ -38,22 +38,22 @@ def bytes_on_disk(folder: Path) -> int:
 
 
 class FamilyUsage(NamedTuple):
-    """Use so far of a process and all that it started, those that have ended included."""
+    """Combined usage of a process and its descendants, including those that have exited."""
 
     cpu_s: float
     """User and system time, seconds."""
     memory_mb: float
-    """Resident memory now, MB (10^6 bytes); what several processes share counts once."""
+    """Current resident memory in MB (10^6 bytes). Shared pages are counted once."""
     written_bytes: int
-    """What the kernel wrote to disks for them."""
+    """Bytes that these processes have written to disk."""
 
 
 def family_usage(pid: int) -> FamilyUsage:
-    """Read the use of a live process and its descendants; raises FileNotFoundError if it is gone."""
+    """Read the usage of a process and its descendants. Raise FileNotFoundError if the process has exited."""
     fields = _stat_fields()
     members = [pid]
     for parent in members:
-        members += [child for child, of_child in fields.items() if int(of_child[1]) == parent]
+        members += [child for child, child_fields in fields.items() if int(child_fields[1]) == parent]
     ticks = sum(int(ticks) for member in members if member in fields for ticks in fields[member][11:15])
     return FamilyUsage(
         ticks / TICKS_PER_S, sum(map(_proportional_mb, members)), written_bytes_of(pid) + _written(members[1:])
@@ -61,12 +61,15 @@ def family_usage(pid: int) -> FamilyUsage:
 
 
 def _stat_fields() -> dict[int, list[str]]:
-    """Read the fields of each process from its state on: [1] its parent, [11:15] ticks, those of ended children too."""
-    found = {}
+    """Return the /proc/PID/stat fields of every process, starting at the state field.
+
+    Index 1 is the parent pid. Indexes 11 to 14 are CPU ticks, including those of exited children.
+    """
+    fields_by_pid = {}
     for folder in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            found[int(folder.name)] = (folder / "stat").read_text().rsplit(")", 1)[1].split()
-    return found
+            fields_by_pid[int(folder.name)] = (folder / "stat").read_text().rsplit(")", 1)[1].split()
+    return fields_by_pid
 
 
 def _proportional_mb(pid: int) -> float:
@@ -86,8 +89,8 @@ def _written(pids: list[int]) -> int:
 
 
 def resident_mb(pid: int) -> tuple[float, float]:
-    """Return a live process's resident memory: what is its own, and pages of files, which the kernel can take back."""
+    """Return a process's anonymous and file-backed resident memory in MB."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    found = {name: text for name, _, text in (line.partition(":") for line in lines)}
-    own, mapped = (int(found[name].split()[0]) * 1024 / 1e6 for name in ("RssAnon", "RssFile"))
-    return own, mapped
+    status = {name: text for name, _, text in (line.partition(":") for line in lines)}
+    anonymous, mapped = (int(status[name].split()[0]) * 1024 / 1e6 for name in ("RssAnon", "RssFile"))
+    return anonymous, mapped

@@ -1,1 +1,1 @@
-"""What contention costs: hot accounts beside uniform ones, and live traffic beside a payroll, on one cluster."""
+"""Contention benchmarks: hot accounts compared with uniform load, and live traffic during a payroll."""

@@ -1,11 +1,11 @@
-"""`make bench-contention`: one JSON line that says what contention costs on this machine, and a page with plots.
+"""`make bench-contention`: measures the cost of contention, and writes a JSON line and a page of plots.
 
-The mixes run in turn on one cluster and are reported as ratios to the uniform mix; a payroll runs beside live payments,
-open loop; one funded account is spent to zero by many callers. After each of them every balance is compared with what
-the answers add up to: figures of a run that lost or doubled a cent are void.
+The traffic mixes take turns on one cluster and are reported as ratios to the uniform mix. A payroll runs during
+open-loop live payments. In the drain workload, many callers spend one funded account down to zero. After each workload,
+every balance is compared with the sum of the posted transfers, and any difference invalidates the run.
 
-What was measured before accounts were split has the ending `_without_buckets`; then the account of the fees and the one
-that pays everybody are split, and the hot mixes run again. The drain runs on a cluster of its own, of many groups.
+Metrics taken before accounts are split have the suffix `_without_buckets`. The fee account and the payer account are
+then split, and the hot mixes run again. The drain of a split account runs on a separate cluster with many groups.
 """
 
 import argparse
@@ -55,7 +55,7 @@ _workloads = some_of("workload", WORKLOADS)
 
 
 def main() -> None:
-    """Run the workloads, write the report, and print its one line."""
+    """Run the workloads, write the report, and print the JSON line."""
     options, machine = _options(), MachineRun()
     folder = report_folder(options.report)
     with (
@@ -71,74 +71,78 @@ def main() -> None:
     print(f"the plots are in {folder / 'contention.html'}", file=sys.stderr)
     print(json.dumps(figures))
     if figures["differences"] or not figures["books_balanced"]:
-        sys.exit("the balances differ from the answers: the figures above are void")
+        sys.exit("the balances do not match the posted transfers, so the results above are invalid")
 
 
 def _drain_of_buckets(options: argparse.Namespace) -> dict[str, object]:
-    """Drain a split account on a cluster of its own, of as many groups as it has buckets."""
+    """Drain a split account on a separate cluster that has one group per bucket."""
     with (
         tempfile.TemporaryDirectory(prefix="bench-drain-") as name,
         running_cluster(Path(name), replicas=1, groups=options.buckets) as cluster,
     ):
-        drained, verdict = asyncio.run(_drain_split(cluster, options))
-    if verdict.differences or not verdict.balanced:
-        sys.exit("the balances of the drain differ from the answers: its figures are void")
+        drained, check_result = asyncio.run(_drain_split(cluster, options))
+    if check_result.differences or not check_result.balanced:
+        sys.exit("the balances after the drain do not match the posted transfers, so its results are invalid")
     return {"drain_buckets": options.buckets, **drain_figures(drained, without=False)}
 
 
 async def _drain_split(cluster: BenchCluster, options: argparse.Namespace) -> tuple[Drained, Verdict]:
-    cast = cast_of(cluster, ordinary=DRAIN_ACCOUNTS, employees=0, seed=options.seed)
+    accounts = cast_of(cluster, ordinary=DRAIN_ACCOUNTS, employees=0, seed=options.seed)
     channel, stub = open_stub(cluster.router)
     async with channel:
-        await create(stub, cast)
-    await split(cluster.router, [cast.ids[PURSE].tobytes()], options.buckets)
-    rng, sender, moved = np.random.default_rng(options.seed), Sender(cluster.router), Moved(cast.ids)
-    books = Books(cluster.router, options.buckets)
-    mix = Mix(cast, Shares(0.0, -1.0, 0.0, options.zipf_exponent), rng)
-    drained = await drain(sender, cast, mix, moved, money=options.drain_money)
-    verdict = await check(cluster.router, books, moved)
+        await create(stub, accounts)
+    await split(cluster.router, [accounts.ids[PURSE].tobytes()], options.buckets)
+    rng, sender, moved = np.random.default_rng(options.seed), Sender(cluster.router), Moved(accounts.ids)
+    auditor = Books(cluster.router, options.buckets)
+    mix = Mix(accounts, Shares(0.0, -1.0, 0.0, options.zipf_exponent), rng)
+    drained = await drain(sender, accounts, mix, moved, money=options.drain_money)
+    check_result = await check(cluster.router, auditor, moved)
     await sender.close()
-    await books.close()
-    return drained, verdict
+    await auditor.close()
+    return drained, check_result
 
 
 async def _run(
     cluster: BenchCluster, options: argparse.Namespace
 ) -> tuple[dict[str, object], Ratios | None, Payroll | None]:
     employees = options.employees if "payroll" in options.workloads else 0
-    cast = cast_of(cluster, ordinary=options.accounts, employees=employees, seed=options.seed)
+    accounts = cast_of(cluster, ordinary=options.accounts, employees=employees, seed=options.seed)
     channel, stub = open_stub(cluster.router)
     async with channel:
-        await create(stub, cast)
+        await create(stub, accounts)
     shares = Shares(options.cross_share, options.hot_cross_share, options.holds_share, options.zipf_exponent)
-    mix, moved, sender = Mix(cast, shares, np.random.default_rng(options.seed)), Moved(cast.ids), Sender(cluster.router)
+    mix, moved, sender = (
+        Mix(accounts, shares, np.random.default_rng(options.seed)),
+        Moved(accounts.ids),
+        Sender(cluster.router),
+    )
     gc.freeze()
-    books, journals = Books(cluster.router, options.groups), Journals(cluster.metrics)
-    wanted, ratios, payroll, verdicts = options.workloads, None, None, list[Verdict]()
+    auditor, journals = Books(cluster.router, options.groups), Journals(cluster.metrics)
+    workloads, ratios, payroll, check_results = options.workloads, None, None, list[Verdict]()
     figures: dict[str, object] = {name: getattr(options, name) for name in ("groups", "replicas", "seed")}
-    if set(wanted) & set(MIXES):
-        ratios = await Rounds(sender, books, journals, mix, moved, _ratio_options(options)).run()
+    if set(workloads) & set(MIXES):
+        ratios = await Rounds(sender, auditor, journals, mix, moved, _ratio_options(options)).run()
         figures |= ratio_figures(ratios)
-        verdicts.append(await check(cluster.router, books, moved))
-    hot = tuple(name for name in HOT if name in wanted)
+        check_results.append(await check(cluster.router, auditor, moved))
+    hot = tuple(name for name in HOT if name in workloads)
     if hot and options.groups > 1:
-        await split(cluster.router, [cast.ids[number].tobytes() for number in (FEES, PAYER)], options.groups)
-        measured = _ratio_options(options)._replace(mixes=hot)
-        again = await Rounds(sender, books, journals, mix, moved, measured).run()
-        figures |= ratio_figures(again, without=False)
-        verdicts.append(await check(cluster.router, books, moved))
-    if "payroll" in wanted:
-        payroll = await PayrollRun(sender, cast, mix, moved, _payroll_options(options), options.seed).run()
+        await split(cluster.router, [accounts.ids[number].tobytes() for number in (FEES, PAYER)], options.groups)
+        hot_options = _ratio_options(options)._replace(mixes=hot)
+        split_ratios = await Rounds(sender, auditor, journals, mix, moved, hot_options).run()
+        figures |= ratio_figures(split_ratios, without=False)
+        check_results.append(await check(cluster.router, auditor, moved))
+    if "payroll" in workloads:
+        payroll = await PayrollRun(sender, accounts, mix, moved, _payroll_options(options), options.seed).run()
         figures |= payroll_figures(payroll)
-        verdicts.append(await check(cluster.router, books, moved))
-    if "drain" in wanted:
+        check_results.append(await check(cluster.router, auditor, moved))
+    if "drain" in workloads:
         say("the drain")
-        figures |= drain_figures(await drain(sender, cast, mix, moved, money=options.drain_money))
-        verdicts.append(await check(cluster.router, books, moved))
+        figures |= drain_figures(await drain(sender, accounts, mix, moved, money=options.drain_money))
+        check_results.append(await check(cluster.router, auditor, moved))
     await sender.close()
-    await books.close()
-    figures["differences"] = sum(one.differences for one in verdicts)
-    figures["books_balanced"] = all(one.balanced for one in verdicts)
+    await auditor.close()
+    figures["differences"] = sum(result.differences for result in check_results)
+    figures["books_balanced"] = all(result.balanced for result in check_results)
     return figures, ratios, payroll
 
 
@@ -166,45 +170,51 @@ def _payroll_options(options: argparse.Namespace) -> PayrollOptions:
 def _options() -> argparse.Namespace:
     parser = parser_of("bench.contention", __doc__)
     parser.add_argument(
-        "--workloads", type=_workloads, default=",".join(WORKLOADS), help="some of these, with commas between"
+        "--workloads", type=_workloads, default=",".join(WORKLOADS), help="comma-separated workloads to run"
     )
     parser.add_argument(
-        "--seed", type=at_least(0), default=1, help="of accounts, amounts and pairs: equal seeds post equal transfers"
+        "--seed", type=at_least(0), default=1, help="random seed; the same seed posts the same transfers"
     )
     parser.add_argument("--groups", type=at_least(1, GROUPS_MAX), default=2, help="shard groups")
-    parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=1, help="of each group")
+    parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=1, help="replicas per group")
     parser.add_argument("--accounts", type=at_least(2), default=10_000, help="ordinary accounts of the mixes")
     parser.add_argument("--report", default=".build/bench", help="folder for the JSON line and the page")
     mixes = parser.add_argument_group("mixes")
-    mixes.add_argument("--rounds", type=at_least(1), default=6, help="each mix runs once in each")
-    mixes.add_argument("--slice-s", type=some_seconds, default=1.2, help="seconds that a mix runs in each round, about")
-    mixes.add_argument("--batch", type=at_least(1), default=8190, help="rows of a call")
-    mixes.add_argument("--in-flight", type=at_least(1), default=4, help="calls at a time")
-    mixes.add_argument("--rate", type=number, default=0.0, help="rows a second; 0: as fast as they go")
+    mixes.add_argument("--rounds", type=at_least(1), default=6, help="rounds; each mix runs once per round")
+    mixes.add_argument("--slice-s", type=some_seconds, default=1.2, help="approximate seconds per mix and round")
+    mixes.add_argument("--batch", type=at_least(1), default=8190, help="transfers per call")
+    mixes.add_argument("--in-flight", type=at_least(1), default=4, help="concurrent calls")
+    mixes.add_argument("--rate", type=number, default=0.0, help="transfers per second; 0 means full speed")
     mixes.add_argument(
         "--cross-share", type=share, default=0.0, help="share of ordinary transfers and live payments that cross groups"
     )
     mixes.add_argument(
-        "--hot-cross-share", type=share, default=-1.0, help="the same of hot ones; below 0: as it happens"
+        "--hot-cross-share",
+        type=share,
+        default=-1.0,
+        help="share of hot-account transfers that cross groups; negative: random",
     )
     mixes.add_argument(
-        "--holds-share", type=part, default=0.0, help="share of local transfers: reserved, then committed"
+        "--holds-share", type=part, default=0.0, help="share of local transfers that are reserved, then committed"
     )
-    mixes.add_argument("--zipf-exponent", type=number, default=1.1, help="of the mix zipf: the larger, the hotter")
+    mixes.add_argument("--zipf-exponent", type=number, default=1.1, help="Zipf exponent; larger values are more skewed")
     payroll = parser.add_argument_group("payroll")
-    payroll.add_argument("--employees", type=at_least(1), default=60_000, help="wages of one payroll")
-    payroll.add_argument("--live-rate", type=above_zero, default=450.0, help="live payments a second")
-    payroll.add_argument("--payroll-rate", type=above_zero, default=20_000.0, help="wages a second")
-    payroll.add_argument("--phase-s", type=some_seconds, default=24.0, help="seconds before and after")
-    payroll.add_argument("--payroll-s", type=some_seconds, default=32.0, help="seconds of payrolls on end")
+    payroll.add_argument("--employees", type=at_least(1), default=60_000, help="employees per payroll")
+    payroll.add_argument("--live-rate", type=above_zero, default=450.0, help="live payments per second")
+    payroll.add_argument("--payroll-rate", type=above_zero, default=20_000.0, help="wage payments per second")
+    payroll.add_argument("--phase-s", type=some_seconds, default=24.0, help="seconds before and after the payrolls")
+    payroll.add_argument("--payroll-s", type=some_seconds, default=32.0, help="seconds of back-to-back payrolls")
     payroll.add_argument(
         "--cards-share", type=part, default=0.5, help="share of payers with a reservation and its capture"
     )
     payroll.add_argument("--capture-s", type=seconds, default=1.0, help="seconds from a reservation to its capture")
     parser.add_argument(
-        "--buckets", type=at_least(1, GROUPS_MAX), default=16, help="groups of the drain of a split account; 1: none"
+        "--buckets",
+        type=at_least(1, GROUPS_MAX),
+        default=16,
+        help="buckets of the drained split account; 1 skips that run",
     )
-    parser.add_argument("--drain-money", type=at_least(1), default=2000, help="what 64 callers spend, one by one")
+    parser.add_argument("--drain-money", type=at_least(1), default=2000, help="minor units that 64 callers spend")
     return parser.parse_args()
 
 

@@ -1,4 +1,4 @@
-"""Who takes part in the contention workloads, and in which group each of them lives."""
+"""The accounts of the contention workloads, and the group that owns each one."""
 
 import asyncio
 import time
@@ -24,35 +24,34 @@ EMPLOYER: Final = 2
 PURSE: Final = 3
 BANK: Final = 4
 NAMED: Final = 5
-"""The first accounts: the one that all fees go to; the one that pays everybody; the employer; the one that is drained;
-and the one that their money comes from."""
+"""Number of special accounts at the start: fee collector, payer, employer, drained account and funding bank."""
 LIMITED: Final = (PAYER, EMPLOYER, PURSE)
 MERCHANTS: Final = 100
 CREATED_S_MAX: Final = 90.0
 
 
 class Cast(NamedTuple):
-    """All accounts of a run, by number."""
+    """All accounts of a contention run, addressed by index."""
 
     ids: npt.NDArray[np.uint64]
-    """Shape (n, 2), as words."""
+    """Account ids as pairs of uint64, shape (n, 2)."""
     groups: npt.NDArray[np.uint16]
-    """Shape (n,): where each lives."""
+    """The group that owns each account, shape (n,)."""
     ordinary: range
-    """Unlimited accounts, for the mixes."""
+    """Indexes of the accounts without limits that the traffic mixes use."""
     merchants: range
     employees: range
-    """Limited: they cannot spend more than they have."""
+    """Indexes of the employee accounts, which cannot be overdrawn."""
 
     def numbers_of(self, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-        """Return the numbers of accounts of this cast by their ids, shape (m, 2)."""
-        order = np.argsort(self.ids[:, 0])  # the first halves are random: no two are equal
-        found: npt.NDArray[np.int64] = order[np.searchsorted(self.ids[order, 0], ids[:, 0])]
-        return found
+        """Return the index of each account in `ids`, which has shape (m, 2)."""
+        order = np.argsort(self.ids[:, 0])  # The first halves of the ids are random, so they are unique.
+        indexes: npt.NDArray[np.int64] = order[np.searchsorted(self.ids[order, 0], ids[:, 0])]
+        return indexes
 
 
 def cast_of(cluster: BenchCluster, *, ordinary: int, employees: int, seed: int) -> Cast:
-    """Choose accounts at random; equal seeds choose equal ids. Nothing is created yet."""
+    """Generate the account ids from the seed, without creating the accounts."""
     merchants = NAMED + ordinary
     count = merchants + MERCHANTS + employees
     ids = np.random.default_rng([seed, 1]).integers(1, 1 << 63, (count, 2), dtype=np.uint64)
@@ -61,7 +60,7 @@ def cast_of(cluster: BenchCluster, *, ordinary: int, employees: int, seed: int) 
 
 
 async def create(stub: "posting_service_pb2_grpc.PostingServiceAsyncStub", cast: Cast) -> None:
-    """Create all of them; raises RuntimeError if one is not created."""
+    """Create all accounts. Raise RuntimeError if any account is not created."""
     limited = np.zeros(len(cast.ids), bool)
     limited[list(LIMITED)] = True
     limited[cast.employees.start : cast.employees.stop] = True
@@ -81,7 +80,7 @@ async def split(address: str, accounts: Sequence[bytes], groups: int) -> None:
 async def _create(
     stub: "posting_service_pb2_grpc.PostingServiceAsyncStub", ids: npt.NDArray[np.uint64], *flags: AccountFlag
 ) -> None:
-    """Create accounts part by part; a part that met a fault is asked for again."""
+    """Create accounts in chunks, retrying a chunk after a transient error."""
     until_s = time.monotonic() + CREATED_S_MAX
     parts = [ids[start : start + ACCOUNTS_A_CALL] for start in range(0, len(ids), ACCOUNTS_A_CALL)]
     while parts:

@@ -1,7 +1,8 @@
-"""The drain: one funded account is spent to exactly zero by many callers at once.
+"""The drain workload: many concurrent callers spend one funded account down to exactly zero.
 
-All transfers ask for 1 and nothing is paid in, so the money only falls: a refusal is false if a transfer that was sent
-after it had been answered is posted. Seen from outside, with no knowledge of how the engine keeps the account.
+Every transfer is for one minor unit and nothing is paid in, so the balance only falls. A refusal is therefore false if
+a transfer that was sent after that refusal gets posted. This check needs no knowledge of how the engine stores the
+account.
 """
 
 import asyncio
@@ -18,24 +19,24 @@ from engine.core.outcomes import Outcome
 
 CALLERS: Final = 64
 REFUSALS_EACH: Final = 3
-"""A caller goes on until it was refused so often."""
+"""Number of refusals after which a caller stops."""
 
 
 class Drained(NamedTuple):
-    """What was seen."""
+    """Counts and duration of one drain."""
 
     posted: int
     refused: int
     false_refusals: int
     overdrafts: int
-    """Minor units that were spent and never there."""
+    """Minor units spent beyond the funded amount."""
     left: int
     """Minor units that were never spent."""
     seconds: float
 
 
 async def drain(sender: Sender, cast: Cast, mix: Mix, moved: Moved, *, money: int) -> Drained:
-    """Fund the account, and spend it; raises RuntimeError if a transfer ends otherwise than posted or refused."""
+    """Fund the account and spend it. Raise RuntimeError on any outcome but POSTED or INSUFFICIENT_FUNDS."""
     fund = mix.between(np.array([[BANK, PURSE]]), np.array([money]))
     moved.add([fund], [await sender.post(fund.tobytes())])
     refused_s: list[float] = []
@@ -60,7 +61,7 @@ async def drain(sender: Sender, cast: Cast, mix: Mix, moved: Moved, *, money: in
     started = time.perf_counter()
     await asyncio.gather(*(caller(int(shop)) for shop in shops))
     last_sent_s = max(posted_s, default=0.0)
-    false = sum(answered_s < last_sent_s for answered_s in refused_s)
+    false_refusals = sum(answered_s < last_sent_s for answered_s in refused_s)
     posted = len(posted_s)
     seconds = time.perf_counter() - started
-    return Drained(posted, len(refused_s), false, max(0, posted - money), max(0, money - posted), seconds)
+    return Drained(posted, len(refused_s), false_refusals, max(0, posted - money), max(0, money - posted), seconds)

@@ -1,4 +1,4 @@
-"""The figures of the one JSON line. What was measured without buckets has an ending that says so."""
+"""Builds the metrics of the JSON line. A suffix marks those measured before accounts were split."""
 
 import statistics
 from typing import Final
@@ -14,31 +14,34 @@ DIGITS: Final = 3
 
 
 def ratio_figures(ratios: Ratios, *, without: bool = True) -> dict[str, object]:
-    """Rates, and ratios to the uniform rate of the same round: the median, the lowest and the highest of the rounds."""
+    """Return each mix's median rate, and the median, lowest and highest ratio to the uniform rate."""
     figures: dict[str, object] = {}
-    of_hot = WITHOUT if without else ""
+    hot_suffix = WITHOUT if without else ""
     for mix, per_s in ratios.per_s.items():
         name = mix.replace("-", "_")
-        ending = of_hot if mix in HOT else ""
+        suffix = hot_suffix if mix in HOT else ""
         if mix == UNIFORM and not without:
-            ending = BESIDE  # measured anew: what the ratios below go by
-        figures[f"{name}_transfers_per_s{ending}"] = round(statistics.median(per_s))
+            suffix = BESIDE  # The uniform rate was measured again, as the baseline for the ratios below.
+        figures[f"{name}_transfers_per_s{suffix}"] = round(statistics.median(per_s))
         if mix == UNIFORM:
             continue
-        of_rounds = ratios.of_rounds(mix)
-        figures[f"{name}_vs_uniform{ending}"] = round(ratios.ratio(mix), DIGITS)
-        figures[f"{name}_vs_uniform_range{ending}"] = [round(min(of_rounds), DIGITS), round(max(of_rounds), DIGITS)]
-        figures[f"{name}_cross_share{ending}"] = round(ratios.crossing[mix], DIGITS)
+        round_ratios = ratios.of_rounds(mix)
+        figures[f"{name}_vs_uniform{suffix}"] = round(ratios.ratio(mix), DIGITS)
+        figures[f"{name}_vs_uniform_range{suffix}"] = [
+            round(min(round_ratios), DIGITS),
+            round(max(round_ratios), DIGITS),
+        ]
+        figures[f"{name}_cross_share{suffix}"] = round(ratios.crossing[mix], DIGITS)
     if ratios.last_stretch is not None and ratios.last_uniform is not None:
         last = ratios.last_stretch.per_s / ratios.last_uniform.per_s
-        figures[f"hot_debit_limited_last_stretch_vs_uniform{of_hot}"] = round(last, DIGITS)
-        figures[f"hot_debit_limited_last_stretch_refused{of_hot}"] = ratios.refused
-        figures[f"hot_debit_limited_last_stretch_left{of_hot}"] = ratios.left
+        figures[f"hot_debit_limited_last_stretch_vs_uniform{hot_suffix}"] = round(last, DIGITS)
+        figures[f"hot_debit_limited_last_stretch_refused{hot_suffix}"] = ratios.refused
+        figures[f"hot_debit_limited_last_stretch_left{hot_suffix}"] = ratios.left
     return figures
 
 
 def payroll_figures(payroll: Payroll) -> dict[str, object]:
-    """Latencies of live payments before, during and after, milliseconds."""
+    """Return the latency of live payments before, during and after the payrolls, and the payroll's own metrics."""
     figures: dict[str, object] = {"payroll_p99_during_over_before": round(payroll.p99_during_over_before, DIGITS)}
     for phase in PHASES:
         figures[f"payroll_p50_ms_{phase}"] = round(payroll.percentile_ms(phase, 50), 2)
@@ -52,13 +55,13 @@ def payroll_figures(payroll: Payroll) -> dict[str, object]:
 
 
 def drain_figures(drained: Drained, *, without: bool = True) -> dict[str, object]:
-    """What the drain saw."""
-    ending = WITHOUT if without else ""
+    """Return the metrics of a drain."""
+    suffix = WITHOUT if without else ""
     return {
-        f"drain_false_refusals{ending}": drained.false_refusals,
-        f"drain_overdrafts{ending}": drained.overdrafts,
-        f"drain_left{ending}": drained.left,
-        f"drain_posted{ending}": drained.posted,
-        f"drain_refused{ending}": drained.refused,
-        f"drain_transfers_per_s{ending}": round(drained.posted / drained.seconds),
+        f"drain_false_refusals{suffix}": drained.false_refusals,
+        f"drain_overdrafts{suffix}": drained.overdrafts,
+        f"drain_left{suffix}": drained.left,
+        f"drain_posted{suffix}": drained.posted,
+        f"drain_refused{suffix}": drained.refused,
+        f"drain_transfers_per_s{suffix}": round(drained.posted / drained.seconds),
     }

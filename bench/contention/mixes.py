@@ -1,7 +1,7 @@
-"""The mixes: who pays whom, as packed batches, made before the clock starts; equal seeds make equal batches.
+"""Generates the packed batches of each traffic mix before timing starts. The same seed gives the same batches.
 
-In every mix the share of transfers that cross groups is chosen, as far as the placement allows; a part of the transfers
-within a group can be holds: a RESERVE and, as the next row, its COMMIT.
+Every mix can set its share of cross-group transfers, as far as account placement allows. A share of the local transfers
+can be reservations, each a RESERVE row followed by its COMMIT row.
 """
 
 import itertools
@@ -22,24 +22,29 @@ NO_PARTNER: Final = (
     "choose more --accounts, or more --employees"
 )
 _ANY: Final = -1
-"""No wish about crossing."""
+"""Marks a transfer that may be either local or cross-group."""
 
 
 class Shares(NamedTuple):
-    """What may be chosen of a mix."""
+    """Tunable proportions of a traffic mix."""
 
     crossing: float
-    """Of transfers between ordinary accounts: the part that crosses groups; below 0: as accounts happen to lie. In one
-    group none can."""
+    """Share of transfers between ordinary accounts that cross groups.
+
+    A negative value leaves it to chance. It has no effect with a single group.
+    """
     hot_crossing: float
-    """Of transfers with the hot account: likewise; below 0: as accounts happen to lie, as for a real fee account."""
+    """Share of hot-account transfers that cross groups.
+
+    A negative value leaves it to chance, as for a real fee account.
+    """
     holds: float
-    """Of transfers within a group: the part that is reserved first, then committed."""
+    """Share of local transfers that are reserved first and then committed."""
     zipf_exponent: float
 
 
 class Mix:
-    """A source of batches. `rng` decides everything."""
+    """Generates batches for the traffic mixes, taking all randomness from `rng`."""
 
     def __init__(self, cast: Cast, shares: Shares, rng: np.random.Generator) -> None:
         self._cast, self._shares, self._rng = cast, shares, rng
@@ -48,29 +53,29 @@ class Mix:
         self._of_rank = rng.permutation(len(cast.ordinary))
 
     def batch(self, name: str, count: int) -> Words:
-        """Make the next batch of a mix, of at most `count` rows: shape (n, 16)."""
+        """Build the next batch of the named mix, with at most `count` rows, shape (n, 16)."""
         transfers = int(count / (1 + self._shares.holds))
         pairs = PAIRS[name](self, transfers)
-        words = self.between(pairs, self._rng.integers(1, AMOUNT_MAX + 1, transfers))
+        rows = self.between(pairs, self._rng.integers(1, AMOUNT_MAX + 1, transfers))
         local = self._cast.groups[pairs[:, 0]] == self._cast.groups[pairs[:, 1]]
-        held = local & (self._rng.random(transfers) < self._shares.holds)
-        return self._with_holds(words, held & (np.cumsum(held) <= count - transfers))
+        reserved = local & (self._rng.random(transfers) < self._shares.holds)
+        return self._with_holds(rows, reserved & (np.cumsum(reserved) <= count - transfers))
 
     def between(self, pairs: Numbers, amounts: Numbers) -> Words:
-        """Make a POST for each pair (debit, credit) of numbers of the cast, shape (n, 2)."""
+        """Build a POST for each (debit, credit) pair of account indexes. `pairs` has shape (n, 2)."""
         count = len(pairs)
-        words = np.zeros((count, RECORD_WORDS), np.uint64)
-        words[:, 0:2] = time_ordered_ids(count, 1 + 2 * self._made, self._rng)
+        rows = np.zeros((count, RECORD_WORDS), np.uint64)
+        rows[:, 0:2] = time_ordered_ids(count, 1 + 2 * self._made, self._rng)
         self._made += count
-        words[:, 2:4] = self._cast.ids[pairs[:, 0]]
-        words[:, 4:6] = self._cast.ids[pairs[:, 1]]
-        words[:, 6] = amounts
-        words[:, 14] = LEDGER
-        words[:, 15] = np.uint64(1 | Kind.POST << 16)
-        return words
+        rows[:, 2:4] = self._cast.ids[pairs[:, 0]]
+        rows[:, 4:6] = self._cast.ids[pairs[:, 1]]
+        rows[:, 6] = amounts
+        rows[:, 14] = LEDGER
+        rows[:, 15] = np.uint64(1 | Kind.POST << 16)
+        return rows
 
     def _with_holds(self, words: Words, held: npt.NDArray[np.bool_]) -> Words:
-        """Turn some transfers into a RESERVE and its COMMIT, as neighbours in the batch."""
+        """Replace each selected transfer with a RESERVE row followed by its COMMIT row."""
         if not held.any():
             return words
         commits = self.committing(words[held])
@@ -78,7 +83,7 @@ class Mix:
         return np.insert(words, np.flatnonzero(held) + 1, commits, axis=0)
 
     def committing(self, words: Words) -> Words:
-        """Return the COMMITs that end these transfers, if they are RESERVEs, shape (n, 16)."""
+        """Build the COMMIT row for each reservation, shape (n, 16)."""
         ids = time_ordered_ids(len(words), 1 + 2 * self._made, self._rng)
         self._made += len(words)
         return committing(words, ids)
@@ -86,25 +91,25 @@ class Mix:
     # -- pairs of accounts
 
     def uniform(self, count: int) -> Numbers:
-        """All accounts alike."""
+        """Draw account pairs with equal probability for every account."""
         return self._partnered(self._rng.integers(0, len(self._groups), count))
 
     def zipf(self, count: int) -> Numbers:
-        """Few accounts pay much, most of them little."""
+        """Draw account pairs whose payers follow a Zipf distribution."""
         ranks = np.arange(ZIPF_RANK_MIN, len(self._groups) + ZIPF_RANK_MIN) ** -self._shares.zipf_exponent
         drawn = np.searchsorted(np.cumsum(ranks / ranks.sum()), self._rng.random(count))
         return self._partnered(self._of_rank[drawn.clip(0, len(self._groups) - 1)])
 
     def hot_credit(self, count: int) -> Numbers:
-        """Everybody pays fees to one account."""
+        """Draw account pairs that all credit the fee account."""
         return np.stack((self._partners_of(FEES, count), np.full(count, FEES)), axis=1)
 
     def hot_debit(self, count: int) -> Numbers:
-        """One account pays everybody."""
+        """Draw account pairs that all debit the payer account."""
         return np.stack((np.full(count, PAYER), self._partners_of(PAYER, count)), axis=1)
 
     def _partnered(self, debit: Numbers) -> Numbers:
-        """Give each payer another account: of another group or its own, as the shares say."""
+        """Choose a payee for each payer, in the same or another group according to the configured share."""
         crossing = self._crosses(len(debit), self._shares.crossing)
         credit = (debit + 1 + self._rng.integers(0, len(self._groups) - 1, len(debit))) % len(self._groups)
         for _ in self._tries():
@@ -119,7 +124,7 @@ class Mix:
         return wrong
 
     def _partners_of(self, hot: int, count: int) -> Numbers:
-        """Draw ordinary accounts for the hot one."""
+        """Draw `count` ordinary accounts as counterparties of the hot account."""
         drawn = self._rng.integers(0, len(self._groups), count)
         crossing = self._crosses(count, self._shares.hot_crossing)
         home = self._cast.groups[hot]
@@ -130,12 +135,12 @@ class Mix:
         return drawn + self._cast.ordinary.start
 
     def _tries(self) -> Iterator[None]:
-        """Let each account be looked at; raises RuntimeError for one more, as none fits."""
+        """Yield once per candidate account, and then raise RuntimeError because no candidate was suitable."""
         yield from itertools.repeat(None, len(self._groups) + 1)
         raise RuntimeError(NO_PARTNER)
 
     def _crosses(self, count: int, share: float) -> Numbers:
-        """Draw which transfers cross: 1, 0, or `_ANY`."""
+        """Draw whether each transfer crosses groups: 1, 0 or `_ANY`."""
         if share < 0:
             return np.full(count, _ANY)
         possible = len(set(self._cast.groups.tolist())) > 1

@@ -1,4 +1,4 @@
-"""The report as one HTML page: figures, plots and options in a file of its own, with nothing to load."""
+"""Renders the contention report as a self-contained HTML page with metrics, plots and options."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -17,12 +17,12 @@ QUANTILES: Final = (0.0, 50.0, 75.0, 90.0, 95.0, 97.5, 99.0, 99.5, 99.9, 99.95)
 def page(
     figures: Mapping[str, object], options: Mapping[str, object], ratios: Ratios | None, payroll: Payroll | None
 ) -> str:
-    """Return the whole document."""
-    sound = figures["differences"] == 0 and figures["books_balanced"]
-    verdict = (
-        "Every balance is what the answers add up to, and every group's books balance."
-        if sound
-        else "Balances differ from the answers: the figures are void."
+    """Return the report as an HTML document."""
+    is_valid = figures["differences"] == 0 and figures["books_balanced"]
+    summary = (
+        "Every balance matches the posted transfers, and every group passed its audit."
+        if is_valid
+        else "The balances do not match the posted transfers, so these results are invalid."
     )
     parts = [
         *(_ratios_part(ratios) if ratios else ()),
@@ -32,7 +32,7 @@ def page(
         "<h2>Options</h2>",
         named_values(options),
     ]
-    return document("What contention costs", verdict, parts, sound=bool(sound))
+    return document("What contention costs", summary, parts, sound=bool(is_valid))
 
 
 def _ratios_part(ratios: Ratios) -> list[str]:
@@ -42,7 +42,7 @@ def _ratios_part(ratios: Ratios) -> list[str]:
     ]
     return [
         "<h2>Rates of the mixes</h2><p>Each round has one slice of every mix, in another order each time.</p>",
-        plot(rates, Axes("round", "transfers a second")),
+        plot(rates, Axes("round", "transfers per second")),
         "<p>The same as ratios to the uniform mix of the same round; the figures are their medians.</p>",
         plot(quotients, Axes("round", "rate / uniform rate")),
     ]
@@ -56,7 +56,7 @@ def _payroll_part(payroll: Payroll) -> list[str]:
     quantiles = [Line(phase, _quantiles(payroll.samples[phase])) for phase in PHASES]
     band = Band("payrolls", *payroll.bounds_s)
     return [
-        "<h2>Live payments beside payrolls</h2><p>Latency from the moment at which a payment was due, by second.</p>",
+        "<h2>Live payments during payrolls</h2><p>Latency from each payment's scheduled start, by second.</p>",
         plot(seconds, Axes("seconds", "milliseconds", log_y=True, bands=[band])),
         "<p>Its distribution in each phase: at 1 nine, 90 % of the payments were faster; at 2 nines, 99 %.</p>",
         plot(quantiles, Axes("nines", "milliseconds", log_y=True)),
@@ -64,7 +64,7 @@ def _payroll_part(payroll: Payroll) -> list[str]:
 
 
 def _by_second(samples: Sequence[Sample], percent: float) -> list[tuple[float, float]]:
-    due, latency = np.array([one.due_s for one in samples]), np.array([one.latency_ms for one in samples])
+    due, latency = np.array([sample.due_s for sample in samples]), np.array([sample.latency_ms for sample in samples])
     seconds = np.floor(due)
     return [
         (float(second), float(np.percentile(latency[seconds == second], percent, method="higher")))
@@ -73,7 +73,7 @@ def _by_second(samples: Sequence[Sample], percent: float) -> list[tuple[float, f
 
 
 def _quantiles(samples: Sequence[Sample]) -> list[tuple[float, float]]:
-    latency = [one.latency_ms for one in samples]
+    latency = [sample.latency_ms for sample in samples]
     return [
         (-math.log10(1 - percent / 100), float(np.percentile(latency, percent, method="higher")))
         for percent in QUANTILES

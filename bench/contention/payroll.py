@@ -1,9 +1,8 @@
-"""The payroll: one employer credits 60,000 employees, again and again, while card and instant payments run on the same
-groups.
+"""The payroll workload: an employer repeatedly pays 60,000 employees while live payments use the same groups.
 
-Open loop: every live payment has a moment at which it is due, fixed beforehand, and its latency counts from there,
-whatever became of those before it. So a server that stalls cannot slow the load down and hide it. Live payments are
-single calls, as upstream services make them: instant transfers, and card reservations that are captured a little later.
+The load is open loop. Every live payment has a scheduled start, and its latency counts from that time, so a stalled
+server cannot hide the stall by slowing down the load. Live payments are single calls, as upstream services make them:
+instant transfers, and card reservations that are captured shortly afterwards.
 """
 
 import asyncio
@@ -30,74 +29,74 @@ EMPLOYEE_FUNDS: Final = 1_000_000
 WAGE_MAX: Final = 100
 WARM_UP_S: Final = 3.0
 TRIES_MAX: Final = 10_000
-"""Of finding somebody whom an employee can pay."""
+"""Most attempts to find a suitable payee for an employee."""
 PHASES: Final = ("before", "during", "after")
 
 
 class PayrollOptions(NamedTuple):
-    """How much is measured."""
+    """Rates and durations of the payroll workload."""
 
     live_per_s: float
-    """Live payments, captures included."""
+    """Live payments per second, including captures."""
     payroll_per_s: float
-    """Wages, while a payroll runs; it begins anew when all employees have been paid."""
+    """Wage payments per second. The payroll starts again after all employees have been paid."""
     phase_s: float
-    """Length of the phases before and after."""
+    """Duration of the phases before and after the payrolls."""
     during_s: float
     cards: float
-    """The part of the payers who pay by card: a reservation and its capture, two live payments."""
+    """Share of payers who pay by card. A reservation and its capture count as two live payments."""
     crossing: float
-    """The part of live payments whose accounts live in two groups; wages cross as the employees happen to lie."""
+    """Share of live payments that cross groups. Wages cross groups according to account placement."""
     capture_s: float
-    """A reservation is captured so long after it was due."""
+    """Delay from a reservation's scheduled start to its capture."""
     in_flight: int
 
 
 class Sample(NamedTuple):
-    """One live payment."""
+    """Scheduled start and latency of one live payment."""
 
     due_s: float
-    """From the start of the phase before."""
+    """Scheduled start, relative to the start of the "before" phase."""
     latency_ms: float
 
 
 class Payroll(NamedTuple):
-    """What was seen."""
+    """Measurements of one payroll workload."""
 
     samples: dict[str, list[Sample]]
-    """Of each phase, in order of their due time."""
+    """Samples per phase, ordered by scheduled start."""
     bounds_s: tuple[float, float]
-    """When the payrolls began, and when their last batch was due."""
+    """Start and end of the payroll phase."""
     paid: Slice
     late_s: float
-    """How long after its due time the last batch of wages was answered."""
+    """Delay from the scheduled start of the last wage batch to its response."""
     payrolls: float
-    """How often all employees were paid."""
+    """Number of complete payrolls paid, including a fraction for the last one."""
     sent_again: int
 
     def percentile_ms(self, phase: str, percent: float) -> float:
-        """A percentile of the latency of a phase's live payments."""
-        return float(np.percentile([one.latency_ms for one in self.samples[phase]], percent, method="higher"))
+        """Return a latency percentile of the live payments in one phase."""
+        return float(np.percentile([sample.latency_ms for sample in self.samples[phase]], percent, method="higher"))
 
     @property
     def p99_during_over_before(self) -> float:
-        """What the payroll costs the live traffic."""
+        """The p99 latency of live payments during the payrolls, divided by the p99 before them."""
         return self.percentile_ms("during", 99) / self.percentile_ms("before", 99)
 
 
 class _Due(NamedTuple):
-    """A live payment to be made."""
+    """A live payment and its scheduled start."""
 
     at_s: float
     row: Words
-    """Shape (1, 16)."""
+    """The packed transfer, shape (1, 16)."""
     number: int
     after: int | None
-    """The number of the reservation that it captures."""
+    """Number of the reservation that this payment captures, if any."""
 
 
 class PayrollRun:
-    """One measurement, on funded employees."""
+    """Runs the payroll workload once."""
 
     def __init__(self, sender: Sender, cast: Cast, mix: Mix, moved: Moved, options: PayrollOptions, seed: int) -> None:
         self._sender, self._cast, self._mix, self._moved, self._options = sender, cast, mix, moved, options
@@ -109,7 +108,7 @@ class PayrollRun:
         self._outcomes: list[Outcomes] = []
 
     async def run(self) -> Payroll:
-        """Fund, warm up, and measure before, during and after; raises RuntimeError if a payment is refused."""
+        """Fund the accounts, warm up, and measure all three phases. Raise RuntimeError if a payment is refused."""
         options = self._options
         wages = self._wages()
         await self._fund(wages)
@@ -122,14 +121,16 @@ class PayrollRun:
         self._moved.add([np.concatenate(self._rows)], [np.concatenate(self._outcomes)])
         ordered = sorted(self._samples)
         bounds = {"before": (0.0, starts_s), "during": (starts_s, ends_s), "after": (ends_s, ends_s + options.phase_s)}
-        samples = {name: [one for one in ordered if begin <= one.due_s < end] for name, (begin, end) in bounds.items()}
-        if empty := [name for name, of_phase in samples.items() if not of_phase]:
+        samples = {
+            name: [sample for sample in ordered if begin <= sample.due_s < end] for name, (begin, end) in bounds.items()
+        }
+        if empty := [name for name, phase_samples in samples.items() if not phase_samples]:
             raise RuntimeError(f"no live payment was due {empty[0]} the payrolls: choose a higher --live-rate")
-        times = paid.rows / len(self._cast.employees)
-        return Payroll(samples, (starts_s, ends_s), paid, late_s, times, self._sender.sent_again - sent_again)
+        payroll_count = paid.rows / len(self._cast.employees)
+        return Payroll(samples, (starts_s, ends_s), paid, late_s, payroll_count, self._sender.sent_again - sent_again)
 
     async def _fund(self, wages: list[Words]) -> None:
-        """Give every employee something to spend, and the employer the wages."""
+        """Fund every employee, and give the employer enough to pay the wages."""
         employees = np.array(self._cast.employees)
         pairs = np.stack((np.full(len(employees), BANK), employees), axis=1)
         batches = [
@@ -143,7 +144,7 @@ class PayrollRun:
         self._moved.add(batches, done.outcomes)
 
     def _wages(self) -> list[Words]:
-        """Make the wages of as many payrolls as fit in the phase."""
+        """Build enough wage batches to fill the payroll phase."""
         count = max(1, int(self._options.payroll_per_s * self._options.during_s))
         employees = np.resize(np.array(self._cast.employees), count)
         pairs = np.stack((np.full(count, EMPLOYER), employees), axis=1)
@@ -153,7 +154,7 @@ class PayrollRun:
         ]
 
     async def _pay(self, wages: list[Words], start: float) -> tuple[Slice, float]:
-        """Pay, batch after batch at its time; return with how late the last answer was."""
+        """Post the wage batches on schedule. Return the result and the delay of the last response."""
         await asyncio.sleep(start - time.perf_counter())
         rate = self._options.payroll_per_s
         paid = await post_all(self._sender, wages, in_flight=BATCHES_IN_FLIGHT_MAX, rate=rate)
@@ -164,22 +165,22 @@ class PayrollRun:
     # -- live payments
 
     def _live(self, length_s: float) -> list[_Due]:
-        """Make all live payments, by due time: arrivals at random, at the rate that is wanted."""
+        """Schedule the live payments with random arrivals at the configured rate, ordered by start time."""
         options = self._options
         count = int(options.live_per_s * length_s / (1 + options.cards))
-        at_s = np.sort(self._rng.random(count) * length_s) - WARM_UP_S
+        start_times_s = np.sort(self._rng.random(count) * length_s) - WARM_UP_S
         by_card = self._rng.random(count) < options.cards
-        found: list[_Due] = []
+        payments: list[_Due] = []
         for number in range(count):
-            payment = _Due(float(at_s[number]), self._payment(card=bool(by_card[number])), number, None)
-            found.append(payment)
+            payment = _Due(float(start_times_s[number]), self._payment(card=bool(by_card[number])), number, None)
+            payments.append(payment)
             if by_card[number]:
                 captured_s = payment.at_s + options.capture_s
-                found.append(_Due(captured_s, self._mix.committing(payment.row), count + number, number))
-        return sorted(found, key=lambda one: (one.at_s, one.number))
+                payments.append(_Due(captured_s, self._mix.committing(payment.row), count + number, number))
+        return sorted(payments, key=lambda scheduled: (scheduled.at_s, scheduled.number))
 
     def _payment(self, *, card: bool) -> Words:
-        """Let an employee pay another one, or reserve money for a merchant."""
+        """Build a payment to another employee, or a card reservation for a merchant."""
         groups, payers = self._cast.groups, self._cast.employees
         payees = self._cast.merchants if card else payers
         crosses = self._many_groups and self._rng.random() < self._options.crossing
@@ -194,24 +195,24 @@ class PayrollRun:
         return reserving(row) if card else row
 
     async def _serve(self, live: list[_Due], started: float) -> None:
-        """Begin every payment when it is due, and wait for all of them."""
+        """Start each payment at its scheduled time, and wait for all of them."""
         loop = asyncio.get_running_loop()
-        self._ended = {one.number: loop.create_future() for one in live}
-        gc.freeze()  # a pause of the caller, of 50 ms and more, would count as the engine's
+        self._ended = {payment.number: loop.create_future() for payment in live}
+        # Garbage collection can pause this process for over 50 ms, which would count as engine latency.
+        gc.freeze()
         running: set[asyncio.Task[None]] = set()
-        for one in live:
-            wait_s = started + one.at_s - time.perf_counter()
+        for payment in live:
+            wait_s = started + payment.at_s - time.perf_counter()
             if wait_s > 0:
                 await asyncio.sleep(wait_s)
-            task = asyncio.create_task(self._make(one, started))
+            task = asyncio.create_task(self._make(payment, started))
             running.add(task)
             task.add_done_callback(partial(self._made, running))
         await asyncio.gather(*running)
 
     @staticmethod
     def _made(running: "set[asyncio.Task[None]]", task: "asyncio.Task[None]") -> None:
-        """Forget a payment that was made: what is kept is what a collection of garbage goes through. One that failed
-        stays, to be raised."""
+        """Drop a successful task to keep garbage collection cheap. Keep a failed task, so that its error is raised."""
         if not task.cancelled() and task.exception() is None:
             running.discard(task)
 
@@ -229,8 +230,8 @@ class PayrollRun:
 
 
 def require_posted(outcomes: Iterable[Outcomes]) -> None:
-    """Raise RuntimeError unless everything was posted."""
-    for of_rows in outcomes:
-        wrong = of_rows[of_rows != Outcome.POSTED]
+    """Raise RuntimeError unless every transfer was posted."""
+    for row_outcomes in outcomes:
+        wrong = row_outcomes[row_outcomes != Outcome.POSTED]
         if len(wrong):
             raise RuntimeError(f"{len(wrong)} transfers were not posted: outcomes {np.unique(wrong).tolist()}")

@@ -1,7 +1,7 @@
-"""Rates of the mixes as ratios to the uniform one: slices of all of them in turn, on the same cluster, in the same run.
+"""Measures the rate of each traffic mix relative to the uniform mix, on one cluster in one run.
 
-A machine's speed drifts while a benchmark runs. So each round has one slice of every mix, in another order each time,
-and what is reported is the median over the rounds of a mix's rate by the uniform rate of the same round.
+A machine's speed drifts during a benchmark. Each round therefore runs a short slice of every mix, in rotating order.
+The reported value is the median over all rounds of a mix's rate divided by the uniform rate in the same round.
 """
 
 import statistics
@@ -27,52 +27,53 @@ WARM_UP_BATCHES: Final = 4
 SLICE_BATCHES_MIN: Final = 3
 SLICE_BATCHES_MAX: Final = 64
 SPARE_ONE_IN: Final = 2
-"""So much more than the rounds spend is there while they run: funds are ample to the end."""
+"""The limited account gets a surplus of 1/N of its planned spending, so that it never runs out during the rounds."""
 LAST_STRETCH_PART: Final = 2
-"""Of the last stretch, about one transfer in so many finds money."""
+"""In the final phase, the limited account has funds for about one in this many transfers."""
 
 
 class RatioOptions(NamedTuple):
-    """How much is measured."""
+    """Mixes, durations and rates of the ratio measurement."""
 
     mixes: tuple[str, ...]
-    """Beside the uniform one."""
+    """Mixes to measure in addition to the uniform mix."""
     rounds: int
     slice_s: float
     batch_rows: int
     in_flight: int
     rate: float
-    """Rows a second, of every mix; 0: as fast as they go."""
+    """Target rows per second for every mix, or 0 for full speed."""
 
 
 class Ratios(NamedTuple):
-    """What was measured."""
+    """Measured rates of all mixes."""
 
     per_s: dict[str, list[float]]
-    """Of each mix, the rate in each round."""
+    """For each mix, the rate in each round."""
     crossing: dict[str, float]
-    """Of each mix, the part of what the groups decided meanwhile that was decided by steps, by their journals: moves
-    between buckets are among it."""
+    """For each mix, the share of cross-group rows in the journals, including transfers between buckets."""
     last_stretch: Slice | None
-    """Of hot-debit-limited: until the money is gone, and on for as long again."""
+    """The final hot-debit-limited slice, in which the account runs out of money about halfway through."""
     last_uniform: Slice | None
-    """Beside it."""
+    """The uniform slice that serves as the baseline for `last_stretch`."""
     refused: int
-    """Transfers of the last stretch that found no money."""
+    """Number of transfers in the final slice that were refused for insufficient funds."""
     left: int
-    """What the limited account has then, minor units: less than the largest transfer asks for, if all goes well."""
+    """Final balance of the limited account in minor units. It should be less than the largest transfer."""
 
     def ratio(self, mix: str) -> float:
-        """The median over the rounds."""
+        """Return the median over all rounds of the mix's ratio to the uniform rate."""
         return statistics.median(self.of_rounds(mix))
 
     def of_rounds(self, mix: str) -> list[float]:
-        """In each round: the mix's rate by the uniform one."""
-        return [one / other for one, other in zip(self.per_s[mix], self.per_s[UNIFORM], strict=True)]
+        """Return the mix's rate divided by the uniform rate, for each round."""
+        return [
+            mix_rate / uniform_rate for mix_rate, uniform_rate in zip(self.per_s[mix], self.per_s[UNIFORM], strict=True)
+        ]
 
 
 class Rounds:
-    """One measurement."""
+    """Runs the rounds of the ratio measurement."""
 
     def __init__(
         self, sender: Sender, books: Books, journals: Journals, mix: Mix, moved: Moved, options: RatioOptions
@@ -86,10 +87,10 @@ class Rounds:
         counts = {name: await self._batches_a_slice(name) for name in names}
         rows = dict.fromkeys(names, JournalRows())
         slices = {name: [self._batches(name, counts[name]) for _ in range(self._options.rounds)] for name in names}
-        spent = [batch for one in slices.get(LIMITED, ()) for batch in one]
+        spent = [batch for mix_slice in slices.get(LIMITED, ()) for batch in mix_slice]
         await self._fund(spent + spent[::SPARE_ONE_IN])
         if LIMITED in names:
-            await self._post(self._batches(LIMITED, 1))  # so that its money is where it is spent
+            await self._post(self._batches(LIMITED, 1))  # Moves the funds to the buckets that will spend them.
         per_s: dict[str, list[float]] = {name: [] for name in names}
         for number in range(self._options.rounds):
             for name in (*names[number % len(names) :], *names[: number % len(names)]):
@@ -97,19 +98,19 @@ class Rounds:
                 per_s[name].append((await self._post(slices[name][number])).per_s)
                 rows[name] += await self._journals.rows() - before
                 print(f"round {number + 1}: {name} at {per_s[name][-1]:,.0f} transfers a second", file=sys.stderr)
-        crossing = {name: of_mix.crossing_share for name, of_mix in rows.items()}
+        crossing = {name: mix_rows.crossing_share for name, mix_rows in rows.items()}
         if LIMITED not in names:
             return Ratios(per_s, crossing, None, None, 0, 0)
-        beside = await self._post(self._batches(UNIFORM, counts[UNIFORM]))
+        baseline = await self._post(self._batches(UNIFORM, counts[UNIFORM]))
         last = self._batches(LIMITED, counts[LIMITED])
         await self._take_back()
         await self._fund(last[::LAST_STRETCH_PART])
         stretch = await self._post(last, may_refuse=True)
         refused = sum(int((outcomes != Outcome.POSTED).sum()) for outcomes in stretch.outcomes)
-        return Ratios(per_s, crossing, stretch, beside, refused, int(self._moved.change[PAYER]))
+        return Ratios(per_s, crossing, stretch, baseline, refused, int(self._moved.change[PAYER]))
 
     async def _batches_a_slice(self, name: str) -> int:
-        """Warm up; return how many batches of a mix take about `slice_s`."""
+        """Warm up, and return the number of batches of the mix that take about `slice_s`."""
         rate = self._options.rate
         for _ in range(WARM_UPS):
             batches = self._batches(name, WARM_UP_BATCHES)
@@ -117,26 +118,26 @@ class Rounds:
                 await self._fund(batches)
             done = await self._post(batches)
             rate = self._options.rate or done.per_s
-        wanted = round(rate * self._options.slice_s / self._options.batch_rows)
-        return min(max(wanted, SLICE_BATCHES_MIN), SLICE_BATCHES_MAX)
+        batch_count = round(rate * self._options.slice_s / self._options.batch_rows)
+        return min(max(batch_count, SLICE_BATCHES_MIN), SLICE_BATCHES_MAX)
 
     def _batches(self, name: str, count: int) -> list[Words]:
         return [self._mix.batch(name, self._options.batch_rows) for _ in range(count)]
 
     async def _fund(self, batches: Sequence[Words]) -> None:
-        """Give the limited account what these batches spend."""
+        """Fund the limited account with the total amount of these batches."""
         money = sum(int(batch[:, 6].sum()) for batch in batches)
         if money:
             await self._post([self._mix.between(np.array([[BANK, PAYER]]), np.array([money]))])
 
     async def _take_back(self) -> None:
-        """Leave the limited account with nothing."""
+        """Move the limited account's remaining balance back to the bank."""
         left = int(self._moved.change[PAYER])
         if left:
             await self._post([self._mix.between(np.array([[PAYER, BANK]]), np.array([left]))])
 
     async def _post(self, batches: Sequence[Words], *, may_refuse: bool = False) -> Slice:
-        """Post a slice; its time ends when nothing of it is on its way any more, or the next mix would pay for it."""
+        """Post a slice and time it until all its transactions finish, so that the next mix does not bear their cost."""
         started = time.perf_counter()
         done = await post_all(self._sender, batches, in_flight=self._options.in_flight, rate=self._options.rate)
         await self._books.until_settled()
@@ -146,5 +147,5 @@ class Rounds:
         allowed = (Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS) if may_refuse else (Outcome.POSTED,)
         wrong = outcomes[~np.isin(outcomes, allowed)]
         if len(wrong):
-            raise RuntimeError(f"{len(wrong)} transfers ended otherwise: outcomes {np.unique(wrong).tolist()}")
+            raise RuntimeError(f"{len(wrong)} transfers had unexpected outcomes: {np.unique(wrong).tolist()}")
         return done

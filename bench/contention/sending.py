@@ -1,4 +1,4 @@
-"""Sending batches and single transfers until their outcome is known: the same ids again after every fault."""
+"""Sends batches until their outcomes are known, retrying with the same ids after every fault."""
 
 import asyncio
 import time
@@ -21,13 +21,13 @@ AGAIN: Final = frozenset(
 )
 PAUSE_S: Final = 0.02
 KNOWN_S_MAX: Final = 60.0
-"""Whose outcome is not known after so long makes the run void."""
+"""Deadline for learning a batch's outcomes. Exceeding it invalidates the run."""
 
 Outcomes = npt.NDArray[np.uint16]
 
 
 class Sender:
-    """A channel to a router. Counts what had to be sent again."""
+    """Posts packed batches to a router and counts the retries."""
 
     def __init__(self, address: str) -> None:
         self._channel = open_channel(address)
@@ -39,17 +39,17 @@ class Sender:
         await self._channel.close()
 
     async def post(self, packed: bytes) -> Outcomes:
-        """Return the outcome of each packed record; raises RuntimeError if one stays unknown for too long."""
+        """Post packed records and return their outcomes. Raise RuntimeError if an outcome stays unknown too long."""
         until_s = time.monotonic() + KNOWN_S_MAX
         attempt = 1
         while time.monotonic() < until_s:
-            answer = await self._answer(packed, attempt)
-            if answer is not None and not answer.faults:
-                return np.frombuffer(answer.packed_results, RESULT)["outcome"]
+            response = await self._answer(packed, attempt)
+            if response is not None and not response.faults:
+                return np.frombuffer(response.packed_results, RESULT)["outcome"]
             attempt += 1
             self.sent_again += 1
             await asyncio.sleep(PAUSE_S)
-        raise RuntimeError(f"a batch has no outcome after {KNOWN_S_MAX:g} s and {attempt - 1} attempts: {answer}")
+        raise RuntimeError(f"a batch has no outcome after {KNOWN_S_MAX:g} s and {attempt - 1} attempts: {response}")
 
     async def _answer(self, packed: bytes, attempt: int) -> PostTransfersResponse | None:
         try:
@@ -62,21 +62,21 @@ class Sender:
 
 
 class Slice(NamedTuple):
-    """What one run of batches did."""
+    """Row count, duration and outcomes of one series of batches."""
 
     rows: int
     seconds: float
     outcomes: list[Outcomes]
-    """Of each batch, in order."""
+    """The outcomes of each batch, in order."""
 
     @property
     def per_s(self) -> float:
-        """Rows a second."""
+        """Rows per second."""
         return self.rows / self.seconds
 
 
 async def post_all(sender: Sender, batches: Sequence[Words], *, in_flight: int, rate: float = 0.0) -> Slice:
-    """Send batches, `in_flight` calls at a time: as fast as they go, or `rate` rows a second where that is above 0."""
+    """Send batches with `in_flight` concurrent calls, at `rate` rows per second or at full speed if `rate` is 0."""
     packed = [batch.tobytes() for batch in batches]
     outcomes: list[Outcomes] = [np.empty(0, np.uint16)] * len(batches)
     due_s = _due(batches, rate)
@@ -93,7 +93,7 @@ async def post_all(sender: Sender, batches: Sequence[Words], *, in_flight: int, 
 
 
 def _due(batches: Sequence[Words], rate: float) -> list[float]:
-    """Return when each batch is to be sent, seconds from the start."""
+    """Return the scheduled start of each batch, in seconds from the start of the run."""
     if rate <= 0:
         return [0.0] * len(batches)
     return [float(rows / rate) for rows in np.cumsum([0, *map(len, batches[:-1])])]

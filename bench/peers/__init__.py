@@ -1,1 +1,1 @@
-"""This engine beside those that people choose instead, by the same mixes, in turns, on the same machine."""
+"""Compares this engine with alternative ledgers, using the same workloads on the same machine."""

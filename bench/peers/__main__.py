@@ -1,4 +1,4 @@
-"""`python -m bench.peers`: its command, where the libraries are that it needs."""
+"""Entry point of `python -m bench.peers`, which first checks that the optional dependencies are installed."""
 
 from apps.common.extras import import_extra
 from bench.cluster import run_benchmark

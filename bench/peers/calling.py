@@ -1,6 +1,6 @@
-"""Callers that block, each in a process of its own, as most services are written.
+"""Runs blocking callers, each in its own process, as most services are written.
 
-They are forked from a process that has loaded the clients and connected nowhere: a start costs no import.
+The processes are forked from a server that has imported the clients but opened no connection, so they start quickly.
 """
 
 import multiprocessing
@@ -15,24 +15,26 @@ from bench.peers.peer import DEADLINE_S, Peer
 from engine.core.records import Words
 
 START_S: Final = 0.1
-"""From the word to start until the first call: every process has heard it by then."""
+"""Delay from the start signal to the first call, so that every process has received the signal."""
 WARM_UP_POSTS: Final = 20
-"""Of each process, before the clock starts: our client finds its quickest way within them."""
+"""Untimed posts per process, enough for the engine's client to settle on its fastest transport."""
 PRELOADED: Final = ("bench.peers.calling", "bench.peers.engine", "bench.peers.postgres", "bench.peers.tigerbeetle")
 
 
 class _Share(NamedTuple):
-    """What one process does."""
+    """The work assigned to one caller process."""
 
     peer: Peer
     words: Words
     pace: Pace
     number: int
-    """Of the caller, from 0 on."""
+    """Zero-based index of the caller."""
     callers: int
 
 
 class _Made(NamedTuple):
+    """The measurements that a caller process sends back."""
+
     steps: int
     ended_s: float
     latencies: bytes
@@ -41,7 +43,7 @@ class _Made(NamedTuple):
 
 
 class _Caller:
-    """A process, seen from the benchmark."""
+    """The benchmark's handle on one caller process."""
 
     def __init__(self, context: "multiprocessing.context.ForkServerContext", share: _Share) -> None:
         self._pipe, other = context.Pipe()
@@ -53,26 +55,29 @@ class _Caller:
         self._pipe.send(started_s)
 
     def receive(self, wait_s: float) -> Any:
-        """Return what it says next; raises RuntimeError if it says nothing, or what it raised."""
+        """Return the process's next message. Re-raise its error, or raise RuntimeError on a timeout or exit."""
         if not self._pipe.poll(wait_s):
-            raise RuntimeError(f"a caller has said nothing for {wait_s:g} s: look at the servers")
+            raise RuntimeError(f"a caller has not responded for {wait_s:g} s: check the servers")
         try:
-            told = self._pipe.recv()
+            message = self._pipe.recv()
         except EOFError:
-            raise RuntimeError("a caller's process ended without a word: what it printed says why") from None
-        if isinstance(told, BaseException):
-            raise told
-        return told
+            raise RuntimeError("a caller process exited without a result: see its output for the cause") from None
+        if isinstance(message, BaseException):
+            raise message
+        return message
 
     def close(self) -> None:
-        """End the process, which has told everything, or is waited for no more."""
+        """Terminate the process."""
         self._pipe.close()
         self._process.terminate()
         self._process.join(DEADLINE_S)
 
 
 def call(peer: Peer, mix: Mix, words: Words, pace: Pace) -> Sent:
-    """Post these transfers, a share by each caller, until the time is over; raises `NotPosted`."""
+    """Divide the transfers among blocking callers and post until time runs out.
+
+    Raise RuntimeError if a caller fails.
+    """
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(list(PRELOADED))
     shares = [words[number :: mix.callers] for number in range(mix.callers)]
@@ -83,36 +88,36 @@ def call(peer: Peer, mix: Mix, words: Words, pace: Pace) -> Sent:
         started_s = time.perf_counter() + START_S
         for caller in callers:
             caller.send(started_s)
-        made = [caller.receive(pace.seconds + DEADLINE_S) for caller in callers]
+        reports = [caller.receive(pace.seconds + DEADLINE_S) for caller in callers]
     finally:
         for caller in callers:
             caller.close()
     latencies = histogram()
-    for one in made:
-        latencies.decode_and_add(one.latencies)
+    for report in reports:
+        latencies.decode_and_add(report.latencies)
     return Sent(
-        tuple(one.steps for one in made),
-        max(one.ended_s for one in made) - started_s,
+        tuple(report.steps for report in reports),
+        max(report.ended_s for report in reports) - started_s,
         latencies,
-        sum(one.cpu_s for one in made),
+        sum(report.cpu_s for report in reports),
     )
 
 
 def _call(pipe: Connection, share: _Share) -> None:
-    """Be a caller: connect, say so, wait for the word to start, and tell what came of it."""
+    """Run one caller process: connect, report readiness, wait for the start signal, post, and send the results."""
     end_at_once()
     try:
         calls = [share.peer.prepared(share.words[row : row + 1]) for row in range(len(share.words))]
         with share.peer.blocking_caller() as post:
-            for one in calls[:WARM_UP_POSTS]:
-                post(one)
+            for request in calls[:WARM_UP_POSTS]:
+                post(request)
             pipe.send("ready")
             started_s = pipe.recv()
             _sleep_until(started_s)
             cpu_s, latencies_s = time.process_time(), []
-            for begins_s, one in share.pace.timely(started_s, calls[WARM_UP_POSTS:], share.number, share.callers):
+            for begins_s, request in share.pace.timely(started_s, calls[WARM_UP_POSTS:], share.number, share.callers):
                 _sleep_until(begins_s)
-                post(one)
+                post(request)
                 latencies_s.append(time.perf_counter() - begins_s)
             ended_s, cpu_s = time.perf_counter(), time.process_time() - cpu_s
         pipe.send(

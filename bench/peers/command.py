@@ -1,9 +1,9 @@
-"""`make bench-peers`: this engine beside PostgreSQL, and TigerBeetle where you have it, by the same mixes.
+"""`make bench-peers`: compares this engine with PostgreSQL and, optionally, TigerBeetle.
 
-Each measurement starts new servers, three replicas of each system with every acknowledged write synced, and the systems
-take turns. Callers use each system's own Python client. First they go as fast as they are answered, then at fixed rates
-up to the one that is not kept, with each call's latency from the moment at which it was due. After each run every
-balance is compared with what the transfers add up to.
+The systems take turns. Each measurement starts three new replicas that sync every acknowledged write, and callers use
+the system's own Python client. Callers first run at full speed. They then run at rising fixed rates until the system
+cannot keep up, with latency measured from each call's scheduled start. After each run, every balance is compared with
+the sum of the transfers.
 """
 
 import argparse
@@ -39,14 +39,14 @@ TIGERBEETLE: Final = "tigerbeetle"
 CALLERS: Final = {OURS: EnginePeer, STANDARD_GRPC: StandardGrpcPeer}
 SYSTEMS: Final = (*CALLERS, POSTGRESQL)
 FOLDER_MODE: Final = 0o755
-"""PostgreSQL's servers do not run as root, and have to reach theirs."""
+"""Mode of the data folder, which PostgreSQL must be able to enter as a non-root user."""
 
 
 def main() -> None:
-    """Measure in turns, and print one line."""
+    """Measure each system in turn and print the JSON line."""
     options, machine = _options(), MachineRun()
-    systems, page_of = _systems(options), report_folder(options.report) / "peers.html"
-    print(f"the plots are in {page_of}, renewed after each run", file=sys.stderr)
+    systems, page_path = _systems(options), report_folder(options.report) / "peers.html"
+    print(f"the plots are in {page_path} and are updated after each run", file=sys.stderr)
     runs: dict[str, dict[str, list[Run]]] = {}
     line = ""
     for number in range(options.rounds):
@@ -63,11 +63,11 @@ def main() -> None:
         sys.exit(f"nothing was measured: {STANDARD_GRPC} needs --mixes callers or alone, and --server this engine")
     print(line)
     if differences(runs):
-        sys.exit("balances differ from the transfers: the figures above are void")
+        sys.exit("the balances do not match the posted transfers, so the results above are invalid")
 
 
 def _report(runs: Runs, state: Mapping[str, object], options: argparse.Namespace) -> str:
-    """Write what is known so far, so that a run that is ended early leaves it; return the line of figures."""
+    """Write the results so far, so that they survive an interrupted run, and return the JSON line."""
     line, folder = json.dumps({**state, **figures_of(runs)}), Path(options.report)
     (folder / "peers.json").write_text(line + "\n")
     (folder / "peers.html").write_text(page(runs, state, vars(options), differences(runs)))
@@ -75,31 +75,31 @@ def _report(runs: Runs, state: Mapping[str, object], options: argparse.Namespace
 
 
 def _systems(options: argparse.Namespace) -> dict[str, System]:
-    """Return what is measured, by name."""
+    """Return the systems to measure, by name."""
     certificates = Certificates(options.ca, options.cert, options.key)
-    shown = certificates if any(certificates) else None
+    client_certificates = certificates if any(certificates) else None
     if options.server:
-        require_server(options.server, shown)
-    found: dict[str, System] = {}
+        require_server(options.server, client_certificates)
+    systems: dict[str, System] = {}
     for name in options.systems:
         if options.server:
             if name in CALLERS:
-                found[name] = RunningEngine(options.server, shown, CALLERS[name])
+                systems[name] = RunningEngine(options.server, client_certificates, CALLERS[name])
         elif name in CALLERS:
-            found[name] = Engine(CALLERS[name])
+            systems[name] = Engine(CALLERS[name])
         elif programs() is None:
             sys.exit(f"{NOT_INSTALLED}; or leave it out: --systems {OURS}")
         else:
-            found[name] = Postgres()
+            systems[name] = Postgres()
     if options.tigerbeetle is not None:
         from bench.peers.tigerbeetle import TigerBeetle  # noqa: PLC0415 - its client is needed by nobody else
 
-        found[TIGERBEETLE] = TigerBeetle(program(options.tigerbeetle))
-    return found
+        systems[TIGERBEETLE] = TigerBeetle(program(options.tigerbeetle))
+    return systems
 
 
 def _measured(system: System, mix: str, options: argparse.Namespace, *, rung_s: float) -> Run:
-    # Accounts of a cluster that goes on running have to be new each time.
+    # An existing cluster keeps its accounts, so each run needs new account ids.
     seed = time.time_ns() if options.server else options.seed
     with tempfile.TemporaryDirectory(prefix="bench-peers-") as name:
         folder = Path(name)
@@ -112,30 +112,30 @@ def _measured(system: System, mix: str, options: argparse.Namespace, *, rung_s: 
 def _options() -> argparse.Namespace:
     parser = parser_of("bench.peers", __doc__)
     parser.add_argument(
-        "--mixes", type=some_of("mix", MIXES), default=",".join(MIXES), help="some of these, with commas between"
+        "--mixes", type=some_of("mix", MIXES), default=",".join(MIXES), help="comma-separated mixes to run"
     )
     parser.add_argument(
         "--systems",
         type=some_of("system", SYSTEMS),
         default=",".join(SYSTEMS),
-        help="likewise; standard-grpc: this engine, called by what gRPC generates from the proto, where callers block",
+        help="comma-separated systems; standard-grpc is this engine called through generated blocking gRPC stubs",
     )
     parser.add_argument("--tigerbeetle", type=Path, help="the binary of TigerBeetle, to measure it too")
-    parser.add_argument("--server", help="HOST:PORT of a running cluster, measured alone; the accounts stay there")
-    parser.add_argument("--ca", type=Path, help="of a secure cluster: its authority's certificate")
+    parser.add_argument("--server", help="HOST:PORT of a running cluster to measure alone; test accounts stay there")
+    parser.add_argument("--ca", type=Path, help="CA certificate of a secure cluster")
     parser.add_argument("--cert", type=Path, help="your certificate")
     parser.add_argument("--key", type=Path, help="its key")
-    parser.add_argument("--rounds", type=at_least(1), default=3, help="each mix runs on each system once in each")
-    parser.add_argument("--seconds", type=some_seconds, default=6.0, help="as fast as they go, in each round")
-    parser.add_argument("--rung-s", type=seconds, default=3.0, help="at each rate of the last round's ramp; 0: no ramp")
+    parser.add_argument("--rounds", type=at_least(1), default=3, help="rounds; each runs every mix on every system")
+    parser.add_argument("--seconds", type=some_seconds, default=6.0, help="seconds at full speed per round")
+    parser.add_argument("--rung-s", type=seconds, default=3.0, help="seconds per rate of the final ramp; 0 skips it")
     parser.add_argument(
         "--rates",
         type=rates,
         default="",
-        help="of the ramp, transfers a second, such as 500,1000; none: parts of the most",
+        help="ramp rates per second, such as 500,1000; default: fractions of the peak rate",
     )
     parser.add_argument("--accounts", type=at_least(2), default=10_000, help="without limits")
-    parser.add_argument("--seed", type=at_least(0), default=1, help="of accounts and amounts")
+    parser.add_argument("--seed", type=at_least(0), default=1, help="random seed for accounts and amounts")
     parser.add_argument("--report", default=".build/bench", help="folder for the JSON line and the page")
     options = parser.parse_args()
     if options.server and options.tigerbeetle:

@@ -1,4 +1,4 @@
-"""This engine: a cluster that `posting-engine up` starts, or one that runs already; callers use the Python client."""
+"""Adapter for this engine in the comparison benchmark, on a new or an already running cluster."""
 
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
@@ -25,7 +25,7 @@ ANSWER_S_MAX: Final = 10.0
 
 
 class Certificates(NamedTuple):
-    """Files that a secure cluster wants to see."""
+    """Paths of the TLS files needed to call a secure cluster."""
 
     ca: Path | None = None
     cert: Path | None = None
@@ -33,7 +33,7 @@ class Certificates(NamedTuple):
 
 
 class Single(NamedTuple):
-    """One transfer, as a service has it."""
+    """The fields of one transfer, as a service would pass them to the client."""
 
     id: bytes
     debit: bytes
@@ -42,17 +42,17 @@ class Single(NamedTuple):
 
 
 class EnginePeer:
-    """The engine behind a router's address."""
+    """Calls the engine through a router with the Python client."""
 
     def __init__(self, address: str, certificates: Certificates | None = None) -> None:
         self._address, self._certificates = address, certificates
 
     def _credentials(self) -> grpc.ChannelCredentials | None:
-        """Read them where they are used: gRPC's own object cannot go to another process."""
+        """Load the credentials on demand, because gRPC credential objects cannot be sent to another process."""
         return None if self._certificates is None else credentials_of(*self._certificates)
 
     def prepared(self, words: Words) -> Call:
-        """Return packed records, or one transfer."""
+        """Convert rows into packed records, or into a `SingleTransfer` if there is only one row."""
         if len(words) > 1:
             return words.tobytes()
         row = words[0]
@@ -60,7 +60,7 @@ class EnginePeer:
 
     @asynccontextmanager
     async def callers(self, count: int) -> AsyncIterator[Sequence[Poster]]:
-        """Let all callers share one client, as it is meant."""
+        """Yield `count` callers that share one client, which is the intended usage."""
         async with AsyncClient(self._address, credentials=self._credentials(), timeout_s=DEADLINE_S) as client:
 
             async def post(call: Call) -> None:
@@ -85,26 +85,30 @@ class EnginePeer:
             yield post
 
     async def create_accounts(self, ids: Ids) -> None:
-        """Create them; raises RuntimeError if one is there already."""
+        """Create the accounts. Raise RuntimeError if any account is not created."""
         channel, stub = open_stub(self._address, self._credentials())
         async with channel:
             await create_accounts(stub, ids, ledger=LEDGER)
 
     async def balances(self, ids: Ids) -> npt.NDArray[np.int64]:
-        """Read them, linearizable."""
+        """Read the net balances with linearizable reads."""
         channel, stub = open_stub(self._address, self._credentials())
         async with channel:
             return await balances(stub, ids)
 
 
 class StandardGrpcPeer(EnginePeer):
-    """The same engine, called as any language would: by code that gRPC generates from the proto."""
+    """Calls the engine through generated gRPC stubs, as a client in any other language would."""
 
     @contextmanager
     def blocking_caller(self) -> Iterator[BlockingPoster]:
         """Open a channel and post by the generated stub."""
-        shown = self._credentials()
-        opened = grpc.insecure_channel(self._address) if shown is None else grpc.secure_channel(self._address, shown)
+        credentials = self._credentials()
+        opened = (
+            grpc.insecure_channel(self._address)
+            if credentials is None
+            else grpc.secure_channel(self._address, credentials)
+        )
         with opened as channel:
             stub = posting_service_pb2_grpc.PostingServiceStub(channel)
 
@@ -118,9 +122,9 @@ class StandardGrpcPeer(EnginePeer):
                     kind=transfer_pb2.TRANSFER_KIND_POST,
                 )
                 request = posting_service_pb2.PostTransfersRequest(transfers=[transfer])
-                answer = stub.PostTransfers(request, timeout=DEADLINE_S)
-                if not answer.results or not 1 <= answer.results[0].outcome <= TOOK_EFFECT_MAX:
-                    raise NotPosted(str(answer))
+                response = stub.PostTransfers(request, timeout=DEADLINE_S)
+                if not response.results or not 1 <= response.results[0].outcome <= TOOK_EFFECT_MAX:
+                    raise NotPosted(str(response))
 
             yield post
 
@@ -137,51 +141,51 @@ class EngineServers:
         self._cluster, self.peer = cluster, peer
 
     def usage(self) -> Mapping[str, FamilyUsage]:
-        """Return it for each replica and router."""
+        """Return the resource usage of each replica and router."""
         cluster = self._cluster
         named = {f"replica {number}": pid for number, pid in enumerate(cluster.node_pids, 1)}
         named |= {f"router {number}": pid for number, pid in enumerate(cluster.router_pids, 1)}
         return {name: family_usage(pid) for name, pid in named.items()}
 
     def data_bytes(self) -> int:
-        """Sum all replicas' folders."""
+        """Return the disk space used by all replicas."""
         return self._cluster.data_bytes()
 
 
 class Engine:
-    """One group of three replicas and a router."""
+    """Starts this engine as one group of three replicas and a router."""
 
     def __init__(self, callers: type[EnginePeer] = EnginePeer) -> None:
         self._callers = callers
 
     @contextmanager
     def running(self, folder: Path) -> Iterator[EngineServers]:
-        """Start it by the product's own command."""
+        """Run the cluster with `posting-engine up` for the duration of the block."""
         with running_cluster(folder, replicas=3) as cluster:
             yield EngineServers(cluster, self._callers(cluster.router))
 
 
 def require_server(address: str, certificates: Certificates | None) -> None:
-    """Raise `EngineStopped`, which says what to do, unless a cluster with the ledger of the benchmarks answers."""
+    """Raise `EngineStopped` with advice unless the cluster responds and has the benchmark's ledger."""
     credentials = None if certificates is None else credentials_of(*certificates)
     with Server(address, ANSWER_S_MAX, credentials) as server:
         server.ledger(str(LEDGER))
 
 
 class RunningEngine:
-    """A cluster that runs already, of which only the address is known: what it uses, and on which disks, is not."""
+    """An existing cluster that is known only by its address, so its resource usage cannot be measured."""
 
     def __init__(self, address: str, certificates: Certificates | None, callers: type[EnginePeer] = EnginePeer) -> None:
         self.peer: Peer = callers(address, certificates)
 
     @contextmanager
     def running(self, folder: Path) -> Iterator["RunningEngine"]:
-        """Leave it running."""
+        """Yield this object without starting or stopping anything."""
         yield self
 
     def usage(self) -> Mapping[str, FamilyUsage]:
-        """Know nothing."""
+        """Return no usage, because the servers' processes are unknown."""
         return {}
 
     def data_bytes(self) -> None:
-        """Know nothing."""
+        """Return None, because the servers' data folders are unknown."""

@@ -1,4 +1,4 @@
-"""The mixes: what callers of such a system send, and how many of them at a time."""
+"""The workloads of the comparison benchmark: batch size, concurrency and account distribution."""
 
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -10,53 +10,53 @@ from bench.peers.peer import LEDGER, Ids
 from engine.core.records import Words
 
 HOT: Final = 0
-"""The number of the account that everybody pays in the mix `hot`."""
+"""Index of the account that receives every transfer in the `hot` mix."""
 _TOP_BIT: Final = np.uint64(1 << 63)
 
 
 class Mix(NamedTuple):
-    """One way to use a ledger."""
+    """One workload of the comparison benchmark."""
 
     title: str
     rows: int
-    """Transfers of a call."""
+    """Transfers per call."""
     callers: int
-    """Each has one call on its way."""
+    """Number of concurrent callers, each with one call in flight."""
     warm_up_steps: int
-    """Of the first, short run, which shows how many a longer one takes: those of all callers."""
+    """Total steps of the warm-up run, which is used to estimate how many steps the timed run needs."""
     blocking: bool = False
-    """Each caller is a process of its own with a blocking client; otherwise all share an event loop."""
+    """Whether each caller is a separate process with a blocking client. Otherwise all share one event loop."""
     is_hot: bool = False
     has_random_ids: bool = False
     holds: bool = False
-    """Every transfer is reserved first, then committed by a call of its own: both count."""
+    """Whether each transfer is reserved and then committed in a second call. Both count as transfers."""
 
     @property
     def rows_a_step(self) -> int:
-        """Transfers that a caller sends before it takes the next piece of work."""
+        """Number of transfers that a caller sends in one step."""
         return self.rows * (2 if self.holds else 1)
 
     def transfers(self, accounts: Ids, steps: int, first: int, rng: np.random.Generator) -> Words:
-        """Make the POSTs of so many steps, shape (steps * rows, 16), with ids from `first` on."""
+        """Build the POSTs for `steps` steps, with ids counting from `first`, shape (steps * rows, 16)."""
         count = steps * self.rows
         debit = rng.integers(1 if self.is_hot else 0, len(accounts), count)
         credit = (debit + 1 + rng.integers(0, len(accounts) - 1, count)) % len(accounts)
         if self.is_hot:
             credit[:] = HOT
-        words = batch_between(accounts, np.stack((debit, credit), axis=1), first, ledger=LEDGER, rng=rng)
+        records = batch_between(accounts, np.stack((debit, credit), axis=1), first, ledger=LEDGER, rng=rng)
         if self.has_random_ids:
-            words[:, 0:2] = rng.integers(1, 1 << 63, (count, 2), dtype=np.uint64)
-        return words
+            records[:, 0:2] = rng.integers(1, 1 << 63, (count, 2), dtype=np.uint64)
+        return records
 
     def steps(self, words: Words) -> Iterator[tuple[Words, ...]]:
-        """Cut transfers into steps: the calls that one caller sends, one after the other."""
+        """Divide transfers into steps. A step is a sequence of calls that one caller sends in order."""
         for start in range(0, len(words), self.rows):
             batch = words[start : start + self.rows]
             yield (reserving(batch), committing(batch, batch[:, 0:2] | _TOP_BIT)) if self.holds else (batch,)
 
 
 BULK_ROWS: Final = 8189
-"""The most that each of the systems takes in one call."""
+"""The largest batch that all compared systems accept."""
 MIXES: Final = {
     "bulk": Mix("8189 a call, 4 in flight", BULK_ROWS, 4, 20),
     "hot": Mix("the same, all to one account", BULK_ROWS, 4, 20, is_hot=True),

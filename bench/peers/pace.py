@@ -1,4 +1,4 @@
-"""When callers send: as fast as they are answered, or at moments that are fixed beforehand; and what came of it."""
+"""Schedules calls, either at full speed or at a fixed rate, and collects their latencies."""
 
 import time
 from collections.abc import Iterable, Iterator
@@ -12,50 +12,52 @@ Work = TypeVar("Work")
 
 
 class Timely(NamedTuple, Generic[Work]):
-    """A step whose time comes."""
+    """A piece of work and its scheduled start."""
 
     begins_s: float
     work: Work
 
 
 class Pace(NamedTuple):
-    """How long callers send, and how fast."""
+    """Duration and rate of a load phase."""
 
     seconds: float
     steps_per_s: float = 0.0
-    """Of all callers together. Each step is due at a moment of its own, and its latency counts from there, whatever
-    became of those before it: a server that stalls cannot slow the load down and hide it. 0: each caller sends as soon
-    as it has its answer."""
+    """Target rate of all callers together, or 0 to send each call as soon as the previous one completes.
+
+    Latency counts from each step's scheduled start, so a stalled server cannot hide the stall by slowing down the load.
+    """
 
     def timely(self, started_s: float, work: Iterable[Work], first: int = 0, every: int = 1) -> Iterator[Timely[Work]]:
-        """Yield work while there is time, each with the moment from which its latency counts; callers wait until then.
+        """Yield each piece of work with its scheduled start, until time runs out. The caller must wait until that
+        start.
 
-        `started_s` and the moments are on the clock of `time.perf_counter`, which all processes share. `first` and
-        `every` say which of all callers' steps these are.
+        Times use `time.perf_counter`, which all processes share. This caller handles every `every`-th step of the
+        overall schedule, starting at step `first`.
         """
-        for place, one in enumerate(work):
+        for index, item in enumerate(work):
             now_s = time.perf_counter()
-            begins_s = started_s + (first + place * every) / self.steps_per_s if self.steps_per_s else now_s
+            begins_s = started_s + (first + index * every) / self.steps_per_s if self.steps_per_s else now_s
             if max(now_s, begins_s) >= started_s + self.seconds:
                 return
-            yield Timely(begins_s, one)
+            yield Timely(begins_s, item)
 
 
 class Sent(NamedTuple):
-    """What callers did."""
+    """Measurements of the callers for one load phase."""
 
     steps: tuple[int, ...]
-    """How many steps of each share of the work were made, from its beginning on."""
+    """Number of steps completed from the start of each share of the work."""
     seconds: float
     latencies: HdrHistogram
-    """Of calls, microseconds."""
+    """Call latencies in microseconds."""
     cpu_s: float
-    """Of the callers themselves."""
+    """CPU time used by the callers."""
 
 
 def histogram(latencies_s: Iterable[float] = ()) -> HdrHistogram:
     """Make a histogram of microseconds from latencies in seconds."""
-    made = HdrHistogram(1, LATENCY_US_MAX, DIGITS)
+    result = HdrHistogram(1, LATENCY_US_MAX, DIGITS)
     for latency_s in latencies_s:
-        made.record_value(min(max(round(latency_s * 1e6), 1), LATENCY_US_MAX))
-    return made
+        result.record_value(min(max(round(latency_s * 1e6), 1), LATENCY_US_MAX))
+    return result

@@ -1,4 +1,4 @@
-"""The report as one HTML page: a table and a plot for each mix."""
+"""Renders the comparison report as an HTML page, with a table and a plot for each mix."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
@@ -17,37 +17,37 @@ HEAD: Final = (
     "CPU, µs a transfer",
     "memory of all, MB",
     "disks of all servers, bytes a transfer",
-    "highest rate kept, a second",
+    "highest sustained rate, per second",
 )
 UNKNOWN: Final = "?"
-"""Of servers that were not started here."""
+"""Placeholder for the resource usage of servers that the benchmark did not start."""
 
 
 def page(runs: Runs, machine: Mapping[str, object], options: Mapping[str, object], differences: int) -> str:
-    """Return the whole document."""
-    verdict = (
+    """Return the report as an HTML document."""
+    summary = (
         f"{differences} balances differ from the transfers: the figures are void."
         if differences
         else "Every balance is what the transfers add up to."
     )
-    parts = [part for mix, of_mix in runs.items() for part in _mix_part(mix, of_mix)]
+    parts = [part for mix, runs_by_system in runs.items() for part in _mix_part(mix, runs_by_system)]
     parts += ["<h2>Machine</h2>", named_values(machine), "<h2>Options</h2>", named_values(options)]
-    return document("Side by side", verdict, parts, sound=not differences)
+    return document("Side by side", summary, parts, sound=not differences)
 
 
 def _mix_part(mix: str, of_mix: Mapping[str, Sequence[Run]]) -> Iterable[str]:
     yield f"<h2>{mix}</h2><p>{MIXES[mix].title}; medians of the rounds, callers included.</p>"
     yield table(HEAD, [_row(system, runs) for system, runs in of_mix.items()])
-    climbed = {system: ramp for system, runs in of_mix.items() if (ramp := runs[-1].ramp)}
-    if climbed:
-        yield "<p>Latency from the moment at which a call was due, up to the first rate that was not kept.</p>"
+    ramps = {system: ramp for system, runs in of_mix.items() if (ramp := runs[-1].ramp)}
+    if ramps:
+        yield "<p>Latency from each call's scheduled start, up to the first rate that was not sustained.</p>"
         yield plot(
             [
                 Line(
                     f"{system} p{percent}",
                     [(rung.per_s, rung.latencies.get_value_at_percentile(percent) / 1e3) for rung in ramp],
                 )
-                for system, ramp in climbed.items()
+                for system, ramp in ramps.items()
                 for percent in (50, 99)
             ],
             Axes("transfers a second", "milliseconds", log_y=True),

@@ -1,4 +1,4 @@
-"""What every system under test offers to the benchmark: callers of its own client, and what its servers use."""
+"""The interfaces that each system implements for the comparison benchmark."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -13,37 +13,40 @@ from engine.core.records import Words
 
 LEDGER: Final = 1
 DEADLINE_S: Final = 60.0
-"""Whoever waits longer for an answer gives the run up."""
+"""Timeout for any response. Exceeding it aborts the run."""
 
 Call: TypeAlias = Any
-"""What a system's client sends, ready before the clock starts."""
+"""A request in the format of a system's client, built before timing starts."""
 Poster: TypeAlias = Callable[[Call], Awaitable[None]]
 BlockingPoster: TypeAlias = Callable[[Call], None]
 Ids: TypeAlias = npt.NDArray[np.uint64]
-"""Shape (n, 2), as words."""
+"""Account ids as pairs of uint64, shape (n, 2)."""
 
 
 class NotPosted(RuntimeError):
-    """A transfer of the benchmark did not take effect: the run is void."""
+    """Raised when a benchmark transfer does not take effect, which invalidates the run."""
 
 
 class Peer(Protocol):
-    """A system as its callers see it. Processes get a copy: it holds where the servers are, and no connection."""
+    """The client side of a system. It holds addresses but no connections, because it is copied to child processes."""
 
     def prepared(self, words: Words) -> Call:
-        """Make one call of these records, shape (n, 16), all of one kind; of a single one the way services post it."""
+        """Build one request from rows of a single kind, shape (n, 16).
+
+        A single row uses the client's single-transfer API.
+        """
 
     def callers(self, count: int) -> AbstractAsyncContextManager[Sequence[Poster]]:
-        """Connect so many callers of one event loop. Each raises `NotPosted` unless all of a call took effect."""
+        """Connect `count` callers on one event loop. Each raises `NotPosted` unless its whole request takes effect."""
 
     def blocking_caller(self) -> AbstractContextManager[BlockingPoster]:
-        """Connect a caller of one transfer at a time, without an event loop of its own; raises `NotPosted` likewise."""
+        """Connect a blocking caller that posts one transfer at a time and raises `NotPosted` on a refusal."""
 
     async def create_accounts(self, ids: Ids) -> None:
         """Create accounts without limits."""
 
     async def balances(self, ids: Ids) -> npt.NDArray[np.int64]:
-        """Return credits less debits posted of each account, shape (n,), minor units."""
+        """Return posted credits minus debits per account in minor units, shape (n,)."""
 
 
 class Servers(Protocol):
@@ -51,13 +54,13 @@ class Servers(Protocol):
 
     @property
     def peer(self) -> Peer:
-        """Return what its callers need."""
+        """Return the client adapter for these servers."""
 
     def usage(self) -> Mapping[str, FamilyUsage]:
-        """Return what each server has used so far, by its name."""
+        """Return the resource usage of each server, by name."""
 
     def data_bytes(self) -> int | None:
-        """Return what all of them occupy on disk; None if that is not known."""
+        """Return the disk space used by all servers, or None if it is unknown."""
 
 
 class System(Protocol):

@@ -1,4 +1,4 @@
-"""PostgreSQL: a primary with two synchronous standbys, and callers by psycopg."""
+"""Adapter for PostgreSQL in the comparison benchmark: a primary and two synchronous standbys, called with psycopg."""
 
 import asyncio
 import signal
@@ -23,7 +23,7 @@ from bench.usage import FamilyUsage, bytes_on_disk, family_usage
 from engine.core.records import Kind, Words, kinds_of
 
 CONNECTIONS_MAX: Final = 32
-"""More callers than that share them, as behind a pooler: each costs the server a process."""
+"""Connection pool size. Further callers share connections, because each connection costs a server process."""
 START_S_MAX: Final = 30
 SCHEMA: Final = Path(__file__).with_name("postgres.sql")
 SETTINGS: Final = {
@@ -35,7 +35,7 @@ SETTINGS: Final = {
     "wal_buffers": "64MB",
     "jit": "off",
 }
-"""What one would set for such a load: no checkpoint while anything is measured, nothing compiled for each batch."""
+"""Server settings tuned for this load: no checkpoint during a measurement, and no JIT compilation per batch."""
 STANDBYS: Final = ("one", "two")
 
 POST: Final = "SELECT post(%b, %b, %b, %b)"
@@ -43,48 +43,48 @@ POST_BATCH: Final = "SELECT post_batch(%b, %b, %b, %b, %b)"
 COMMIT_BATCH: Final = "SELECT commit_batch(%b, %b)"
 TOOK_EFFECT: Final = 1
 _ARRAY: Final = np.dtype([("dimensions", ">i4"), ("nulls", ">i4"), ("type", ">u4"), ("count", ">i4"), ("first", ">i4")])
-"""The head of an array in PostgreSQL's binary format; each value follows behind its length."""
+"""Header of an array in PostgreSQL's binary format. Each value follows, prefixed by its length."""
 
 
 class Uuids(NamedTuple):
-    """An array of uuid in binary."""
+    """A `uuid[]` value in PostgreSQL's binary format."""
 
     data: bytes
 
 
 class Bigints(NamedTuple):
-    """An array of bigint in binary."""
+    """A `bigint[]` value in PostgreSQL's binary format."""
 
     data: bytes
 
 
 class Uuid(NamedTuple):
-    """One uuid in binary."""
+    """A `uuid` value in PostgreSQL's binary format."""
 
     data: bytes
 
 
 class _BinaryDumper(Dumper):
-    """Hands over what is binary already."""
+    """A psycopg dumper for values that are already in binary format."""
 
     format = Format.BINARY
 
     def dump(self, obj: Any) -> bytes:
-        """Return the bytes."""
+        """Return the value's bytes unchanged."""
         data: bytes = obj.data
         return data
 
 
 def _dumper(name: str) -> type[_BinaryDumper]:
-    found = psycopg.adapters.types[name.removesuffix("[]")]
-    return type("Dumper", (_BinaryDumper,), {"oid": found.array_oid if name.endswith("[]") else found.oid})
+    type_info = psycopg.adapters.types[name.removesuffix("[]")]
+    return type("Dumper", (_BinaryDumper,), {"oid": type_info.array_oid if name.endswith("[]") else type_info.oid})
 
 
 DUMPERS: Final = {Uuids: _dumper("uuid[]"), Bigints: _dumper("int8[]"), Uuid: _dumper("uuid")}
 
 
 class Statement(NamedTuple):
-    """A call of one of the functions."""
+    """A SQL call of one ledger function, with its arguments and transfer count."""
 
     query: str
     values: tuple[Any, ...]
@@ -92,7 +92,7 @@ class Statement(NamedTuple):
 
 
 def array_of(values: npt.NDArray[Any], name: str) -> bytes:
-    """Write values of 8 or 16 bytes each, shape (n,), as PostgreSQL's binary array of a type."""
+    """Encode values of 8 or 16 bytes, shape (n,), as a PostgreSQL binary array of the named type."""
     head = np.array([(1, 0, psycopg.adapters.types[name].oid, len(values), 1)], _ARRAY)
     items = np.empty(len(values), [("bytes", ">i4"), ("value", values.dtype)])
     items["bytes"], items["value"] = values.dtype.itemsize, values
@@ -100,24 +100,24 @@ def array_of(values: npt.NDArray[Any], name: str) -> bytes:
 
 
 def _uuids(words: npt.NDArray[np.uint64]) -> Uuids:
-    """Write ids, shape (n, 2)."""
+    """Encode ids, shape (n, 2), as a `uuid[]`."""
     return Uuids(array_of(np.ascontiguousarray(words).view("V16").ravel(), "uuid"))
 
 
 class PostgresPeer:
-    """The ledger of `postgres.sql` behind a connection string."""
+    """Calls the ledger defined in `postgres.sql` through a connection string."""
 
     def __init__(self, conninfo: str) -> None:
         self.conninfo = conninfo
 
     def prepared(self, words: Words) -> Call:
-        """Return a function's arguments, in binary."""
+        """Build the SQL call for these rows, with binary arguments."""
         kind = int(kinds_of(words[:1, 15])[0])
         if kind == Kind.COMMIT:
             return Statement(COMMIT_BATCH, (_uuids(words[:, 0:2]), _uuids(words[:, 8:10])), len(words))
         if len(words) == 1:
             row = words[0]
-            ids = (Uuid(row[place : place + 2].tobytes()) for place in (0, 2, 4))
+            ids = (Uuid(row[column : column + 2].tobytes()) for column in (0, 2, 4))
             return Statement(POST, (*ids, int(row[6])), 1)
         arrays = (_uuids(words[:, 0:2]), _uuids(words[:, 2:4]), _uuids(words[:, 4:6]))
         amounts = Bigints(array_of(words[:, 6].astype(">i8"), "int8"))
@@ -125,9 +125,10 @@ class PostgresPeer:
 
     @asynccontextmanager
     async def callers(self, count: int) -> AsyncIterator[Sequence[Poster]]:
-        """Open up to `CONNECTIONS_MAX` connections; each takes a call when it is free."""
+        """Yield `count` callers that share a pool of at most `CONNECTIONS_MAX` connections."""
         free = [await self._connect() for _ in range(min(count, CONNECTIONS_MAX))]
-        connections, turn = tuple(free), asyncio.Semaphore(len(free))  # it lets callers in as they came
+        # The semaphore admits callers in arrival order.
+        connections, turn = tuple(free), asyncio.Semaphore(len(free))
 
         async def post(call: Statement) -> None:
             async with turn:
@@ -146,7 +147,7 @@ class PostgresPeer:
 
     @contextmanager
     def blocking_caller(self) -> Iterator[BlockingPoster]:
-        """Open a connection."""
+        """Yield a blocking caller with its own connection."""
         with psycopg.connect(self.conninfo, autocommit=True) as connection:
             _teach(connection)
 
@@ -156,13 +157,13 @@ class PostgresPeer:
             yield post
 
     async def create_accounts(self, ids: Ids) -> None:
-        """Insert a row for each."""
+        """Insert one row per account."""
         async with await self._connect() as connection:
             await connection.execute("INSERT INTO accounts (id) SELECT unnest(%b)", [_uuids(ids)])
             await connection.execute("ANALYZE accounts")
 
     async def balances(self, ids: Ids) -> npt.NDArray[np.int64]:
-        """Read them."""
+        """Read the net balances in the order of `ids`."""
         query = """SELECT credits - debits FROM unnest(%b) WITH ORDINALITY AS asked (asked_id, place)
             JOIN accounts ON id = asked_id ORDER BY place"""
         async with await self._connect() as connection:
@@ -176,8 +177,8 @@ class PostgresPeer:
 
 
 def _teach(connection: "psycopg.BaseConnection[Any]") -> None:
-    for of_type, dumper in DUMPERS.items():
-        connection.adapters.register_dumper(of_type, dumper)
+    for value_type, dumper in DUMPERS.items():
+        connection.adapters.register_dumper(value_type, dumper)
 
 
 def _check(answer: Any, rows: int) -> None:
@@ -194,25 +195,25 @@ class PostgresServers:
         self.peer = PostgresPeer(f"host={LOOPBACK} port={port} user=books dbname=postgres connect_timeout=10")
 
     def usage(self) -> Mapping[str, FamilyUsage]:
-        """Return it for each server with all its processes."""
+        """Return the resource usage of each server, including its child processes."""
         return {name: family_usage(pid) for name, pid in self._pids.items()}
 
     def data_bytes(self) -> int:
-        """Sum all three folders."""
+        """Return the disk space used by all three servers."""
         return bytes_on_disk(self._folder)
 
 
 class Postgres:
-    """The newest PostgreSQL that the machine's packages brought."""
+    """Starts the installed PostgreSQL as a primary with two standbys."""
 
     @contextmanager
     def running(self, folder: Path) -> Iterator[PostgresServers]:
-        """Start new servers; raises RuntimeError if they are not installed, or one does not start."""
-        found = programs()
-        if found is None:
+        """Start new servers. Raise RuntimeError if PostgreSQL is not installed or a server does not start."""
+        bin_folder = programs()
+        if bin_folder is None:
             raise RuntimeError(NOT_INSTALLED)
         with ExitStack() as stack:
-            cluster = _Cluster(found, folder, stack)
+            cluster = _Cluster(bin_folder, folder, stack)
             ports = free_ports(1 + len(STANDBYS))
             cluster.run("initdb", "--username=books", "--auth=trust", "--encoding=UTF8", "--locale=C", "-D", "primary")
             pids = {"primary": cluster.start("primary", ports[0], {"cluster_name": "primary"})}
@@ -226,14 +227,14 @@ class Postgres:
 
 
 class _Cluster:
-    """Programs of PostgreSQL in one folder."""
+    """Runs PostgreSQL programs in one working folder."""
 
     def __init__(self, found: Path, folder: Path, stack: ExitStack) -> None:
         self._programs, self._folder, self._stack = found, folder, stack
         self._as_owner = as_owner(folder)
 
     def run(self, program: str, *arguments: str) -> None:
-        """Run one to its end; raises RuntimeError with what it printed."""
+        """Run a PostgreSQL program to completion. Raise RuntimeError with its output if it fails."""
         done = subprocess.run(
             [*self._as_owner, self._programs / program, *arguments],
             cwd=self._folder,
@@ -245,7 +246,7 @@ class _Cluster:
             raise RuntimeError(f"{program} failed: {done.stderr.decode(errors='replace')[-2000:]}")
 
     def start(self, name: str, port: int, settings: Mapping[str, str]) -> int:
-        """Start a server, to be stopped with the benchmark, and wait until it serves; return its process."""
+        """Start a server, wait until it accepts connections, and return its pid. The exit stack stops it."""
         options = [f"--{key}={value}" for key, value in {**SETTINGS, **settings, "port": str(port)}.items()]
         output = self._stack.enter_context((self._folder / f"{name}.txt").open("wb"))
         process = subprocess.Popen(
@@ -262,8 +263,8 @@ class _Cluster:
                 return process.pid
             except psycopg.OperationalError:
                 if process.poll() is not None or time.monotonic() > until_s:
-                    told = (self._folder / f"{name}.txt").read_text()[-2000:]
-                    raise RuntimeError(f"PostgreSQL did not start: {told}") from None
+                    log_tail = (self._folder / f"{name}.txt").read_text()[-2000:]
+                    raise RuntimeError(f"PostgreSQL did not start: {log_tail}") from None
                 time.sleep(0.05)
 
 
@@ -281,5 +282,5 @@ def _open_ledger(port: int) -> None:
 
 
 def _synchronous(connection: "psycopg.Connection[Any]") -> int:
-    found = connection.execute("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'").fetchone()
-    return int(found[0]) if found else 0
+    row = connection.execute("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'").fetchone()
+    return int(row[0]) if row else 0

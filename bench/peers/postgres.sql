@@ -1,10 +1,9 @@
--- A ledger as one would build it on PostgreSQL: a row for each account, and for each transfer under the caller's id.
+-- A typical ledger on PostgreSQL: one row per account, and one row per transfer, keyed by the caller's id.
 --
--- Every function answers with an outcome for each transfer: 1 it took effect, now or when the same was asked before;
--- 10 the id belongs to another transfer; 20 an account is missing, or there is no such open reservation. Accounts have
--- no limits, so that a batch may be added up and change each account once. Rows are locked in the order of their ids,
--- so that no two callers wait for each other. Functions for batches plan each time, as tables grow quicker than their
--- statistics.
+-- Every function returns an outcome per transfer: 1 if it took effect, now or in an earlier identical request; 10 if
+-- the id belongs to another transfer; 20 if an account or the open reservation does not exist. Accounts have no limits,
+-- so a batch can be summed and update each account once. Rows are locked in id order to prevent deadlocks. The batch
+-- functions are planned on every call, because the tables grow faster than their statistics are updated.
 
 CREATE TABLE accounts (
     id uuid PRIMARY KEY,
@@ -19,9 +18,9 @@ CREATE TABLE transfers (
     debit uuid NOT NULL,
     credit uuid NOT NULL,
     amount bigint NOT NULL,
-    kind smallint NOT NULL,      -- 1 posted at once, 2 reserved, 3 the end of a reservation
+    kind smallint NOT NULL,      -- 1 posted at once, 2 reserved, 3 commit of a reservation
     outcome smallint NOT NULL,
-    followed uuid,               -- of the end of a reservation: which
+    followed uuid,               -- for a commit: the id of the reservation
     has_ended boolean NOT NULL DEFAULT false,
     at timestamptz NOT NULL DEFAULT now()
 ) WITH (fillfactor = 90);
@@ -59,8 +58,8 @@ BEGIN
     RETURN 20;
 END $$;
 
--- Lock accounts in order; say whether all of them are there. Row by row: a plan over all of them would be run again for
--- each row that somebody else changed meanwhile.
+-- Lock the accounts in id order and return whether all exist. Rows are locked one at a time, because a single statement
+-- would be re-evaluated for each row that another transaction changed concurrently.
 CREATE FUNCTION locked(wanted uuid[]) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     ids uuid[] := ARRAY(SELECT DISTINCT id FROM unnest(wanted) AS id ORDER BY id);

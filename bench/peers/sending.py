@@ -1,4 +1,4 @@
-"""Callers of one event loop, as a service with asyncio has them."""
+"""Runs concurrent callers on one event loop, as an asyncio service would."""
 
 import asyncio
 import gc
@@ -11,20 +11,21 @@ from engine.core.records import Words
 
 
 async def send(peer: Peer, mix: Mix, words: Words, pace: Pace) -> Sent:
-    """Post these transfers, in order, until the time is over; raises `NotPosted`."""
+    """Post the transfers in order until time runs out. Raise `NotPosted` if one is refused."""
     steps = [tuple(map(peer.prepared, calls)) for calls in mix.steps(words)]
     latencies_s: list[float] = []
-    begun = 0
+    steps_started = 0
     async with peer.callers(mix.callers) as posters:
         gc.collect()
-        gc.freeze()  # a pause of the caller, of 50 ms and more, would count as the system's
+        # Garbage collection can pause this process for over 50 ms, which would count as server latency.
+        gc.freeze()
         cpu_s, started_s = time.process_time(), time.perf_counter()
         waiting = pace.timely(started_s, steps)
 
         async def caller(post: Poster) -> None:
-            nonlocal begun
+            nonlocal steps_started
             for due_s, calls in waiting:
-                begun += 1
+                steps_started += 1
                 if (wait_s := due_s - time.perf_counter()) > 0:
                     await asyncio.sleep(wait_s)
                 begins_s = due_s
@@ -37,4 +38,4 @@ async def send(peer: Peer, mix: Mix, words: Words, pace: Pace) -> Sent:
         await asyncio.gather(*map(caller, posters))
         seconds, cpu_s = time.perf_counter() - started_s, time.process_time() - cpu_s
         gc.unfreeze()
-    return Sent((begun,), seconds, histogram(latencies_s), cpu_s)
+    return Sent((steps_started,), seconds, histogram(latencies_s), cpu_s)

@@ -1,9 +1,9 @@
-"""TigerBeetle: three replicas of a binary that the caller has, and callers by its Python client.
+"""Adapter for TigerBeetle in the comparison benchmark: three replicas of a user-supplied binary.
 
-The client makes an object of each transfer and of each result. So does a service that posts one; but batches go to the
-same client as they lie in memory, and their results are read so, or the figures would be the client's.
+TigerBeetle's Python client creates an object per transfer and per result. Single posts use that API. Batches and their
+results are passed as raw memory, because otherwise the benchmark would measure the client.
 
-Its server is in no package registry: tests go as far as its client does alone, with layouts and results.
+The server is not available from a package registry, so the tests cover only record layouts and result handling.
 """
 
 import asyncio
@@ -29,8 +29,10 @@ CLUSTER: Final = 0
 REPLICAS: Final = 3
 CODE: Final = 1
 BATCH_CALLERS_MAX: Final = 32
-"""A client has one request on its way at a time. So each caller of batches has its own; single posts share one, which
-joins what waits meanwhile."""
+"""Most callers that get their own client, which has one request in flight.
+
+More callers share one client, which batches their requests.
+"""
 ACCOUNTS_A_CALL: Final = 4000
 RESULT: Final = np.dtype([("timestamp", "<u8"), ("status", "<u4"), ("reserved", "<u4")])
 FLAGS: Final = {
@@ -44,10 +46,11 @@ _HIGH_HALF: Final = np.uint64(0xFFFF_FFFF << 32)
 
 
 def records_of(words: Words) -> Words:
-    """Lay out transfers, all of one kind, as TigerBeetle does: shape (n, 16), too.
+    """Convert rows of a single kind to TigerBeetle's record layout, also shape (n, 16).
 
-    Ids, accounts, amount and what is followed are at the same places. Behind them: three words of the user's, the last
-    with the timeout in its upper half; ledger, code and flags; and a timestamp, which the server gives.
+    The id, accounts, amount and original transfer are at the same offsets. They are followed by three user-data words
+    (the last has the timeout in its upper half), a word with ledger, code and flags, and the timestamp that the server
+    assigns.
     """
     records = words.copy()
     records[:, 10:16] = 0
@@ -58,32 +61,32 @@ def records_of(words: Words) -> Words:
 
 
 class _Structure(ctypes.Structure):
-    """Bytes that the client takes or gives as one value, where it expects one for each transfer."""
+    """A ctypes structure that passes a whole batch through the client as if it were a single item."""
 
     @classmethod
     def from_param(cls, packed: bytes) -> "_Structure":
-        """Take a whole batch."""
+        """Copy a packed batch into the structure."""
         return cls.from_buffer_copy(packed)
 
     def to_python(self) -> bytes:
-        """Give all results."""
+        """Return the packed results as bytes."""
         return bytes(self)
 
 
 @cache
 def whole(size: int) -> type[_Structure]:
-    """Return the type of a value of so many bytes."""
+    """Return a ctypes structure type of `size` raw bytes."""
     return type("Whole", (_Structure,), {"_fields_": [("bytes", ctypes.c_uint8 * size)]})
 
 
 class TigerBeetlePeer:
-    """A cluster behind its addresses."""
+    """Calls a TigerBeetle cluster at the given addresses."""
 
     def __init__(self, addresses: str) -> None:
         self._addresses = addresses
 
     def prepared(self, words: Words) -> Call:
-        """Return packed records, or the object of one transfer."""
+        """Convert rows into packed records, or into a `tb.Transfer` if there is only one row."""
         records = records_of(words)
         if len(words) > 1:
             return records.tobytes()
@@ -99,7 +102,7 @@ class TigerBeetlePeer:
 
     @asynccontextmanager
     async def callers(self, count: int) -> AsyncIterator[Sequence[Poster]]:
-        """Connect one client a caller, or one for all where there are many."""
+        """Connect one client per caller, or one shared client if there are more than `BATCH_CALLERS_MAX` callers."""
         async with AsyncExitStack() as stack:
             clients = [
                 await stack.enter_async_context(tb.ClientAsync(CLUSTER, self._addresses))
@@ -118,22 +121,22 @@ class TigerBeetlePeer:
             yield post
 
     async def create_accounts(self, ids: Ids) -> None:
-        """Create them, as soon as the cluster serves."""
+        """Create the accounts, waiting for the cluster to start if necessary."""
         accounts = [tb.Account(id=_number(row), ledger=LEDGER, code=CODE) for row in ids]
         async with asyncio.timeout(DEADLINE_S), tb.ClientAsync(CLUSTER, self._addresses) as client:
             for start in range(0, len(accounts), ACCOUNTS_A_CALL):
                 created = await client.create_accounts(accounts[start : start + ACCOUNTS_A_CALL])
-                if any(one.status != tb.CreateAccountStatus.CREATED for one in created):
+                if any(result.status != tb.CreateAccountStatus.CREATED for result in created):
                     raise RuntimeError(f"an account was not created: {created[0]}")
 
     async def balances(self, ids: Ids) -> npt.NDArray[np.int64]:
-        """Look them up."""
-        found: list[int] = []
+        """Read the net balances in the order of `ids`."""
+        net_balances: list[int] = []
         async with asyncio.timeout(DEADLINE_S), tb.ClientAsync(CLUSTER, self._addresses) as client:
             for start in range(0, len(ids), ACCOUNTS_A_CALL):
                 accounts = await client.lookup_accounts([_number(row) for row in ids[start : start + ACCOUNTS_A_CALL]])
-                found += [one.credits_posted - one.debits_posted for one in accounts]
-        return np.array(found, np.int64)
+                net_balances += [account.credits_posted - account.debits_posted for account in accounts]
+        return np.array(net_balances, np.int64)
 
 
 def _number(id_words: npt.NDArray[np.uint64]) -> int:
@@ -153,35 +156,35 @@ def _poster(client: "tb.ClientAsync") -> Poster:
 
 
 def require_created(packed: bytes) -> None:
-    """Raise `NotPosted` unless every result of a batch says that its transfer was made."""
+    """Raise `NotPosted` unless every result of a batch has the status CREATED."""
     statuses = np.frombuffer(packed, RESULT)["status"]
     if (statuses != tb.CreateTransferStatus.CREATED).any():
         raise NotPosted(f"statuses {np.unique(statuses).tolist()}")
 
 
 def _require(results: Sequence["tb.CreateTransferResult"]) -> None:
-    if [one.status for one in results] != [tb.CreateTransferStatus.CREATED]:
+    if [result.status for result in results] != [tb.CreateTransferStatus.CREATED]:
         raise NotPosted(str(results))
 
 
 class TigerBeetleServers:
-    """Running replicas."""
+    """The running replicas of a TigerBeetle cluster."""
 
     def __init__(self, folder: Path, addresses: str, pids: Sequence[int]) -> None:
         self._folder, self._pids = folder, pids
         self.peer = TigerBeetlePeer(addresses)
 
     def usage(self) -> Mapping[str, FamilyUsage]:
-        """Return it for each replica."""
+        """Return the resource usage of each replica."""
         return {f"replica {number}": family_usage(pid) for number, pid in enumerate(self._pids, 1)}
 
     def data_bytes(self) -> int:
-        """Sum the data files."""
+        """Return the disk space used by the data files."""
         return bytes_on_disk(self._folder)
 
 
 class TigerBeetle:
-    """Three replicas of a binary."""
+    """Starts three TigerBeetle replicas from the given binary."""
 
     def __init__(self, binary: Path) -> None:
         self._binary = binary
@@ -208,9 +211,9 @@ class TigerBeetle:
 
     def _format(self, data: Path, number: int) -> None:
         options = [f"--cluster={CLUSTER}", f"--replica={number}", f"--replica-count={REPLICAS}"]
-        made = subprocess.run(
+        process = subprocess.run(
             [self._binary, "format", *options, data], capture_output=True, check=False, timeout=DEADLINE_S
         )
-        if made.returncode:
-            told = made.stderr.decode(errors="replace")[-2000:]
-            raise RuntimeError(f"{self._binary} did not format a data file: {told}")
+        if process.returncode:
+            stderr = process.stderr.decode(errors="replace")[-2000:]
+            raise RuntimeError(f"{self._binary} did not format a data file: {stderr}")
