@@ -1,4 +1,4 @@
-"""The pytest fixtures `posting_engine` and `clean_posting_engine`: engines of one replica in temporary folders."""
+"""The pytest fixtures `posting_engine` and `clean_posting_engine`, which run a real engine in a temporary folder."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -12,10 +12,10 @@ if TYPE_CHECKING:
 
 @pytest.fixture(scope="session")
 def posting_engine(request: pytest.FixtureRequest) -> "Iterator[Engine]":
-    """One running engine, shared by the tests of a session: `client = posting_engine.client()`.
+    """A running engine that all tests of a session share. Get a client with `posting_engine.client()`.
 
-    Its book keeps what earlier tests posted. Make accounts and payments with `new_id()`, so that each test has its own;
-    one that counts on an empty book asks for `clean_posting_engine`.
+    The ledger keeps what earlier tests posted, so create accounts and payments with `new_id()`. A test that needs an
+    empty ledger should use `clean_posting_engine`.
     """
     with _running(request) as engine:
         yield engine
@@ -23,19 +23,19 @@ def posting_engine(request: pytest.FixtureRequest) -> "Iterator[Engine]":
 
 @pytest.fixture
 def clean_posting_engine(request: pytest.FixtureRequest) -> "Iterator[Engine]":
-    """A running engine with an empty book, for one test alone; it takes some seconds to start."""
+    """A running engine with an empty ledger, for a single test. It takes a few seconds to start."""
     with _running(request) as engine:
         yield engine
 
 
 @contextmanager
 def _running(request: pytest.FixtureRequest) -> "Iterator[Engine]":
-    # Not before: every pytest run loads this module, and few of them need gRPC.
+    # Imported late, because every pytest run loads this module and few runs need gRPC.
     from postingengine.testing import Engine  # noqa: PLC0415
 
     engine = Engine()
     capture = request.config.pluginmanager.getplugin("capturemanager")
-    # The first start on a machine may compile for minutes: that is seen while it lasts.
+    # The first start on a machine may compile for minutes, so show its progress.
     with capture.global_and_fixture_disabled() if capture else nullcontext():
         engine.start()
     try:

@@ -1,11 +1,14 @@
-"""The client of the posting engine: outcomes are values, only faults are raised, nothing is ever posted twice.
+"""Python client for the posting engine.
+
+A refusal is returned as a `Result`, and a `Fault` is raised only if a request has no outcome. Retrying with the same id
+never posts a transfer twice.
 
     async with AsyncClient("127.0.0.1:7400") as client:
         result = await client.post(alice, shop, Decimal("12.50"), ledger=1)
         if not result.posted:
             print(result.outcome.name)
 
-`Client` is the same for programs without asyncio. `postingengine.testing` starts an engine for your tests.
+`Client` offers the same calls without asyncio. `postingengine.testing` starts an engine for your tests.
 """
 
 from postingengine.accounts import (

@@ -1,4 +1,4 @@
-"""Accounts as upstream services make and read them."""
+"""Types for creating, updating and reading accounts, balances and ledgers."""
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -16,79 +16,87 @@ from postingengine.v1.outcomes import Outcome
 
 
 class AccountFlag(IntFlag):
-    """Flags of an account."""
+    """Balance rules and status flags of an account."""
 
     NONE = 0
     DEBITS_MUST_NOT_EXCEED_CREDITS = 1
-    """Limited on its debit side: available never falls below 0."""
+    """Refuse debits that would take the available balance below zero, as for a customer's deposit account."""
     CREDITS_MUST_NOT_EXCEED_DEBITS = 2
-    """Limited on its credit side. Never together with the other limit."""
+    """Refuse credits that would exceed the debits. This flag cannot be combined with the debit rule."""
     FROZEN = 4
     CLOSED = 8
     TRANSIT = 16
-    """The engine's own."""
+    """An internal account that holds money in transit between groups."""
     BUCKET = 32
-    """The engine's own: a split account's in one group."""
+    """One group's bucket of a split account. Only the engine sets this flag."""
     SHARE = 64
-    """The engine's own."""
+    """An internal account through which money moves between the buckets of a split account."""
 
 
 NO_LIMIT: Final = AMOUNT_MAX
-"""In the `Limits` of an update: takes that limit off."""
+"""Use this value in the `Limits` of an `AccountUpdate` to remove a limit."""
 
 
 class Limits(NamedTuple):
-    """Limits over time of one side of an account; None: there is none, or in an update, as it was."""
+    """Velocity limits for one side of an account: per payment, per day and per month.
+
+    None means no limit when creating an account, and no change when updating one.
+    """
 
     payment_max: Amount | None = None
     day_max: Amount | None = None
-    """`Account.limits_time_zone` says when days and months begin."""
+    """The most per day. `Account.limits_time_zone` defines when days and months begin."""
     month_max: Amount | None = None
 
 
 class _Allowance(NamedTuple):
+    """The tuple fields of `Allowance`."""
+
     left_today: int | None
-    """By the limits of day and month; None: there are none."""
+    """Amount still allowed today under the day and month limits, or None if there are no such limits."""
     left_this_month: int | None
     spent_today: int
     spent_this_month: int
     next_day_at: int
-    """When more is free, nanoseconds UTC."""
+    """When the daily total resets, in nanoseconds since the Unix epoch."""
     next_month_at: int
 
 
 class Allowance(Extended, _Allowance):
-    """What limits over time leave to one side of an account, minor units."""
+    """The used and remaining amounts under the velocity limits of one side of an account, in minor units."""
 
     counts_from: int | None = None
-    """Payments before this time are in neither sum, nanoseconds UTC. For a new limit, it is when the side got its first
-    limit. None from an older engine. It is not a member of the tuple, because programs unpack the tuple."""
+    """Time from which payments count towards the totals, in nanoseconds since the Unix epoch.
+
+    For a new limit, this is when the side got its first limit. An older engine reports None. The attribute is not a
+    tuple field, because programs unpack the tuple.
+    """
 
 
 @read_when_shorter
 @dataclass(frozen=True, slots=True)
 class Account:
-    """An account to create. Creating it again with the same fields is REPLAYED."""
+    """An account to create. Creating it again with the same fields is safe, and is reported as `replayed`."""
 
     id: Id
     ledger: LedgerName
     code: int = 0
-    """Chart of accounts, 0 to 65535."""
+    """A category from your chart of accounts, 0 to 65535."""
     flags: AccountFlag = AccountFlag.NONE
     overdraft_limit: Amount = 0
-    """How far below zero a limited account may go."""
+    """How far below zero the account may go if it has a balance rule in `flags`."""
     reference: Reference = NO_ID
-    """The business key."""
+    """Your business key for the account, such as a customer number."""
     description: str = ""
-    """For people to read. One line of up to 256 bytes."""
+    """Free text for people to read: one line of up to 256 bytes."""
     name: str = ""
-    """What people call it. One line of up to 256 bytes. Left out, an id made by `id_of_name` gives it."""
+    """Display name: one line of up to 256 bytes. If the id comes from `id_of_name`, that name is the default."""
     kept_by: str = ""
-    """Of an account that a program makes for itself: the program. Searches leave it out."""
+    """Name of the program that owns the account for its own bookkeeping. Searches hide such accounts by default."""
     debit_limits: Limits | None = None
-    """Limits over time on what leaves it."""
+    """Velocity limits on money leaving the account."""
     credit_limits: Limits | None = None
-    """On what reaches it."""
+    """Velocity limits on money entering the account."""
     limits_time_zone: str = ""
     """The zone whose calendar days and months the limits count, such as "Europe/Berlin", or "business" for business
     days. The default is the zone of the cluster's calendar, or "business" if no calendar was ever set."""
@@ -97,9 +105,10 @@ class Account:
 @read_when_shorter
 @dataclass(frozen=True, slots=True)
 class AccountUpdate:
-    """Replaces an account's overdraft limit and its frozen and closed marks, if it has the expected version.
+    """A change to an account, applied only if the account still has `expected_version`.
 
-    Left out, these are taken off: `AccountState.changed` makes an update that keeps them.
+    The update always replaces `overdraft_limit`, `frozen` and `closed`, so omitting them removes the overdraft and
+    unfreezes the account. Use `AccountState.changed` to preserve the current values.
     """
 
     account: Id
@@ -108,93 +117,100 @@ class AccountUpdate:
     overdraft_limit: Amount = 0
     frozen: bool = False
     closed: bool = False
-    """For ever; only with equal debits and credits and nothing reserved."""
+    """Close the account permanently. Its debits and credits must be equal, with nothing reserved."""
     id: Id = field(default_factory=new_returned_id)
     """The idempotency key of the update."""
     reference: Id = NO_ID
     code: int = 0
     name: str | None = None
-    """Its name from now on; None: as it was."""
+    """The new display name, or None to keep the current name."""
     debit_limits: Limits | None = None
-    """Limits over time on what leaves it, from now on."""
+    """New velocity limits on money leaving the account, or None to keep them."""
     credit_limits: Limits | None = None
-    """On what reaches it."""
+    """New velocity limits on money entering the account, or None to keep them."""
     limits_time_zone: str = ""
     """As in `Account`; empty keeps the zone. A change keeps the sums of the current day and month."""
 
 
 class ReadPoint(NamedTuple):
-    """What an answer is true at."""
+    """The point in a group's log that a read reflects."""
 
     group: int
     log_index: int
     as_of: int
-    """Nanoseconds UTC."""
+    """Timestamp of the log record at `log_index`, in nanoseconds since the Unix epoch."""
     stale_ms: int | None = None
-    """Of a stale read: how old it is at most, milliseconds; None where the replica has had no leader yet."""
+    """For a stale read, its maximum age in milliseconds. None if the replica has not had a leader yet."""
 
 
 class _Balance(NamedTuple):
+    """The tuple fields of `Balance`."""
+
     debits_posted: int
     credits_posted: int
     debits_reserved: int
     credits_reserved: int
     posted: int
-    """Credits less debits posted; signed."""
+    """Posted credits minus posted debits. May be negative."""
     available: int
-    """What a limit check may spend; signed."""
+    """Amount that can still be spent, after reservations and including the overdraft limit. May be negative."""
     scale: int
-    """Decimal places of one whole unit."""
+    """Number of decimal places of the ledger, such as 2 for EUR."""
     read_at: ReadPoint
 
 
 class Balance(Extended, _Balance):
-    """What an account holds, minor units."""
+    """An account's posted, reserved and available amounts, in minor units."""
 
     debit_allowance: Allowance | None = None
-    """What may still leave it, if it has limits over time. No member of the tuple, which programs take apart."""
+    """Remaining velocity limits for debits, if any. Not a tuple field, because programs unpack the tuple."""
     credit_allowance: Allowance | None = None
-    """What may still reach it."""
+    """Remaining velocity limits for credits, if any."""
 
     def whole(self, minor: int) -> Decimal:
-        """Return minor units as whole units: `balance.whole(balance.available)`."""
+        """Convert minor units to an exact `Decimal` of major units, such as 1250 to 12.50. Nothing is rounded.
+
+        Example: `balance.whole(balance.available)`.
+        """
         return whole_units(minor, self.scale)
 
 
 class _AccountState(NamedTuple):
+    """The tuple fields of `AccountState`."""
+
     id: IdBytes
     ledger: int
     code: int
     flags: AccountFlag
     overdraft_limit: int
-    """Minor units."""
+    """Overdraft limit in minor units."""
     reference: IdBytes
-    """16 bytes; zeros if it has none. Where it is a text, `reference.text` is that."""
+    """The business key as 16 bytes, all zeros if there is none. A text reference is in `reference.text`."""
     version: int
-    """What the next update must expect."""
+    """The value to pass as `expected_version` in the next update."""
     created_at: int
-    """Nanoseconds UTC."""
+    """Creation time in nanoseconds since the Unix epoch."""
     balance: Balance
 
 
 class AccountState(Extended, _AccountState):
-    """An account as it stands."""
+    """An account's settings and balance at the time of a read."""
 
     description: str = ""
-    """No member of the tuple, which programs take apart."""
+    """Free text given at creation. Not a tuple field, because programs unpack the tuple."""
     name: str = ""
-    """What people call it."""
+    """The account's display name."""
     kept_by: str = ""
-    """Of an account that a program made for itself: the program."""
+    """Name of the program that owns the account for its own bookkeeping, or "" for an ordinary account."""
     debit_limits: Limits | None = None
-    """Limits over time on what leaves it, minor units."""
+    """Velocity limits on money leaving the account, in minor units."""
     credit_limits: Limits | None = None
-    """On what reaches it."""
+    """Velocity limits on money entering the account, in minor units."""
     limits_time_zone: str = ""
     """The zone whose calendar days the limits count, or "business". Empty if the account has no limits."""
 
     def changed(self, **changes: Any) -> AccountUpdate:
-        """Return the update that changes these fields of `AccountUpdate` alone: what is frozen stays so."""
+        """Build an `AccountUpdate` that changes only the given fields, such as `state.changed(frozen=True)`."""
         frozen = AccountFlag.FROZEN in self.flags
         return replace(AccountUpdate(self.id, self.ledger, self.version, self.overdraft_limit, frozen), **changes)
 
@@ -202,7 +218,7 @@ class AccountState(Extended, _AccountState):
 LIMITED_SIDES: Final[Mapping[int, str]] = {
     Outcome[f"{side}_{span}_EXCEEDED".upper()]: side for side in ("debit", "credit") for span in Limits._fields
 }
-"""By the outcomes of limits over time: whose account refused."""
+"""For each velocity-limit outcome, the side ("debit" or "credit") whose account refused the transfer."""
 
 
 def _second(time_ns: int) -> str:
@@ -210,51 +226,58 @@ def _second(time_ns: int) -> str:
 
 
 class Left(NamedTuple):
-    """What a limit over time leaves after a refusal, minor units; `str` says it in a sentence."""
+    """The remaining amount under the velocity limit that refused a transfer, in minor units.
+
+    `most` is the limit and `left` is the amount that it still allows. `str()` gives a sentence for display.
+    """
 
     account: AccountState
     side: str
-    """"debit" or "credit"."""
+    """The side that the limit applies to: "debit" or "credit"."""
     limit: str
-    """Which of `Limits`: the one that refused; "month_max" also where that leaves no more than "day_max" does."""
+    """The `Limits` field that refused. It is "month_max" also if the month allows no more than the day."""
     most: int
     left: int
     free_at: int | None
-    """When more is free, nanoseconds UTC; None where waiting frees nothing."""
+    """When the limit resets, in nanoseconds since the Unix epoch, or None if waiting would not help."""
 
     def said(self, account: str, time: Callable[[int], str] = _second) -> str:
-        """Say it, with your own words for the account and for times."""
-        most, left = (f"{self.account.balance.whole(one):f}" for one in (self.most, self.left))
-        way = f"{'leave' if self.side == 'debit' else 'reach'} {account}"
+        """Describe the remaining amount in a sentence, with `account` as the account's label and `time` as
+        formatter.
+        """
+        most, left = (f"{self.account.balance.whole(minor):f}" for minor in (self.most, self.left))
+        direction = f"{'leave' if self.side == 'debit' else 'reach'} {account}"
         if self.free_at is not None:
-            return f"{left} of {most} may still {way}; more is free at {time(self.free_at)}"
+            return f"{left} of {most} may still {direction}; more is free at {time(self.free_at)}"
         day = "a business day" if self.account.limits_time_zone in ("", "business") else "a day"
         spans = {"payment_max": "one payment", "day_max": day, "month_max": "a month"}
-        return f"at most {left} may {way} in {spans[self.limit]}"
+        return f"at most {left} may {direction} in {spans[self.limit]}"
 
     def __str__(self) -> str:
-        """Say it of the account by its name, or its id."""
+        """Describe the remaining amount, identifying the account by its name or id."""
         return self.said(self.account.name or str(self.account.id))
 
 
 def left_after(outcome: int, account: AccountState) -> Left | None:
-    """Return what is left to the account that refused by one of `LIMITED_SIDES`; None if it has no such limit now."""
+    """Return the remaining amount under the limit behind `outcome`, or None if the account no longer has that limit."""
     side = LIMITED_SIDES[outcome]
-    limits, told = getattr(account, f"{side}_limits") or Limits(), getattr(account.balance, f"{side}_allowance")
+    limits, allowance = getattr(account, f"{side}_limits") or Limits(), getattr(account.balance, f"{side}_allowance")
     if "PAYMENT" in Outcome(outcome).name:
-        most: Any = limits.payment_max
-        return None if most is None else Left(account, side, "payment_max", most, most, None)
-    if told is None or told.left_today is None:
+        payment_max: Any = limits.payment_max
+        return None if payment_max is None else Left(account, side, "payment_max", payment_max, payment_max, None)
+    if allowance is None or allowance.left_today is None:
         return None
-    left = told.left_today
+    left = allowance.left_today
     if left == limits.day_max:
         return Left(account, side, "day_max", left, left, None)
-    limit, free_at = "day_max", told.next_day_at
-    # The next day frees nothing where the month refused, or leaves no more than the day does.
-    if told.left_this_month == left or ("MONTH" in Outcome(outcome).name and told.left_this_month is not None):
-        limit, left, free_at = "month_max", told.left_this_month, told.next_month_at
-    most = getattr(limits, limit)
-    return Left(account, side, limit, most, left, None if left == most else free_at)
+    limit, free_at = "day_max", allowance.next_day_at
+    # Waiting for the next day does not help if the month limit refused, or if it allows no more than the day limit.
+    if allowance.left_this_month == left or (
+        "MONTH" in Outcome(outcome).name and allowance.left_this_month is not None
+    ):
+        limit, left, free_at = "month_max", allowance.left_this_month, allowance.next_month_at
+    payment_max = getattr(limits, limit)
+    return Left(account, side, limit, payment_max, left, None if left == payment_max else free_at)
 
 
 class Ledger(NamedTuple):
@@ -264,30 +287,34 @@ class Ledger(NamedTuple):
     code: str
     """ISO 4217 code, ticker, or any name."""
     scale: int
-    """Decimal places of one whole unit."""
+    """Number of decimal places, such as 2 for EUR."""
 
 
 Ledgers: TypeAlias = Mapping[LedgerName, Ledger]
-"""By number, by its digits, and by code."""
+"""Ledgers indexed by number, by the number as a string, and by code."""
 
 
 def by_name(ledgers: Iterable[Ledger]) -> Ledgers:
-    """Return ledgers by all that may name them, as on the command line."""
-    known = tuple(ledgers)
-    numbers: dict[LedgerName, Ledger] = {name: one for one in known for name in (one.ledger, str(one.ledger))}
-    return numbers | {one.code: one for one in known}
+    """Index ledgers by every form that can name them: number, number as a string, and code."""
+    all_ledgers = tuple(ledgers)
+    numbers: dict[LedgerName, Ledger] = {
+        name: ledger for ledger in all_ledgers for name in (ledger.ledger, str(ledger.ledger))
+    }
+    return numbers | {ledger.code: ledger for ledger in all_ledgers}
 
 
 def measured(amount: Amount, ledger: LedgerName, known: Ledgers) -> tuple[int, int] | None:
-    """Return an amount in minor units, and the number of its ledger; None if that is not known and has to be. Raises
-    `InvalidItem` for an amount that cannot be."""
+    """Return an amount in minor units with its ledger number, or None if the ledger must first be loaded.
+
+    Raises `InvalidItem` for an invalid amount.
+    """
     if isinstance(amount, int) and not isinstance(ledger, str):
         return minor_units(amount, 0), ledger
-    found = known.get(ledger)
-    return None if found is None else (minor_units(amount, found.scale), found.ledger)
+    known_ledger = known.get(ledger)
+    return None if known_ledger is None else (minor_units(amount, known_ledger.scale), known_ledger.ledger)
 
 
 def no_ledger(ledger: LedgerName, known: Ledgers) -> InvalidItem:
-    """Return the fault of a ledger that the cluster does not have."""
-    codes = ", ".join(dict.fromkeys(one.code for one in known.values()))
+    """Build the fault for a ledger that the cluster does not have."""
+    codes = ", ".join(dict.fromkeys(known_ledger.code for known_ledger in known.values()))
     return invalid(f"the cluster has no ledger {ledger}; it has {codes}", "ledger", "LEDGER_UNKNOWN")

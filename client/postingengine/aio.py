@@ -1,4 +1,4 @@
-"""The asyncio client: one object, one event loop, any number of tasks."""
+"""The asyncio client. One instance serves any number of tasks on a single event loop."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
@@ -55,39 +55,41 @@ from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferH
 
 
 def not_found(what: str, id: Id) -> NotFound:
-    """Return the fault of an id under which nothing is stored."""
-    words = f"there is no {what} {as_id(id).hex()}"
-    told = Told(grpc.StatusCode.NOT_FOUND, words, f"{what.upper()}_NOT_FOUND", "no")
-    return NotFound(told, outcome_unknown=False)
+    """Build the `NotFound` fault for a missing account or transfer. `what` is "account" or "transfer"."""
+    message = f"there is no {what} {as_id(id).hex()}"
+    status = Told(grpc.StatusCode.NOT_FOUND, message, f"{what.upper()}_NOT_FOUND", "no")
+    return NotFound(status, outcome_unknown=False)
 
 
 def original_of(stored: StoredTransfer, debit: Id | None, credit: Id | None, ledger: int | None) -> Transfer:
-    """Return what is to be reversed: of several transfers under one id the one that the caller's words fit."""
-    all_of_id = [stored.transfer, *(one.transfer for one in stored.duplicates)]
-    wanted = [
-        one
-        for one in all_of_id
-        if (debit is None or as_id(debit, "debit") == one.debit)
-        and (credit is None or as_id(credit, "credit") == one.credit)
-        and (ledger is None or ledger == one.ledger)
+    """Select the transfer to reverse, using the caller's accounts and ledger if several transfers share the id."""
+    candidates = [stored.transfer, *(duplicate.transfer for duplicate in stored.duplicates)]
+    matches = [
+        candidate
+        for candidate in candidates
+        if (debit is None or as_id(debit, "debit") == candidate.debit)
+        and (credit is None or as_id(credit, "credit") == candidate.credit)
+        and (ledger is None or ledger == candidate.ledger)
     ]
-    if len(wanted) == 1 or not stored.duplicates:
-        return stored.transfer if not wanted else wanted[0]
-    accounts = [(IdBytes(as_id(one.debit)), IdBytes(as_id(one.credit))) for one in all_of_id]
-    each = " and ".join(f"from {debits!s} to {credits!s}" for debits, credits in accounts)
-    words = f"this id was used for {len(all_of_id)} transfers, {each}: name both accounts of the one to reverse"
-    raise Fault(Told(grpc.StatusCode.FAILED_PRECONDITION, words, "ID_USED_TWICE", "no"), outcome_unknown=False)
+    if len(matches) == 1 or not stored.duplicates:
+        return stored.transfer if not matches else matches[0]
+    accounts = [(IdBytes(as_id(candidate.debit)), IdBytes(as_id(candidate.credit))) for candidate in candidates]
+    listing = " and ".join(f"from {debits!s} to {credits!s}" for debits, credits in accounts)
+    message = f"this id was used for {len(candidates)} transfers, {listing}: name both accounts of the one to reverse"
+    raise Fault(Told(grpc.StatusCode.FAILED_PRECONDITION, message, "ID_USED_TWICE", "no"), outcome_unknown=False)
 
 
 TIMEOUT_S: Final = 10.0
-"""How long a call may take where its caller does not say."""
+"""Default timeout for a client call, including its retries."""
 TIMEOUT_S_MAX: Final = 1e6
-"""For who gives infinity, which locks and timers do not take."""
+"""Upper bound on timeouts, because locks and timers do not accept infinity."""
 
 
 def limit_of(timeout_s: float) -> float:
-    """Return how long a call may take. Raises `InvalidItem` for what is no number: a timer set by NaN would upset
-    those of all other calls."""
+    """Validate a timeout and cap it at `TIMEOUT_S_MAX`.
+
+    Raises `InvalidItem` for a non-number or NaN, because a NaN timer would disturb the timers of all other calls.
+    """
     try:
         if timeout_s <= TIMEOUT_S_MAX:
             return timeout_s
@@ -99,11 +101,17 @@ def limit_of(timeout_s: float) -> float:
 
 
 class AsyncClient(Posting):
-    """Posts transfers and reads what became of them; belongs to the event loop that first uses it.
+    """Posts transfers and reads accounts, balances and events from asyncio code.
 
-    Outcomes are values, refusals too; only faults are raised. Concurrent posts go together in packed calls. Whatever
-    fails on the way is asked again, with the same ids, until `timeout_s` has passed; then the fault says whether the
-    outcome is unknown.
+    A refusal, such as insufficient funds, is returned as a `Result`. A `Fault` is raised only if there is no outcome.
+    The client retries transient failures with the same ids until `timeout_s` has passed. After that,
+    `Fault.outcome_unknown` says whether the request may have taken effect. Repeating a write with the same id and
+    fields is always safe, because it takes effect at most once.
+
+    Concurrent posts are batched automatically. Every `timeout_s` argument overrides the client's default for that call,
+    and every `consistency` argument takes a `Consistency` or a mapping like `seen_log_indexes`.
+
+    The client belongs to the event loop that first uses it. Use it with `async with`, or call `close`.
     """
 
     def __init__(
@@ -119,12 +127,19 @@ class AsyncClient(Posting):
         queue_transfers_max: int = QUEUE_TRANSFERS_MAX,
         tracer: Tracer | None = None,
     ) -> None:
-        """`addresses`: "host:port" of one router or node or more, asked in turn when one fails.
+        """Create a client. It connects on first use.
 
-        `ca`, `cert`, `key`: for TLS, the authority to trust, this service's certificate and its key, in PEM, as paths
-        or bytes; or `credentials`, gRPC's own. At most `calls_in_flight_max` batches of single posts are under way at a
-        time; beyond `queue_transfers_max` unanswered posts, `post` waits. With an OpenTelemetry `tracer`, what is asked
-        within a sampled span belongs to its trace.
+        - `addresses`: "host:port" of one or more routers or nodes, as a sequence or separated by commas. If one server
+          fails, the client tries the next.
+        - `ca`, `cert`, `key`: the CA certificate to trust, and this service's certificate and key, as PEM paths or
+          bytes. Files are reloaded when they change.
+        - `credentials`: gRPC channel credentials, such as `token_credentials(...)`, instead of the three above.
+        - `timeout_s`: the default time limit of a call, including retries.
+        - `calls_in_flight_max`: the most batches of single posts that are in flight at once.
+        - `queue_transfers_max`: the most unfinished posts. Further posts wait for room.
+        - `tracer`: an OpenTelemetry tracer. Calls made within a sampled span join its trace.
+
+        Raises ValueError for a malformed address or unusable certificates.
         """
         self._traces = None if tracer is None else Traces(tracer)
         self._addresses, self._timeout_s = addresses_of(addresses), limit_of(timeout_s)
@@ -133,16 +148,16 @@ class AsyncClient(Posting):
         self._running: _Running | None = None
 
     async def __aenter__(self) -> "AsyncClient":
-        """Bind to this event loop."""
+        """Bind the client to the running event loop and return it."""
         self._run()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Close."""
+        """Close the client."""
         await self.close()
 
     async def close(self) -> None:
-        """Wait for what was submitted, at the latest until its deadline, and disconnect."""
+        """Wait until pending posts finish or reach their deadlines, and then disconnect."""
         if self._running is not None:
             await self._running.coalescer.close()
             await self._running.following.close()
@@ -154,9 +169,9 @@ class AsyncClient(Posting):
         running = self._run()
         if running.coalescer.is_full:
             await running.coalescer.room(deadline_s)
-        answer: asyncio.Future[Result] = running.loop.create_future()
-        running.coalescer.submit(record, answer, deadline_s)
-        return await answer
+        result: asyncio.Future[Result] = running.loop.create_future()
+        running.coalescer.submit(record, result, deadline_s)
+        return await result
 
     async def reverse(
         self,
@@ -172,10 +187,15 @@ class AsyncClient(Posting):
         description: str = "",
         timeout_s: float | None = None,
     ) -> Result:
-        """Move money of an earlier transfer back: an amount of it, or all that is left.
+        """Move all or part of an earlier POST or COMMIT back, and return the `Result` of the reversal.
 
-        The accounts, in the order of the original, and the ledger are looked up where they are left out. Raises `Fault`
-        if two transfers have this id and it is not clear which one is meant.
+        - `transfer`: the id of the original transfer.
+        - `debit`, `credit`, `ledger`: the same values as in the original, not swapped. Omitted values are looked up.
+        - `amount`: the amount to move back. The default is everything that has not been reversed yet.
+        - `id`, `code`, `reference`, `description`: the reversal's own fields, as in `post`.
+
+        Raises `NotFound` if the lookup finds no such transfer. Raises `Fault` if several transfers share the id and the
+        arguments do not select one, or if there is no outcome. A retry is safe only with the same `id`.
         """
         deadline_s = self._deadline_s(timeout_s)
         if debit is None or credit is None or ledger is None:
@@ -193,17 +213,21 @@ class AsyncClient(Posting):
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
         running = self._run()
         await running.coalescer.room(deadline_s)
-        answers: list[asyncio.Future[Result]] = [running.loop.create_future() for _ in records]
-        running.coalescer.submit_chain(records, answers, deadline_s)
-        return results_of_chain(await asyncio.gather(*answers, return_exceptions=True))
+        futures: list[asyncio.Future[Result]] = [running.loop.create_future() for _ in records]
+        running.coalescer.submit_chain(records, futures, deadline_s)
+        return results_of_chain(await asyncio.gather(*futures, return_exceptions=True))
 
     async def post_batch(
         self, batch: bytes | bytearray | Iterable[Transfer], *, timeout_s: float | None = None
     ) -> BatchResults:
-        """Post a batch of your own in one call: up to 8190 transfers, or their records of 128 bytes.
+        """Post up to 8190 transfers in one call, and return one `Result` or `Fault` per transfer, in order.
 
-        One `Result` or `Fault` per transfer, in order. Raises if the batch as a whole was never answered, and
-        `InvalidItem`, before any is sent, for a transfer that no record can hold, such as a tenth of a cent.
+        `batch` holds `Transfer` objects or packed 128-byte records. Transfers succeed or fail independently, unless
+        they are linked with `Flag.LINKED`.
+
+        Raises `InvalidItem` before sending anything if a transfer cannot be encoded, such as a tenth of a cent. Raises
+        another `Fault` if the batch as a whole got no response. Sending the same batch again is safe, because each id
+        takes effect at most once.
         """
         deadline_s = self._deadline_s(timeout_s)
         if not isinstance(batch, bytes | bytearray):
@@ -212,25 +236,36 @@ class AsyncClient(Posting):
         return await self._settle(PackedTransfers(batch, texts_of([batch])), deadline_s)
 
     async def create_accounts(self, accounts: Iterable[Account], *, timeout_s: float | None = None) -> BatchResults:
-        """Create up to 8190 accounts; one `Result` or `Fault` per account, in order."""
+        """Create up to 8190 accounts, and return one `Result` or `Fault` per account, in order.
+
+        Raises as `post_batch`. A retry is safe: an account that exists with the same fields is reported as `replayed`.
+        """
         until_s = self._deadline_s(timeout_s)
-        asked = each(account_message, *await self._measured(accounts, until_s))
-        return await self._settle(AccountItems(asked, CREATE), until_s)
+        messages = each(account_message, *await self._measured(accounts, until_s))
+        return await self._settle(AccountItems(messages, CREATE), until_s)
 
     async def create_account(self, account: Account, *, timeout_s: float | None = None) -> Result:
-        """Create one account."""
+        """Create one account and return its `Result`. Raises `Fault` if there is no outcome. A retry is safe."""
         return (await self.create_accounts([account], timeout_s=timeout_s)).results()[0]
 
     async def update_accounts(
         self, updates: Iterable[AccountUpdate], *, timeout_s: float | None = None
     ) -> BatchResults:
-        """Change limits, freeze, thaw or close up to 8190 accounts; one `Result` or `Fault` per update, in order."""
+        """Apply up to 8190 account updates, and return one `Result` or `Fault` per update, in order.
+
+        An update can change limits or the name, and can freeze, unfreeze or close the account. Raises as `post_batch`.
+        A retry with the same `AccountUpdate` objects is safe, because each has its own id.
+        """
         until_s = self._deadline_s(timeout_s)
-        asked = each(update_message, *await self._measured(updates, until_s))
-        return await self._settle(AccountItems(asked, UPDATE), until_s)
+        messages = each(update_message, *await self._measured(updates, until_s))
+        return await self._settle(AccountItems(messages, UPDATE), until_s)
 
     async def update_account(self, update: AccountUpdate, *, timeout_s: float | None = None) -> Result:
-        """Change one account's limit, freeze, thaw or close it."""
+        """Apply one account update and return its `Result`.
+
+        Build the update with `AccountState.changed`, which preserves the other settings. Raises `Fault` if there is no
+        outcome. A retry with the same `AccountUpdate` is safe.
+        """
         return (await self.update_accounts([update], timeout_s=timeout_s)).results()[0]
 
     async def accounts(
@@ -240,23 +275,23 @@ class AsyncClient(Posting):
         consistency: Freshness = Consistency.LINEARIZABLE,
         timeout_s: float | None = None,
     ) -> list[AccountState | None]:
-        """Read up to 8190 accounts, in the order of the ids; None where there is no such account."""
+        """Read up to 8190 accounts, in the order of `ids`. An account that does not exist is returned as None."""
         return await self._accounts(ids, consistency, self._deadline_s(timeout_s))
 
     async def _accounts(self, ids: Iterable[Id], freshness: Freshness, deadline_s: float) -> list[AccountState | None]:
-        reads, wanted = self._run().reads, [as_id(one, "account") for one in ids]
-        request = api.GetAccountsRequest(ids=wanted, consistency=reads.consistency(freshness))
+        reads, id_bytes = self._run().reads, [as_id(account_id, "account") for account_id in ids]
+        request = api.GetAccountsRequest(ids=id_bytes, consistency=reads.consistency(freshness))
         response = await reads.ask(wire.GET_ACCOUNTS, request, api.GetAccountsResponse, deadline_s)
         return await reads.states(response.accounts, deadline_s)
 
     async def account(
         self, id: Id, *, consistency: Freshness = Consistency.LINEARIZABLE, timeout_s: float | None = None
     ) -> AccountState:
-        """Read one account; raises `NotFound`."""
-        (found,) = await self.accounts([id], consistency=consistency, timeout_s=timeout_s)
-        if found is None:
+        """Read one account with its settings and balance. Raises `NotFound` if it does not exist."""
+        (state,) = await self.accounts([id], consistency=consistency, timeout_s=timeout_s)
+        if state is None:
             raise not_found("account", id)
-        return found
+        return state
 
     async def balances(
         self,
@@ -265,21 +300,25 @@ class AsyncClient(Posting):
         consistency: Freshness = Consistency.LINEARIZABLE,
         timeout_s: float | None = None,
     ) -> list[Balance | None]:
-        """Read what up to 8190 accounts hold, in the order of the ids; None where there is no such account."""
-        found = await self.accounts(ids, consistency=consistency, timeout_s=timeout_s)
-        return [one and one.balance for one in found]
+        """Read the balances of up to 8190 accounts, in the order of `ids`. A missing account is returned as None."""
+        states = await self.accounts(ids, consistency=consistency, timeout_s=timeout_s)
+        return [state and state.balance for state in states]
 
     async def balance(
         self, id: Id, *, consistency: Freshness = Consistency.LINEARIZABLE, timeout_s: float | None = None
     ) -> Balance:
-        """Read what one account holds; raises `NotFound`."""
+        """Read the balance of one account. Raises `NotFound` if the account does not exist."""
         return (await self.account(id, consistency=consistency, timeout_s=timeout_s)).balance
 
     async def what_is_left(
         self, refused: Result, debit: Id, credit: Id, *, timeout_s: float | None = None
     ) -> Left | None:
-        """Read what the limit over time leaves now that refused a transfer between these accounts, and when more is
-        free; None after any other outcome, or if that limit was taken off since."""
+        """Explain a refusal by a velocity limit: how much the limit still allows, and when it resets.
+
+        `refused` is the result of a transfer from `debit` to `credit`. The account is read now, so the amount may
+        differ from that at the time of the refusal. Returns None for any other outcome, or if the limit has since been
+        removed.
+        """
         side = LIMITED_SIDES.get(refused.outcome)
         if side is None:
             return None
@@ -295,14 +334,19 @@ class AsyncClient(Posting):
         consistency: Freshness = Consistency.LINEARIZABLE,
         timeout_s: float | None = None,
     ) -> PostedBalance:
-        """Read what was posted to an account up to and including a time."""
+        """Read an account's posted balance as of `time`, inclusive.
+
+        `basis` selects whether `time` refers to the booking time or to the value date. Raises `NotFound` if the account
+        does not exist.
+        """
         deadline_s = self._deadline_s(timeout_s)
         response = await self._run().reads.posted_at(account, time, basis, consistency, deadline_s)
-        # The answer does not name the ledger; the account does, at any time, but where a replica is behind.
-        (now,) = await self._accounts([account], Consistency.STALE, deadline_s)
-        if now is None:
-            (now,) = await self._accounts([account], {response.read_at.group: response.read_at.log_index}, deadline_s)
-        return posted_balance(response, 0 if now is None else now.balance.scale)
+        # The response has no ledger, so the scale comes from the account. A stale read is enough unless the replica
+        # lags.
+        (state,) = await self._accounts([account], Consistency.STALE, deadline_s)
+        if state is None:
+            (state,) = await self._accounts([account], {response.read_at.group: response.read_at.log_index}, deadline_s)
+        return posted_balance(response, 0 if state is None else state.balance.scale)
 
     async def statement_pages(
         self,
@@ -315,7 +359,7 @@ class AsyncClient(Posting):
         consistency: Freshness = Consistency.LINEARIZABLE,
         timeout_s: float | None = None,
     ) -> AsyncIterator[list[Entry]]:
-        """As `statement`, page by page, as they are fetched."""
+        """Iterate over the entries of `statement` one page at a time, as lists of at most `page_entries`."""
         reads, deadline_of = self._run().reads, partial(self._deadline_s, timeout_s)
         request = api.ListEntriesRequest(
             account=as_id(account, "account"),
@@ -333,9 +377,11 @@ class AsyncClient(Posting):
     statement = items_of(
         statement_pages,
         "statement",
-        """Iterate over an account's entries from a time (0: the beginning) until before another (0: the end).
+        """Iterate over an account's statement entries, each with its running balance.
 
-        Pages are fetched as needed, each with the whole `timeout_s`.
+        The statement runs from `from_time`, inclusive, to `to_time`, exclusive. A time of 0 means no bound. `basis`
+        selects booking time or value date. Pages of `page_entries` are fetched on demand, each with its own
+        `timeout_s`.
         """,
     )
 
@@ -346,20 +392,29 @@ class AsyncClient(Posting):
         consistency: Freshness = Consistency.LINEARIZABLE,
         timeout_s: float | None = None,
     ) -> Listed[StoredTransfer | None]:
-        """Read up to 8190 transfers with their outcomes, in the order of the ids; None where there is none."""
+        """Read up to 8190 transfers with their outcomes, in the order of `ids`. An unknown id is returned as None.
+
+        Refused transfers are included. The `read_at` attribute of the list gives the read point of each group that
+        responded.
+        """
         reads = self._run().reads
-        request = api.GetTransfersRequest(ids=[as_id(one) for one in ids], consistency=reads.consistency(consistency))
-        response = await reads.ask(wire.GET_TRANSFERS, request, api.GetTransfersResponse, self._deadline_s(timeout_s))
-        found = (
-            stored_transfer(one.stored, one.duplicates) if one.WhichOneof("answer") == "stored" else None
-            for one in response.transfers
+        request = api.GetTransfersRequest(
+            ids=[as_id(transfer_id) for transfer_id in ids], consistency=reads.consistency(consistency)
         )
-        return Listed(found, tuple(map(read_point, response.read_at)))
+        response = await reads.ask(wire.GET_TRANSFERS, request, api.GetTransfersResponse, self._deadline_s(timeout_s))
+        transfers = (
+            stored_transfer(item.stored, item.duplicates) if item.WhichOneof("answer") == "stored" else None
+            for item in response.transfers
+        )
+        return Listed(transfers, tuple(map(read_point, response.read_at)))
 
     async def transfer_pages(
         self, *, timeout_s: float | None = None, **search: Unpack[Search]
     ) -> AsyncGenerator[TransferPage, None]:
-        """As `find_transfers`, page by page, each with how far the list was; some may be empty."""
+        """Iterate over the results of `find_transfers` one page at a time.
+
+        Each page has `read_at`, and may be empty.
+        """
         reads, deadline_of = self._run().reads, partial(self._deadline_s, timeout_s)
         request = transfers_request(search, await self._number(search.get("ledger", 0), timeout_s))
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
@@ -369,41 +424,48 @@ class AsyncClient(Posting):
     find_transfers = items_of(
         transfer_pages,
         "find_transfers",
-        """Iterate over the transfers of an `account`, or those with a `reference`, as they stand, in order of booking.
+        """Iterate over the transfers of an `account` or with a `reference`, in booking order, with their current state.
 
-        `search` narrows that down: `ledger`; `side`, of the account; `kinds`; `codes`; booked from `from_time` on and
-        before `to_time`; `amount_min` to `amount_max`, minor units; `open_holds`, only open reservations of the
-        account. `refusals` adds what was refused, `newest_first` turns the order around, and `consistency` says how
-        fresh it is. Pages of `page_transfers` are fetched as needed, each with the whole `timeout_s`.
+        - `ledger`, `kinds`, `codes`: only transfers with these values.
+        - `side`: only debits or only credits of `account`.
+        - `from_time`, `to_time`: the booking time, inclusive and exclusive.
+        - `amount_min`, `amount_max`: the amount moved in minor units, both inclusive.
+        - `open_holds`: only the open reservations of `account`.
+        - `refusals`: include refused transfers.
+        - `newest_first`: reverse the order.
+        - `consistency`: how up to date the results must be.
+
+        Pages of `page_transfers` are fetched on demand, each with its own `timeout_s`.
         """,
     )
 
     async def account_pages(
         self, *, timeout_s: float | None = None, **search: Unpack[AccountSearch]
     ) -> AsyncGenerator[list[AccountState], None]:
-        """As `find_accounts`, page by page; some may be empty."""
+        """Iterate over the results of `find_accounts` one page at a time. A page may be empty."""
         reads, deadline_of = self._run().reads, partial(self._deadline_s, timeout_s)
         request = accounts_request(search, await self._number(search.get("ledger", 0), timeout_s))
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
         async for page in reads.pages(wire.LIST_ACCOUNTS, request, ListAccountsResponse, deadline_of):
-            found = await reads.states(page.accounts, deadline_of())
-            # A group of a version without names passes over the one that is sought.
-            yield [one for one in found if one is not None and (one.name or not request.name)]
+            states = await reads.states(page.accounts, deadline_of())
+            # A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
+            yield [state for state in states if state is not None and (state.name or not request.name)]
 
     find_accounts = items_of(
         account_pages,
         "find_accounts",
-        """Iterate over accounts by `ledger`, `codes`, `reference` or `name`, as they stand, with what they hold.
+        """Iterate over the accounts that match `ledger`, `codes`, `reference` and `name`, with their balances.
 
-        `with_kept` adds what programs made for themselves, and `consistency` says how fresh it is. Pages of
-        `page_accounts` are fetched as needed.
+        A `name` that ends in an asterisk matches by prefix. `with_kept` includes the accounts that programs own for
+        their own bookkeeping. `consistency` says how up to date the results must be. Pages of `page_accounts` are
+        fetched on demand.
         """,
     )
 
     def hold_pages(
         self, account: Id, *, timeout_s: float | None = None, consistency: Freshness = Consistency.LINEARIZABLE
     ) -> AsyncGenerator[TransferPage, None]:
-        """As `holds`, page by page; some may be empty."""
+        """Iterate over the results of `holds` one page at a time. A page may be empty."""
         return self.transfer_pages(timeout_s=timeout_s, account=account, open_holds=True, consistency=consistency)
 
     holds = items_of(hold_pages, "holds", """Iterate over an account's open reservations, oldest first.""")
@@ -411,33 +473,47 @@ class AsyncClient(Posting):
     async def history(
         self, transfer: Id, *, timeout_s: float | None = None, consistency: Freshness = Consistency.LINEARIZABLE
     ) -> TransferHistory:
-        """Tell the life of a transfer: what each group did, who asked, what followed it. Raises `NotFound`."""
+        """Read the audit trail of a transfer: each group's steps, the callers, and its commits, releases and reversals.
+
+        Raises `NotFound` if no transfer has this id.
+        """
         reads = self._run().reads
         request = GetTransferHistoryRequest(
             id=as_id(transfer), consistency=reads.consistency(consistency), with_repeats=True
         )
-        found = await reads.ask(
+        response = await reads.ask(
             wire.GET_TRANSFER_HISTORY, request, GetTransferHistoryResponse, self._deadline_s(timeout_s)
         )
-        return history_of(found)
+        return history_of(response)
 
     async def ids_near(self, account: Id, count: int = 1, *, timeout_s: float | None = None) -> list[IdBytes]:
-        """Make up to 1000 ids for new accounts that pay this one, or each other, all day: they will live in its group
-        for ever, where transfers cost a third. Accounts that exist do not move."""
+        """Generate `count` ids, at most 1000, for new accounts that will always be in the same group as `account`.
+
+        Use these ids for accounts that often pay each other, because a transfer within a group costs about a third of a
+        cross-group transfer. The call stores nothing and does not move existing accounts.
+        """
         request = api.MakeIdsRequest(near=as_id(account, "account"), count=count)
-        answer = await self._run().reads.ask(wire.MAKE_IDS, request, api.MakeIdsResponse, self._deadline_s(timeout_s))
-        return [IdBytes(one) for one in answer.ids]
+        response = await self._run().reads.ask(wire.MAKE_IDS, request, api.MakeIdsResponse, self._deadline_s(timeout_s))
+        return [IdBytes(new_id) for new_id in response.ids]
 
     async def events(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> AsyncGenerator[Event, None]:
-        """Iterate over what happens, without end: from now on, from a time, or from behind an event's `cursor`.
+        """Iterate over ledger events as they happen, without end.
 
-        Each transfer once, between groups too; the events of a group in its order, and a transfer before all that
-        follows it. `wanted`: `groups`, `ledgers`, `accounts`, `kinds`, `codes`, `refusals`, `balances`. Goes on by
-        itself wherever a server fails. Raises `Fault` if none answers at the beginning, or what is asked for cannot be.
+        `begin` is None for new events only, a time (0 for the very first event), or an event's `cursor` to resume after
+        that event. Each transfer appears once, even if it crosses groups. The events of one group arrive in order, and
+        a transfer arrives before its commits, releases and reversals.
 
-        With a `subscription`, `begin` counts for its first instance alone. One instance at a time is told events, the
-        others wait; an event is worked on once the next one is asked for. With `wait_s`, whoever waits so long for a
-        server's answer, or for another instance to end, gets a `Fault`; where nothing happens, it waits on.
+        - `groups`, `ledgers`, `accounts`, `kinds`, `codes`: filters. An event must pass all of them.
+        - `refusals`: also deliver refused requests.
+        - `balances`: add both accounts' balances after each transfer. This suits hundreds of events per second.
+        - `subscription`: a name under which the engine stores the cursor. `begin` then applies only to the first use of
+          the name. One instance at a time receives events while the others wait. An event counts as processed when the
+          next event is requested, so the last events can be delivered again after a crash.
+        - `wait_s`: raise `Fault` after waiting this long for a server or for another instance. A period without events
+          does not count.
+
+        The iterator reconnects after server failures without skipping events. It raises `Fault` if no server responds
+        at the start, or if the request is invalid.
         """
         async with aclosing(self.event_batches(begin, **wanted)) as batches:
             async for batch in batches:
@@ -447,17 +523,23 @@ class AsyncClient(Posting):
                         batch.worked_on(event)
 
     async def event_batches(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> AsyncGenerator[EventBatch, None]:
-        """As `events`, as they come, packed: for bulk. An empty batch says that nothing happened up to its `cursor`."""
+        """Iterate over the same events as `events` in packed batches, for high volumes.
+
+        An empty batch means that no matching event occurred up to its `cursor`.
+        """
         async with aclosing(self._run().following.batches(begin, wanted)) as batches:
             async for batch in batches:
                 yield batch
 
     async def ledgers(self, *, timeout_s: float | None = None) -> Mapping[int, Ledger]:
-        """Read the ledgers, by number."""
+        """Read all ledgers, and return them by ledger number."""
         return await self._run().reads.ledgers(self._deadline_s(timeout_s))
 
     async def minor(self, amount: Amount, ledger: LedgerName) -> int:
-        """Return an amount in minor units of a ledger; raises `InvalidItem`, a ValueError too, if it is not exact."""
+        """Convert an amount to the minor units of a ledger.
+
+        Raises `InvalidItem`, which is also a ValueError, if the amount has more decimal places than the ledger.
+        """
         return (await self._measure(amount, ledger, self._deadline_s(None)))[0]
 
     async def _number(self, ledger: LedgerName, timeout_s: float | None) -> int:
@@ -470,27 +552,36 @@ class AsyncClient(Posting):
 
     @property
     def seen_log_indexes(self) -> Mapping[int, int]:
-        """By group: the log index by which everything acknowledged to this client is applied."""
+        """For each group, the log index that covers every write acknowledged to this client.
+
+        Pass the mapping as `consistency` to another client, so that its reads include these writes.
+        """
         return {} if self._running is None else dict(self._running.coalescer.log_indexes)
 
     async def let_go(self) -> None:
-        """Close the connections, and make none before `go_on`; what is under way is asked again then."""
+        """Close all connections and pause until `go_on`, which retries pending calls.
+
+        `Client` uses this before a fork.
+        """
         if self._running is not None:
             await self._running.endpoints.let_go()
 
     def go_on(self) -> None:
-        """Connect again as needed."""
+        """Allow new connections after `let_go`."""
         if self._running is not None:
             self._running.endpoints.go_on()
 
     async def submit_later(self, records: Sequence[bytes], answers: Sequence[Waiter], timeout_s: float) -> None:
-        """Submit packed records, one chain, as soon as there is room; the answers go to the waiters. Raises `Fault`."""
+        """Queue the packed records of one chain, waiting for room if necessary. For use by `Client`.
+
+        Each result is delivered to the matching future in `answers`. Raises `Fault` if the records cannot be queued.
+        """
         deadline_s = self._deadline_s(timeout_s)
         await self._run().coalescer.room(deadline_s)
         self._run().coalescer.submit_chain(records, answers, deadline_s)
 
     def submit_now(self, records: Sequence[bytes], answers: Sequence[Waiter], timeout_s: float) -> bool:
-        """The same at once; False if there is no room."""
+        """Queue records like `submit_later`, but return False instead of waiting if the queue is full."""
         coalescer = self._run().coalescer
         if coalescer.is_full:
             return False
@@ -499,11 +590,11 @@ class AsyncClient(Posting):
 
     @property
     def posts_nothing(self) -> bool:
-        """Whether no single post and no chain is under way."""
+        """Whether no single post or chain is queued or in flight."""
         return self._running is None or self._running.coalescer.is_empty
 
     def saw(self, log_indexes: Mapping[int, int]) -> None:
-        """Remember, by group, at which log indexes outcomes were applied that came by another way."""
+        """Record the log indexes of writes that `Client` sent directly, so that OWN_WRITES reads include them."""
         self._run().coalescer.saw(log_indexes.items())
 
     def take_over(
@@ -514,7 +605,7 @@ class AsyncClient(Posting):
         address: str,
         answer: api.PostTransfersResponse | Told,
     ) -> None:
-        """Go on with records, one chain, that were sent to a server by another way: see `Coalescer.take_over`."""
+        """Continue a chain whose first attempt `Client` sent directly to `address`. See `Coalescer.take_over`."""
         running, batch, deadline_s = self._run(), Batch(), self._deadline_s(timeout_s)
         for record, waiter in zip(records, answers, strict=True):
             batch.add(record, waiter, deadline_s)
@@ -522,15 +613,15 @@ class AsyncClient(Posting):
 
     async def _settle(self, items: Items, deadline_s: float) -> BatchResults:
         running = self._run()
-        settling = Settling(running.endpoints, items, deadline_s)
-        settled: asyncio.Future[None] = running.loop.create_future()
-        running.batches.add(settled)
+        batch_call = Settling(running.endpoints, items, deadline_s)
+        finished: asyncio.Future[None] = running.loop.create_future()
+        running.batches.add(finished)
         try:
-            return await settling.answers()
+            return await batch_call.answers()
         finally:
-            running.batches.discard(settled)
-            settled.set_result(None)
-            running.coalescer.saw(settling.log_indexes.items())
+            running.batches.discard(finished)
+            finished.set_result(None)
+            running.coalescer.saw(batch_call.log_indexes.items())
 
     def _deadline_s(self, timeout_s: float | None) -> float:
         return self._run().loop.time() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
@@ -556,7 +647,7 @@ class AsyncClient(Posting):
 
 
 class _Running:
-    """What lives on the event loop."""
+    """The parts of an `AsyncClient` that are bound to its event loop."""
 
     __slots__ = ("batches", "coalescer", "endpoints", "following", "loop", "reads")
 
@@ -566,4 +657,4 @@ class _Running:
         self.reads = Reads(endpoints, lambda: coalescer.log_indexes)
         self.following = Following(endpoints, coalescer, self.reads, timeout_s)
         self.batches: set[asyncio.Future[None]] = set()
-        """One for each that its caller sent whole, and that is not settled yet."""
+        """One future per explicit batch call that has not finished yet."""

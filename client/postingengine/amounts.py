@@ -1,4 +1,4 @@
-"""Amounts: minor units as int, or whole units as `Decimal` with the ledger's scale. Never a float, never rounded."""
+"""Exact conversion between minor units (int) and major units (`Decimal`). Floats are rejected; nothing is rounded."""
 
 from decimal import Decimal
 from typing import Final, TypeAlias
@@ -7,14 +7,14 @@ from postingengine.faults import OUT_OF_RANGE, InvalidItem, invalid, wrong_type
 from postingengine.v1.types_pb2 import Int128, Uint128
 
 Amount: TypeAlias = int | Decimal
-"""An int counts minor units (cents); a `Decimal` whole units (euros), exact at the ledger's scale."""
+"""An amount of money. An int is in minor units (cents), and a `Decimal` is in major units (euros)."""
 
 LedgerName: TypeAlias = int | str
-"""A ledger by its number, or by its code, such as "EUR"."""
+"""A ledger's number, or its code such as "EUR"."""
 
 AMOUNT_MAX: Final = (1 << 128) - 1
 AMOUNT_ALL: Final = AMOUNT_MAX
-"""COMMIT of this amount means: all that is left."""
+"""As the amount of a COMMIT or REVERSE, this means the entire remaining amount."""
 _DIGITS_MAX: Final = 39
 """2^128-1 has 39 digits."""
 _MASK_64: Final = (1 << 64) - 1
@@ -22,43 +22,49 @@ _SIGN_BIT: Final = 1 << 127
 
 
 def minor_units(amount: Amount, scale: int) -> int:
-    """Return an amount in minor units; raises `InvalidItem`, a ValueError too, if it is negative, too large
-    or inexact at this scale."""
-    told = amount
+    """Convert an amount to minor units for a ledger with `scale` decimal places. An int is returned unchanged.
+
+    Raises `InvalidItem`, which is also a ValueError, if the amount is negative, too large, has too many decimal places,
+    or is not an int or `Decimal`.
+    """
+    original = amount
     if isinstance(amount, Decimal):
         amount = _exact(amount, scale)
     if not isinstance(amount, int) or isinstance(amount, bool):
         raise wrong_type(f"an amount is an int of minor units or a Decimal, not a {type(amount).__name__}", "amount")
     if amount < 0:
-        raise _unfit(f"{told} is out of range, below zero: to move money back, swap debit and credit account")
+        raise _unfit(f"{original} is out of range, below zero: to move money back, swap debit and credit account")
     if amount > AMOUNT_MAX:
-        raise _unfit(f"{told} is out of range: 0 to 2^128-1 minor units")
+        raise _unfit(f"{original} is out of range: 0 to 2^128-1 minor units")
     return amount
 
 
 def whole_units(minor: int, scale: int) -> Decimal:
-    """Return minor units, signed, as a `Decimal` of whole units with `scale` decimal places."""
+    """Convert minor units to an exact `Decimal` of major units: `whole_units(1250, 2)` is 12.50.
+
+    "Whole" refers to the currency unit, such as the euro. The fraction is kept, and `minor` may be negative.
+    """
     digits = tuple(int(digit) for digit in str(abs(minor)))
     return Decimal((int(minor < 0), digits, -scale))
 
 
 def uint128(number: int) -> Uint128:
-    """Return a number from 0 to 2^128-1 for the wire."""
+    """Encode a number from 0 to 2^128-1 as a protobuf `Uint128`."""
     return Uint128(low=number & _MASK_64, high=number >> 64)
 
 
 def int128(number: int) -> Int128:
-    """Return a number from -2^127 to 2^127-1 for the wire: two's complement."""
+    """Encode a number from -2^127 to 2^127-1 as a protobuf `Int128`, in two's complement."""
     return Int128(low=number & _MASK_64, high=number >> 64 & _MASK_64)
 
 
 def unsigned(number: Uint128) -> int:
-    """Read an unsigned number."""
+    """Decode a protobuf `Uint128`."""
     return number.high << 64 | number.low
 
 
 def signed(number: Int128) -> int:
-    """Read a signed number: two's complement."""
+    """Decode a protobuf `Int128` from two's complement."""
     value = number.high << 64 | number.low
     return value - (1 << 128) if value & _SIGN_BIT else value
 
@@ -68,7 +74,7 @@ def _unfit(words: str, reason: str = OUT_OF_RANGE) -> InvalidItem:
 
 
 def _exact(amount: Decimal, scale: int) -> int:
-    """Shift by the scale without Decimal's context, whose precision would round large amounts."""
+    """Scale a `Decimal` to minor units digit by digit, because the decimal context would round large amounts."""
     sign, digits, exponent = amount.as_tuple()
     if not isinstance(exponent, int):
         raise _unfit(f"{amount} is not a number")
@@ -77,10 +83,10 @@ def _exact(amount: Decimal, scale: int) -> int:
     shift = exponent + scale
     if len(digits) + shift > _DIGITS_MAX:
         raise _unfit(f"{amount} is out of range: 0 to 2^128-1 minor units")
-    whole, rest = digits, digits[:0]
+    integer_digits, fraction_digits = digits, digits[:0]
     if shift < 0:
-        whole, rest = digits[:shift], digits[shift:]
-    if any(rest) or (shift < 0 and len(digits) < -shift):
+        integer_digits, fraction_digits = digits[:shift], digits[shift:]
+    if any(fraction_digits) or (shift < 0 and len(digits) < -shift):
         raise _unfit(f"{amount} is not exact: its ledger has {scale} decimal places", "AMOUNT_INEXACT")
-    number = int("".join(map(str, whole)) or "0") * int(10 ** max(shift, 0))
+    number = int("".join(map(str, integer_digits)) or "0") * int(10 ** max(shift, 0))
     return -number if sign else number

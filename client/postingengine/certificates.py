@@ -1,4 +1,4 @@
-"""TLS with certificates on both sides: what this side shows, whom it trusts, and why that would not do."""
+"""Loads and checks the client's TLS certificates and tokens, and explains handshake failures."""
 
 import os
 import re
@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias
 import grpc
 
 Pem: TypeAlias = str | os.PathLike[str] | bytes
-"""The path of a PEM file, or what such a file holds."""
+"""The path of a PEM file, or its contents."""
 
 HTTP2: Final = "h2"
 Files: TypeAlias = tuple[()] | tuple[Pem | None, Pem | None, Pem | None]
@@ -19,11 +19,11 @@ OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 ROOT: Final = 0
 MOUNTED: Final = ".."
 MOUNTED_AS: Final = "..data"
-"""A secret of Kubernetes lies in a folder such as `..2026_12_22`, to which the link `..data` leads."""
+"""Kubernetes mounts a secret in a folder such as `..2026_12_22`, with a symlink `..data` that points to it."""
 REVOKED: Final = 23
-"""OpenSSL's number for that."""
+"""OpenSSL's verification error code for a revoked certificate."""
 _NO_PASSWORD: Final = "-"
-"""Without one, OpenSSL would ask the terminal for the password of an encrypted key."""
+"""A dummy password, because OpenSSL would otherwise prompt on the terminal for an encrypted key."""
 _WHY: Final = {
     9: "is not valid yet: compare the clocks of the two machines",
     10: "has expired: have a new one made",
@@ -36,7 +36,7 @@ _WHY: Final = {
     62: "names other hosts",
     64: "names other addresses",
 }
-"""By OpenSSL's number for what is wrong with a certificate."""
+"""Explanations of certificate problems, by OpenSSL verification error code."""
 _WHY_NOT_TLS: Final = {
     "HTTP_REQUEST": "it speaks no TLS",
     "WRONG_VERSION_NUMBER": "it speaks no TLS",
@@ -54,27 +54,31 @@ _WHY_BY_GRPC: Final = {
     "VERIFY_FAILED": "its certificate is not of the authority that is trusted here",
     "Hostname Verification Check failed": "its certificate names other hosts: ask at one of those, or renew it",
 }
-"""By what gRPC writes about a handshake; the first one counts."""
+"""Explanations of handshake failures, by a substring of gRPC's error text. The first match wins."""
 _REASON: Final = re.compile(r"OPENSSL_internal:(\w+)")
 _WRONG_VERSION: Final = "WRONG_VERSION_NUMBER"
 
 
 class Shown:
-    """What a client shows, and whom it trusts. Files that change count for connections that are made from then on."""
+    """A client's TLS credentials: its certificate and the CA that it trusts. New connections use changed files."""
 
     def __init__(self, channel: grpc.ChannelCredentials, tls: ssl.SSLContext | None = None, files: Files = ()) -> None:
-        """`tls`: for plain sockets; None where gRPC alone can connect. `files`: ca, cert and key, if all may change."""
+        """Wrap the gRPC credentials `channel`.
+
+        `tls` is the equivalent context for plain sockets, or None if only gRPC can connect. `files` holds the paths of
+        the CA, certificate and key if they can be reloaded.
+        """
         self.channel, self.tls, self.version = channel, tls, 0
-        """`version` counts how often they changed."""
+        """`version` increases each time the files are reloaded."""
         self._files, self._read_as = files, _state(files)
 
     @property
     def may_change(self) -> bool:
-        """Whether it was read from files."""
+        """Whether the credentials come from files that can be reloaded."""
         return bool(self._files)
 
     def look(self) -> None:
-        """Read the files again if they changed; what no server would accept may be half written, and is left alone."""
+        """Reload the files if they have changed. Invalid files are ignored, because they may be partly written."""
         state = _state(self._files)
         if state == self._read_as:
             return
@@ -87,12 +91,12 @@ class Shown:
             self.version += 1
 
     def why_hung_up(self) -> str:
-        """Say what is wrong by now with what is shown, as a server that hung up does not; empty if nothing is."""
+        """Check the client's certificate after a server closed the connection, and return the problem or ""."""
         ca, cert, key = self._files or (None, None, None)
         if ca is None or cert is None or key is None:
             return ""
         try:
-            tried(*(Path(os.fsdecode(one)) for one in (ca, cert, key)))
+            tried(*(Path(os.fsdecode(path)) for path in (ca, cert, key)))
         except ValueError as error:
             return str(error)
         return ""
@@ -101,29 +105,32 @@ class Shown:
 def chosen(
     credentials: "grpc.ChannelCredentials | Shown | None", ca: Pem | None, cert: Pem | None, key: Pem | None
 ) -> Shown | None:
-    """Return what a client was given; raises ValueError for both kinds at a time, and as `credentials_of`."""
-    made = credentials_of(ca, cert, key)
-    if credentials is not None and made is not None:
+    """Combine a client's TLS arguments into one object, or return None if there are none.
+
+    Raises ValueError if `credentials` is combined with the other arguments, and as `credentials_of` does.
+    """
+    channel_credentials = credentials_of(ca, cert, key)
+    if credentials is not None and channel_credentials is not None:
         raise ValueError("credentials= and ca=, cert= and key= exclude each other: give one or the other")
-    if made is None:
+    if channel_credentials is None:
         return credentials if credentials is None or isinstance(credentials, Shown) else Shown(credentials)
-    may_change = not any(isinstance(one, bytes) for one in (ca, cert, key))
-    return Shown(made, socket_context(ca, cert, key), (ca, cert, key) if may_change else ())
+    may_change = not any(isinstance(pem, bytes) for pem in (ca, cert, key))
+    return Shown(channel_credentials, socket_context(ca, cert, key), (ca, cert, key) if may_change else ())
 
 
 def _state(files: Files) -> list[tuple[int, int]]:
-    """Return what tells whether files are those that were read."""
+    """Return the modification time and inode of each file, to detect changes."""
     try:
-        found = [Path(os.fsdecode(one)).stat() for one in files if one is not None]
+        statuses = [Path(os.fsdecode(path)).stat() for path in files if path is not None]
     except OSError:
         return []
-    return [(one.st_mtime_ns, one.st_ino) for one in found]
+    return [(status.st_mtime_ns, status.st_ino) for status in statuses]
 
 
 def credentials_of(ca: Pem | None, cert: Pem | None, key: Pem | None) -> grpc.ChannelCredentials | None:
-    """Return what gRPC needs to connect by TLS; None if nothing is given. Without `ca`, the system's authorities count.
+    """Build gRPC TLS credentials, or return None if no argument is given. Without `ca`, the system's CAs are trusted.
 
-    Raises ValueError, with one sentence, for what no server would accept.
+    Raises ValueError if the files are unreadable or form a certificate that no server would accept.
     """
     if ca is None and cert is None and key is None:
         return None
@@ -131,24 +138,26 @@ def credentials_of(ca: Pem | None, cert: Pem | None, key: Pem | None) -> grpc.Ch
         raise ValueError("a certificate and its key belong together: give both, cert= and key=")
     if cert is None or key is None:
         return grpc.ssl_channel_credentials(None if ca is None else read_pem(ca))
-    shown = read_pem(cert), read_key(key)
+    cert_and_key = read_pem(cert), read_key(key)
     if ca is not None and not isinstance(ca, bytes) and not isinstance(cert, bytes) and not isinstance(key, bytes):
         tried(Path(ca), Path(cert), Path(key))
-    return grpc.ssl_channel_credentials(None if ca is None else read_pem(ca), shown[1], shown[0])
+    return grpc.ssl_channel_credentials(None if ca is None else read_pem(ca), cert_and_key[1], cert_and_key[0])
 
 
 def socket_context(ca: Pem | None, cert: Pem | None, key: Pem | None) -> ssl.SSLContext | None:
-    """Return what a plain socket needs to speak HTTP/2 by TLS; None where gRPC alone can: Python's ssl takes a key from
-    a file only. To be called behind `credentials_of`."""
-    if ca is None or cert is None or key is None or any(isinstance(one, bytes) for one in (ca, cert, key)):
+    """Build the TLS context for HTTP/2 over a plain socket. Call `credentials_of` first to validate the files.
+
+    Returns None unless all three arguments are paths, because Python's `ssl` loads keys only from files.
+    """
+    if ca is None or cert is None or key is None or any(isinstance(pem, bytes) for pem in (ca, cert, key)):
         return None
-    context = context_of(ssl.Purpose.SERVER_AUTH, *(Path(os.fsdecode(one)) for one in (ca, cert, key)))
+    context = context_of(ssl.Purpose.SERVER_AUTH, *(Path(os.fsdecode(path)) for path in (ca, cert, key)))
     context.set_alpn_protocols([HTTP2])
     return context
 
 
 def read_pem(pem: Pem) -> bytes:
-    """Return what a file holds; raises ValueError."""
+    """Return PEM data given as bytes or as a path. Raise ValueError if the file cannot be read."""
     if isinstance(pem, bytes):
         return pem
     try:
@@ -158,55 +167,59 @@ def read_pem(pem: Pem) -> bytes:
 
 
 def read_key(pem: Pem) -> bytes:
-    """Return a private key; raises ValueError also for a file that others than its owner may use."""
+    """Read a private key. Raise ValueError if the file is unreadable or is accessible to other users."""
     data = read_pem(pem)
     if not isinstance(pem, bytes) and _is_for_others(pem):
         path = os.fspath(pem)
-        raise ValueError(f"{path} is a private key that others than its owner may read: `chmod 600 {path}`")
+        raise ValueError(f"{path} is a private key that other users can read: run `chmod 600 {path}`")
     return data
 
 
 def _is_for_others(path: str | os.PathLike[str]) -> bool:
-    """Whether others may use a file. One of root's may be read by a group: Kubernetes gives secrets to processes so. By
-    default it lets all read them, but there is nobody else in a container."""
+    """Return whether users other than the owner can access a key file.
+
+    Two cases are allowed for Kubernetes. A file owned by root may be group-readable. A mounted secret may be
+    world-readable, which is the default, because a container has no other users.
+    """
     try:
         status, real = Path(path).stat(), Path(path).resolve()
     except OSError as error:
         raise ValueError(f"{os.fspath(path)} is gone ({error.strerror})") from error
     if real.parent.name.startswith(MOUNTED) and (real.parents[1] / MOUNTED_AS).is_symlink():
         return False
-    is_given = status.st_uid == ROOT != os.geteuid()
-    return bool(status.st_mode & (OTHERS & ~stat.S_IRGRP if is_given else OTHERS))
+    is_provided_by_root = status.st_uid == ROOT != os.geteuid()
+    return bool(status.st_mode & (OTHERS & ~stat.S_IRGRP if is_provided_by_root else OTHERS))
 
 
 def tried(ca: Path, cert: Path, key: Path, *, serves: bool = False) -> Mapping[str, Any]:
-    """Shake hands with oneself, and return the certificate as `SSLSocket.getpeercert` would.
+    """Check a certificate with an in-memory handshake, and return it in the format of `SSLSocket.getpeercert`.
 
-    Raises ValueError if it is not of the authority, has expired, has another key, or is no server's though it `serves`.
+    Raises ValueError if it is not signed by `ca`, has expired or does not match `key`. With `serves`, it must also be
+    valid as a server certificate.
     """
-    here, there = ssl.MemoryBIO(), ssl.MemoryBIO()
-    server = context_of(ssl.Purpose.CLIENT_AUTH, ca, cert, key).wrap_bio(here, there, server_side=True)
-    dialling = context_of(ssl.Purpose.SERVER_AUTH, ca, cert, key)
-    dialling.check_hostname = False
-    dialling.verify_mode = ssl.CERT_REQUIRED if serves else ssl.CERT_NONE
-    waiting = [dialling.wrap_bio(there, here), server]
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    server = context_of(ssl.Purpose.CLIENT_AUTH, ca, cert, key).wrap_bio(to_server, to_client, server_side=True)
+    client_context = context_of(ssl.Purpose.SERVER_AUTH, ca, cert, key)
+    client_context.check_hostname = False
+    client_context.verify_mode = ssl.CERT_REQUIRED if serves else ssl.CERT_NONE
+    waiting = [client_context.wrap_bio(to_client, to_server), server]
     while waiting:
-        one = waiting.pop(0)
+        side = waiting.pop(0)
         try:
-            one.do_handshake()
+            side.do_handshake()
         except ssl.SSLWantReadError:
-            waiting.append(one)
+            waiting.append(side)
         except ssl.SSLError as error:
             raise ValueError(why(error, f"the certificate {cert}")) from error
     return server.getpeercert() or {}
 
 
 def context_of(purpose: ssl.Purpose, ca: Path, cert: Path, key: Path) -> ssl.SSLContext:
-    """Return the platform's own settings for TLS, with a certificate and an authority that the other side must have."""
+    """Build a default TLS context that presents `cert` and requires the peer's certificate to be signed by `ca`."""
     try:
         context = ssl.create_default_context(purpose, cafile=str(ca))
     except (OSError, ssl.SSLError) as error:
-        raise ValueError(f"{ca} is no authority's certificate in PEM") from error
+        raise ValueError(f"{ca} is not a CA certificate in PEM format") from error
     try:
         context.load_cert_chain(cert, key, _NO_PASSWORD)
     except (OSError, ssl.SSLError) as error:
@@ -216,7 +229,7 @@ def context_of(purpose: ssl.Purpose, ca: Path, cert: Path, key: Path) -> ssl.SSL
 
 
 def refused_by_grpc(details: str) -> str:
-    """Say of a server why gRPC came to no connection by TLS; empty where its details name no reason."""
+    """Explain a failed gRPC TLS connection as the words after "the server", or return "" if no cause is known."""
     distrusted = _distrusted(details)
     if not distrusted and _WRONG_VERSION in details:
         distrusted = f"{_WHY_NOT_TLS[_WRONG_VERSION]}: leave out the certificates"
@@ -224,7 +237,7 @@ def refused_by_grpc(details: str) -> str:
 
 
 def why_by_grpc(written: str) -> str:
-    """Say as `why` does why a handshake failed, of which gRPC wrote something to the log of this process."""
+    """Explain a failed handshake from the line that gRPC logged for it, in the same form as `why`."""
     reason = _REASON.search(written)
     return _distrusted(written) or _disagreed("unknown reason" if reason is None else reason[1])
 
@@ -238,22 +251,24 @@ def _disagreed(reason: str) -> str:
 
 
 def why(error: ssl.SSLError, certificate: str = "its certificate") -> str:
-    """Say why a handshake failed: the second half of a sentence, which calls the other side's certificate as given."""
+    """Explain a failed handshake as a clause for a message. `certificate` is the label for the peer's certificate."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{certificate} {_WHY.get(error.verify_code) or f'is not accepted ({error.verify_message})'}"
     return _disagreed(error.reason or str(error))
 
 
-# Tokens, for callers of a secure cluster who cannot hold a certificate.
+# Bearer tokens, for callers of a secure cluster that cannot hold a certificate.
 
 Token: TypeAlias = str | os.PathLike[str] | Callable[[], str]
-"""A signed JWT; the path of a file that has it, which may be renewed; or what returns one that is valid."""
+"""A signed JWT, the `Path` of a file that holds one and may be renewed, or a function that returns one."""
 
 
 def token_credentials(token: Token, ca: Pem | None = None) -> grpc.ChannelCredentials:
-    """Return what to give a client as `credentials`. Without `ca`, the system's authorities count.
+    """Build the `credentials` for a client that authenticates with a bearer token over TLS.
 
-    Raises ValueError, with one sentence, for a file that cannot be read.
+    `token` is a JWT, the `Path` of a file that holds one, or a function that returns one. A file or function is
+    consulted for every call, so tokens can be renewed. `ca` is the CA certificate to trust, and defaults to the
+    system's CAs. Raises ValueError if a file cannot be read.
     """
     channel = grpc.ssl_channel_credentials(None if ca is None else read_pem(ca))
     if isinstance(token, os.PathLike):
@@ -262,7 +277,7 @@ def token_credentials(token: Token, ca: Pem | None = None) -> grpc.ChannelCreden
 
 
 class TokenPlugin(grpc.AuthMetadataPlugin):
-    """Shows the token at each call, as it is then."""
+    """Attaches the current bearer token to each gRPC call."""
 
     def __init__(self, token: Token) -> None:
         self._token = token
@@ -271,7 +286,7 @@ class TokenPlugin(grpc.AuthMetadataPlugin):
         """Pass the current token, or the error that prevented reading it, to gRPC."""
         try:
             callback((("authorization", f"Bearer {self._now()}"),), None)
-        except Exception as error:  # gRPC wants to be told
+        except Exception as error:  # gRPC expects errors through the callback.
             callback((), error)
 
     def _now(self) -> str:
@@ -284,4 +299,4 @@ def _token_in(path: Path) -> str:
     try:
         return path.read_text().strip()
     except OSError as error:
-        raise ValueError(f"{path} cannot be read ({error.strerror}): it has the token") from error
+        raise ValueError(f"the token file {path} cannot be read ({error.strerror})") from error

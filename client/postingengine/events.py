@@ -1,4 +1,4 @@
-"""What happened, as those who follow the engine are told: events, and the places from which to go on."""
+"""Types for the event stream: events, batches of events, and the cursors from which to resume."""
 
 import re
 from array import array
@@ -27,7 +27,7 @@ _CURSOR: Final = re.compile(f"{_PLACE}(,{_PLACE})*")
 
 
 class EventKind(IntEnum):
-    """What an event tells of."""
+    """The type of a ledger event."""
 
     POST = 1
     RESERVE = 2
@@ -36,15 +36,15 @@ class EventKind(IntEnum):
     REVERSE = 5
     CREATE_ACCOUNT = 64
     UPDATE_ACCOUNT = 65
-    """An account's limit changed, or it was frozen, thawed or closed."""
+    """An account's settings changed, or it was frozen, unfrozen or closed."""
     EXPIRE = 128
-    """A reservation met its deadline: what was left of it was given back."""
+    """A reservation expired, and its remaining amount was released."""
     SETTINGS = 129
-    """A group took over new settings, such as a ledger; every group tells it for itself."""
+    """A group applied new cluster settings, such as a new ledger. Each group emits its own event."""
 
     @classmethod
     def _missing_(cls, value: object) -> "EventKind | None":
-        """Kinds are appended: a newer engine's is a member by its number, `EVENT_KIND_<number>`."""
+        """Create a member `EVENT_KIND_<number>` for a kind that a newer engine added."""
         if not isinstance(value, int) or not 0 <= value <= 0xFF:
             return None
         member = int.__new__(cls, value)
@@ -52,79 +52,88 @@ class EventKind(IntEnum):
         return cls._value2member_map_.setdefault(value, member)  # type: ignore[return-value]
 
     def __reduce_ex__(self, _: object) -> tuple[type, tuple[int]]:
-        """Let other processes read it by its number: they may not have met a newer engine's."""
+        """Pickle the member by number, because another process may not know a newer engine's kinds."""
         return type(self), (self.value,)
 
 
 class Place(NamedTuple):
-    """Where to go on in one group."""
+    """The position in one group's journal from which an event stream resumes."""
 
     position: int
-    """Of the next event."""
+    """Journal position of the next event."""
     time: int
-    """When what stands before it was booked: by it a journal is known again."""
+    """Booking time of the preceding record, which detects a restored or different journal."""
 
     @property
     def was_away(self) -> bool:
-        """Whether the group did not say where it begins: then it is with what is booked at `time` or later."""
+        """Whether the group was unavailable at the start, so that its events begin at `time` instead of a position."""
         return not self.position and bool(self.time)
 
 
 class _Event(NamedTuple):
+    """The tuple fields of `Event`."""
+
     id: IdBytes
-    """Of the transfer, or the account created; of an EXPIRE, the reservation's."""
+    """Id of the transfer or of the created account. For EXPIRE, the id of the reservation."""
     kind: EventKind
     debit: IdBytes
-    """UPDATE_ACCOUNT: the account."""
+    """The debit account. For UPDATE_ACCOUNT, the updated account."""
     credit: IdBytes
     amount: int
-    """Minor units that moved, were held, or given back by a RELEASE or EXPIRE; of a refusal, what was asked for; of an
-    account, its overdraft limit."""
+    """Minor units moved, reserved or released.
+
+    For a refusal, the requested amount. For an account event, the overdraft limit.
+    """
     ledger: int
     code: int
     outcome: Outcome
     reference: IdBytes
-    """16 bytes; zeros if it has none. Where it is a text, `reference.text` is that."""
+    """The business key as 16 bytes, all zeros if there is none. A text reference is in `reference.text`."""
     followed: IdBytes
-    """What it commits, releases, reverses or ends; zeros if nothing."""
+    """Id of the original transfer that this event commits, releases or reverses, or all zeros if there is none."""
     timestamp: int
-    """When the engine booked it, nanoseconds UTC."""
+    """Booking time in nanoseconds since the Unix epoch."""
     effective_at: int
-    """The business date, nanoseconds UTC; `timestamp` where the caller gave none."""
+    """Value date in nanoseconds since the Unix epoch. Equals `timestamp` if the caller gave none."""
     requested: int
-    """What was asked for: differs from `amount` with a balancing transfer, and a COMMIT or REVERSE of all."""
+    """The requested amount. It differs from `amount` for a balancing transfer and for `AMOUNT_ALL`."""
     flags: int
-    """A transfer's `Flag`, or an account's `AccountFlag`."""
+    """The `Flag` bits of a transfer, or the `AccountFlag` bits of an account."""
     expires_after_s: int
-    """RESERVE only."""
+    """For a RESERVE, the seconds until it expires. Otherwise 0."""
     leg: int
-    """Its number within its chain; 0: the first, or alone."""
+    """Zero-based index of the transfer within its chain, or 0 for an unlinked transfer."""
     asked_by: str
-    """Who asked for it; empty if nobody did, or the journal cannot tell."""
+    """Name of the caller that made the request. Empty if the engine acted itself or the caller is unknown."""
     group: int
     position: int
-    """In the journal of its group, which tells its events in this order."""
+    """Position in the group's journal. A group's events are delivered in this order."""
     description: str = ""
 
 
 class Event(Extended, _Event):
-    """Something that happened. `group` and `position` name it for ever; told again, it is the same."""
+    """One ledger event, such as a posted transfer or a created account.
+
+    The pair of `group` and `position` identifies the event permanently, so use it to detect redelivery.
+    """
 
     before: Mapping[int, Place]
-    """By group: the place before the batch that this event came with; no member of the tuple."""
+    """For each group, the stream position before this event's batch. Not a tuple field."""
     debit_balance: int | None = None
-    """Of a transfer, where `balances` were asked for: what the account debited held after it, credits less debits
-    posted, minor units; None if there is no such account."""
+    """The debit account's posted balance after the transfer, in minor units.
+
+    None unless `balances` was requested and the account exists.
+    """
     credit_balance: int | None = None
     debit_limits: Limits | None = None
-    """Of an account's creation or update: the limits over time that it names, minor units; `NO_LIMIT` takes one off."""
+    """For an account event, the debit velocity limits that it sets, in minor units. `NO_LIMIT` removes a limit."""
     credit_limits: Limits | None = None
 
     __repr__ = _Event.__repr__
 
     @property
     def cursor(self) -> str:
-        """Where to go on behind this event: keep it with what you made of the event, and give it to `events`."""
+        """The cursor that resumes after this event. Store it with the result of your work and pass it to `events`."""
         return cursor_of({**self.before, self.group: Place(self.position + 1, self.timestamp)})
 
     @property
@@ -134,21 +143,21 @@ class Event(Extended, _Event):
 
     @property
     def posted(self) -> bool:
-        """Whether it took effect."""
+        """Whether the request took effect."""
         return 1 <= self.outcome <= TOOK_EFFECT_MAX
 
     @property
     def booked_at(self) -> datetime:
-        """When the engine booked it, to the microsecond."""
+        """The booking time as a UTC `datetime`, truncated to microseconds."""
         return datetime.fromtimestamp(self.timestamp // 1_000_000_000, UTC).replace(
             microsecond=self.timestamp // 1000 % 1_000_000
         )
 
 
 class EventBatch:
-    """Events of one group as they came, or none: then nothing that was asked for happened up to `cursor`.
+    """A batch of events from one group. Iterate over it for `Event` objects, or use `packed` directly.
 
-    Iterate for the events, or take `packed` as it is.
+    An empty batch means that no matching event occurred up to `cursor`.
     """
 
     __slots__ = ("_answer", "as_of", "balances", "before", "group", "packed", "places", "worked_on")
@@ -156,31 +165,33 @@ class EventBatch:
     def __init__(self, answer: SubscribeResponse, packed: bytes, before: Mapping[int, Place]) -> None:
         self._answer, self.before = answer, before
         self.worked_on: Callable[[Event | EventBatch], None] | None = None
-        """Of a named subscription: tells it how far the work is."""
+        """For a named subscription, the callback that marks an event or batch as processed."""
         self.balances: Mapping[tuple[bytes, int], int] = {}
-        """What accounts held at the times of events, if that was asked for."""
+        """Posted balances by (account, event timestamp), if `balances` was requested."""
         self.group: int = answer.group
         self.packed = packed
-        """n records of 128 bytes, see `event.proto`."""
+        """The events as 128-byte records. `event.proto` describes the layout."""
         self.as_of: int = answer.as_of
-        """What comes later of this group was booked after this, nanoseconds UTC; 0: not known."""
+        """All later events of this group were booked after this time, in nanoseconds since the Unix epoch; 0 if
+        unknown.
+        """
         self.places: Mapping[int, Place] = {
             **before,
-            **{one.group: Place(one.position, one.time) for one in answer.next},
+            **{position.group: Place(position.position, position.time) for position in answer.next},
         }
-        """By group: where to go on."""
+        """For each group, the position from which to resume after this batch."""
 
     def __len__(self) -> int:
         """Return the number of events."""
         return len(self.packed) // RECORD_BYTES
 
     def __bool__(self) -> bool:
-        """Say whether there are any events."""
+        """Return whether the batch has any events."""
         return bool(self.packed)
 
     @property
     def cursor(self) -> str:
-        """Where to go on behind this batch, as text for `events`."""
+        """The cursor that resumes after this batch. Pass it to `events` or `event_batches`."""
         return cursor_of(self.places)
 
     @property
@@ -189,14 +200,14 @@ class EventBatch:
         return _numbers("Q", self._answer.positions)
 
     def parts(self, size: int) -> "Iterator[EventBatch]":
-        """Yield the same as batches of at most so many events: what is read for each of them comes sooner."""
+        """Split the batch into batches of at most `size` events, so that per-event reads delay delivery less."""
         if len(self) <= size:
             yield self
             return
-        beside = defaultdict[int, list[tuple[str, Any]]](list)
+        extras_by_part = defaultdict[int, list[tuple[str, Any]]](list)
         for name in ("requested", "texts", "limits"):
-            for one in getattr(self._answer, name):
-                beside[one.event // size].append((name, one))
+            for extra in getattr(self._answer, name):
+                extras_by_part[extra.event // size].append((name, extra))
         before = self.before
         for first in range(0, len(self), size):
             end = min(first + size, len(self))
@@ -207,9 +218,9 @@ class EventBatch:
                 asked_by=self._answer.asked_by[2 * first : 2 * end],
                 as_of=self.as_of if end == len(self) else 0,
             )
-            for name, one in beside[first // size]:
+            for name, extra in extras_by_part[first // size]:
                 added = getattr(part, name).add()
-                added.CopyFrom(one)
+                added.CopyFrom(extra)
                 added.event -= first
             batch = EventBatch(part, self.packed[RECORD_BYTES * first : RECORD_BYTES * end], before)
             *_, last = batch
@@ -218,15 +229,15 @@ class EventBatch:
             before = batch.places
 
     def __iter__(self) -> Iterator[Event]:
-        """Read the events."""
+        """Decode and yield the events."""
         names = ("", *self._answer.callers)
-        requested = {one.event: unsigned(one.amount) for one in self._answer.requested}
+        requested = {item.event: unsigned(item.amount) for item in self._answer.requested}
         asked_by = _numbers("H", self._answer.asked_by) or repeat(0)
         records = zip(EVENT_RECORD.iter_unpack(self.packed), self.positions, asked_by, strict=False)
-        texts = {one.event: one for one in self._answer.texts}
-        limits = {one.event: one for one in self._answer.limits}
+        texts = {item.event: item for item in self._answer.texts}
+        limits = {item.event: item for item in self._answer.limits}
         group, before = self.group, self.before
-        for at, (fields, position, by) in enumerate(records):
+        for index, (fields, position, caller_number) in enumerate(records):
             id, debit, credit, low, high, followed, reference, effective_at, timestamp, ledger, timeout_s = fields[:11]
             code, kind, flags, outcome, leg = fields[11:]
             amount = low | high << 64
@@ -243,24 +254,28 @@ class EventBatch:
                 IdBytes(followed),
                 timestamp,
                 effective_at or timestamp,
-                requested.get(at, amount) if requested else amount,
+                requested.get(index, amount) if requested else amount,
                 flags,
                 timeout_s if kind == EventKind.RESERVE else 0,
                 leg,
-                names[by],
+                names[caller_number],
                 group,
                 position,
             )
-            if texts and at in texts:
-                one = texts[at]
+            if texts and index in texts:
+                event_texts = texts[index]
                 event = event._replace(
-                    reference=reference_told(reference, one.reference_text), description=one.description
+                    reference=reference_told(reference, event_texts.reference_text), description=event_texts.description
                 )
             event.before = before
-            if limits and at in limits:
-                named = limits[at]
-                event.debit_limits = limits_of(named.debit_limits) if named.HasField("debit_limits") else None
-                event.credit_limits = limits_of(named.credit_limits) if named.HasField("credit_limits") else None
+            if limits and index in limits:
+                event_limits = limits[index]
+                event.debit_limits = (
+                    limits_of(event_limits.debit_limits) if event_limits.HasField("debit_limits") else None
+                )
+                event.credit_limits = (
+                    limits_of(event_limits.credit_limits) if event_limits.HasField("credit_limits") else None
+                )
             if self.balances:
                 event.debit_balance = self.balances.get((event.debit, timestamp))
                 event.credit_balance = self.balances.get((event.credit, timestamp))
@@ -269,22 +284,24 @@ class EventBatch:
 
 _KINDS: Final = {member.value: member for member in EventKind}
 _PACKED_TAG: Final = b"\x12"
-"""Of SubscribeResponse, before the length of `packed`: servers put it first."""
+"""Protobuf tag of `SubscribeResponse.packed`. Servers serialize this field first."""
 _LENGTH_BYTES_MAX: Final = 5
 
 
 def read_answer(data: bytes) -> tuple[SubscribeResponse, bytes]:
-    """Read what a server tells: a message, and its packed records by themselves, of which protobuf would make two
-    copies. Raises `google.protobuf.message.DecodeError`."""
+    """Decode a `SubscribeResponse`, returning its packed records separately because protobuf would copy them twice.
+
+    Raises `google.protobuf.message.DecodeError`.
+    """
     first, size = _after_length(data) if data.startswith(_PACKED_TAG) else (0, 0)
     if not first or first + size > len(data):
-        answer = SubscribeResponse.FromString(data)
-        return answer, answer.packed
+        response = SubscribeResponse.FromString(data)
+        return response, response.packed
     return SubscribeResponse.FromString(data[first + size :]), data[first : first + size]
 
 
 def _after_length(data: bytes) -> tuple[int, int]:
-    """Return where a message's first field begins, and its length; zeros if that does not end."""
+    """Return the offset and length of a message's first field, or zeros if the length is malformed."""
     size = 0
     for number, byte in enumerate(data[1 : 1 + _LENGTH_BYTES_MAX]):
         size |= (byte & 0x7F) << 7 * number
@@ -294,20 +311,20 @@ def _after_length(data: bytes) -> tuple[int, int]:
 
 
 def cursor_of(places: Mapping[int, Place]) -> str:
-    """Write places, by group, as text."""
+    """Format the positions of all groups as a cursor string."""
     return ",".join(f"{group}:{place.position}:{place.time}" for group, place in sorted(places.items()))
 
 
 def places_of(cursor: str) -> dict[int, Place]:
-    """Read a cursor; raises ValueError for any other text."""
+    """Parse a cursor string into a position per group. Raise ValueError if it is malformed."""
     if _CURSOR.fullmatch(cursor) is None:
-        raise invalid(f"{cursor!r} is no cursor: give one that an event had, or a time", "begin")
-    parts = [[int(number) for number in one.split(":")] for one in cursor.split(",")]
+        raise invalid(f"{cursor!r} is not a cursor: pass the cursor of an event, or a time", "begin")
+    parts = [[int(number) for number in part.split(":")] for part in cursor.split(",")]
     return {group: Place(position, time) for group, position, time in parts}
 
 
 def _numbers(kind: str, packed: bytes) -> "array[int]":
-    found = array(kind, packed)
+    numbers = array(kind, packed)
     if byteorder == "big":
-        found.byteswap()
-    return found
+        numbers.byteswap()
+    return numbers

@@ -1,9 +1,9 @@
-"""Faults: why there is no outcome. Refusals are no faults: they are outcomes, and values.
+"""Exceptions for requests that have no outcome. A refusal is an outcome, and is returned rather than raised.
 
-A fault's `outcome_unknown` is what a caller must know: False, and nothing was logged, so that the id may still be used
-for anything; True, and the same request must be asked again with the same id, for ever if need be: it has one outcome.
+Check `Fault.outcome_unknown` first. If it is False, nothing was logged and the id is still unused. If it is True, the
+request may have taken effect: retry it with the same id until it returns its outcome.
 
-What can never succeed as it is ends as the same class, whether the engine says so or an argument cannot even be sent.
+An invalid request raises the same exception class whether the client or the engine detects it.
 """
 
 import re
@@ -29,7 +29,7 @@ CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 UNKNOWN: Final = grpc.StatusCode.UNKNOWN
 OUT_OF_RANGE: Final = "VALUE_OUT_OF_RANGE"
 IDS_NAMED_MAX: Final = 3
-"""In a fault's text."""
+"""Most ids listed in a fault's message."""
 
 HOPELESS: Final = frozenset(
     {
@@ -38,7 +38,7 @@ HOPELESS: Final = frozenset(
         grpc.StatusCode.UNIMPLEMENTED,
     }
 )
-"""Asking again cannot help, whoever says so."""
+"""Status codes for which a retry cannot help, whether they come from the engine or from a proxy."""
 TRANSIENT: Final = frozenset(
     {
         grpc.StatusCode.UNAVAILABLE,
@@ -50,11 +50,15 @@ TRANSIENT: Final = frozenset(
         grpc.StatusCode.INTERNAL,
     }
 )
-"""Asking again may help."""
+"""Status codes for which a retry may succeed."""
 
 
 class Fault(Exception):
-    """No outcome. The subclasses say what to do; every attribute is as the engine gave it, where it did."""
+    """Base class of all client errors: the request has no outcome.
+
+    If `outcome_unknown` is True, money may have moved, so retry with the same `ids`. `retryable` says whether a retry
+    can succeed at all.
+    """
 
     def __init__(self, told: "Told", *, outcome_unknown: bool, attempts: int = 1, ids: Iterable[bytes] = ()) -> None:
         super().__init__(told.message)
@@ -62,33 +66,37 @@ class Fault(Exception):
         self.code = told.code
         """The gRPC status code."""
         self.reason = told.reason
-        """ErrorInfo's reason in UPPER_SNAKE_CASE; empty if the status is not the engine's."""
+        """The engine's error reason in UPPER_SNAKE_CASE, or "" if the error did not come from the engine."""
         self.item = told.item
-        """The index of the item in its batch."""
+        """Index of the failed item in its batch, or None if the error is not about one item."""
         self.field = told.field
-        """The name of the field that is at fault."""
+        """Name of the invalid field, or ""."""
         self.outcome_unknown = outcome_unknown
-        """Whether the request may have taken effect, or still may: ask again with the same id."""
+        """Whether the request may have taken effect, or still may. If so, retry it with the same id."""
         self.attempts = attempts
-        """How often it was tried."""
+        """Number of attempts made. 0 means that the request was never sent."""
         self.ids = tuple(map(IdBytes, ids)) if outcome_unknown else ()
-        """What to ask again with: the ids whose outcome is unknown, also those that the client made."""
+        """The ids whose outcome is unknown, including ids that the client generated. Retry with these."""
 
     @property
     def retryable(self) -> bool:
-        """Whether the same call, with the same ids, may succeed later, also where nothing was sent: try it again then,
-        by another client if this one is closed. Otherwise correct what it asks for, or what the caller may do."""
+        """Whether the same call with the same ids may succeed later.
+
+        If the client was closed, retry with a new client. If this is False, correct the request or the caller's
+        permissions first.
+        """
         return self.outcome_unknown or self.told.is_transient
 
     def __str__(self) -> str:
-        """Say where it happened and what, and, where the outcome is unknown, what to do."""
+        """Describe the error and its location, with retry advice if the outcome is unknown."""
         item = "" if self.item is None else f"item {self.item}"
-        field = self.field if self.attempts else ""  # what was never sent is told in the words of its arguments
-        place = f"{item}, {field}" if item and field else item or field
-        return f"{place and place + ': '}{self.told.message or self.code.name}{self._advice()}"
+        # A message about an unsent request already names the argument.
+        field = self.field if self.attempts else ""
+        location = f"{item}, {field}" if item and field else item or field
+        return f"{location and location + ': '}{self.told.message or self.code.name}{self._advice()}"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Let it come back from another process: a pool waits for ever for an exception that it cannot read."""
+        """Support pickling, because a process pool hangs on an exception that it cannot unpickle."""
         return _made_again, (type(self), self.told, self.outcome_unknown, self.attempts, self.ids)
 
     def _advice(self) -> str:
@@ -96,7 +104,7 @@ class Fault(Exception):
             return ""
         named = ", ".join(map(str, self.ids[:IDS_NAMED_MAX]))
         more = f" and {len(self.ids) - IDS_NAMED_MAX} more, see `ids`" if len(self.ids) > IDS_NAMED_MAX else ""
-        return f"; the outcome is unknown: ask again with the same id{'s' * (len(self.ids) > 1)} {named}{more}".rstrip()
+        return f"; the outcome is unknown: retry with the same id{'s' * (len(self.ids) > 1)} {named}{more}".rstrip()
 
 
 def _made_again(kind: type[Fault], told: "Told", outcome_unknown: bool, attempts: int, ids: Iterable[bytes]) -> Fault:
@@ -104,61 +112,61 @@ def _made_again(kind: type[Fault], told: "Told", outcome_unknown: bool, attempts
 
 
 class InvalidRequest(Fault, ValueError):
-    """The request can never succeed as it is; nothing was logged."""
+    """The request is invalid and cannot succeed unchanged. Nothing was logged."""
 
 
 class InvalidItem(InvalidRequest):
-    """This item, or its chain, can never succeed as it is: `field` says why; nothing was logged, no id is burned."""
+    """One item or its chain is invalid, and `field` names the cause. Nothing was logged, so the id is still unused."""
 
     def of_item(self, item: int) -> None:
-        """Say of which item of the call it is."""
+        """Set the index of the invalid item within its call."""
         self.item, self.told = item, self.told._replace(item=item)
 
 
 class WrongType(InvalidItem, TypeError):
-    """An argument is of a type that says nothing here, such as an amount that is a float."""
+    """An argument has an unsupported type, such as a float amount."""
 
 
 class NotAllowed(Fault):
-    """Not authenticated, or lacking the role or the ledger."""
+    """The caller is not authenticated, or lacks the role or ledger permission for the call."""
 
 
 class NotFound(Fault):
-    """What was to be read does not exist."""
+    """The requested account or transfer does not exist."""
 
 
 class NotAdmitted(Fault):
-    """The engine is overloaded, or this client's own queue is full, until the deadline; nothing was logged."""
+    """The engine was overloaded, or the client's queue was full, until the deadline. Nothing was logged."""
 
 
 class Unavailable(Fault):
-    """No server could serve the request until the deadline."""
+    """No server could handle the request before the deadline. Check `outcome_unknown`."""
 
 
 class DeadlineExceeded(Fault):
-    """The deadline passed."""
+    """The deadline passed without a response. Check `outcome_unknown`."""
 
 
 class Told(NamedTuple):
-    """What one status says."""
+    """The parsed status of a failed call or item: gRPC code, message and the engine's error details."""
 
     code: grpc.StatusCode
     message: str
     reason: str = ""
     logged: str = ""
-    """"no" or "unknown"; empty if the status is not the engine's."""
+    """Whether the request was logged: "no" or "unknown". Empty if the status did not come from the engine."""
     item: int | None = None
     field: str = ""
     retry_after_s: float | None = None
 
     @property
     def may_be_logged(self) -> bool:
-        """Whether the request may be in the log; only the engine's own word denies it."""
+        """Whether the request may have been logged. Only an explicit "no" rules that out."""
         return self.logged != "no"
 
     @property
     def is_transient(self) -> bool:
-        """Whether to ask again."""
+        """Whether a retry may succeed."""
         if self.code in HOPELESS:
             return False
         return self.code in TRANSIENT or not self.reason or self.retry_after_s is not None
@@ -184,43 +192,43 @@ _CLASSES: Final[dict[grpc.StatusCode, type[Fault]]] = {
 
 
 def fault_of(told: Told, *, outcome_unknown: bool, attempts: int = 1, ids: Iterable[bytes] = ()) -> Fault:
-    """Return the exception for a fault, a new one each time: it collects a traceback of its own."""
+    """Build the exception for a status. Each caller needs a new instance, because it collects a traceback."""
     if told.code is grpc.StatusCode.INVALID_ARGUMENT and not told.may_be_logged:
-        outcome_unknown = False  # it was as invalid at every attempt before
-    kind = _CLASSES.get(told.code, Fault)
-    if kind is InvalidRequest and told.item is not None:
-        kind = InvalidItem
-    if kind is NotAdmitted and outcome_unknown:
-        kind = Unavailable  # an attempt before it may have been logged
-    return kind(told, outcome_unknown=outcome_unknown, attempts=attempts, ids=ids)
+        outcome_unknown = False  # Every earlier attempt was equally invalid.
+    fault_class = _CLASSES.get(told.code, Fault)
+    if fault_class is InvalidRequest and told.item is not None:
+        fault_class = InvalidItem
+    if fault_class is NotAdmitted and outcome_unknown:
+        fault_class = Unavailable  # An earlier attempt may have been logged.
+    return fault_class(told, outcome_unknown=outcome_unknown, attempts=attempts, ids=ids)
 
 
 def invalid(words: str, field: str = "", reason: str = OUT_OF_RANGE) -> InvalidItem:
-    """Return the fault of an argument that can never do; it is not sent."""
-    told = Told(grpc.StatusCode.INVALID_ARGUMENT, words, reason, "no", field=field)
-    return InvalidItem(told, outcome_unknown=False, attempts=0)
+    """Build the fault for an invalid argument that the client rejects before sending."""
+    status = Told(grpc.StatusCode.INVALID_ARGUMENT, words, reason, "no", field=field)
+    return InvalidItem(status, outcome_unknown=False, attempts=0)
 
 
 def wrong_type(words: str, field: str = "") -> WrongType:
-    """The same of one whose type says nothing here."""
-    told = Told(grpc.StatusCode.INVALID_ARGUMENT, words, OUT_OF_RANGE, "no", field=field)
-    return WrongType(told, outcome_unknown=False, attempts=0)
+    """Build the fault for an argument of an unsupported type."""
+    status = Told(grpc.StatusCode.INVALID_ARGUMENT, words, OUT_OF_RANGE, "no", field=field)
+    return WrongType(status, outcome_unknown=False, attempts=0)
 
 
 def each(make: Callable[[A, B], C], items: Iterable[A], minors: Iterable[B]) -> list[C]:
-    """Return what is made of each item and its amount; an `InvalidItem` says of which one it is."""
-    made = list[C]()
+    """Call `make` for each item and its amount. If it raises `InvalidItem`, add the item's index to the fault."""
+    results = list[C]()
     try:
-        for one, minor in zip(items, minors, strict=True):
-            made.append(make(one, minor))
+        for item, minor in zip(items, minors, strict=True):
+            results.append(make(item, minor))
     except InvalidItem as fault:
-        fault.of_item(len(made))
+        fault.of_item(len(results))
         raise
-    return made
+    return results
 
 
 def told_by(status: Status) -> Told:
-    """Read a status."""
+    """Parse a `google.rpc.Status` and its error details."""
     info, retry_after_s = ErrorInfo(), None
     for detail in status.details:
         if detail.Is(ErrorInfo.DESCRIPTOR):
@@ -242,11 +250,11 @@ def told_by(status: Status) -> Told:
     )
 
 
-_OLDER: Final = "the server is of an older version, which lacks this call: upgrade it"
+_OLDER: Final = "the server runs an older version that does not support this call: upgrade it"
 _HTTP_413: Final = "Received http2 header with status: 413"
 TOO_LARGE: Final = Told(
     grpc.StatusCode.FAILED_PRECONDITION,
-    "a proxy takes no request of this size (HTTP 413): send smaller batches, or raise its limit",
+    "a proxy rejected the request as too large (HTTP 413): send smaller batches, or raise its limit",
     "TOO_LARGE_FOR_PROXY",
 )
 MESSAGE_TOO_LARGE: Final = "MESSAGE_TOO_LARGE"
@@ -265,24 +273,24 @@ def _message_too_large(details: str) -> Told:
 
 
 def told_by_error(error: grpc.aio.AioRpcError) -> Told:
-    """Read the status of a failed call: its details, else what gRPC itself says."""
+    """Parse the status of a failed gRPC call, using the engine's error details if there are any."""
     metadata = dict(error.trailing_metadata() or ())
     details = metadata.get(DETAILS_KEY)
-    said = error.details() or ""
-    why = refused_by_grpc(said)
-    told = Told(error.code(), f"the server {why}" if why else said)
+    error_text = error.details() or ""
+    tls_problem = refused_by_grpc(error_text)
+    status = Told(error.code(), f"the server {tls_problem}" if tls_problem else error_text)
     if isinstance(details, bytes):
-        told = told_by(Status.FromString(details))
+        status = told_by(Status.FromString(details))
     elif error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        told = told._replace(message=_OLDER)
-    elif _HTTP_413 in said:
+        status = status._replace(message=_OLDER)
+    elif _HTTP_413 in error_text:
         return TOO_LARGE
-    elif error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED and _OVER_SIZE_LIMIT.search(said):
-        return _message_too_large(said)
+    elif error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED and _OVER_SIZE_LIMIT.search(error_text):
+        return _message_too_large(error_text)
     pushback = metadata.get(PUSHBACK_KEY)
     if isinstance(pushback, str) and pushback.isdecimal():
-        told = told._replace(retry_after_s=int(pushback) / 1000)
-    return told
+        status = status._replace(retry_after_s=int(pushback) / 1000)
+    return status
 
 
 def _seconds(packed_retry_info: bytes) -> float:

@@ -1,4 +1,4 @@
-"""What callers search by: transfers of an account or with a reference, open holds, accounts."""
+"""Search criteria for transfers and accounts, and their conversion to requests."""
 
 from collections.abc import Iterable
 from typing import Final, Literal, TypedDict
@@ -17,57 +17,57 @@ PAGE_ITEMS: Final = 1000
 
 
 class Search(TypedDict, total=False):
-    """Which transfers to find: those that pass all that is given. At least an account or a reference is."""
+    """Keyword arguments of `find_transfers`. All given filters apply, and `account` or `reference` is required."""
 
     account: Id
-    """On either side."""
+    """Only transfers with this account on either side."""
     reference: Reference
     ledger: LedgerName
     side: Side
-    """Of the account."""
+    """Only transfers that debit, or only transfers that credit, `account`."""
     kinds: Iterable[Kind]
     codes: Iterable[int]
     from_time: Time
-    """Booked then or later,"""
+    """Only transfers booked at or after this time."""
     to_time: Time
-    """and before then."""
+    """Only transfers booked before this time."""
     amount_min: int
-    """Minor units that moved,"""
+    """Smallest amount moved, in minor units, inclusive."""
     amount_max: int
-    """from and to."""
+    """Largest amount moved, in minor units, inclusive."""
     refusals: bool
-    """Whether to find refusals too."""
+    """Whether to include refused transfers."""
     newest_first: bool
     open_holds: bool
-    """Only reservations of the account that are open."""
+    """Whether to return only the open reservations of `account`."""
     page_transfers: int
     consistency: Freshness
 
 
 class AccountSearch(TypedDict, total=False):
-    """Which accounts to find: those that pass all that is given."""
+    """Keyword arguments of `find_accounts`. All given filters apply."""
 
     ledger: LedgerName
     codes: Iterable[int]
     reference: Reference
     name: str
-    """One that ends in an asterisk finds all that begin so."""
+    """The account name. A trailing asterisk matches every name with that prefix."""
     with_kept: bool
-    """Whether to find also what programs made for themselves."""
+    """Whether to include the accounts that programs own for their own bookkeeping (see `Account.kept_by`)."""
     page_accounts: int
     consistency: Freshness
 
 
 class TransferPage(Listed[StoredTransfer]):
-    """Some of the transfers found."""
+    """One page of transfer search results, with the read point of each group in `read_at`."""
 
 
 def accounts_request(search: AccountSearch, ledger: int) -> ListAccountsRequest:
-    """Return a search as a message; raises `InvalidItem` naming what does not fit."""
+    """Build the `ListAccountsRequest` for a search. Raise `InvalidItem` for an invalid argument."""
     require_known(search, AccountSearch, "a search for accounts")
     return ListAccountsRequest(
         ledger=whole(ledger, "ledger", LEDGER_MAX),
-        codes=[whole(one, "codes", CODE_MAX) for one in search.get("codes", ())],
+        codes=[whole(code, "codes", CODE_MAX) for code in search.get("codes", ())],
         reference=_reference(search.get("reference")),
         reference_text=_text(search.get("reference")),
         name=search.get("name", ""),
@@ -77,20 +77,20 @@ def accounts_request(search: AccountSearch, ledger: int) -> ListAccountsRequest:
 
 
 def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
-    """Return a search as a message; raises `InvalidItem` naming what does not fit."""
+    """Build the `ListTransfersRequest` for a search. Raise `InvalidItem` for an invalid argument."""
     require_known(search, Search, "a search for transfers")
-    least, most = search.get("amount_min", 0), search.get("amount_max")
+    amount_min, amount_max = search.get("amount_min", 0), search.get("amount_max")
     request = ListTransfersRequest(
         account=_name(search.get("account"), "account"),
         reference=_reference(search.get("reference")),
         reference_text=_text(search.get("reference")),
         ledger=whole(ledger, "ledger", LEDGER_MAX),
-        kinds=[f"TRANSFER_KIND_{Kind(one).name}" for one in search.get("kinds", ())],
-        codes=[whole(one, "codes", CODE_MAX) for one in search.get("codes", ())],
+        kinds=[f"TRANSFER_KIND_{Kind(kind).name}" for kind in search.get("kinds", ())],
+        codes=[whole(code, "codes", CODE_MAX) for code in search.get("codes", ())],
         from_time=time_ns(search.get("from_time", 0), "from_time"),
         to_time=time_ns(search.get("to_time", 0), "to_time"),
-        amount_min=uint128(whole(least, "amount_min", AMOUNT_MAX)),
-        amount_max=None if most is None else uint128(whole(most, "amount_max", AMOUNT_MAX)),
+        amount_min=uint128(whole(amount_min, "amount_min", AMOUNT_MAX)),
+        amount_max=None if amount_max is None else uint128(whole(amount_max, "amount_max", AMOUNT_MAX)),
         with_refusals=search.get("refusals", False),
         open_holds=search.get("open_holds", False),
         newest_first=search.get("newest_first", False),
@@ -108,14 +108,14 @@ def _reference(reference: Reference | None) -> bytes:
 
 
 def _text(reference: Reference | None) -> str:
-    """Return the text of a reference that is one: servers find it in its other Unicode forms, too."""
+    """Return the text of a text reference, which lets the server also match its other Unicode normal forms."""
     return reference if isinstance(reference, str) else getattr(reference, "text", "")
 
 
 def _name(id: Id | None, field: Literal["account", "reference"]) -> bytes:
     if id is None:
         return b""
-    name = as_id(id, field)
-    if name == NO_ID:
+    id_bytes = as_id(id, field)
+    if id_bytes == NO_ID:
         raise invalid(f"{field} is all zeros, which stands for none: leave it out", field)
-    return name
+    return id_bytes

@@ -1,4 +1,4 @@
-"""Following the engine: events as they happen, from one server after another, without a gap."""
+"""Streams events from the engine, and resumes on another server without a gap after a failure."""
 
 import asyncio
 import itertools
@@ -29,73 +29,80 @@ from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, Subscrib
 LOG: Final = logging.getLogger(__name__)
 
 SILENT_S_MAX: Final = 5.0
-"""Servers tell how far they are every second or two: one that says nothing for so long is left."""
+"""A server that sends nothing for this long is abandoned, because servers report progress every second or two."""
 BEGINS_S_MAX: Final = 40.0
-"""Where all of them were, the groups may be late: each has twice as long for its first words, up to this."""
+"""Longest timeout for a stream's first responses.
+
+The timeout doubles after every server has timed out, because the groups may be slow.
+"""
 UNTOLD_S: Final = 10.0
-"""Who waits on for longer than this says why, once."""
+"""Time without any response after which the client logs one warning."""
 _AWAY: Final = "group %s does not answer: its events are missing until it does"
 GROUP_MAX: Final = 1023
 READS_MAX: Final = 32
-"""Balances read at a time."""
+"""Most concurrent balance reads."""
 WITH_BALANCES_MAX: Final = 64
-"""Events that wait for each other's balances."""
+"""Most events whose balances are read before any of them is delivered."""
 TRANSFERS: Final = frozenset(
     (EventKind.POST, EventKind.RESERVE, EventKind.COMMIT, EventKind.RELEASE, EventKind.REVERSE, EventKind.EXPIRE)
 )
-_SILENT: Final = Told(grpc.StatusCode.UNAVAILABLE, "the server that tells events fell silent")
+_SILENT: Final = Told(grpc.StatusCode.UNAVAILABLE, "the server stopped responding on the event stream")
 _ENDED: Final = Told(grpc.StatusCode.UNAVAILABLE, "the server ended the stream of events")
-_OLDER: Final = "the server is of a version that tells no events: upgrade it"
+_OLDER: Final = "the server runs a version without event streams: upgrade it"
 
 Begin: TypeAlias = str | Time | None
-"""A cursor; or a time, 0 for the very first event; or None, for what happens from now on."""
+"""Where an event stream starts: a cursor, a time (0 for the very first event), or None for new events only."""
 
 
 class Wanted(TypedDict, total=False):
-    """Which events to tell: what passes every filter given. Each takes at most 1024 items."""
+    """Keyword arguments of `events`. An event must pass every filter, and each filter takes at most 1024 items."""
 
     groups: Iterable[int]
-    """All, if none is named: those of which a cursor says nothing from their beginning."""
+    """Groups to subscribe to; all by default. By default, groups that a cursor omits start at their first event."""
     ledgers: Iterable[LedgerName]
     accounts: Iterable[Id]
-    """On either side."""
+    """Only events with one of these accounts on either side."""
     kinds: Iterable[EventKind]
     codes: Iterable[int]
-    """An EXPIRE has that of its reservation."""
+    """Only events with one of these codes. An EXPIRE has the code of its reservation."""
     refusals: bool
-    """Whether to tell of refusals too."""
+    """Whether to include refused requests."""
     balances: bool
-    """Whether each transfer comes with what its accounts held after it: that is read one by one, so it is for hundreds
-    of events a second, not for bulk."""
+    """Whether to add both accounts' balances after each transfer.
+
+    Each balance is a separate read, so this suits hundreds of events per second but not bulk load.
+    """
     subscription: str
-    """A name under which the engine keeps how far the work is: whoever follows under it next goes on there."""
+    """A name under which the engine stores the cursor, so that the next subscriber with this name resumes there."""
     wait_s: float
-    """How long to wait while nobody answers, or another instance has the subscription: then a `Fault` says so. Without
-    it, for ever."""
+    """How long to wait for a server, or for another instance to release the subscription, before raising `Fault`.
+
+    The default is to wait indefinitely.
+    """
 
 
 class Following:
-    """The events of one client. Lives on its event loop."""
+    """Runs the event streams of one client. Use it only on the client's event loop."""
 
     def __init__(self, endpoints: Endpoints, coalescer: Coalescer, reads: Reads, timeout_s: float) -> None:
         self._endpoints, self._coalescer, self._reads, self._timeout_s = endpoints, coalescer, reads, timeout_s
         self._now_s = asyncio.get_running_loop().time
         self._kept: set[Subscription] = set()
-        """The named subscriptions that this client has."""
+        """The named subscriptions that this client currently holds."""
         self._told_away: frozenset[int] = frozenset()
-        """The groups that were silent when somebody last began to follow: that is said once."""
+        """Groups that were unavailable when the last stream started, remembered so that the warning is logged once."""
 
     async def close(self) -> None:
-        """Let go of the named subscriptions: the next instance need not wait then."""
-        for kept in tuple(self._kept):
-            await kept.__aexit__(None, None, None)
+        """Release the named subscriptions, so that other instances can take over at once."""
+        for subscription in tuple(self._kept):
+            await subscription.__aexit__(None, None, None)
 
     async def batches(self, begin: Begin, wanted: Wanted) -> AsyncGenerator[EventBatch, None]:
-        """See `AsyncClient.event_batches`."""
+        """Yield event batches, as described in `AsyncClient.event_batches`."""
         ledgers = [*_several(wanted, "ledgers")]
-        if any(isinstance(one, str) for one in ledgers):
+        if any(isinstance(ledger, str) for ledger in ledgers):
             until_s = self._now_s() + self._timeout_s
-            ledgers = [(await self._reads.measured(0, one, until_s))[1] for one in ledgers]
+            ledgers = [(await self._reads.measured(0, ledger, until_s))[1] for ledger in ledgers]
         wanted["ledgers"] = ledgers
         name = wanted.get("subscription")
         if name is None:
@@ -114,12 +121,15 @@ class Following:
             except Fault as fault:
                 if fault.reason != TAKEN or "wait_s" in wanted:
                     raise
-                # This process stood still, or was cut off, for so long that another one took over: it is the next.
+                # Another instance took over while this process was stalled or disconnected. Wait for the next turn.
 
     async def _kept_batches(
         self, name: str, begin: Begin, wanted: Wanted, *, was_answered: bool
     ) -> AsyncGenerator[EventBatch, None]:
-        """Yield batches under a name, once no other instance has it; raises `Fault` (`TAKEN`) where one took over."""
+        """Acquire a named subscription and yield its batches.
+
+        Raise `Fault` (`TAKEN`) if another instance takes over.
+        """
         wait_s, ledgers = wanted.get("wait_s", math.inf), cast(list[int], wanted.get("ledgers", []))
         async with Subscription(
             self._endpoints,
@@ -129,73 +139,87 @@ class Following:
             is_closed=lambda: self._coalescer.is_closed,
             was_answered=was_answered,
             timeout_s=self._timeout_s,
-        ) as kept:
-            self._kept.add(kept)
+        ) as subscription:
+            self._kept.add(subscription)
             try:
-                request = request_of(await self._behind(kept.places, begin, wanted) if kept.places else begin, wanted)
+                request = request_of(
+                    await self._behind(subscription.places, begin, wanted) if subscription.places else begin, wanted
+                )
                 async with aclosing(self._batches(request, wait_s, was_answered=True)) as batches:
                     async for batch in batches:
-                        await kept.begin(batch.places)
+                        await subscription.begin(batch.places)
                         for part in _parts(batch, wanted):
                             await self._add_balances(part, wanted)
-                            kept.require_held()
-                            part.worked_on = kept.worked_on
+                            subscription.require_held()
+                            part.worked_on = subscription.worked_on
                             yield part
-                            kept.worked_on(part)
+                            subscription.worked_on(part)
             finally:
-                self._kept.discard(kept)
+                self._kept.discard(subscription)
 
     async def _behind(self, kept: Mapping[int, Place], begin: Begin, wanted: Wanted) -> str:
-        """Return the cursor of a subscription behind what the engine has kept. That may lack a group, where the first
-        instance ended before all had heard of it: there it begins as if it were new, and not now, but at the time that
-        the others have reached. What came since would be missed."""
+        """Return the cursor from which a named subscription resumes, given the positions that the engine stored.
+
+        A group has no stored position if the first instance stopped before saving to every group. That group starts at
+        `begin`, or else at the time that the other groups have reached. Starting it now would skip events.
+        """
         request = request_of(None, wanted)
         _add_places(request, {group: place for group, place in kept.items() if group in (request.groups or kept)})
         places = await self._first_places(request, wanted)
-        lacking = {group for group, place in places.items() if group not in kept and any(place)}  # else it was added
-        if lacking:
+        # A group at position zero was added later.
+        missing_groups = {group for group, place in places.items() if group not in kept and any(place)}
+        if missing_groups:
             since = max(place.time for place in kept.values()) if begin is None else begin
-            begun = await self._first_places(request_of(since, wanted), wanted)
-            places = {**places, **{group: begun[group] for group in lacking & begun.keys()}}
+            start_places = await self._first_places(request_of(since, wanted), wanted)
+            places = {**places, **{group: start_places[group] for group in missing_groups & start_places.keys()}}
         return cursor_of({**places, **kept})
 
     async def _first_places(self, request: SubscribeRequest, wanted: Wanted) -> Mapping[int, Place]:
-        """Return where events would begin."""
+        """Return the position at which each group's events would start for this request."""
         async with aclosing(self._batches(request, wanted.get("wait_s", math.inf), was_answered=True)) as batches:
             return (await anext(batches)).places
 
     async def _add_balances(self, batch: EventBatch, wanted: Wanted) -> None:
-        """Read what accounts held after each transfer, if that is wanted: of the past, so it is the same each time."""
+        """Read the balances after each transfer, if requested.
+
+        They are historical, so redelivery gives the same values.
+        """
         if not (batch and wanted.get("balances")):
             return
         until_s = self._now_s() + wanted.get("wait_s", math.inf)
         transfers = [event for event in batch if event.kind in TRANSFERS]
-        asked = [*{(one, event.timestamp) for event in transfers for one in (event.debit, event.credit)}]
-        waiting, found = iter(asked), dict[tuple[bytes, int], int]()
+        lookups = [
+            *{(account_id, event.timestamp) for event in transfers for account_id in (event.debit, event.credit)}
+        ]
+        waiting, balances = iter(lookups), dict[tuple[bytes, int], int]()
 
         async def read() -> None:
             for account, time in waiting:
-                held = await self._held(account, time, until_s)
-                if held is not None:
-                    found[account, time] = held
+                balance = await self._held(account, time, until_s)
+                if balance is not None:
+                    balances[account, time] = balance
 
-        readers = [asyncio.ensure_future(read()) for _ in range(min(READS_MAX, len(asked)))]
+        readers = [asyncio.ensure_future(read()) for _ in range(min(READS_MAX, len(lookups)))]
         try:
             await asyncio.gather(*readers)
         finally:
             for reader in readers:
                 reader.cancel()
-        batch.balances = found
+        batch.balances = balances
 
     async def _held(self, account: bytes, time: int, until_s: float) -> int | None:
-        """Return what an account held, as soon as its group says so; None if there is none. Raises `Fault` where nobody
-        has said so at a time of the loop."""
+        """Return an account's posted balance at `time`, or None if it does not exist.
+
+        Retry until `until_s`, then raise.
+        """
         failures = 0
         while True:
             try:
                 deadline_s = self._now_s() + self._timeout_s
-                found = await self._reads.posted_at(account, time, Basis.BOOKED, Consistency.LINEARIZABLE, deadline_s)
-                return signed(found.balance.balance)
+                response = await self._reads.posted_at(
+                    account, time, Basis.BOOKED, Consistency.LINEARIZABLE, deadline_s
+                )
+                return signed(response.balance.balance)
             except NotFound:
                 return None
             except Fault as fault:
@@ -208,44 +232,48 @@ class Following:
     async def _batches(
         self, request: SubscribeRequest, wait_s: float, *, was_answered: bool = False
     ) -> AsyncGenerator[EventBatch, None]:
-        """`was_answered`: whether a server is known to be there, so that its absence is waited out from the first."""
+        """Yield batches, reconnecting after failures.
+
+        If `was_answered` is set, a server is known to exist, so `wait_s` also applies to the first connection.
+        """
         places: Mapping[int, Place] = {}
         failures, until_s = 0, self._now_s() + max(self._timeout_s, wait_s if was_answered else 0.0)
-        heard_s, has_warned, silences = self._now_s(), False, _Silences()
-        begins_s = SILENT_S_MAX
+        last_response_s, has_warned, silences = self._now_s(), False, _Silences()
+        start_timeout_s = SILENT_S_MAX
         while True:
             endpoint = self._endpoints.current
-            told, begun, asked_s = _ENDED, False, self._now_s()
+            status, has_started, requested_s = _ENDED, False, self._now_s()
             try:
-                async with aclosing(_answers(endpoint, request, begins_s)) as answers:
-                    async for answer, packed in answers:
-                        batch = EventBatch(answer, packed, places)
-                        if begun:  # one may say where it begins, and fail again at once
-                            failures, begins_s = 0, SILENT_S_MAX
-                        if begun and has_warned:
+                async with aclosing(_answers(endpoint, request, start_timeout_s)) as responses:
+                    async for response, packed in responses:
+                        batch = EventBatch(response, packed, places)
+                        # The first response does not count, because a server may send it and then fail at once.
+                        if has_started:
+                            failures, start_timeout_s = 0, SILENT_S_MAX
+                        if has_started and has_warned:
                             has_warned = False
-                            LOG.warning("events are told again")
-                        is_heard, begun = begun, True
+                            LOG.warning("the event stream has resumed")
+                        is_progress, has_started = has_started, True
                         if not places:
                             self._tell_away(batch.places)
                         places = batch.places
-                        silences.heard(batch, self._now_s() - asked_s)
+                        silences.heard(batch, self._now_s() - requested_s)
                         yield batch
-                        asked_s = self._now_s()
-                        until_s, heard_s = asked_s + wait_s, asked_s if is_heard else heard_s
+                        requested_s = self._now_s()
+                        until_s, last_response_s = requested_s + wait_s, requested_s if is_progress else last_response_s
             except NotAnswered as failed:
-                told = failed.told
+                status = failed.told
             failures += 1
-            if told is _SILENT and failures >= len(self._endpoints):
-                begins_s = max(begins_s, min(2 * begins_s, BEGINS_S_MAX))
-            pause = pause_s(told, failures, len(self._endpoints))
+            if status is _SILENT and failures >= len(self._endpoints):
+                start_timeout_s = max(start_timeout_s, min(2 * start_timeout_s, BEGINS_S_MAX))
+            pause = pause_s(status, failures, len(self._endpoints))
             if self._coalescer.is_closed:
                 raise Unavailable(CLOSED, outcome_unknown=False)
-            if not told.is_transient or self._now_s() + pause >= until_s:
-                raise fault_of(told, outcome_unknown=False, attempts=failures)
-            if not has_warned and self._now_s() - heard_s >= UNTOLD_S:
+            if not status.is_transient or self._now_s() + pause >= until_s:
+                raise fault_of(status, outcome_unknown=False, attempts=failures)
+            if not has_warned and self._now_s() - last_response_s >= UNTOLD_S:
                 has_warned = True
-                LOG.warning(UNTOLD, told.message)
+                LOG.warning(UNTOLD, status.message)
             if places:
                 request.ClearField("from_time")
                 del request.groups[:], request.begin[:]
@@ -261,11 +289,11 @@ class Following:
 
 
 class _Silences:
-    """Says when one group tells nothing while others do: their router goes on, and asks for it without a word."""
+    """Logs a warning if one group stops sending events while others continue, because the router retries silently."""
 
     def __init__(self) -> None:
         self._waited_s = 0.0
-        """For answers: the time that a program takes to work on them does not count."""
+        """Total time spent waiting for responses, which excludes the application's processing time."""
         self._heard_s: dict[int, float] = {}
         self._silent: set[int] = set()
 
@@ -274,12 +302,12 @@ class _Silences:
         self._heard_s[batch.group] = self._waited_s
         if batch.group in self._silent:
             self._silent.remove(batch.group)
-            LOG.warning("group %d tells events again", batch.group)
+            LOG.warning("the events of group %d have resumed", batch.group)
         for group, place in batch.places.items():
             is_silent = self._waited_s - self._heard_s.setdefault(group, self._waited_s) > UNTOLD_S
             if is_silent and group not in self._silent:
                 self._silent.add(group)
-                if not place.was_away:  # that was said at the start
+                if not place.was_away:  # An unavailable group was already reported at the start.
                     LOG.warning(_AWAY, group)
 
 
@@ -290,72 +318,78 @@ def _parts(batch: EventBatch, wanted: Wanted) -> Iterable[EventBatch]:
 async def _answers(
     endpoint: Endpoint, request: SubscribeRequest, begins_s: float
 ) -> AsyncGenerator[tuple[SubscribeResponse, bytes], None]:
-    """Yield what a server tells, as `read_answer`; raises `NotAnswered`. begins_s: how long it may take to say where it
-    begins, and to tell something."""
-    patience_s = itertools.chain((begins_s, begins_s), itertools.repeat(SILENT_S_MAX))
+    """Yield a server's decoded responses. Raise `NotAnswered` if the stream fails or goes quiet.
+
+    `start_timeout_s` is the timeout for each of the first two responses.
+    """
+    timeouts_s = itertools.chain((begins_s, begins_s), itertools.repeat(SILENT_S_MAX))
     call = await endpoint.subscribe(request.SerializeToString())
-    shown = endpoint.version
+    credentials_version = endpoint.version
     try:
-        while isinstance(data := await asyncio.wait_for(call.read(), next(patience_s)), bytes):  # else gRPC's mark
+        # Anything but bytes is gRPC's end-of-stream marker.
+        while isinstance(data := await asyncio.wait_for(call.read(), next(timeouts_s)), bytes):
             yield read_answer(data)
     except grpc.aio.AioRpcError as error:
-        told = endpoint.refused(told_by_error(error), shown)
+        status = endpoint.refused(told_by_error(error), credentials_version)
         if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-            told = told._replace(message=_OLDER)
-        raise NotAnswered(told) from None
+            status = status._replace(message=_OLDER)
+        raise NotAnswered(status) from None
     except TimeoutError:
         raise NotAnswered(_SILENT) from None
     except asyncio.CancelledError:
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             raise
-        # else gRPC says so of a call whose channel was closed here
+        # Otherwise gRPC raised it because this client closed the channel.
     finally:
         call.cancel()
 
 
 def request_of(begin: Begin, wanted: Wanted) -> SubscribeRequest:
-    """Return a subscription as a message; raises `InvalidItem` naming what does not fit."""
+    """Build the `SubscribeRequest`. Raise `InvalidItem` for an invalid argument."""
     require_known(wanted, Wanted, "events")
     request = SubscribeRequest(
         groups=_whole(wanted, "groups", GROUP_MAX),
         ledgers=_whole(wanted, "ledgers", LEDGER_MAX),
-        accounts=[as_id(one, "accounts") for one in _several(wanted, "accounts")],
-        kinds=[f"EVENT_KIND_{EventKind(one).name}" for one in _several(wanted, "kinds")],
+        accounts=[as_id(account, "accounts") for account in _several(wanted, "accounts")],
+        kinds=[f"EVENT_KIND_{EventKind(kind).name}" for kind in _several(wanted, "kinds")],
         codes=_whole(wanted, "codes", CODE_MAX),
         with_refusals=wanted.get("refusals", False),
     )
     if isinstance(begin, str):
         places = places_of(begin)
-        strange = set(request.groups) - set(places)
-        if strange:
-            raise invalid(f"the cursor {begin!r} says nothing of group {min(strange)}: leave groups out", "begin")
+        unknown_groups = set(request.groups) - set(places)
+        if unknown_groups:
+            raise invalid(
+                f"the cursor {begin!r} says nothing of group {min(unknown_groups)}: leave groups out", "begin"
+            )
         _add_places(request, {group: places[group] for group in request.groups or places})
         if not request.groups:
-            request.from_time = 0  # groups of which it says nothing: it is of some, or they were added since
+            request.from_time = 0  # Groups missing from the cursor start at their first event.
     elif begin is not None:
         request.from_time = time_ns(begin, "begin")
     return request
 
 
 def _begin_at(request: SubscribeRequest, places: Mapping[int, Place]) -> None:
-    """Go on where others ended, and follow no other group."""
+    """Make the request resume at `places`, and subscribe to those groups only."""
     request.groups[:] = places
     _add_places(request, places)
 
 
 def _add_places(request: SubscribeRequest, places: Mapping[int, Place]) -> None:
-    request.begin.extend(GroupPosition(group=group, position=at, time=time) for group, (at, time) in places.items())
+    request.begin.extend(
+        GroupPosition(group=group, position=position, time=time) for group, (position, time) in places.items()
+    )
 
 
 def _several(wanted: Wanted, name: Literal["groups", "ledgers", "accounts", "kinds", "codes"]) -> Iterable[Any]:
-    """Return what was given for a filter; raises `WrongType` for one item without a list, also for an id: its bytes
-    would be taken for many."""
-    found = wanted.get(name, ())
-    if isinstance(found, str | bytes) or not isinstance(found, Iterable):
-        raise wrong_type(f"{name} is {found!r}; it must be a list, such as {name}=[{found!r}]", name)
-    return found
+    """Return the items of a filter. Raise `WrongType` for a bare item, because an id would be iterated as bytes."""
+    items = wanted.get(name, ())
+    if isinstance(items, str | bytes) or not isinstance(items, Iterable):
+        raise wrong_type(f"{name} is {items!r}; it must be a list, such as {name}=[{items!r}]", name)
+    return items
 
 
 def _whole(wanted: Wanted, name: Literal["groups", "ledgers", "codes"], most: int) -> list[int]:
-    return [whole(one, name, most) for one in _several(wanted, name)]
+    return [whole(item, name, most) for item in _several(wanted, name)]

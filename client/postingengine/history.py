@@ -1,4 +1,4 @@
-"""The life of a transfer: what each group did for it, who asked, what followed."""
+"""Types for the audit trail of a transfer: each group's steps, the callers, and its dependent transfers."""
 
 from enum import IntEnum
 from typing import NamedTuple
@@ -13,67 +13,67 @@ from postingengine.v1.outcomes import Outcome
 
 
 class Step(IntEnum):
-    """What a group did for a transfer."""
+    """The step that a group performed for a transfer."""
 
     JUDGED = 1
-    """Both accounts are its own."""
+    """The group validated and applied the transfer alone, because it owns both accounts."""
     RESERVED = 2
-    """For another group to decide."""
+    """The group prepared its part of a cross-group transfer, which another group decides."""
     DECIDED = 3
-    """For all groups."""
+    """The group made the decision as coordinator of a cross-group transfer."""
     COMMITTED = 4
     HELD = 5
     GIVEN_BACK = 6
     REFUSAL_NOTED = 7
     EXPIRED = 8
     REPEATED = 9
-    """Was asked for it again, and answered with what was on record."""
+    """The group received a retry and returned the stored outcome."""
 
 
 class TransferEvent(NamedTuple):
-    """What one group did for a transfer, or for one that followed it."""
+    """One group's step for a transfer, or for one of its commits, releases or reversals."""
 
     transfer_id: IdBytes
     kind: EventKind
     step: Step
     outcome: Outcome | None
-    """None: the step ended nothing."""
+    """The outcome, or None if this step did not produce one."""
     amount: int
-    """Minor units that moved, were reserved or given back; of a refusal what was asked for."""
+    """Minor units moved, reserved or released. For a refusal, the requested amount."""
     timestamp: int
-    """When the group did it, nanoseconds UTC."""
+    """Time of the step in nanoseconds since the Unix epoch."""
     group: int
     position: int
     asked_by: str
-    """Empty where nobody asked, or the journal cannot tell who."""
+    """Name of the caller. Empty if the engine acted itself or the caller is unknown."""
     asked_at: int
-    """When the engine first saw the request, nanoseconds UTC; 0 where that is not known."""
+    """When the engine first saw the request, in nanoseconds since the Unix epoch; 0 if unknown."""
     attempt: int
     debit_balance: int | None
-    """Credits less debits posted to the debit account after it, where this group has the account."""
+    """The debit account's posted balance after the step, if this group owns the account."""
     credit_balance: int | None
     log_index: int
     block_hash: bytes
-    """Of the block of the journal that proves it."""
+    """Hash of the journal block that contains the step, for use with `posting-engine verify`."""
     description: str = ""
-    """Of `transfer_id`."""
+    """The description of the transfer `transfer_id`."""
 
 
 class TransferHistory(NamedTuple):
-    """The life of a transfer."""
+    """The audit trail of a transfer, as returned by `history`."""
 
     transfer: StoredTransfer
-    """As it stands."""
+    """The transfer's current state."""
     events: tuple[TransferEvent, ...]
-    """By time, with those of all that followed it."""
+    """The steps of the transfer and of its dependent transfers, in time order."""
     waits_for: tuple[int, ...]
-    """Groups whose decision others wait for."""
+    """Groups whose decision other groups are still waiting for."""
     missing: tuple[int, ...]
-    """Groups that did not answer."""
+    """Groups that did not respond, so their steps are missing."""
 
 
 def history_of(found: history_pb2.GetTransferHistoryResponse) -> TransferHistory:
-    """Read the life of a transfer."""
+    """Convert a `GetTransferHistoryResponse` to a `TransferHistory`."""
     return TransferHistory(
         stored_transfer(found.transfer),
         tuple(map(_event, found.events)),

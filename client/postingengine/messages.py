@@ -1,4 +1,4 @@
-"""Between the messages of the contract and the values of this package."""
+"""Converts between protobuf messages and the client's own types."""
 
 from collections.abc import Iterable, Mapping
 from typing import Final, cast
@@ -43,7 +43,7 @@ ZONE_BYTES_MAX: Final = 64
 
 
 def account_message(account: Account, overdraft_minor: int) -> account_pb2.Account:
-    """Return an account to create for the wire; raises `InvalidItem` naming the field."""
+    """Encode an account to create. Raise `InvalidItem` for an invalid field."""
     reference, text = reference_fields(account.reference)
     name = account.name or (account.id.name if isinstance(account.id, NameId) else "")
     return account_pb2.Account(
@@ -64,7 +64,7 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
 
 
 def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.AccountUpdate:
-    """Return an update for the wire; raises `InvalidItem` naming the field."""
+    """Encode an account update. Raise `InvalidItem` for an invalid field."""
     return account_pb2.AccountUpdate(
         id=as_id(update.id),
         account=as_id(update.account, "account"),
@@ -83,16 +83,18 @@ def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.A
 
 
 def _limits_message(limits: Limits | None) -> account_pb2.Limits | None:
-    """Return limits, in minor units by now, for the wire."""
+    """Encode velocity limits whose amounts are already in minor units."""
     if limits is None:
         return None
-    return account_pb2.Limits(**{name: uint128(int(one)) for name, one in limits._asdict().items() if one is not None})
+    return account_pb2.Limits(
+        **{name: uint128(int(amount)) for name, amount in limits._asdict().items() if amount is not None}
+    )
 
 
 def limits_of(told: account_pb2.Limits) -> Limits:
-    """Read limits over time."""
-    named = {field.name: unsigned(one) for field, one in told.ListFields()}
-    return Limits(*map(named.get, Limits._fields))
+    """Decode velocity limits."""
+    amounts = {field.name: unsigned(amount) for field, amount in told.ListFields()}
+    return Limits(*map(amounts.get, Limits._fields))
 
 
 def _allowance_of(told: account_pb2.Allowance) -> Allowance:
@@ -109,14 +111,13 @@ def _allowance_of(told: account_pb2.Allowance) -> Allowance:
 
 
 LIMITS_IGNORED: Final = (
-    "the engine is of a version without names and limits over time, or without their time zones, and did this without"
-    " them: upgrade it, then set them by an update of the account"
+    "the engine runs a version without account names, velocity limits or limit time zones, and applied "
+    "this request without them: upgrade it, then set them with an account update"
 )
 
 
 def ignored_limits(asked: account_pb2.Account | account_pb2.AccountUpdate, result: account_pb2.AccountResult) -> bool:
-    """Say whether a command took effect without its limits over time, or its new name: protobuf lets older engines pass
-    over them."""
+    """Return whether an older engine applied a request but ignored its velocity limits, time zone or new name."""
     renames = isinstance(asked, account_pb2.AccountUpdate) and asked.HasField("name")
     names_any = renames or bool(asked.debit_limits.ListFields() or asked.credit_limits.ListFields())
     ignores_zone = bool(asked.limits_time_zone) and not result.knows_limits_time_zone
@@ -128,53 +129,53 @@ def account_answers(
     results: Iterable[account_pb2.AccountResult],
     log_indexes: Iterable[types_pb2.GroupLogIndex],
 ) -> Answers:
-    """Read typed results of account requests as packed ones; raises ValueError unless each has one."""
-    packed, told = bytearray(), dict[int, Told]()
-    for place, (one, result) in enumerate(zip(asked, results, strict=True)):
+    """Convert the results of an account call to packed form. Raise ValueError unless each request has a result."""
+    packed, statuses = bytearray(), dict[int, Told]()
+    for index, (request, result) in enumerate(zip(asked, results, strict=True)):
         if result.WhichOneof("answer") != "outcome":
-            told[place] = told_by(result.fault)
-        elif ignored_limits(one, result):
-            # Not "unknown": asking again with the same id cannot help.
-            told[place] = Told(grpc.StatusCode.UNIMPLEMENTED, LIMITS_IGNORED, "LIMITS_IGNORED", "no")
+            statuses[index] = told_by(result.fault)
+        elif ignored_limits(request, result):
+            # The outcome is not reported as unknown, because a retry with the same id cannot help.
+            statuses[index] = Told(grpc.StatusCode.UNIMPLEMENTED, LIMITS_IGNORED, "LIMITS_IGNORED", "no")
         position = result.position if result.HasField("position") else NO_POSITION
         flags = REPLAYED if result.replayed else 0
-        outcome = 0 if place in told else result.outcome
+        outcome = 0 if index in statuses else result.outcome
         packed += PACKED_RESULT.pack(position, result.timestamp, outcome, flags, result.group)
-    return Answers(bytes(packed), told, log_index_pairs(log_indexes))
+    return Answers(bytes(packed), statuses, log_index_pairs(log_indexes))
 
 
 def post_answers(response: posting_service_pb2.PostTransfersResponse) -> Answers:
-    """Read the answer to a packed batch."""
-    told = {fault.index: told_by(fault.status) for fault in response.faults}
-    return Answers(response.packed_results, told, log_index_pairs(response.log_indexes))
+    """Extract the packed results, item faults and log indexes from a `PostTransfersResponse`."""
+    statuses = {fault.index: told_by(fault.status) for fault in response.faults}
+    return Answers(response.packed_results, statuses, log_index_pairs(response.log_indexes))
 
 
 def log_index_pairs(log_indexes: Iterable[types_pb2.GroupLogIndex]) -> tuple[tuple[int, int], ...]:
-    """Read (group, log index) pairs."""
-    return tuple((one.group, one.log_index) for one in log_indexes)
+    """Decode `GroupLogIndex` messages into (group, log index) pairs."""
+    return tuple((entry.group, entry.log_index) for entry in log_indexes)
 
 
 def read_point(point: types_pb2.ReadPoint) -> ReadPoint:
-    """Read what an answer is true at."""
+    """Decode a `ReadPoint` message."""
     stale_ms = point.stale_ms if point.HasField("stale_ms") else None
     return ReadPoint(point.group, point.log_index, point.as_of, stale_ms)
 
 
 def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, scale: int) -> AccountState:
-    """Read an account."""
-    account, held = state.account, state.balances
+    """Decode an account and its balance."""
+    account, totals = state.account, state.balances
     flags = AccountFlag(sum(account.flags))
     balance = Balance(
-        unsigned(held.debits_posted),
-        unsigned(held.credits_posted),
-        unsigned(held.debits_reserved),
-        unsigned(held.credits_reserved),
-        signed(held.balance),
-        signed(held.available),
+        unsigned(totals.debits_posted),
+        unsigned(totals.credits_posted),
+        unsigned(totals.debits_reserved),
+        unsigned(totals.credits_reserved),
+        signed(totals.balance),
+        signed(totals.available),
         scale,
         read_point(point),
     )
-    found = AccountState(
+    decoded = AccountState(
         IdBytes(account.id),
         account.ledger,
         account.code,
@@ -185,23 +186,23 @@ def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, s
         state.created_at,
         balance,
     )
-    found.description, found.name, found.kept_by = account.description, account.name, account.kept_by
+    decoded.description, decoded.name, decoded.kept_by = account.description, account.name, account.kept_by
     if account.limits_time_zone:
-        found.limits_time_zone = account.limits_time_zone
+        decoded.limits_time_zone = account.limits_time_zone
     if account.HasField("debit_limits"):
-        found.debit_limits, balance.debit_allowance = (
+        decoded.debit_limits, balance.debit_allowance = (
             limits_of(account.debit_limits),
-            _allowance_of(held.debit_allowance),
+            _allowance_of(totals.debit_allowance),
         )
     if account.HasField("credit_limits"):
-        found.credit_limits = limits_of(account.credit_limits)
-        balance.credit_allowance = _allowance_of(held.credit_allowance)
-    return found
+        decoded.credit_limits = limits_of(account.credit_limits)
+        balance.credit_allowance = _allowance_of(totals.credit_allowance)
+    return decoded
 
 
 def entry_of(entry: statement_pb2.Entry, scale: int) -> Entry:
-    """Read a statement line."""
-    found = Entry(
+    """Decode a statement entry."""
+    decoded = Entry(
         IdBytes(entry.transfer_id),
         Kind(entry.kind),
         Side(entry.side),
@@ -218,12 +219,12 @@ def entry_of(entry: statement_pb2.Entry, scale: int) -> Entry:
         entry.position,
         scale,
     )
-    found.description = entry.description
-    return found
+    decoded.description = entry.description
+    return decoded
 
 
 def posted_balance(response: posting_service_pb2.GetBalanceAtResponse, scale: int) -> PostedBalance:
-    """Read a balance of the past."""
+    """Decode a historical balance."""
     posted = response.balance
     return PostedBalance(
         unsigned(posted.debits_posted),
@@ -235,7 +236,7 @@ def posted_balance(response: posting_service_pb2.GetBalanceAtResponse, scale: in
 
 
 def transfer_of(message: transfer_pb2.Transfer) -> Transfer:
-    """Read a transfer, its amount in minor units."""
+    """Decode a transfer, with its amount in minor units."""
     return Transfer(
         IdBytes(message.debit_account),
         IdBytes(message.credit_account),
@@ -256,8 +257,8 @@ def transfer_of(message: transfer_pb2.Transfer) -> Transfer:
 def stored_transfer(
     stored: transfer_pb2.StoredTransfer, duplicates: Iterable[transfer_pb2.StoredTransfer] = ()
 ) -> StoredTransfer:
-    """Read a transfer as the journal keeps it."""
-    is_hold = stored.reservation_state != transfer_pb2.RESERVATION_STATE_UNSPECIFIED
+    """Decode a stored transfer and any duplicates of its id."""
+    is_reservation = stored.reservation_state != transfer_pb2.RESERVATION_STATE_UNSPECIFIED
     return StoredTransfer(
         transfer_of(stored.transfer),
         unsigned(stored.moved),
@@ -270,7 +271,7 @@ def stored_transfer(
         ReservationState(stored.reservation_state),
         unsigned(stored.reversed) if stored.HasField("reversed") else None,
         unsigned(stored.remaining),
-        None if is_hold and not stored.HasField("committed") else unsigned(stored.committed),
+        None if is_reservation and not stored.HasField("committed") else unsigned(stored.committed),
         stored.coordinator if stored.HasField("coordinator") else stored.group,
         tuple(map(stored_transfer, duplicates)),
         unsigned(stored.given_back),
@@ -278,16 +279,16 @@ def stored_transfer(
 
 
 def at_least(log_indexes: Mapping[int, int]) -> types_pb2.Consistency:
-    """Return the consistency "at least these log indexes by group"."""
+    """Build the consistency level that requires at least the given log index in each group."""
     pairs = [types_pb2.GroupLogIndex(group=group, log_index=index) for group, index in sorted(log_indexes.items())]
     return types_pb2.Consistency(at_least=types_pb2.Consistency.AtLeast(log_indexes=pairs))
 
 
 def whole(value: int | str, field: str, most: int) -> int:
-    """Return a number that fits its field; protobuf's own complaint would not name it."""
-    misfit = misfit_of(value, field, most)
-    if misfit is not None:
-        raise misfit
+    """Return `value` if it is an integer from 0 to `most`. Otherwise raise `InvalidItem` that names the field."""
+    fault = misfit_of(value, field, most)
+    if fault is not None:
+        raise fault
     return int(value)
 
 
@@ -296,7 +297,7 @@ def _optional(value: bytes) -> bytes:
 
 
 def require_known(given: Iterable[str], known: type, what: str) -> None:
-    """Raise `WrongType` for a keyword that `known`, a TypedDict, has not: it would change nothing, in silence."""
-    strange = next((name for name in given if name not in known.__annotations__), None)
-    if strange is not None:
-        raise wrong_type(f"{what} knows no {strange!r}, only {', '.join(known.__annotations__)}")
+    """Raise `WrongType` for a keyword that the TypedDict `known` does not define, so that typos are not ignored."""
+    unknown = next((name for name in given if name not in known.__annotations__), None)
+    if unknown is not None:
+        raise wrong_type(f"{what} has no option {unknown!r}; the options are {', '.join(known.__annotations__)}")

@@ -1,7 +1,7 @@
-"""What callers post: a method for each kind of transfer, once for both clients.
+"""The posting methods that `AsyncClient` and `Client` share.
 
-`AsyncClient` has these as they are. `Client` runs them in its caller's thread, where nothing in them waits for an event
-loop: see `postingengine.sync`.
+`AsyncClient` inherits them. `Client` runs them in the calling thread, where they never suspend (see
+`postingengine.sync`).
 """
 
 from abc import ABC, abstractmethod
@@ -21,23 +21,23 @@ Asked = TypeVar("Asked", Transfer, Account, AccountUpdate)
 
 
 class Posting(ABC):
-    """What posts, once it is said how records get there."""
+    """Base class with one method per kind of transfer. Subclasses provide the transport."""
 
     @abstractmethod
     def _deadline_s(self, timeout_s: float | None) -> float:
-        """Return the end of a call that may take so long, on the clock of whoever posts."""
+        """Return the deadline for a call with this timeout, on the subclass's clock."""
 
     @abstractmethod
     async def _measure(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
-        """Return an amount in minor units, and the number of its ledger; raises `InvalidItem`."""
+        """Return the amount in minor units and the ledger number. Raise `InvalidItem` if either is invalid."""
 
     @abstractmethod
     async def _post_lone(self, record: bytes, deadline_s: float) -> Result:
-        """Post the record of one transfer."""
+        """Post one packed transfer and return its result."""
 
     @abstractmethod
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
-        """Post the records of one chain."""
+        """Post the packed transfers of one chain and return their results."""
 
     async def post(
         self,
@@ -54,22 +54,36 @@ class Posting(ABC):
         flags: Flag = Flag.NONE,
         timeout_s: float | None = None,
     ) -> Result:
-        """Move an amount from the debit account to the credit account.
+        """Move `amount` from the `debit` account to the `credit` account, and return the `Result`.
 
-        Give an `id` of your own, kept before the call, wherever you might have to ask again in another process.
+        - `amount`: an int of minor units (1250) or a `Decimal` of major units (`Decimal("12.50")`).
+        - `ledger`: the number or code of the ledger of both accounts.
+        - `id`: the idempotency key. The default is a new id. Store your own id before the call if you may need to retry
+          after a crash.
+        - `code`: your category or reason, 0 to 65535.
+        - `reference`: a searchable business key, either an id or a text of up to 64 bytes.
+        - `description`: one line of up to 256 bytes for people to read.
+        - `effective_at`: the value date. The default is the booking time.
+        - `flags`: see `Flag`. LINKED is not allowed here; use `post_chain`.
+        - `timeout_s`: the time limit of this call, including retries.
+
+        A refusal is returned, not raised, so check `Result.posted`. Raises `InvalidItem` for an invalid argument, and
+        another `Fault` if there is no outcome. If `Fault.outcome_unknown` is True, the money may have moved: call again
+        with the same arguments and the id in `Fault.ids`, and it moves at most once. A retry with a new id can pay
+        twice.
         """
         deadline_s = self._deadline_s(timeout_s)
         if type(amount) is int and type(ledger) is int:
-            minor, number = amount, ledger  # most are so, and thousands a second
+            minor, ledger_number = amount, ledger  # Fast path for the common case.
         else:
-            minor, number = await self._measure(amount, ledger, deadline_s)
+            minor, ledger_number = await self._measure(amount, ledger, deadline_s)
         record = pack(
             Kind.POST,
             new_id_bytes() if id is None else id,
             debit,
             credit,
             minor,
-            number,
+            ledger_number,
             NO_ID,
             reference,
             code,
@@ -82,9 +96,13 @@ class Posting(ABC):
         return await self._post_lone(record, deadline_s)
 
     async def post_chain(self, transfers: Sequence[Transfer], *, timeout_s: float | None = None) -> list[Result]:
-        """Post transfers that all take effect or all fail, and return one result per leg, in order.
+        """Post up to 8190 transfers atomically, and return one `Result` per leg, in order.
 
-        The method sets LINKED on every leg but the last. It raises `InvalidItem` if the last leg has that flag.
+        Either all legs take effect or none does. If a leg is refused, its result gives the reason and the other legs
+        report CHAIN_FAILED. The method sets LINKED on every leg but the last, and raises `InvalidItem` if the last leg
+        has that flag.
+
+        Raises `Fault` if there is no outcome. A retry with the same `Transfer` objects in the same order is safe.
         """
         deadline_s = self._deadline_s(timeout_s)
         records = chain_records(*await self._measured(transfers, deadline_s))
@@ -96,7 +114,10 @@ class Posting(ABC):
         ]
 
     async def post_transfer(self, transfer: Transfer, *, timeout_s: float | None = None) -> Result:
-        """Post one transfer of any kind."""
+        """Post one `Transfer` of any kind and return its `Result`.
+
+        Raises `Fault` if there is no outcome. A retry with the same `Transfer` is safe, because it carries its id.
+        """
         (result,) = await self.post_chain([transfer], timeout_s=timeout_s)
         return result
 
@@ -116,7 +137,14 @@ class Posting(ABC):
         flags: Flag = Flag.NONE,
         timeout_s: float | None = None,
     ) -> Result:
-        """Hold an amount until it is committed, released, or `expires_after_s` seconds have passed (0: never)."""
+        """Reserve `amount` for a later transfer from `debit` to `credit`, such as a card authorization.
+
+        The reservation reduces the debit account's available balance until it is committed or released, or until
+        `expires_after_s` seconds have passed. With 0, it never expires. Pass the `id` of the returned `Result` to
+        `commit` or `release`.
+
+        The other arguments and the errors are those of `post`. A retry is safe only with the same `id`.
+        """
         transfer = Transfer(
             debit,
             credit,
@@ -149,10 +177,21 @@ class Posting(ABC):
         description: str = "",
         timeout_s: float | None = None,
     ) -> Result:
-        """Post a reservation, up to what is left of it; the rest is released, unless `keep_rest`."""
+        """Post all or part of a reservation, such as a card capture, and return the `Result`.
+
+        - `reservation`: the id of the reservation.
+        - `debit`, `credit`, `ledger`: the same values as in the reservation.
+        - `amount`: at most the amount that is still reserved. The default is all of it.
+        - `keep_rest`: keep the remaining amount reserved for further commits, instead of releasing it.
+        - `id`: the commit's own idempotency key, which must differ from the reservation's.
+
+        The other arguments and the errors are those of `post`. A retry is safe only with the same `id`.
+        """
         flags = Flag.KEEP_REST if keep_rest else Flag.NONE
-        one = follower(Kind.COMMIT, reservation, debit, credit, amount, ledger, id, code, reference, description, flags)
-        return await self.post_transfer(one, timeout_s=timeout_s)
+        commit = follower(
+            Kind.COMMIT, reservation, debit, credit, amount, ledger, id, code, reference, description, flags
+        )
+        return await self.post_transfer(commit, timeout_s=timeout_s)
 
     async def release(
         self,
@@ -167,34 +206,46 @@ class Posting(ABC):
         description: str = "",
         timeout_s: float | None = None,
     ) -> Result:
-        """Give back what is left of a reservation."""
+        """Cancel a reservation, making its remaining amount available again, and return the `Result`.
+
+        `reservation` is its id, and `debit`, `credit` and `ledger` must match it. `id` is the release's own idempotency
+        key. The other arguments and the errors are those of `post`. A retry with the same `id` returns the original
+        outcome.
+        """
         release = follower(Kind.RELEASE, reservation, debit, credit, 0, ledger, id, code, reference, description)
         return await self.post_transfer(release, timeout_s=timeout_s)
 
     async def _measured(self, several: Iterable[Asked], deadline_s: float) -> tuple[list[Asked], list[int]]:
-        """Return transfers, accounts or updates with their ledgers by number, and the amount of each in minor units."""
-        asked, minors = list[Asked](), list[int]()
+        """Resolve the ledger numbers of transfers, accounts or updates, and return them with their minor-unit
+        amounts.
+        """
+        resolved_items, minors = list[Asked](), list[int]()
         try:
-            for one in several:
-                amount = one.amount if isinstance(one, Transfer) else one.overdraft_limit
-                minor, ledger = await self._measure(amount, one.ledger, deadline_s)
-                named = one if ledger is one.ledger else replace(one, ledger=ledger)
-                if not isinstance(named, Transfer) and (named.debit_limits, named.credit_limits) != (None, None):
-                    named = replace(
-                        named,
-                        debit_limits=await self._measured_limits(named.debit_limits, ledger, deadline_s),
-                        credit_limits=await self._measured_limits(named.credit_limits, ledger, deadline_s),
+            for item in several:
+                amount = item.amount if isinstance(item, Transfer) else item.overdraft_limit
+                minor, ledger = await self._measure(amount, item.ledger, deadline_s)
+                resolved = item if ledger is item.ledger else replace(item, ledger=ledger)
+                if not isinstance(resolved, Transfer) and (resolved.debit_limits, resolved.credit_limits) != (
+                    None,
+                    None,
+                ):
+                    resolved = replace(
+                        resolved,
+                        debit_limits=await self._measured_limits(resolved.debit_limits, ledger, deadline_s),
+                        credit_limits=await self._measured_limits(resolved.credit_limits, ledger, deadline_s),
                     )
-                asked.append(named)
+                resolved_items.append(resolved)
                 minors.append(minor)
         except InvalidItem as fault:
-            fault.of_item(len(asked))
+            fault.of_item(len(resolved_items))
             raise
-        return asked, minors
+        return resolved_items, minors
 
     async def _measured_limits(self, limits: Limits | None, ledger: int, deadline_s: float) -> Limits | None:
         if limits is None:
             return None
         if not isinstance(limits, Limits):
-            raise wrong_type(f"limits over time are a `Limits`, not a {type(limits).__name__}")
-        return Limits(*[None if one is None else (await self._measure(one, ledger, deadline_s))[0] for one in limits])
+            raise wrong_type(f"velocity limits must be a `Limits`, not a {type(limits).__name__}")
+        return Limits(
+            *[None if limit is None else (await self._measure(limit, ledger, deadline_s))[0] for limit in limits]
+        )

@@ -1,4 +1,4 @@
-"""How a client reads: in turn, again where that can help, page by page. Nothing is cached but the ledgers."""
+"""Performs a client's reads, with a concurrency limit, retries and paging. Only the ledgers are cached."""
 
 import asyncio
 from collections import defaultdict
@@ -30,37 +30,37 @@ Answer = TypeVar("Answer", bound=Message)
 
 PAGE_ENTRIES: Final = 1000
 READS_MAX: Final = 128
-"""Of one method at a time. Others wait here, which costs nobody anything: as calls they would hold up payments."""
+"""Most concurrent reads per RPC method. Further reads wait in the client, where they cannot delay payments."""
 HELD_S_MAX: Final = 2.0
-"""A read that takes longer, as where a group is silent, leaves its place to the next one."""
+"""A read that takes longer than this, for example from an unresponsive group, gives up its concurrency slot."""
 WAITED_MAX: Final = 0.8
-"""Of the time that a read has: sent later it would only cost the servers, and end as if they were silent."""
+"""Share of its timeout that a read may spend waiting for a slot. Sent any later, it would probably time out."""
 _NO_TURN: Final = Told(
     grpc.StatusCode.DEADLINE_EXCEEDED,
-    "too many reads were asked of this client at once, and this one's turn did not come in time: ask for fewer"
-    " at a time, or wait longer",
+    "too many concurrent reads on this client, and this read timed out waiting for its turn: make fewer "
+    "reads at a time, or raise timeout_s",
     logged="no",
 )
 
 
 class Consistency(Enum):
-    """How fresh a read must be."""
+    """How up to date a read must be."""
 
     LINEARIZABLE = "linearizable"
-    """Includes everything acknowledged before, to anybody."""
+    """The read includes every write that was acknowledged to any client before it."""
     OWN_WRITES = "own writes"
-    """Includes at least what was acknowledged to this client."""
+    """The read includes at least the writes that were acknowledged to this client."""
     STALE = "stale"
-    """Whatever the server has at once; the answer says as of when."""
+    """The read returns the server's current state without waiting. Its `read_at` says how old that state is."""
 
 
 Freshness = Consistency | Mapping[int, int]
-"""Or, by group, the log index that a read must at least include."""
+"""A `Consistency`, or for each group the log index that a read must include."""
 
 
 @asynccontextmanager
 async def _turn(line: asyncio.Semaphore, attempts: Attempts) -> AsyncIterator[None]:
-    """Wait for a place in a line; raises `DeadlineExceeded`."""
+    """Hold a concurrency slot during the block. Raise `DeadlineExceeded` if none becomes free in time."""
     try:
         async with asyncio.timeout(attempts.left_s() * WAITED_MAX if line.locked() else None):
             await line.acquire()
@@ -81,36 +81,41 @@ async def _turn(line: asyncio.Semaphore, attempts: Attempts) -> AsyncIterator[No
 
 
 class Reads:
-    """The reads of one client; deadlines are on the loop's clock. Each raises `Fault`."""
+    """Runs the reads of one client. Deadlines use the event loop's clock, and failures raise `Fault`."""
 
     def __init__(self, endpoints: Endpoints, own_writes: Callable[[], Mapping[int, int]]) -> None:
-        """`own_writes` gives, by group, the highest log index that this client knows to be applied."""
+        """`own_writes` returns, for each group, the highest log index of a write acknowledged to this client."""
         self._endpoints, self._own_writes = endpoints, own_writes
         self.known_ledgers: Ledgers = {}
         self._lines = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(READS_MAX))
 
     async def ask(self, path: str, request: Message, kind: type[Answer], deadline_s: float) -> Answer:
-        """Ask until no item has a fault that another attempt may help; raises any fault but "not found"."""
-        attempts, asked = Attempts(self._endpoints, deadline_s, changes=False), request.SerializeToString()
+        """Call a read method, retrying while an item has a transient fault. Raise any item fault except NOT_FOUND."""
+        attempts, serialized = Attempts(self._endpoints, deadline_s, changes=False), request.SerializeToString()
         rounds = 0
         while True:
             async with _turn(self._lines[path], attempts):
-                answer = kind.FromString(await attempts.call(path, asked))
-            told = next(
-                (one for one in map(told_by, _faults_in(answer)) if one.code != grpc.StatusCode.NOT_FOUND), None
+                response = kind.FromString(await attempts.call(path, serialized))
+            status = next(
+                (
+                    item_status
+                    for item_status in map(told_by, _faults_in(response))
+                    if item_status.code != grpc.StatusCode.NOT_FOUND
+                ),
+                None,
             )
-            if told is None:
-                return answer
+            if status is None:
+                return response
             rounds += 1
-            pause = pause_s(told, rounds, 1)
-            if not told.is_transient or pause + ATTEMPT_S_MIN >= attempts.left_s():
-                raise fault_of(told, outcome_unknown=False, attempts=attempts.count)
+            pause = pause_s(status, rounds, 1)
+            if not status.is_transient or pause + ATTEMPT_S_MIN >= attempts.left_s():
+                raise fault_of(status, outcome_unknown=False, attempts=attempts.count)
             await asyncio.sleep(pause)
 
     async def pages(
         self, path: str, request: Any, kind: type[Answer], deadline_of: Callable[[], float]
     ) -> AsyncIterator[Answer]:
-        """Yield the pages of a list; each has a deadline of its own."""
+        """Yield the pages of a list call. Each page gets a new deadline."""
         while True:
             page: Any = await self.ask(path, request, kind, deadline_of())
             yield page
@@ -119,18 +124,18 @@ class Reads:
                 return
 
     async def states(self, answers: Sequence[AccountAnswer], deadline_s: float) -> list[AccountState | None]:
-        """Return the accounts of an answer, each with its ledger's scale; None where there is no such account."""
-        found = [(one.state, one.read_at) for one in answers]
-        scales = await self.scales({state.account.ledger for state, _ in found if state.account.id}, deadline_s)
+        """Decode the accounts of a response with their ledgers' scales. A missing account becomes None."""
+        items = [(item.state, item.read_at) for item in answers]
+        scales = await self.scales({state.account.ledger for state, _ in items if state.account.id}, deadline_s)
         return [
             account_state(state, point, scales[state.account.ledger]) if state.account.id else None
-            for state, point in found
+            for state, point in items
         ]
 
     async def posted_at(
         self, account: Id, time: Time, basis: Basis, freshness: Freshness, deadline_s: float
     ) -> messages.GetBalanceAtResponse:
-        """Read what was posted to an account up to and including a time."""
+        """Read an account's posted balance as of `time`, inclusive."""
         request = messages.GetBalanceAtRequest(
             account=as_id(account, "account"),
             basis=f"BASIS_{Basis(basis).name}",
@@ -140,25 +145,29 @@ class Reads:
         return await self.ask(wire.GET_BALANCE_AT, request, messages.GetBalanceAtResponse, deadline_s)
 
     async def ledgers(self, deadline_s: float) -> dict[int, Ledger]:
-        """Read all ledgers, by number, and remember them."""
+        """Read and cache all ledgers, and return them by number."""
         request = messages.ListLedgersRequest()
         pages = self.pages(wire.LIST_LEDGERS, request, messages.ListLedgersResponse, lambda: deadline_s)
-        found = {one.ledger: Ledger(one.ledger, one.code, one.scale) async for page in pages for one in page.ledgers}
-        self.known_ledgers = by_name(found.values())
-        return found
+        by_number = {
+            ledger.ledger: Ledger(ledger.ledger, ledger.code, ledger.scale)
+            async for page in pages
+            for ledger in page.ledgers
+        }
+        self.known_ledgers = by_name(by_number.values())
+        return by_number
 
     async def measured(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
-        """Return an amount in minor units, and the number of its ledger; raises `InvalidItem`."""
-        found = measured(amount, ledger, self.known_ledgers)
-        if found is None:
+        """Return the amount in minor units and the ledger number. Raise `InvalidItem` if either is invalid."""
+        converted = measured(amount, ledger, self.known_ledgers)
+        if converted is None:
             await self.ledgers(deadline_s)
-            found = measured(amount, ledger, self.known_ledgers)
-        if found is None:
+            converted = measured(amount, ledger, self.known_ledgers)
+        if converted is None:
             raise no_ledger(ledger, self.known_ledgers)
-        return found
+        return converted
 
     async def scales(self, ledgers: set[int], deadline_s: float) -> dict[int, int]:
-        """Return the scale of each ledger; raises `InvalidItem` if the cluster lacks one."""
+        """Return the scale of each ledger. Raise `InvalidItem` if a ledger does not exist."""
         if not ledgers <= self.known_ledgers.keys():
             await self.ledgers(deadline_s)
         for missing in ledgers - self.known_ledgers.keys():
@@ -166,7 +175,7 @@ class Reads:
         return {ledger: self.known_ledgers[ledger].scale for ledger in ledgers}
 
     def consistency(self, freshness: Freshness) -> types_pb2.Consistency:
-        """Return how fresh a read must be, for the wire."""
+        """Encode the requested consistency as a protobuf message."""
         if freshness is Consistency.LINEARIZABLE:
             return types_pb2.Consistency(linearizable=types_pb2.Consistency.Linearizable())
         if freshness is Consistency.STALE:
@@ -175,9 +184,9 @@ class Reads:
 
 
 def _faults_in(answer: Message) -> Iterable[Status]:
-    """Return the faults of single items."""
+    """Return the per-item faults in a read response."""
     if isinstance(answer, messages.GetAccountsResponse | ListAccountsResponse):
-        return (one.fault for one in answer.accounts if one.WhichOneof("answer") != "state")
+        return (item.fault for item in answer.accounts if item.WhichOneof("answer") != "state")
     if isinstance(answer, messages.GetTransfersResponse):
-        return (one.fault for one in answer.transfers if one.WhichOneof("answer") != "stored")
+        return (item.fault for item in answer.transfers if item.WhichOneof("answer") != "stored")
     return ()

@@ -1,4 +1,4 @@
-"""Results: how a request ended, as values. A refusal is a value too."""
+"""Result types for writes. A refusal is a result like any other, not an exception."""
 
 import struct
 import uuid
@@ -10,9 +10,9 @@ from postingengine.ids import IdBytes
 from postingengine.v1.outcomes import Outcome
 
 PACKED_RESULT: Final = struct.Struct("<QQHHI")
-"""position, timestamp, outcome, flags, group: 24 bytes."""
+"""Layout of a packed 24-byte result: position, timestamp, outcome, flags, group."""
 _OUTCOME_AT: Final = 16
-"""The lower byte of the outcome."""
+"""Offset of the outcome's low byte in a packed result."""
 NO_POSITION: Final = (1 << 64) - 1
 REPLAYED: Final = 1
 IN_FLIGHT: Final = 2
@@ -24,105 +24,111 @@ OUTCOMES: Final = {member.value: member for member in Outcome}
 
 
 class Result(NamedTuple):
-    """The final answer for an id."""
+    """The permanent outcome of a transfer or account request. A retry with the same id returns the same outcome."""
 
     id: IdBytes
-    """16 bytes, which equal their `uuid.UUID`. Among keys that are UUIDs look up `uuid`."""
+    """The request's id as 16 bytes.
+
+    It compares equal to its `uuid.UUID`, but use `uuid` as a key in a dict of UUIDs.
+    """
     outcome: Outcome
     timestamp: int
-    """When the engine booked it, nanoseconds UTC."""
+    """Booking time in nanoseconds since the Unix epoch."""
     group: int
-    """The shard group that stored it."""
+    """The group that stored the outcome."""
     journal_position: int
-    """The event's number in that group's journal; 2^64-1 where nothing was stored: see `position`."""
+    """Position in that group's journal, or 2^64-1 if nothing was stored. Prefer `position`."""
     result_flags: int
-    """1: replayed; 2: in flight."""
+    """The bits behind `replayed` (1) and `in_flight` (2)."""
 
     @property
     def posted(self) -> bool:
-        """Whether it took effect: money moved, was reserved, committed, released or reversed."""
+        """Whether the request took effect. This is also True for a successful reservation or account request."""
         return 1 <= self.outcome <= TOOK_EFFECT_MAX
 
     @property
     def reserved(self) -> bool:
-        """Whether that was to hold an amount: no money has moved. Said of what `reserve` answers, and `post_chain`."""
+        """Whether this is a successful reservation. Always False in the results of `post_batch`."""
         return False
 
     @property
     def refused(self) -> bool:
-        """Whether it moved nothing; `outcome` says why, for ever."""
+        """Whether the request had no effect.
+
+        `outcome` gives the reason, and a retry with this id gives the same one.
+        """
         return not self.posted
 
     @property
     def conflict(self) -> bool:
-        """Whether the id belongs to another body: a caller's error."""
+        """Whether the id was already used for a request with different fields, which is a bug in the caller."""
         return CONFLICT_MIN <= self.outcome <= CONFLICT_MAX
 
     @property
     def replayed(self) -> bool:
-        """Whether the id was known with this very body: this is its stored outcome, given again."""
+        """Whether this is the stored outcome of an earlier, identical request. Nothing was applied again."""
         return bool(self.result_flags & REPLAYED)
 
     @property
     def in_flight(self) -> bool:
-        """Whether the debit side still shows the amount as reserved."""
+        """Whether the debit side still shows the amount as reserved. Only older engines set this flag."""
         return bool(self.result_flags & IN_FLIGHT)
 
     @property
     def position(self) -> int | None:
-        """The event's gapless number in its group's journal; None where nothing was stored (a conflict)."""
+        """The gapless position in the group's journal, or None if nothing was stored, as for a conflict."""
         return None if self.journal_position == NO_POSITION else self.journal_position
 
     @property
     def uuid(self) -> uuid.UUID:
-        """The id as a `uuid.UUID`, by which a dict finds what you keep under `new_id()`."""
+        """The id as a `uuid.UUID`, for looking up data that you keyed by `new_id()`."""
         return uuid.UUID(bytes=self.id)
 
     def __repr__(self) -> str:
-        """Say it as people read it: the outcome, the id as a UUID, and what is not as usual."""
+        """Show the outcome, the id as a UUID, the journal position and any flags."""
         marks = [name for name in ("replayed", "in_flight") if getattr(self, name)]
-        place = [f"group={self.group}", f"position={self.position}"]
+        location = [f"group={self.group}", f"position={self.position}"]
         outcome = "RESERVED" if self.reserved else self.outcome.name
-        return f"Result({', '.join([outcome, f'id={self.uuid}', *place, *marks])})"
+        return f"Result({', '.join([outcome, f'id={self.uuid}', *location, *marks])})"
 
 
 class Reserved(Result):
-    """Of a reservation that took effect. The engine's word for it is POSTED, as for all that did."""
+    """The result of a successful reservation. Its outcome is POSTED, as for every transfer that takes effect."""
 
     __slots__ = ()
 
     @property
     def reserved(self) -> bool:
-        """Whether that was to hold an amount."""
+        """Always True, because the amount was reserved."""
         return True
 
 
 def result_of(id: bytes, position: int, timestamp: int, outcome: int, flags: int, group: int) -> Result:
-    """Build a result from the fields of a packed one."""
+    """Build a `Result` from an id and the fields of a packed result."""
     return Result(IdBytes(id), OUTCOMES.get(outcome) or Outcome(outcome), timestamp, group, position, flags)
 
 
 def require_answers(packed: bytes, faults: int) -> None:
-    """Raise ValueError if more results than there are faults have no outcome: nobody would ever answer those."""
-    without = packed[_OUTCOME_AT :: PACKED_RESULT.size].count(0)
-    if without > faults:
-        without = sum(not outcome for _, _, outcome, _, _ in PACKED_RESULT.iter_unpack(packed))
-    if without > faults:
-        raise ValueError(f"{without - faults} items were answered with neither an outcome nor a fault")
+    """Raise ValueError if an item has neither an outcome nor a fault, because its caller would never be resolved."""
+    missing = packed[_OUTCOME_AT :: PACKED_RESULT.size].count(0)
+    if missing > faults:
+        missing = sum(not outcome for _, _, outcome, _, _ in PACKED_RESULT.iter_unpack(packed))
+    if missing > faults:
+        raise ValueError(f"{missing - faults} items were answered with neither an outcome nor a fault")
 
 
 class BatchResults(Sequence[Result | Fault]):
-    """The answers of one batch, in its order: a `Result`, or the `Fault` of an item that has none.
+    """The results of a batch call, in request order: a `Result` per item, or a `Fault` if the item has no outcome.
 
-    Read from the packed bytes when asked for: a bulk caller that only counts pays for nothing else.
+    Results are decoded on access, so a bulk caller that reads only `packed` creates no objects.
     """
 
     def __init__(self, ids: Sequence[bytes], packed: bytes, faults: dict[int, Fault]) -> None:
         self._ids = ids
         self.packed = packed
-        """n x 24 bytes as on the wire: position 8, timestamp 8, outcome 2, flags 2, group 4; outcome 0 at a fault."""
+        """24 bytes per item: position 8, timestamp 8, outcome 2, flags 2, group 4. The outcome is 0 for a fault."""
         self.faults = faults
-        """The items without an outcome, by index."""
+        """The faults of the items without an outcome, by index."""
 
     def __len__(self) -> int:
         """Return the number of items."""
@@ -135,13 +141,13 @@ class BatchResults(Sequence[Result | Fault]):
     def __getitem__(self, index: slice) -> list[Result | Fault]: ...
 
     def __getitem__(self, index: int | slice) -> Result | Fault | list[Result | Fault]:
-        """Return the answer of one item, or of several."""
+        """Return the result or fault of one item, or a list of them for a slice."""
         if isinstance(index, slice):
-            return [self._at(one) for one in range(*index.indices(len(self)))]
+            return [self._at(position) for position in range(*index.indices(len(self)))]
         return self._at(range(len(self))[index])
 
     def __iter__(self) -> Iterator[Result | Fault]:
-        """Iterate over the answers in the order of the items."""
+        """Iterate over the results and faults in request order."""
         return (self._at(index) for index in range(len(self)))
 
     def outcomes(self) -> Iterator[Outcome | None]:
@@ -150,9 +156,10 @@ class BatchResults(Sequence[Result | Fault]):
             yield OUTCOMES.get(outcome) or Outcome(outcome) if outcome else None
 
     def results(self) -> list[Result]:
-        """Return all as results; raises the first fault if there is one.
+        """Return a `Result` for every item, or raise the first fault if any item has no outcome.
 
-        Where outcomes are unknown that is the first of those, with the ids of all of them to ask again with.
+        A fault with an unknown outcome takes precedence, and its `ids` lists every id in the batch that must be
+        retried.
         """
         faults = [self.faults[index] for index in sorted(self.faults)]
         unknown = [fault for fault in faults if fault.outcome_unknown]
@@ -172,7 +179,7 @@ class BatchResults(Sequence[Result | Fault]):
 
 
 class PackedIds(Sequence[bytes]):
-    """The ids of packed records, read when asked for."""
+    """A lazy sequence of the ids in a buffer of packed records."""
 
     def __init__(self, packed: bytes | bytearray, record_bytes: int) -> None:
         self._packed, self._record_bytes = packed, record_bytes
@@ -188,19 +195,19 @@ class PackedIds(Sequence[bytes]):
     def __getitem__(self, index: slice) -> list[bytes]: ...
 
     def __getitem__(self, index: int | slice) -> bytes | list[bytes]:
-        """Return the id of one item, or of several."""
+        """Return the id of one record, or a list of ids for a slice."""
         if isinstance(index, slice):
-            return [self[one] for one in range(*index.indices(len(self)))]
+            return [self[position] for position in range(*index.indices(len(self)))]
         start = range(len(self))[index] * self._record_bytes
         return bytes(self._packed[start : start + 16])
 
 
 def results_of_chain(answers: Sequence[Result | BaseException]) -> list[Result]:
-    """Return the results of a chain's legs; raises the first fault that names a leg's own mistake, else the first."""
+    """Return the results of a chain's legs, or raise a fault, preferring one that names an invalid field."""
     faults = [answer for answer in answers if isinstance(answer, BaseException)]
     if faults:
-        first = next((one for one in faults if isinstance(one, Fault) and one.field), faults[0])
+        first = next((fault for fault in faults if isinstance(fault, Fault) and fault.field), faults[0])
         if isinstance(first, Fault):
-            first.ids = tuple(id for one in faults if isinstance(one, Fault) for id in one.ids)
+            first.ids = tuple(id for fault in faults if isinstance(fault, Fault) for id in fault.ids)
         raise first
     return [answer for answer in answers if isinstance(answer, Result)]

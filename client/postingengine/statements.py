@@ -1,4 +1,4 @@
-"""What the past is read as: statement lines, balances as of a time, stored transfers."""
+"""Types for reading history: statement entries, past balances and stored transfers."""
 
 from collections.abc import Iterable
 from datetime import UTC, datetime
@@ -17,36 +17,36 @@ T = TypeVar("T")
 
 
 class Basis(IntEnum):
-    """The clock by which the past is ordered."""
+    """The time that orders a statement or selects a past balance."""
 
     BOOKED = 1
-    """By `timestamp`: when the engine booked it."""
+    """Use the booking time, `timestamp`."""
     VALUE = 2
-    """By `effective_at`, the business date."""
+    """Use the value date, `effective_at`."""
 
 
 class Side(IntEnum):
-    """The side of an account that an entry is on."""
+    """Whether an entry debits or credits the account."""
 
     DEBIT = 1
     CREDIT = 2
 
 
 class ChainState(IntEnum):
-    """A chain: linked transfers, all or nothing."""
+    """The state of a chain, which is a set of linked transfers that all take effect or all fail."""
 
     NONE = 0
-    """The transfer stands alone."""
+    """The transfer is not part of a chain."""
     OPEN = 1
     POSTED = 2
     REFUSED = 3
 
 
 class ReservationState(IntEnum):
-    """How far the life of a reservation is."""
+    """Whether a reservation is still open, or how it ended."""
 
     NONE = 0
-    """Not a reservation that took effect."""
+    """The transfer is not a successful reservation."""
     OPEN = 1
     COMMITTED = 2
     RELEASED = 3
@@ -54,116 +54,124 @@ class ReservationState(IntEnum):
 
 
 class _Entry(NamedTuple):
+    """The tuple fields of `Entry`."""
+
     transfer_id: IdBytes
     kind: Kind
     side: Side
     amount: int
-    """Minor units, from 0."""
+    """The amount in minor units, never negative."""
     running_balance: int
-    """Credits less debits posted after this line, in the order of the basis; minor units, signed."""
+    """Posted credits minus debits after this entry, in the order of the statement's basis, in minor units."""
     counter_account: IdBytes
     ledger: int
     code: int
     reference: IdBytes
-    """16 bytes; zeros if it has none. Where it is a text, `reference.text` is that."""
+    """The business key as 16 bytes, all zeros if there is none. A text reference is in `reference.text`."""
     followed: IdBytes
-    """16 bytes; zeros if it follows nothing."""
+    """Id of the original transfer that this entry commits or reverses, or all zeros if there is none."""
     timestamp: int
-    """When the engine booked it, nanoseconds UTC."""
+    """Booking time in nanoseconds since the Unix epoch."""
     effective_at: int
-    """The business date, nanoseconds UTC."""
+    """Value date in nanoseconds since the Unix epoch."""
     group: int
     position: int
     scale: int
-    """Decimal places of one whole unit."""
+    """Number of decimal places of the ledger, such as 2 for EUR."""
 
 
 class Entry(Extended, _Entry):
-    """One line of a statement."""
+    """One entry of an account statement."""
 
     description: str = ""
-    """No member of the tuple, which programs take apart."""
+    """The transfer's description. Not a tuple field, because programs unpack the tuple."""
 
     @property
     def booked_at(self) -> datetime:
-        """When the engine booked it, to the microsecond."""
+        """The booking time as a UTC `datetime`, truncated to microseconds."""
         return datetime.fromtimestamp(self.timestamp // 1_000_000_000, UTC).replace(
             microsecond=self.timestamp // 1000 % 1_000_000
         )
 
     def whole(self, minor: int) -> Decimal:
-        """Return minor units as whole units: `entry.whole(entry.amount)`."""
+        """Convert minor units to an exact `Decimal` of major units, as in `entry.whole(entry.amount)`."""
         return whole_units(minor, self.scale)
 
 
 class _PostedBalance(NamedTuple):
+    """The tuple fields of `PostedBalance`."""
+
     debits_posted: int
     credits_posted: int
     posted: int
-    """Credits less debits; signed."""
+    """Posted credits minus posted debits. May be negative."""
     read_at: ReadPoint
 
 
 class PostedBalance(Extended, _PostedBalance):
-    """What was posted to an account by a time, minor units."""
+    """An account's posted totals at a point in time, in minor units."""
 
     scale: int = 0
-    """Decimal places of one whole unit."""
+    """Number of decimal places of the ledger, such as 2 for EUR."""
 
     def __new__(
         cls, debits_posted: int, credits_posted: int, posted: int, read_at: ReadPoint, scale: int = 0
     ) -> "PostedBalance":
-        """`scale` is no member of the tuple, which programs take apart."""
-        made = super().__new__(cls, debits_posted, credits_posted, posted, read_at)
-        made.scale = scale
-        return made
+        """Create the balance. `scale` is not a tuple field, because programs unpack the tuple."""
+        balance = super().__new__(cls, debits_posted, credits_posted, posted, read_at)
+        balance.scale = scale
+        return balance
 
     def whole(self, minor: int) -> Decimal:
-        """Return minor units as whole units: `balance.whole(balance.posted)`."""
+        """Convert minor units to an exact `Decimal` of major units, as in `balance.whole(balance.posted)`."""
         return whole_units(minor, self.scale)
 
 
 class _StoredTransfer(NamedTuple):
+    """The tuple fields of `StoredTransfer`."""
+
     transfer: Transfer
-    """As it was asked for; its amount in minor units."""
+    """The transfer as requested, with its amount in minor units."""
     moved: int
-    """Minor units that moved; 0 if refused, and while `outcome` is not known. Of a reservation all that it held,
-    however that ended."""
+    """Minor units moved; 0 if the transfer was refused or is undecided.
+
+    For a reservation, the amount originally reserved, however it ended.
+    """
     outcome: Outcome
     timestamp: int
-    """When the engine booked it, nanoseconds UTC."""
+    """Booking time in nanoseconds since the Unix epoch."""
     group: int
     position: int
     leg: int
-    """Its number within its chain; 0: the first, or alone."""
+    """Zero-based index of the transfer within its chain, or 0 for an unlinked transfer."""
     chain_state: ChainState
     reservation_state: ReservationState
     reversed: int | None
-    """Minor units reversed of it so far; None where that is not known: the group that decides does not answer."""
+    """Minor units reversed so far, or None if the coordinator group did not respond."""
 
 
 class Listed(list[T]):
-    """What was found, and how far that is."""
+    """A list of read results, together with the read point of each group."""
 
     def __init__(self, found: Iterable[T], read_at: tuple[ReadPoint, ...]) -> None:
         super().__init__(found)
         self.read_at = read_at
-        """Of each group that was asked: a group that lacks did not answer."""
+        """The read point of each group that responded. A group that is missing here did not respond."""
 
 
 class StoredTransfer(Extended, _StoredTransfer):
-    """A transfer as the journal keeps it."""
+    """A transfer as recorded in the journal, with its outcome and current state."""
 
     remaining: int = 0
-    """Of a reservation: minor units still reserved."""
+    """For a reservation, the minor units that are still reserved."""
     committed: int | None = 0
-    """Of a reservation: minor units that its commits have posted so far; None where that is not known."""
+    """For a reservation, the minor units committed so far, or None if unknown."""
     coordinator: int = 0
-    """The shard group whose log decides how it ends."""
+    """The group whose log decides the transfer's outcome."""
     duplicates: tuple["StoredTransfer", ...] = ()
-    """Other transfers that took effect under the same id, between accounts of quite other groups: a caller's error."""
+    """Other transfers that took effect under the same id in unrelated groups, which is a bug in the caller."""
     given_back: int = 0
-    """Of a reservation that has ended: minor units that were not committed."""
+    """For a finished reservation, the minor units that were released instead of committed."""
 
     def __new__(
         cls,
@@ -183,8 +191,11 @@ class StoredTransfer(Extended, _StoredTransfer):
         duplicates: tuple["StoredTransfer", ...] = (),
         given_back: int = 0,
     ) -> "StoredTransfer":
-        """What follows `reversed` is no member of the tuple, which programs take apart."""
-        made = super().__new__(
+        """Create the transfer.
+
+        The arguments after `reversed` are not tuple fields, because programs unpack the tuple.
+        """
+        stored = super().__new__(
             cls,
             transfer,
             moved,
@@ -197,6 +208,6 @@ class StoredTransfer(Extended, _StoredTransfer):
             reservation_state,
             reversed,
         )
-        made.remaining, made.committed, made.coordinator = remaining, committed, coordinator
-        made.duplicates, made.given_back = duplicates, given_back
-        return made
+        stored.remaining, stored.committed, stored.coordinator = remaining, committed, coordinator
+        stored.duplicates, stored.given_back = duplicates, given_back
+        return stored

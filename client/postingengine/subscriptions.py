@@ -1,4 +1,4 @@
-"""Named subscriptions: the engine keeps how far they are, and lets one instance at a time have them."""
+"""Named subscriptions, for which the engine stores the cursor and grants a lease to one instance at a time."""
 
 import asyncio
 import logging
@@ -21,23 +21,23 @@ from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlac
 LOG: Final = logging.getLogger(__name__)
 
 KEPT_S: Final = 1.0
-"""Between two looks at how far the work is."""
+"""Interval at which the cursor is saved and the lease is renewed."""
 CALL_S: Final = 8.0
-"""Within this a call has to succeed, or the next one does: servers wait 10 s for whoever has a subscription."""
+"""Timeout for one lease call. It is shorter than the 10 s after which servers revoke the lease."""
 CALL_S_MAX: Final = 16.0
-"""For a client that allows more, as a late group needs: its attempts are less than 10 s apart all the same."""
+"""Timeout for a lease call if the client allows more time for slow groups. Attempts stay under 10 s apart."""
 WAIT_S: Final = 1.0
-"""Between two attempts to take what another instance has."""
+"""Interval between attempts to acquire a subscription that another instance holds."""
 TAKEN: Final = "SUBSCRIPTION_TAKEN"
-UNTOLD: Final = "no events are told, and this asks on: %s"
-_STANDS_BY: Final = "another instance follows under %s: this one waits until that ends"
+UNTOLD: Final = "no events are arriving, still retrying: %s"
+_STANDS_BY: Final = "another instance holds the subscription %s: waiting until it is released"
 _TAKE: Final = SubscriptionAction.SUBSCRIPTION_ACTION_TAKE
 _KEEP: Final = SubscriptionAction.SUBSCRIPTION_ACTION_KEEP
 _LEAVE: Final = SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE
 
 
 class Subscription:
-    """One instance of a named subscription: waits until it has it, then keeps its place while it is followed."""
+    """One instance's lease on a named subscription. Waits for the lease, and then saves the cursor periodically."""
 
     def __init__(
         self,
@@ -50,39 +50,42 @@ class Subscription:
         was_answered: bool = False,
         timeout_s: float = 0.0,
     ) -> None:
-        """Nothing is asked before `__aenter__`, which waits for another instance for `wait_s`; as long for a server,
-        once one has answered, but not once the client `is_closed`. timeout_s: the client's, for one call."""
+        """Prepare the lease. No request is sent before `__aenter__`.
+
+        `wait_s` limits the wait for another instance, and for a server that has responded before. Waiting also ends
+        when `is_closed` returns True. `timeout_s` is the client's timeout for one call.
+        """
         self._call_s = max(CALL_S, min(timeout_s, CALL_S_MAX))
         self._is_closed, self._was_answered = is_closed, was_answered
         self._endpoints, self._name, self._ledgers, self._wait_s = endpoints, name, tuple(ledgers), wait_s
         self._instance = new_id_bytes()
         self._done: Event | EventBatch | None = None
         self.places: Mapping[int, Place] = {}
-        """What the engine has."""
+        """The positions that the engine has stored."""
         self._keeping: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> "Subscription":
-        """Return once no other instance has it; raises `Fault` where it cannot be had."""
+        """Wait for the lease and start renewing it. Raise `Fault` if it cannot be acquired."""
         self.places = await self._insist(_TAKE, {})
         self._keeping = asyncio.create_task(self._keep_on())
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Keep the last place, and let the next instance have it."""
-        keeping, self._keeping = self._keeping, None
-        if keeping is None:
+        """Save the final cursor and release the lease."""
+        renewal_task, self._keeping = self._keeping, None
+        if renewal_task is None:
             return
-        keeping.cancel()
-        await asyncio.wait((keeping,))
-        with suppress(Fault):  # whoever is next waits a little longer, and is told a little again
+        renewal_task.cancel()
+        await asyncio.wait((renewal_task,))
+        with suppress(Fault):  # On failure the lease expires, and the next instance receives a few events again.
             await self._ask(_LEAVE, await self._to_keep())
 
     def worked_on(self, done: Event | EventBatch) -> None:
-        """Note that something is worked on, and all before it. Any thread."""
+        """Mark an event or batch, and everything before it, as processed. Safe to call from any thread."""
         self._done = done
 
     async def begin(self, places: Mapping[int, Place]) -> None:
-        """Keep where a new subscription begins, before anything is worked on; raises `Fault`."""
+        """Save the starting position of any new group before events are processed. May raise `Fault`."""
         if not places.keys() <= self.places.keys():
             self.places = {**self.places, **await self._insist(_KEEP, places)}
 
@@ -92,21 +95,24 @@ class Subscription:
             self._keeping.result()
 
     async def _keep_on(self) -> None:
-        """Tell the engine what is done, and that this instance is there, until another one has the subscription."""
+        """Save the cursor and renew the lease periodically, until another instance takes over."""
         while True:
             await asyncio.sleep(KEPT_S)
             try:
-                moved = await self._to_keep()
-                kept = await self._ask(_KEEP, moved)
-                # The first group always answers: without a place, somebody had the subscription forgotten in all.
-                self.places = {**self.places, **moved} if kept.keys() >= {*sorted(self.places)[:1]} else kept
+                changed = await self._to_keep()
+                stored = await self._ask(_KEEP, changed)
+                # The first group always responds. If it has no position, the subscription was deleted in all groups.
+                self.places = {**self.places, **changed} if stored.keys() >= {*sorted(self.places)[:1]} else stored
             except Fault as fault:
                 if fault.reason == TAKEN or fault.code is grpc.StatusCode.INVALID_ARGUMENT:
                     raise
 
     async def _to_keep(self) -> dict[int, Place]:
-        """Return the places that the engine lacks; raises `Fault`. Where somebody had the subscription forgotten, that
-        is each of them, and the first group, which would tell, does so only while it is given none."""
+        """Return the positions that need saving. May raise `Fault`.
+
+        If the subscription was deleted, all positions need saving. The first group reveals a deletion only in a call
+        that sends it no position, so such a call is made first.
+        """
         moved = self._moved()
         if moved.keys() & {*sorted(self.places)[:1]} and not await self._ask(_KEEP, {}):
             self.places = {}
@@ -114,7 +120,7 @@ class Subscription:
         return moved
 
     def _moved(self) -> dict[int, Place]:
-        """Return the places that are other than the engine's."""
+        """Return the processed positions that differ from the stored positions."""
         done = self._done
         if done is None:
             return {}
@@ -122,24 +128,27 @@ class Subscription:
         return {group: place for group, place in places.items() if self.places.get(group) != place}
 
     async def _insist(self, action: SubscriptionAction, places: Mapping[int, Place]) -> dict[int, Place]:
-        """Ask until it is granted, and say once what that waits for; raises `Fault` where the wait ends."""
-        now_s, said = asyncio.get_running_loop().time, set[bool]()
+        """Retry a lease call until it succeeds, logging each reason for waiting once.
+
+        Raise `Fault` when the wait ends.
+        """
+        now_s, logged_reasons = asyncio.get_running_loop().time, set[bool]()
         until_s = now_s() + self._wait_s
         while True:
             try:
-                kept = await self._ask(action, places)
+                stored = await self._ask(action, places)
             except Fault as fault:
                 is_taken = fault.reason == TAKEN
                 self._was_answered |= is_taken
-                may_pass = action == _TAKE if is_taken else self._was_answered and fault.told.is_transient
-                if not may_pass or now_s() >= until_s:
+                may_retry = action == _TAKE if is_taken else self._was_answered and fault.told.is_transient
+                if not may_retry or now_s() >= until_s:
                     raise
-                if is_taken not in said:
-                    said.add(is_taken)
+                if is_taken not in logged_reasons:
+                    logged_reasons.add(is_taken)
                     LOG.warning(*((_STANDS_BY, self._name) if is_taken else (UNTOLD, fault.told.message)))
             else:
                 self._was_answered = True
-                return kept
+                return stored
             await asyncio.sleep(WAIT_S)
             if self._is_closed():
                 raise Unavailable(CLOSED, outcome_unknown=False)
@@ -149,10 +158,12 @@ class Subscription:
             subscription=self._name,
             action=action,
             instance=self._instance,
-            places=[GroupPosition(group=group, position=at, time=time) for group, (at, time) in places.items()],
+            places=[
+                GroupPosition(group=group, position=position, time=time) for group, (position, time) in places.items()
+            ],
             ledgers=self._ledgers,
         ).SerializeToString()
         call_s = CALL_S if action == _LEAVE else self._call_s
         attempts = Attempts(self._endpoints, asyncio.get_running_loop().time() + call_s, changes=False)
-        answer = KeepPlaceResponse.FromString(await attempts.call(wire.KEEP_PLACE, request))
-        return {one.group: Place(one.position, one.time) for one in answer.places}
+        response = KeepPlaceResponse.FromString(await attempts.call(wire.KEEP_PLACE, request))
+        return {stored.group: Place(stored.position, stored.time) for stored in response.places}

@@ -1,7 +1,7 @@
-"""The client for programs without asyncio: thread-safe.
+"""The blocking, thread-safe client for programs that do not use asyncio.
 
-A lone post goes to the server by the thread that made it (`sending.direct`). All else, and posts of several
-threads at a time, go by an event loop in the background, which starts when it is needed.
+A post with no concurrent traffic is sent by the calling thread (`sending.direct`). Concurrent posts and all other calls
+run on a background event loop, which starts on first use.
 """
 
 import asyncio
@@ -41,17 +41,21 @@ Value = TypeVar("Value")
 
 STOP_S_MAX: Final = 30.0
 LAST_S_MAX: Final = 1.0
-"""What other threads read as the client closes may take so much longer."""
+"""Extra time that `close` gives to calls that other threads are still making."""
 ENDING_S: Final = 0.01
-"""Between two looks whether what was cancelled has ended."""
-_STUCK: Final = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "the client's own thread was held up until after the deadline")
-_CUT_OFF: Final = Told(grpc.StatusCode.UNAVAILABLE, "the client was closed before the answer", "CLIENT_CLOSED")
+"""Interval between checks that a cancelled event iterator has finished."""
+_STUCK: Final = Told(
+    grpc.StatusCode.DEADLINE_EXCEEDED, "the client's background thread was blocked until after the deadline"
+)
+_CUT_OFF: Final = Told(
+    grpc.StatusCode.UNAVAILABLE, "the client was closed before the response arrived", "CLIENT_CLOSED"
+)
 
 
 def at_once(
     method: Callable[Concatenate[Posting, Arguments], Coroutine[Any, Any, Value]],
 ) -> "Callable[Concatenate[Client, Arguments], Value]":
-    """Return a method of `Client` that posts from its caller's thread."""
+    """Wrap a `Posting` method as a `Client` method that runs in the calling thread."""
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
@@ -59,8 +63,8 @@ def at_once(
         try:
             posting.send(None)
         except StopIteration as ended:
-            answer: Value = ended.value
-            return answer
+            result: Value = ended.value
+            return result
         raise RuntimeError("a blocking call waited for an event loop")
 
     return call
@@ -69,7 +73,7 @@ def at_once(
 def by_loop(
     method: Callable[Concatenate[AsyncClient, Arguments], Coroutine[Any, Any, Value]],
 ) -> "Callable[Concatenate[Client, Arguments], Value]":
-    """Return a method of `Client` that has the background thread call the one of `AsyncClient`."""
+    """Wrap an `AsyncClient` method as a `Client` method that runs on the background event loop."""
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
@@ -82,13 +86,13 @@ def by_loop(
 def one_by_one(
     method: Callable[Concatenate[AsyncClient, Arguments], AsyncIterator[Value]],
 ) -> "Callable[Concatenate[Client, Arguments], Generator[Value, None, None]]":
-    """The same of one that yields."""
+    """Wrap an async iterator of `AsyncClient` as a blocking generator of `Client`."""
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Generator[Value, None, None]:
-        limit_s, coming = self._limit_s(kwargs), method(self._client, *args, **kwargs)
-        while (one := self._call(_next(coming), limit_s)) is not None:
-            yield one
+        limit_s, iterator = self._limit_s(kwargs), method(self._client, *args, **kwargs)
+        while (item := self._call(_next(iterator), limit_s)) is not None:
+            yield item
 
     return call
 
@@ -97,7 +101,7 @@ def by_pages(
     pages: Callable[Concatenate[AsyncClient, Arguments], AsyncIterator[Iterable[Value]]],
     method: Callable[Concatenate[AsyncClient, Arguments], AsyncIterator[Value]],
 ) -> "Callable[Concatenate[Client, Arguments], Generator[Value, None, None]]":
-    """The same of one that yields item by item: the threads change for each page only."""
+    """Wrap a paged iterator as a blocking generator of items, switching threads only once per page."""
     by_page = one_by_one(pages)
 
     @wraps(method)
@@ -117,17 +121,22 @@ async def _next_batch(batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
 
 
 async def _closed(batches: AsyncGenerator[EventBatch, None]) -> None:
-    """Return once all has ended, also what was cancelled, as by Ctrl-C, and still lets go of a subscription."""
+    """Close an event iterator, first waiting for a cancelled step that may still be releasing its subscription."""
     while getattr(batches, "ag_running", False):
         await asyncio.sleep(ENDING_S)
     await batches.aclose()
 
 
 class Client:
-    """Posts transfers and reads what became of them, from any number of threads.
+    """Posts transfers and reads accounts, balances and events with blocking calls, from any number of threads.
 
-    The same promises as `AsyncClient`: outcomes are values, only faults are raised, posts of concurrent threads go
-    together in packed calls, and whatever fails is asked again with the same ids until `timeout_s` has passed.
+    A refusal, such as insufficient funds, is returned as a `Result`. A `Fault` is raised only if there is no outcome.
+    The client retries transient failures with the same ids until `timeout_s` has passed. After that,
+    `Fault.outcome_unknown` says whether the request may have taken effect. Repeating a write with the same id and
+    fields is always safe, because it takes effect at most once.
+
+    Posts from concurrent threads are batched automatically. The client keeps working after a fork. Use it with `with`,
+    or call `close`. The methods take the same arguments as those of `AsyncClient`.
     """
 
     def __init__(
@@ -143,19 +152,21 @@ class Client:
         queue_transfers_max: int = QUEUE_TRANSFERS_MAX,
         tracer: Tracer | None = None,
     ) -> None:
-        """As `AsyncClient`; the background thread starts when it is needed."""
-        shown = chosen(credentials, ca, cert, key)
-        # A post that goes by itself counts as one call in flight, and one in the queue.
-        may_go_direct = (shown is None or shown.tls) and min(calls_in_flight_max, queue_transfers_max) > 1
-        self._places = places_of(addresses_of(addresses), shown) if may_go_direct else ()
-        one = min(len(self._places), 1)
+        """Create a client with the same arguments as `AsyncClient`. It connects and starts its thread on first use."""
+        tls_credentials = chosen(credentials, ca, cert, key)
+        # A direct post counts as one call in flight and takes one place in the queue.
+        may_go_direct = (tls_credentials is None or tls_credentials.tls) and min(
+            calls_in_flight_max, queue_transfers_max
+        ) > 1
+        self._places = places_of(addresses_of(addresses), tls_credentials) if may_go_direct else ()
+        direct_slots = min(len(self._places), 1)
         self._make_client = partial(
             AsyncClient,
             addresses,
-            credentials=shown,
+            credentials=tls_credentials,
             timeout_s=timeout_s,
-            calls_in_flight_max=calls_in_flight_max - one,
-            queue_transfers_max=queue_transfers_max - one,
+            calls_in_flight_max=calls_in_flight_max - direct_slots,
+            queue_transfers_max=queue_transfers_max - direct_slots,
             tracer=tracer,
         )
         self._timeout_s, self._traces = limit_of(timeout_s), None if tracer is None else Traces(tracer)
@@ -171,17 +182,18 @@ class Client:
         self._is_woken = False
         self._waiting_for_room: set[asyncio.Task[None]] = set()
         self._thread: threading.Thread | None = None
-        """None also where the loop is that of all clients."""
+        """The background thread. It stays None under gevent or eventlet, where all clients share one loop."""
         self._running_loop: asyncio.AbstractEventLoop | None = None
-        """The background thread's; None until it is needed."""
-        # A signal may come while it is held; and so may another greenlet, if threads have become such since.
+        """The background event loop, or None until first use."""
+        # The lock is reentrant because a signal handler, or another greenlet after late monkey patching, may run while
+        # it is held.
         self._asking = threading.RLock()
         self._asked: set[Future[Any]] = set()
-        """What threads wait for, other than posts. `_asking` is held to add to it, and to start or close the loop."""
+        """Pending calls other than posts. Hold `_loop_lock` to add to this set and to start or close the loop."""
 
     @property
     def _loop(self) -> asyncio.AbstractEventLoop:
-        """The background thread's loop, which this starts."""
+        """The background event loop, started on first access."""
         if self._running_loop is None:
             with self._asking:
                 loop = self._running_loop or greenlets.shared_loop()
@@ -193,15 +205,15 @@ class Client:
         return self._running_loop
 
     def __enter__(self) -> "Client":
-        """Give the client itself."""
+        """Return the client."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close."""
+        """Close the client."""
         self.close()
 
     def close(self) -> None:
-        """Wait for what was submitted, at the latest until its deadline, disconnect and end the thread. Idempotent."""
+        """Wait until pending posts finish or reach their deadlines, then disconnect and stop the thread. Idempotent."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -211,7 +223,7 @@ class Client:
             if self._asked:
                 futures.wait(tuple(self._asked), LAST_S_MAX)
                 self._cut_off()
-                self._run(self._client.close(), STOP_S_MAX)  # what they have opened again
+                self._run(self._client.close(), STOP_S_MAX)  # Close the connections that those calls reopened.
         if self._running_loop is not None and self._thread is not None:
             self._run(forking.calls_ended(), STOP_S_MAX)
             self._running_loop.call_soon_threadsafe(self._running_loop.stop)
@@ -222,25 +234,25 @@ class Client:
             self._refuse()
 
     def _cut_off(self) -> None:
-        """Let no thread wait for what the loop will not do any more."""
-        for one in tuple(self._asked):
-            one.cancel()
+        """Cancel all pending calls, so that no thread waits on a stopped loop."""
+        for pending in tuple(self._asked):
+            pending.cancel()
 
     def _refuse(self) -> None:
-        """Tell who submitted posts as the loop ended. Whoever submits later finds that `_is_woken` is not set."""
+        """Fail the posts submitted while the loop was stopping. Clearing `_is_woken` makes later posts fail too."""
         self._is_woken = False
         with suppress(IndexError):
             while True:
-                one = self._inbox.popleft()
-                ids = [record[:ID_BYTES] for record in one.records]
-                one.fail(Unavailable(CLOSED, outcome_unknown=one.tried is not None, attempts=0, ids=ids))
+                submission = self._inbox.popleft()
+                ids = [record[:ID_BYTES] for record in submission.records]
+                submission.fail(Unavailable(CLOSED, outcome_unknown=submission.tried is not None, attempts=0, ids=ids))
 
     def let_go(self, until_s: float) -> None:
-        """See `forking.Forkable`."""
+        """Close all connections before a fork, by the monotonic time `until_s`. The fork hook calls this."""
         self._before_fork(self._client.let_go, until_s)
 
     def leave_grpc(self, until_s: float) -> None:
-        """See `forking.Forkable`."""
+        """Wait until the background thread has left gRPC before a fork. The fork hook calls this."""
         self._before_fork(forking.calls_ended, until_s)
 
     def _before_fork(self, step: Callable[[], Coroutine[Any, Any, None]], until_s: float) -> None:
@@ -249,18 +261,24 @@ class Client:
             futures.wait([done], max(until_s - time.monotonic(), 0))
 
     def go_on(self) -> None:
-        """See `forking.Forkable`."""
+        """Allow new connections in the parent process after a fork. The fork hook calls this."""
         if self._running_loop is not None and not self._running_loop.is_closed():
             self._running_loop.call_soon_threadsafe(self._client.go_on)
 
     def begin_anew(self) -> None:
-        """See `forking.Forkable`."""
+        """Reset the client in the child process after a fork, so that it opens its own connections.
+
+        The fork hook calls this method, and applications do not need to. It does not affect the ledger, and OWN_WRITES
+        reads still include the writes made before the fork.
+        """
         if self._running_loop is not None:
             forking.leave_behind(self._running_loop)
         self._direct.leave()
         seen = self._client.seen_log_indexes, self._direct.log_indexes
         self._begin()
-        self._direct.log_indexes = {group: max(one.get(group, 0) for one in seen) for group in {*seen[0], *seen[1]}}
+        self._direct.log_indexes = {
+            group: max(log_indexes.get(group, 0) for log_indexes in seen) for group in {*seen[0], *seen[1]}
+        }
 
     post = at_once(Posting.post)
     post_chain = at_once(Posting.post_chain)
@@ -295,7 +313,7 @@ class Client:
 
     @documented_as(AsyncClient.events)
     def events(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[Event, None, None]:
-        """As `AsyncClient.events`."""
+        """Iterate over ledger events as they happen. See `AsyncClient.events`."""
         with closing(self.event_batches(begin, **wanted)) as batches:
             for batch in batches:
                 if batch.worked_on is None:
@@ -307,7 +325,7 @@ class Client:
 
     @documented_as(AsyncClient.event_batches)
     def event_batches(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[EventBatch, None, None]:
-        """As `AsyncClient.event_batches`."""
+        """Iterate over ledger events in packed batches. See `AsyncClient.event_batches`."""
         client, batches = self._client, self._client.event_batches(begin, **wanted)
         try:
             while True:
@@ -318,7 +336,8 @@ class Client:
                 yield batch
         finally:
             if client is self._client and not self._is_closed:
-                if "subscription" in wanted:  # the next instance need not wait then
+                # Wait for the release, so that the next instance can take over at once.
+                if "subscription" in wanted:
                     futures.wait((asyncio.run_coroutine_threadsafe(_closed(batches), self._loop),), CALL_S)
                 else:
                     asyncio.run_coroutine_threadsafe(batches.aclose(), self._loop)
@@ -326,63 +345,66 @@ class Client:
     def _next_of(self, batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
         if self._is_closed:
             raise Unavailable(CLOSED, outcome_unknown=False)
-        coming = self._begun(_next_batch(batches))
+        future = self._begun(_next_batch(batches))
         try:
-            return coming.result()  # it has deadlines of its own
+            return future.result()  # The iterator enforces its own deadlines.
         except CancelledError:
             raise Unavailable(CLOSED, outcome_unknown=False) from None
         except BaseException:
-            coming.cancel()  # as by Ctrl-C
+            future.cancel()  # For example, after Ctrl-C.
             raise
 
     def minor(self, amount: Amount, ledger: LedgerName) -> int:
-        """Return an amount in minor units of a ledger; raises `InvalidItem`, a ValueError too, if it is not exact."""
+        """Convert an amount to the minor units of a ledger.
+
+        Raises `InvalidItem`, which is also a ValueError, if the amount has more decimal places than the ledger.
+        """
         return self._measure(amount, ledger, self._until_s(None))[0]
 
     def _measure(self, amount: Amount, ledger: LedgerName, until_s: float) -> tuple[int, int]:
-        """The same, until a time of the monotonic clock, with the number of the ledger."""
-        found = measured(amount, ledger, self._ledgers)
-        if found is None:
+        """Return the amount in minor units and the ledger number, loading the ledgers by `until_s` if necessary."""
+        converted = measured(amount, ledger, self._ledgers)
+        if converted is None:
             self._ledgers = by_name(self.ledgers(timeout_s=until_s - time.monotonic()).values())
-            found = measured(amount, ledger, self._ledgers)
-        if found is None:
+            converted = measured(amount, ledger, self._ledgers)
+        if converted is None:
             raise no_ledger(ledger, self._ledgers)
-        return found
+        return converted
 
     def _until_s(self, timeout_s: float | None) -> float:
         return time.monotonic() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
 
     def _answers(self, records: Sequence[bytes], until_s: float) -> list[Result]:
-        """Submit records, one chain, and wait: the loop's sweep answers at the latest at the deadline."""
+        """Post the records of one chain and wait for the results, at the latest until the deadline."""
         if self._is_closed:
             raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
         limit_s = max(until_s - time.monotonic(), 0.0)
-        # Posts of several threads go together by the loop: one that went beside them would cost the servers as much as
-        # all of them.
+        # Concurrent posts are batched on the loop, because one extra direct call would cost the servers as much as the
+        # whole batch.
         is_alone = not self._inbox and self._client.posts_nothing
         if len(records) > RECORDS_MAX or not is_alone or not self._direct.take():
             return self._wait(self._submit(records, limit_s, None), limit_s)
         try:
-            tried = self._direct.post(records, limit_s)
-            if isinstance(tried, list):
-                return tried
-            submitted = self._submit(records, max(until_s - time.monotonic(), 0.0), tried)
+            attempt = self._direct.post(records, limit_s)
+            if isinstance(attempt, list):
+                return attempt
+            submitted = self._submit(records, max(until_s - time.monotonic(), 0.0), attempt)
         finally:
             self._direct.let_next()
         return self._wait(submitted, limit_s)
 
     def _submit(self, records: Sequence[bytes], timeout_s: float, tried: Tried | None) -> Submission:
-        """Hand records to the loop's thread."""
+        """Hand records to the background thread for posting."""
         context = None if self._traces is None else copy_context()
         submitted = Submission(records, [Future() for _ in records], timeout_s, tried, context)
         self._inbox.append(submitted)
-        # One wake-up for all that threads submit until the loop's thread looks: a system call each would be most of
-        # a post's cost. Set before it looks into the inbox, so that nothing is left there.
+        # Wake the loop once for all posts submitted before it drains the inbox, because a system call per post would
+        # dominate the cost. The loop clears the flag before draining, so no post is left behind.
         if not self._is_woken:
             self._is_woken = True
             try:
                 self._loop.call_soon_threadsafe(self._look)
-            except RuntimeError:  # it was closed meanwhile
+            except RuntimeError:  # The loop was closed concurrently.
                 self._refuse()
         return submitted
 
@@ -395,19 +417,21 @@ class Client:
         return results_of_chain(answers)
 
     def _look(self) -> None:
-        """On the loop's thread: submit what lies in the inbox."""
+        """Pass all posts in the inbox to the asyncio client. Runs on the background thread."""
         self._is_woken = False
         while self._inbox:
-            one = self._inbox.popleft()
+            submission = self._inbox.popleft()
             try:
-                if one.tried is not None:
-                    self._client.take_over(one.records, one.answers, one.timeout_s, *one.tried)
-                elif not one.submit_to(self._client.submit_now):
-                    task = self._loop.create_task(self._submit_later(one))
+                if submission.tried is not None:
+                    self._client.take_over(
+                        submission.records, submission.answers, submission.timeout_s, *submission.tried
+                    )
+                elif not submission.submit_to(self._client.submit_now):
+                    task = self._loop.create_task(self._submit_later(submission))
                     self._waiting_for_room.add(task)
                     task.add_done_callback(self._waiting_for_room.discard)
             except Exception as error:
-                one.fail(error)
+                submission.fail(error)
 
     async def _submit_later(self, one: Submission) -> None:
         try:
@@ -420,11 +444,11 @@ class Client:
         return self._timeout_s if timeout_s is None else limit_of(timeout_s)
 
     def _call(self, coroutine: Coroutine[Any, Any, Value], limit_s: float) -> Value:
-        """Run a coroutine on the loop's thread and wait for it; it keeps its own deadline."""
+        """Run a coroutine on the background thread and wait for its result. The coroutine enforces its own deadline."""
         if self._is_closed:
             coroutine.close()
             raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
-        if seen := self._direct.log_indexes:  # a read of one's own writes must include these too
+        if seen := self._direct.log_indexes:  # OWN_WRITES reads must also include direct posts.
             self._loop.call_soon_threadsafe(self._client.saw, dict(seen))
         return self._run(coroutine, limit_s)
 
@@ -437,20 +461,20 @@ class Client:
             raise Unavailable(_CUT_OFF, outcome_unknown=True) from None
 
     def _begun(self, coroutine: Coroutine[Any, Any, Value]) -> Future[Value]:
-        """Begin a coroutine on the loop's thread; `close` ends it."""
+        """Start a coroutine on the background thread, and register it so that `close` can cancel it."""
         loop = self._loop
         with self._asking:
             if loop.is_closed():
                 coroutine.close()
                 raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
-            asked = asyncio.run_coroutine_threadsafe(coroutine, loop)
-            self._asked.add(asked)
-        asked.add_done_callback(self._asked.discard)
-        return asked
+            future = asyncio.run_coroutine_threadsafe(coroutine, loop)
+            self._asked.add(future)
+        future.add_done_callback(self._asked.discard)
+        return future
 
 
 class _Here(Posting):
-    """Posts of a caller's thread: what it awaits blocks that thread instead."""
+    """Runs the `Posting` methods in the calling thread, by blocking wherever they would await."""
 
     def __init__(self, client: Client) -> None:
         self._client = client

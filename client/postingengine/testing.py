@@ -1,11 +1,11 @@
-"""An engine for your own tests, real to the last fsync: one replica and a router in a temporary folder.
+"""Starts a real engine for your own tests, by default one replica and a router in a temporary folder.
 
     with Engine() as engine:
         client = engine.client()
         client.create_account(Account(alice, ledger=engine.ledger("EUR")))
 
-It runs the `posting-engine` executable of the package `posting-engine`, which must be installed beside this one. With
-pytest, the fixture `posting_engine` is such an engine, shared by a session.
+The server package `posting-engine` must be installed as well, because this module runs its executable. With pytest, the
+fixture `posting_engine` provides one engine for the whole session.
 """
 
 import json
@@ -25,19 +25,19 @@ from postingengine.sync import Client
 COMMAND: Final = "posting-engine"
 LEDGERS: Final = ("EUR:2", "USD:2")
 START_S_MAX: Final = 120.0
-"""Without a line from the engine, which reports what takes longer: the first start on a machine may have to compile."""
+"""Longest time that a starting engine may print nothing. It reports slow steps, such as compiling on first use."""
 STOP_S_MAX: Final = 60.0
-"""More than `up` may take: its routers, then its nodes, each have their time to drain and ten seconds."""
+"""Timeout for stopping the engine. It exceeds the time that `up` allows its routers and nodes to drain."""
 LOOK_S: Final = 0.02
 LOG_TAIL_CHARACTERS: Final = 2000
 
 
 class EngineNotStarted(RuntimeError):
-    """The engine did not start; the text ends with what it said."""
+    """Raised if the test engine fails to start. The message ends with the engine's last output."""
 
 
 class Certificates(TypedDict, total=False):
-    """What a client shows, and whom it trusts."""
+    """Paths of the CA certificate, client certificate and client key for a secure test engine."""
 
     ca: Path
     cert: Path
@@ -45,8 +45,13 @@ class Certificates(TypedDict, total=False):
 
 
 class Engine:
-    """A running engine. `ledgers`: CODE:SCALE each, numbered from 1. `groups`: shard groups, of `replicas` each.
-    `secure`: it speaks TLS alone, and made certificates."""
+    """A real cluster in a temporary folder, for use in tests as a context manager.
+
+    - `ledgers`: one "CODE:SCALE" string per ledger. Ledgers are numbered from 1.
+    - `replicas`: the number of replicas per group.
+    - `groups`: the number of groups.
+    - `secure`: require TLS, with generated certificates.
+    """
 
     def __init__(
         self, *, ledgers: Sequence[str] = LEDGERS, replicas: int = 1, groups: int = 1, secure: bool = False
@@ -54,26 +59,26 @@ class Engine:
         self._ledgers, self._replicas, self._groups = tuple(ledgers), replicas, groups
         self._secure = secure
         self.certificates: Certificates = {}
-        """What clients of a secure engine are given, `ca`, `cert` and `key`, once started."""
+        """The `ca`, `cert` and `key` arguments for clients of a secure engine. Set by `start`."""
         self._clients: list[Client] = []
         self._folder: tempfile.TemporaryDirectory[str] | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self.address = ""
-        """host:port of its router, once started."""
+        """The router's host:port. Set by `start`."""
         self.node_process_ids: tuple[int, ...] = ()
-        """Of its nodes as they were started; one that you kill is started again."""
+        """Process ids of the nodes at startup. A node that you kill is restarted with a new id."""
 
     def __enter__(self) -> "Engine":
-        """Start."""
+        """Start the engine and return it."""
         self.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Stop."""
+        """Stop the engine."""
         self.stop()
 
     def start(self) -> None:
-        """Start it and wait until it serves; raises `EngineNotStarted`."""
+        """Start the engine and wait until it accepts requests. Raise `EngineNotStarted` if it fails."""
         self._folder = tempfile.TemporaryDirectory(prefix="posting-engine-")
         try:
             self._run(Path(self._folder.name))
@@ -82,7 +87,7 @@ class Engine:
             raise
 
     def stop(self) -> None:
-        """Close the clients it gave, stop it and remove its folder. Idempotent."""
+        """Close the clients from `client()`, stop the engine and delete its folder. Idempotent."""
         while self._clients:
             self._clients.pop().close()
         process, self._process = self._process, None
@@ -93,14 +98,14 @@ class Engine:
             folder.cleanup()
 
     def client(self, *, timeout_s: float = TIMEOUT_S) -> Client:
-        """Return a client of this engine; it is closed with the engine."""
+        """Return a blocking client for this engine. It is closed when the engine stops."""
         client = Client(self.address, timeout_s=timeout_s, **self.certificates)
         self._clients.append(client)
         return client
 
     @property
     def folder(self) -> Path:
-        """The cluster's folder, as `posting-engine up --folder` has it; raises `EngineNotStarted`."""
+        """The cluster's folder, for commands that take `--folder`. Raises `EngineNotStarted` before `start`."""
         if self._folder is None:
             raise EngineNotStarted("the engine has no folder before it is started: use it as a context manager")
         return Path(self._folder.name) / "cluster"
@@ -110,7 +115,7 @@ class Engine:
         return AsyncClient(self.address, timeout_s=timeout_s, **self.certificates)
 
     def ledger(self, code: str) -> int:
-        """Return the number of a ledger by its code; raises ValueError."""
+        """Return the number of the ledger with this code. Raise ValueError if there is none."""
         codes = [ledger.split(":")[0] for ledger in self._ledgers]
         if code not in codes:
             raise ValueError(
@@ -121,51 +126,53 @@ class Engine:
     def _run(self, folder: Path) -> None:
         ready, log = folder / "ready.json", folder / "log.txt"
         options = [option for ledger in self._ledgers for option in ("--ledger", ledger)]
-        places = ["--folder", str(folder / "cluster"), "--ready-file", str(ready)]
+        path_options = ["--folder", str(folder / "cluster"), "--ready-file", str(ready)]
         size = ["--groups", str(self._groups), "--replicas", str(self._replicas)]
         if self._secure:
             options.append("--secure")
-            made = folder / "cluster" / "certificates"
-            cert, key = made / "client-operator.pem", made / "client-operator.key"
-            self.certificates = {"ca": made / "ca.pem", "cert": cert, "key": key}
+            certificate_folder = folder / "cluster" / "certificates"
+            cert, key = certificate_folder / "client-operator.pem", certificate_folder / "client-operator.key"
+            self.certificates = {"ca": certificate_folder / "ca.pem", "cert": cert, "key": key}
         with log.open("wb") as output:
             self._process = subprocess.Popen(
-                [executable(), "up", *size, *places, *options],
+                [executable(), "up", *size, *path_options, *options],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=output,
             )
         self._wait_for(ready, log)
-        told = json.loads(ready.read_text())
-        self.address = str(told["router"])
-        self.node_process_ids = tuple(int(node["pid"]) for node in told["nodes"])
+        state = json.loads(ready.read_text())
+        self.address = str(state["router"])
+        self.node_process_ids = tuple(int(node["pid"]) for node in state["nodes"])
 
     def _wait_for(self, ready: Path, log: Path) -> None:
-        """Wait until `ready` is there, and pass on to standard error what the engine says meanwhile."""
-        deadline_s, passed_on = time.monotonic() + START_S_MAX, 0
+        """Wait until the ready file exists, copying the engine's output to standard error."""
+        deadline_s, copied = time.monotonic() + START_S_MAX, 0
         while not ready.exists():
             ended = self._process is None or self._process.poll() is not None
-            said = log.read_text()
+            output = log.read_text()
             if ended or time.monotonic() > deadline_s:
-                why = said[-LOG_TAIL_CHARACTERS:] or f"it printed nothing for {START_S_MAX:.0f} s"
-                raise EngineNotStarted(f"the engine did not start: {why}")
-            if len(said) > passed_on:
-                print(said[passed_on:], end="", file=sys.stderr, flush=True)
-                deadline_s, passed_on = time.monotonic() + START_S_MAX, len(said)
+                reason = output[-LOG_TAIL_CHARACTERS:] or f"it printed nothing for {START_S_MAX:.0f} s"
+                raise EngineNotStarted(f"the engine did not start: {reason}")
+            if len(output) > copied:
+                print(output[copied:], end="", file=sys.stderr, flush=True)
+                deadline_s, copied = time.monotonic() + START_S_MAX, len(output)
             time.sleep(LOOK_S)
 
 
 def executable() -> str:
-    """Return the path of `posting-engine`: beside this interpreter, or on the PATH; raises `EngineNotStarted`."""
-    beside = Path(sys.executable).parent / COMMAND
-    found = str(beside) if beside.exists() else shutil.which(COMMAND)
-    if found is None:
+    """Return the path of `posting-engine`, next to this interpreter or on the PATH. Raise `EngineNotStarted` if
+    absent.
+    """
+    sibling = Path(sys.executable).parent / COMMAND
+    path = str(sibling) if sibling.exists() else shutil.which(COMMAND)
+    if path is None:
         raise EngineNotStarted(f"there is no {COMMAND} on the PATH: install the package posting-engine")
-    return found
+    return path
 
 
 def _stop(process: "subprocess.Popen[bytes]") -> None:
-    """Ask it to stop; end it hard only if it does not."""
+    """Stop the process with SIGTERM, and kill it if it does not exit in time."""
     process.send_signal(signal.SIGTERM)
     try:
         process.wait(STOP_S_MAX)

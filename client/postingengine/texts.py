@@ -1,7 +1,8 @@
-"""Texts that go with transfers and accounts: a description, and a reference as text.
+"""Validates and encodes the descriptions and text references of transfers and accounts.
 
-Records have room for 16 bytes. What is made here of a text stands there for it: a UUID of version 8 (RFC 9562), the
-first 16 bytes of a SHA-256, the same everywhere and for ever. So the same text is the same body, byte for byte.
+A record has only 16 bytes for its reference, so texts are represented there by a digest: a version 8 UUID (RFC 9562)
+made from the first 16 bytes of a SHA-256. The digest never changes, so a retry with the same texts produces an
+identical record.
 """
 
 import hashlib
@@ -25,38 +26,43 @@ _REFERENCE: Final = b"posting-engine reference\0"
 _DESCRIPTION: Final = b"posting-engine description\0"
 _CUT: Final = "…"
 _BREAKING: Final = frozenset(("Cc", "Zl", "Zp"))
-"""What ends a line, or is a command to a terminal."""
+"""Unicode categories of control characters and line separators, which texts must not contain."""
 
 
 def reference_of(text: str) -> bytes:
-    """Return the 16 bytes that stand for a reference that is a text."""
+    """Return the 16-byte digest that represents a text reference."""
     return custom(hashlib.sha256(_REFERENCE + text.encode()).digest())
 
 
 def described(reference: bytes, description: str) -> bytes:
-    """Return the 16 bytes that stand for a description and the reference beside it; zeros: without any."""
+    """Return the 16-byte digest that represents a description and its reference, which is all zeros if absent."""
     return custom(hashlib.sha256(_DESCRIPTION + reference + description.encode()).digest())
 
 
 def fault_in(text: str, field: str, bytes_max: int) -> str | None:
-    """Say why a text cannot be kept, in one sentence; None if it can."""
+    """Return an error message if a text is too long or has invalid characters, or None if it is valid."""
     try:
         size = len(text.encode())
     except UnicodeEncodeError as error:
-        return f"{field} has half a character at place {error.start}, which no UTF-8 has: give it whole"
+        return f"{field} has an unpaired surrogate at index {error.start}, which UTF-8 cannot encode: remove it"
     if size > bytes_max:
         return f"{field} has {size} bytes as UTF-8, more than {bytes_max}: shorten it"
     if text.isprintable():
         return None
-    for place, one in enumerate(text):
-        if unicodedata.category(one) in _BREAKING:
-            return f"{field} has the control character {one!r} at place {place}: write a blank, or leave it out"
+    for index, character in enumerate(text):
+        if unicodedata.category(character) in _BREAKING:
+            return (
+                f"{field} has the control character {character!r} at index {index}: replace it with a space, or "
+                "remove it"
+            )
     return None
 
 
 def fitted(text: str, bytes_max: int = DESCRIPTION_BYTES_MAX) -> str:
-    """Return what of a text from elsewhere can be kept: in one line, and cut where it is too long."""
-    line = " ".join("".join(" " if unicodedata.category(one) in _BREAKING else one for one in text).split())
+    """Make an external text valid by collapsing it to one line and truncating it to `bytes_max`."""
+    line = " ".join(
+        "".join(" " if unicodedata.category(character) in _BREAKING else character for character in text).split()
+    )
     data = line.encode(errors="replace")
     if len(data) <= bytes_max:
         return data.decode()
@@ -64,7 +70,7 @@ def fitted(text: str, bytes_max: int = DESCRIPTION_BYTES_MAX) -> str:
 
 
 def checked(text: str, field: str, bytes_max: int) -> str:
-    """Return a text that can be kept; raises `InvalidItem` naming the field."""
+    """Return the text if it is valid. Otherwise raise `InvalidItem` that names the field."""
     if not isinstance(text, str):
         raise wrong_type(f"{field} is a {type(text).__name__}; it must be a str", field)
     fault = fault_in(text, field, bytes_max)
@@ -74,70 +80,74 @@ def checked(text: str, field: str, bytes_max: int) -> str:
 
 
 class TextReference(IdBytes):
-    """The 16 bytes that stand for a reference that is a text, with that."""
+    """The 16-byte digest of a text reference, with the original text in `text`."""
 
     def __new__(cls, reference: bytes, text: str) -> "TextReference":
-        """Both as an answer has them."""
-        made = super().__new__(cls, reference)
-        made.text = text
-        return made
+        """Combine the digest and the text from a response."""
+        instance = super().__new__(cls, reference)
+        instance.text = text
+        return instance
 
     def __getnewargs__(self) -> tuple[bytes, str]:  # type: ignore[override]
-        """Let copies be made."""
+        """Support copying and pickling."""
         return bytes(self), self.text
 
 
 class Record(bytes):
-    """A record of 128 bytes, or several, with the texts that they refer to."""
+    """One or more packed 128-byte records, together with the texts that they refer to."""
 
     texts: bytes
-    """As `PostTransfersRequest` has them, ready to be appended."""
+    """The texts as serialized `PostTransfersRequest` fields, ready to append to a request."""
 
     def __new__(cls, record: bytes, texts: bytes) -> "Record":
-        """Join them."""
-        made = super().__new__(cls, record)
-        made.texts = texts
-        return made
+        """Attach serialized texts to packed records."""
+        instance = super().__new__(cls, record)
+        instance.texts = texts
+        return instance
 
     def __getnewargs__(self) -> tuple[bytes, bytes]:  # type: ignore[override]
-        """Let copies be made."""
+        """Support copying and pickling."""
         return bytes(self), self.texts
 
 
 def is_text(reference: Reference) -> bool:
-    """Whether a reference is a text, or was one when it was read."""
+    """Return whether a reference is a text, or a text reference read from the engine."""
     return isinstance(reference, str | TextReference)
 
 
 def reference_told(reference: bytes, text: str) -> IdBytes:
-    """Return the reference in an answer."""
+    """Decode the reference fields of a response."""
     return TextReference(reference, text) if text else IdBytes(reference or NO_ID)
 
 
 def reference_fields(reference: Reference) -> tuple[bytes, str]:
-    """Return a reference as a typed message has it: 16 bytes or none, and a text or none. Raises `InvalidItem`
-    naming the field."""
+    """Encode a reference as the `reference` and `reference_text` fields of a message, of which at most one is set.
+
+    Raises `InvalidItem` if the reference is invalid.
+    """
     if isinstance(reference, str | TextReference):
         text = reference if isinstance(reference, str) else reference.text
         return b"", checked(text, "reference", REFERENCE_BYTES_MAX)
-    given = as_id(reference, "reference")
-    return b"" if given == NO_ID else given, ""
+    id_bytes = as_id(reference, "reference")
+    return b"" if id_bytes == NO_ID else id_bytes, ""
 
 
 def with_texts(reference: Reference, description: str) -> tuple[bytes, bytes]:
-    """Return what stands in a record for a reference and a description, and their texts as `Record` has them. Raises
-    `InvalidItem` naming the field."""
-    given, text = reference_fields(reference)
+    """Return the 16 bytes for a record's reference field, and the serialized texts that they represent.
+
+    Raises `InvalidItem` if the reference or description is invalid.
+    """
+    id_bytes, text = reference_fields(reference)
     checked(description, "description", DESCRIPTION_BYTES_MAX)
-    name = reference_of(text) if text else given or NO_ID
+    key = reference_of(text) if text else id_bytes or NO_ID
     if description:
-        name = described(name, description)
-    if name in (given, NO_ID):
-        return name, b""
-    packed = PackedText(key=name, reference=given, reference_text=text, description=description)
-    return name, PostTransfersRequest(texts=[packed]).SerializeToString()
+        key = described(key, description)
+    if key in (id_bytes, NO_ID):
+        return key, b""
+    packed = PackedText(key=key, reference=id_bytes, reference_text=text, description=description)
+    return key, PostTransfersRequest(texts=[packed]).SerializeToString()
 
 
 def texts_of(records: Iterable[bytes | bytearray]) -> dict[bytes, None]:
-    """Return the texts of some records, each once."""
+    """Return the distinct serialized texts of the records, in order."""
     return dict.fromkeys(record.texts for record in records if isinstance(record, Record))

@@ -1,4 +1,4 @@
-"""Transfers as upstream services make them, and the 128 bytes that carry one."""
+"""The `Transfer` type, and its encoding as a packed 128-byte record."""
 
 import struct
 import warnings
@@ -15,9 +15,11 @@ from postingengine.shared import read_when_shorter
 from postingengine.texts import Record, Reference, is_text, with_texts
 
 RECORD: Final = struct.Struct("<16s16s16sQQ16s16sQQIIHBBI")
-"""id, debit, credit, amount low, high, followed, reference, effective_at, 0, ledger, timeout_s, code, kind, flags."""
+"""Record layout: id, debit, credit, amount (low, high), followed, reference, effective_at, zero, ledger, timeout_s,
+code, kind, flags, zero.
+"""
 EVENT_RECORD: Final = struct.Struct("<16s16s16sQQ16s16sQQIIHBBHH")
-"""The same as the journal has it: with the time of booking, the outcome and the number within the chain."""
+"""Layout of a journal record, which adds the booking time, the outcome and the index within the chain."""
 RECORD_BYTES: Final = 128
 REFERENCE_AT: Final = 80
 FLAGS_AT: Final = 123
@@ -27,19 +29,19 @@ BATCH_TRANSFERS_MAX: Final = 8190
 _MASK_64: Final = (1 << 64) - 1
 _TIME_NS_MAX: Final = (1 << 63) - 1
 _SECONDS_MIN: Final = 10**8
-"""Seconds since 1970 of a time in 1973."""
+"""Smallest value that looks like Unix seconds (1973)."""
 _MILLISECONDS_MIN: Final = 10**11
 _MILLISECONDS_MAX: Final = 10**13
-"""Milliseconds since 1970 of a time in 2286."""
+"""Largest value that looks like Unix milliseconds (2286)."""
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 
 Time: TypeAlias = int | datetime
-"""An int counts nanoseconds since 1970, UTC; a `datetime` must know its time zone."""
+"""A point in time: an int of nanoseconds since the Unix epoch, or a timezone-aware `datetime`."""
 
 
 class Kind(IntEnum):
-    """What a transfer does."""
+    """The operation that a transfer performs. `Client` has a method for each kind."""
 
     POST = 1
     RESERVE = 2
@@ -49,21 +51,21 @@ class Kind(IntEnum):
 
 
 class Flag(IntFlag):
-    """Flags of a transfer."""
+    """Options that change how a transfer is checked or applied."""
 
     NONE = 0
     LINKED = 1
     """This transfer and the next transfer of the same call are legs of one chain. `post_chain` sets the flag. It is
     invalid on the last transfer of a call."""
     BALANCING_DEBIT = 2
-    """Move what is available on the debit account, up to the amount."""
+    """Move as much as is available on the debit account, up to the requested amount."""
     BALANCING_CREDIT = 4
     FORCE = 8
-    """Skip limits and nothing else."""
+    """Skip balance and velocity limits, but no other check. If roles are enforced, this requires the role `force`."""
     KEEP_REST = 16
-    """COMMIT only: what is left stays reserved and allows further commits."""
+    """COMMIT only: keep the remaining amount reserved for further commits."""
     LATE = 32
-    """Book it in the open business day even if `effective_at` lies in a closed one."""
+    """Book the transfer in the open business day even if `effective_at` lies in a closed day."""
     LIMIT_EXEMPT = 64
     """POST only, for the bank's own fees and interest: payment, day and month limits neither check nor count it."""
 
@@ -75,9 +77,10 @@ _LINKED: Final = int(Flag.LINKED)
 @read_when_shorter
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """One immutable instruction that moves an amount from a debit account to a credit account of one ledger.
+    """An immutable instruction to move an amount from a debit account to a credit account in one ledger.
 
-    A new id is made where none is given: keep it, and ask again with it whenever the outcome is unknown.
+    `id` defaults to a new id. If the outcome is unknown, post the same `Transfer` again, because its id prevents a
+    second payment.
     """
 
     debit: Id
@@ -88,30 +91,36 @@ class Transfer:
     id: Id = field(default_factory=new_returned_id)
     flags: Flag = Flag.NONE
     followed: Id = NO_ID
-    """Followers only: the reservation to commit or release, or the transfer to reverse."""
+    """Id of the original transfer: the reservation to commit or release, or the transfer to reverse."""
     reference: Reference = NO_ID
-    """The business key; of a transfer that was read, `reference.text` is its text."""
+    """Your business key, such as an invoice number. After a read, a text reference is in `reference.text`."""
     code: int = 0
-    """Chart of accounts, or the reason, 0 to 65535."""
+    """Your category or reason for the transfer, 0 to 65535."""
     expires_after_s: int = 0
-    """RESERVE only: seconds until what is left is released by itself; 0: never."""
+    """RESERVE only: seconds until the remaining amount is released automatically; 0 means never."""
     effective_at: Time = 0
-    """The business date; 0: when the engine books it."""
+    """The value date; 0 means the booking time."""
     description: str = ""
-    """For people to read: payee, purpose. One line of up to 256 bytes."""
+    """Free text such as payee and purpose: one line of up to 256 bytes."""
 
     def commit(self, amount: Amount = AMOUNT_ALL, *, keep_rest: bool = False, id: Id | None = None) -> "Transfer":
-        """Return the COMMIT of this reservation: of an amount up to what is left of it; of all that is left."""
+        """Build a COMMIT of this reservation for `amount`, by default all that remains. Nothing is posted yet.
+
+        With `keep_rest`, the remaining amount stays reserved. `id` is the commit's own id, and defaults to a new one.
+        """
         return self._followed_by(Kind.COMMIT, amount, id, Flag.KEEP_REST if keep_rest else Flag.NONE)
 
     def release(self, *, id: Id | None = None) -> "Transfer":
-        """Return the RELEASE of what is left of this reservation."""
+        """Build a RELEASE of the remaining amount of this reservation. Nothing is posted yet."""
         return self._followed_by(Kind.RELEASE, 0, id)
 
     def reverse(self, amount: Amount | None = None, *, id: Id | None = None) -> "Transfer":
-        """Return the REVERSE of this transfer: of an amount of it; of the whole, or of what a balancing one moved."""
-        whole = AMOUNT_ALL if self.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) else self.amount
-        return self._followed_by(Kind.REVERSE, whole if amount is None else amount, id)
+        """Build a REVERSE of this transfer for `amount`. Nothing is posted yet.
+
+        The default is the full amount, or for a balancing transfer the amount that actually moved.
+        """
+        full_amount = AMOUNT_ALL if self.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) else self.amount
+        return self._followed_by(Kind.REVERSE, full_amount if amount is None else amount, id)
 
     def _followed_by(self, kind: Kind, amount: Amount, id: Id | None, flags: Flag = Flag.NONE) -> "Transfer":
         return Transfer(
@@ -126,7 +135,7 @@ class Transfer:
         )
 
     def linked(self) -> "Transfer":
-        """Return this transfer as a leg of a chain that goes on."""
+        """Return a copy with the LINKED flag, which chains it to the next transfer of a batch."""
         return replace(self, flags=self.flags | Flag.LINKED)
 
 
@@ -143,13 +152,15 @@ def follower(
     description: str,
     flags: Flag = Flag.NONE,
 ) -> Transfer:
-    """Return a COMMIT, RELEASE or REVERSE; a new id is made where none is given."""
-    new = new_returned_id() if id is None else id
-    return Transfer(debit, credit, amount, ledger, kind, new, flags, followed, reference, code, description=description)
+    """Build a dependent transfer (COMMIT, RELEASE or REVERSE) of the original transfer `followed`."""
+    transfer_id = new_returned_id() if id is None else id
+    return Transfer(
+        debit, credit, amount, ledger, kind, transfer_id, flags, followed, reference, code, description=description
+    )
 
 
 def pack_transfer(transfer: Transfer, minor: int) -> bytes:
-    """Return the record of a transfer whose amount is `minor` units; raises `InvalidItem` naming the field."""
+    """Encode a transfer with the amount `minor` as a record. Raise `InvalidItem` for an invalid field."""
     return pack(
         transfer.kind,
         transfer.id,
@@ -182,14 +193,14 @@ def pack(
     effective_at: Time = 0,
     description: str = "",
 ) -> bytes:
-    """Return one record, 128 bytes, `amount` in minor units; raises `InvalidItem` naming the field."""
+    """Encode one 128-byte record, with `amount` in minor units. Raise `InvalidItem` for an invalid field."""
     if description or (reference is not NO_ID and is_text(reference)):
-        name, texts = with_texts(reference, description)
-        rest = (code, flags, expires_after_s, effective_at)
-        return Record(pack(kind, id, debit, credit, amount, ledger, followed, name, *rest), texts)
+        reference_key, texts = with_texts(reference, description)
+        other_fields = (code, flags, expires_after_s, effective_at)
+        return Record(pack(kind, id, debit, credit, amount, ledger, followed, reference_key, *other_fields), texts)
     try:
         return RECORD.pack(
-            # A call per field would double the cost of a post: ids that are bytes already pass at once.
+            # Ids that are already bytes skip the conversion, because a call per field would double the cost of a post.
             id if type(id) is bytes and len(id) == 16 else as_id(id, "id"),
             debit if type(debit) is bytes and len(debit) == 16 else as_id(debit, "debit"),
             credit if type(credit) is bytes and len(credit) == 16 else as_id(credit, "credit"),
@@ -211,7 +222,7 @@ def pack(
 
 
 def chain_records(legs: Sequence[Transfer], minors: Sequence[int]) -> list[bytes]:
-    """Return the records of one chain, all but the last leg LINKED, with these amounts in minor units."""
+    """Encode the legs of a chain with the given minor-unit amounts, setting LINKED on all but the last."""
     if not 1 <= len(legs) <= BATCH_TRANSFERS_MAX:
         raise invalid(f"a chain has 1 to {BATCH_TRANSFERS_MAX} legs, not {len(legs)}", reason="CHAIN_TOO_LONG")
     linked = [*(leg.linked() for leg in legs[:-1]), legs[-1]]
@@ -236,7 +247,7 @@ def require_chain_end(record: bytes, item: int) -> None:
 
 
 def chain_of(packed: bytes | bytearray, row: int) -> range:
-    """Return the rows of the chain that a row of packed records is a leg of."""
+    """Return the rows of the chain that contains `row` in a buffer of packed records."""
     first, last, rows = row, row, len(packed) // RECORD_BYTES
     while first > 0 and _is_linked(packed, first - 1):
         first -= 1
@@ -250,25 +261,29 @@ def _is_linked(packed: bytes | bytearray, row: int) -> bool:
 
 
 def time_ns(value: Time, field_name: str, *, is_of_old: bool = False) -> int:
-    """Return a time as nanoseconds since 1970, UTC; raises `InvalidItem` naming the field.
+    """Convert a time to nanoseconds since the Unix epoch. Raise `InvalidItem` if it is invalid.
 
-    Seconds and milliseconds of today would be the first hours of 1970: to mean these, give a `datetime`. `is_of_old`:
-    for what has always taken them, and must go on: who asked for a payment so has to ask for it so again.
+    An int that looks like current Unix seconds or milliseconds is rejected, because it would mean the first hours of
+    1970. With `is_of_old` it only causes a warning. That is for arguments that earlier releases accepted, because a
+    payment must be retried with identical fields.
     """
     if isinstance(value, datetime):
         if value.tzinfo is None:
             raise invalid(f"{field_name} has no time zone: give it one, such as datetime.UTC", field_name)
         value = (value - _EPOCH) // _MICROSECOND * 1000
     elif not isinstance(value, SupportsIndex) or isinstance(value, bool):
-        words = f"{field_name} is a {type(value).__name__}; it may be a datetime or an int of nanoseconds"
-        raise wrong_type(words, field_name)
+        message = f"{field_name} is a {type(value).__name__}; it may be a datetime or an int of nanoseconds"
+        raise wrong_type(message, field_name)
     elif _SECONDS_MIN <= value < _MILLISECONDS_MAX:
         unit = "seconds" if value < _MILLISECONDS_MIN else "milliseconds"
         if not is_of_old:
-            words = f"{field_name} is {value}, which looks like {unit}: give nanoseconds, or a datetime"
-            raise invalid(words, field_name)
-        words = f"{field_name} looks like {unit}, and is read as nanoseconds, in 1970: give those, or a datetime"
-        warnings.warn(words, RuntimeWarning, stacklevel=2)
+            message = f"{field_name} is {value}, which looks like {unit}: give nanoseconds, or a datetime"
+            raise invalid(message, field_name)
+        message = (
+            f"{field_name} looks like {unit} but is read as nanoseconds, a time in 1970: pass nanoseconds, or "
+            "a datetime"
+        )
+        warnings.warn(message, RuntimeWarning, stacklevel=2)
     if not 0 <= value <= _TIME_NS_MAX:
         raise invalid(f"{field_name} is out of range: 1970 to 2262", field_name)
     return value
@@ -277,7 +292,7 @@ def time_ns(value: Time, field_name: str, *, is_of_old: bool = False) -> int:
 def _out_of_range(
     amount: int, ledger: int, expires_after_s: int, code: int, flags: int, effective_at: Time
 ) -> InvalidItem:
-    """Say which field does not fit; only asked once one does not."""
+    """Build the fault that names the out-of-range field after packing has failed."""
     bounds = (
         ("amount", amount, AMOUNT_MAX),
         ("ledger", ledger, (1 << 32) - 1),
@@ -286,18 +301,18 @@ def _out_of_range(
         ("flags", flags, 0xFF),
         ("effective_at", effective_at, _TIME_NS_MAX),
     )
-    for name, value, most in bounds:
-        misfit = misfit_of(value, name, most)
-        if misfit is not None:
-            return misfit
+    for name, value, maximum in bounds:
+        fault = misfit_of(value, name, maximum)
+        if fault is not None:
+            return fault
     return invalid("a field does not fit the record")
 
 
 def misfit_of(value: object, name: str, most: int) -> InvalidItem | None:
-    """Say what keeps a value out of the field of a whole number from 0 to `most`; None if nothing does."""
+    """Return the fault for a value that is not an integer from 0 to `most`, or None if the value is valid."""
     if not isinstance(value, int) or isinstance(value, bool):
-        what = ", the ledger's number: see ledgers()" if name == "ledger" else ""
-        return wrong_type(f"{name} is a {type(value).__name__}; it must be an int{what}", name)
+        hint = ", the ledger's number: see ledgers()" if name == "ledger" else ""
+        return wrong_type(f"{name} is a {type(value).__name__}; it must be an int{hint}", name)
     if not 0 <= value <= most:
         return invalid(f"{name} is {value}; it may be 0 to {most}", name)
     return None

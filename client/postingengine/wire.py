@@ -1,4 +1,4 @@
-"""Requests and answers as bytes, where the generated messages would cost the hot path a copy."""
+"""Encodes and decodes the hot-path messages by hand, because the generated classes would copy the payload."""
 
 import struct
 from collections.abc import Iterable
@@ -24,7 +24,7 @@ HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 
 ACCEPTS_KEY: Final = "postingengine-stream"
 ACCEPTS: Final = "timeout_ms"
-"""The initial metadata of a server whose streams take batches with a time of their own (posting_service.proto)."""
+"""Initial metadata with which a server announces per-batch timeouts on its streams (see posting_service.proto)."""
 
 _BYTES: Final = tuple(bytes((byte,)) for byte in range(256))
 _PACKED_TAG: Final = b"\x12"
@@ -46,8 +46,9 @@ _IN_PARTS: Final = b"\x28\x01"
 _RESULTS_TAG: Final = b"\x12"
 """StreamTransfersResponse.results: field 2, length-delimited."""
 _LONE_RESULT: Final = struct.Struct("<B2sQQHHI5B")
-"""The length of the results; tag and length of `packed_results`, and its only one; then `log_indexes` up to the log
-index: tag, length, tag of the group, group, tag of the index."""
+"""Layout of a response with one result: the length of the results, the tag and length of `packed_results`, the result
+itself, and the start of `log_indexes` (tag, length, group tag, group, index tag).
+"""
 _ONE_PACKED: Final = b"\x12\x18"
 _LOG_INDEX_TAG: Final = 0x22
 _GROUP_TAG: Final = 0x08
@@ -55,15 +56,16 @@ _INDEX_TAG: Final = 0x10
 _BYTE_VARINT_MAX: Final = 0x7F
 
 LoneResult: TypeAlias = tuple[tuple[int, int, int, int, int], int, int]
-"""The fields of a result, and the group and log index at which it is applied."""
+"""The fields of a single packed result, with the group and log index at which it was applied."""
 
 
 def packed_request(
     packed: bytes | bytearray, attempt: int, *, is_shared: bool = False, texts: Iterable[bytes] = ()
 ) -> bytes:
-    """Return the serialised PostTransfersRequest of packed records: one copy, where a message would take two.
+    """Serialize a `PostTransfersRequest` for packed records, with one copy instead of protobuf's two.
 
-    `texts`: as `postingengine.texts.Record` has them."""
+    `texts` holds serialized texts, as in `postingengine.texts.Record`.
+    """
     shared = _SHARED if is_shared else b""
     return b"".join((_PACKED_TAG, varint(len(packed)), packed, _ATTEMPT_TAG, varint(attempt), shared, *texts))
 
@@ -71,7 +73,7 @@ def packed_request(
 def numbered_request(
     number: int, request: bytes, timeout_ms: int, traceparent: str = "", *, in_parts: bool = False
 ) -> bytes:
-    """Return the serialised StreamTransfersRequest of a serialised PostTransfersRequest."""
+    """Wrap a serialized `PostTransfersRequest` in a serialized `StreamTransfersRequest`."""
     head, tail = _BATCH_NUMBER_TAG + varint(number), _TIMEOUT_MS_TAG + varint(timeout_ms)
     if traceparent:
         tail += _TRACEPARENT_TAG + varint(len(traceparent)) + traceparent.encode()
@@ -81,29 +83,30 @@ def numbered_request(
 
 
 def lone_result(message: bytes, number: int) -> LoneResult | None:
-    """Return what a serialised StreamTransfersResponse says of the only transfer of a batch; None of all but the plain
-    answer to the batch of this number.
+    """Decode the `StreamTransfersResponse` for a one-transfer batch, or return None if it has any other shape.
 
-    The generated classes read it as well, but cost a lone post a sixth of what its thread does.
+    The generated classes could decode it too, but would add about a sixth to the CPU time of a single post.
     """
     head = _BATCH_NUMBER_TAG + varint(number) + _RESULTS_TAG
     size = len(message) - len(head)
     if size <= _LONE_RESULT.size or not message.startswith(head):
         return None
-    length, tag, position, timestamp, outcome, flags, group, *seen = _LONE_RESULT.unpack_from(message, len(head))
-    seen_in = seen[3]
-    if (length, tag) != (size - 1, _ONE_PACKED) or not outcome or seen_in > _BYTE_VARINT_MAX:
+    length, tag, position, timestamp, outcome, flags, group, *index_header = _LONE_RESULT.unpack_from(
+        message, len(head)
+    )
+    index_group = index_header[3]
+    if (length, tag) != (size - 1, _ONE_PACKED) or not outcome or index_group > _BYTE_VARINT_MAX:
         return None
-    if seen != [_LOG_INDEX_TAG, size - _LONE_RESULT.size + 3, _GROUP_TAG, seen_in, _INDEX_TAG]:
+    if index_header != [_LOG_INDEX_TAG, size - _LONE_RESULT.size + 3, _GROUP_TAG, index_group, _INDEX_TAG]:
         return None
     log_index = 0
-    for place, byte in enumerate(message[len(head) + _LONE_RESULT.size :]):
-        log_index |= (byte & _BYTE_VARINT_MAX) << 7 * place
-    return (position, timestamp, outcome, flags, group), seen_in, log_index
+    for index, byte in enumerate(message[len(head) + _LONE_RESULT.size :]):
+        log_index |= (byte & _BYTE_VARINT_MAX) << 7 * index
+    return (position, timestamp, outcome, flags, group), index_group, log_index
 
 
 def varint(number: int) -> bytes:
-    """Return a number from 0 on as protobuf writes it."""
+    """Encode a non-negative integer as a protobuf varint."""
     encoded = b""
     while number > 0x7F:
         encoded += _BYTES[number & 0x7F | 0x80]

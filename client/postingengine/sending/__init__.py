@@ -1,1 +1,1 @@
-"""How posts reach a server: many callers' together, by whichever connection is quickest, asked again until answered."""
+"""The client's transport layer, which batches posts, picks the fastest connection and retries failed calls."""

@@ -1,4 +1,4 @@
-"""Records on their way in one call, and who waits for the answer of each."""
+"""A batch of packed records that is sent in one call, with the future that awaits each result."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
@@ -17,20 +17,20 @@ FOREVER_S: Final = float("inf")
 
 
 class Waiter(Protocol):
-    """Who waits for one answer: an `asyncio.Future` of this loop, or a `concurrent.futures.Future`."""
+    """A future for one result: an `asyncio.Future` of the client's loop, or a `concurrent.futures.Future`."""
 
     def done(self) -> bool:
-        """Whether it has been answered, or no longer waits."""
+        """Return whether the future is resolved or cancelled."""
 
     def set_result(self, result: Result, /) -> None:
-        """Answer."""
+        """Resolve the future with a result."""
 
     def set_exception(self, fault: Fault, /) -> None:
-        """Answer that there is no outcome."""
+        """Fail the future, because the record has no outcome."""
 
 
 class Batch:
-    """Rows 0 to n-1: record, waiter and deadline each; chains are whole."""
+    """Packed records with a future and a deadline per row. A chain is never split across batches."""
 
     __slots__ = (
         *("above", "attempts", "deadlines_s", "first_deadline_s"),
@@ -40,7 +40,7 @@ class Batch:
     def __init__(self) -> None:
         self.packed = bytearray()
         self.texts: dict[bytes, bytes] = {}
-        """What records refer to, by their references."""
+        """Serialized texts, keyed by the reference field of the records that use them."""
         self.waiters: list[Waiter] = []
         self.deadlines_s: list[float] = []
         self.first_deadline_s = FOREVER_S
@@ -48,9 +48,9 @@ class Batch:
         self.may_be_logged = False
         """Whether any attempt so far may have been logged."""
         self.told: Told | None = None
-        """Why the last attempt failed."""
+        """Status of the last failed attempt."""
         self.above: list[SpanContext] = []
-        """The spans of those callers who are traced."""
+        """Span contexts of the callers that are traced."""
 
     def __len__(self) -> int:
         """Return the number of rows."""
@@ -66,46 +66,47 @@ class Batch:
         self.first_deadline_s = min(self.first_deadline_s, deadline_s)
 
     def extend(self, other: "Batch", rows: Iterable[int]) -> None:
-        """Append rows of another batch, and what is known about them."""
+        """Append rows of another batch, and merge its attempt count, last status and trace links."""
         for row in rows:
             record = other.packed[row * RECORD_BYTES : (row + 1) * RECORD_BYTES]
             self.add(record, other.waiters[row], other.deadlines_s[row])
-            if other.texts and (name := _reference_in(record)) in other.texts:
-                self.texts[name] = other.texts[name]
-        if other.above and len(self.above) < LINKS_MAX:  # each once: they come again with every chain
-            self.above = [*{id(one): one for one in (*self.above, *other.above[:LINKS_MAX])}.values()]
+            if other.texts and (reference := _reference_in(record)) in other.texts:
+                self.texts[reference] = other.texts[reference]
+        # Deduplicate, because the same spans arrive with every chain.
+        if other.above and len(self.above) < LINKS_MAX:
+            self.above = [*{id(span): span for span in (*self.above, *other.above[:LINKS_MAX])}.values()]
         self.attempts = max(self.attempts, other.attempts)
         self.may_be_logged |= other.may_be_logged
         self.told = other.told
 
     def open_rows(self) -> "Batch":
-        """Return this batch without the chains that nobody waits for any more."""
+        """Return this batch without the chains whose futures are all done."""
         for waiter in self.waiters:
             if waiter.done():
                 break
         else:
             return self
-        rest = Batch()
-        rest.extend(self, self.waiting_rows())
-        return rest
+        remaining = Batch()
+        remaining.extend(self, self.waiting_rows())
+        return remaining
 
     def halves(self) -> "list[Batch]":
-        """Return two batches of half the chains each; none if this is one chain."""
+        """Split the batch into two at a chain boundary, or return an empty list if it is a single chain."""
         chains = list(self.chains(range(len(self))))
         if len(chains) == 1:
             return []
-        first, second, cut = Batch(), Batch(), chains[len(chains) // 2].start
-        first.extend(self, range(cut))
-        second.extend(self, range(cut, len(self)))
+        first, second, middle = Batch(), Batch(), chains[len(chains) // 2].start
+        first.extend(self, range(middle))
+        second.extend(self, range(middle, len(self)))
         return [first, second]
 
     def waiting_rows(self) -> list[int]:
-        """Return the rows of all chains that somebody waits for."""
+        """Return the rows of every chain that still has a pending future."""
         chains = self.chains(range(len(self)))
-        return [row for chain in chains if any(not self.waiters[one].done() for one in chain) for row in chain]
+        return [row for chain in chains if any(not self.waiters[leg].done() for leg in chain) for row in chain]
 
     def chains(self, rows: Sequence[int]) -> Iterator[range]:
-        """Yield the whole chain of each of these rows (ascending), each chain once."""
+        """Yield each chain that contains one of `rows`, once. `rows` must be in ascending order."""
         end = 0
         for row in rows:
             if row >= end:
@@ -114,17 +115,17 @@ class Batch:
                 end = chain.stop
 
     def expire(self, now_s: float, told: Told, *, outcome_unknown: bool) -> None:
-        """Answer those whose deadline has passed that there is no outcome, as told."""
-        first = FOREVER_S
+        """Fail every row whose deadline has passed with the given status."""
+        earliest_s = FOREVER_S
         for row, deadline_s in enumerate(self.deadlines_s):
             if deadline_s <= now_s:
                 self.fail(row, told, outcome_unknown=outcome_unknown)
-            elif deadline_s < first:
-                first = deadline_s
-        self.first_deadline_s = first
+            elif deadline_s < earliest_s:
+                earliest_s = deadline_s
+        self.first_deadline_s = earliest_s
 
     def fail(self, row: int, told: Told, *, outcome_unknown: bool) -> None:
-        """Answer one row that there is no outcome, unless it has an answer."""
+        """Fail one row with the given status, unless its future is already done."""
         waiter = self.waiters[row]
         if not waiter.done():
             id = bytes(self.packed[row * RECORD_BYTES : row * RECORD_BYTES + ID_BYTES])

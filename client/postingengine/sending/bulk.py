@@ -1,4 +1,4 @@
-"""A caller's own batch, answered item by item: single items, too, are asked again until the deadline."""
+"""Sends an application's explicit batch, and retries individual items until the deadline."""
 
 import asyncio
 from collections.abc import Iterable, Sequence
@@ -17,31 +17,31 @@ RESULT_BYTES: Final = PACKED_RESULT.size
 
 
 class Answers(NamedTuple):
-    """The answers to some items, in their order."""
+    """The results and faults of one attempt, in the order of the items sent."""
 
     packed: bytes
-    """24 bytes each, as `PostTransfersResponse.packed_results`."""
+    """24 bytes per item, as in `PostTransfersResponse.packed_results`."""
     told: dict[int, Told]
-    """The items without an outcome, by their place among those asked."""
+    """Status of each item without an outcome, by its index in the attempt."""
     log_indexes: tuple[tuple[int, int], ...]
-    """(group, log index) at which the outcomes are applied."""
+    """The (group, log index) pairs at which the outcomes were applied."""
 
 
 class Items(Protocol):
-    """What is asked item by item, under ids that make it repeatable."""
+    """The items of a batch call, each with an id that makes retries safe."""
 
     ids: Sequence[bytes]
     """The id of each item."""
 
     async def ask(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> Answers:
-        """Ask a server for the answers to these items; raises `NotAnswered`."""
+        """Send the items with these indexes to a server. Raise `NotAnswered` if the call fails."""
 
     def chain_of(self, item: int) -> range:
-        """Return the items that share the fate of this one."""
+        """Return the indexes of the items that succeed or fail together with this item."""
 
 
 class Settling:
-    """The items of one batch on their way to an answer each; `deadline_s` is on the loop's clock."""
+    """One batch call with its retries. `deadline_s` uses the event loop's clock."""
 
     def __init__(self, endpoints: Endpoints, items: Items, deadline_s: float) -> None:
         self._items, self._attempts = items, Attempts(endpoints, deadline_s, changes=True)
@@ -51,74 +51,74 @@ class Settling:
         self.log_indexes: dict[int, int] = {}
 
     async def answers(self) -> BatchResults:
-        """Ask until each item has an outcome or a fault that no retry helps, or the deadline.
+        """Retry until every item has an outcome or a permanent fault, or until the deadline.
 
-        Raises `Fault` if the batch as a whole was never answered.
+        Raises `Fault` if no attempt got a response.
         """
-        asked: Sequence[int] = range(len(self._items.ids))
+        pending: Sequence[int] = range(len(self._items.ids))
         rounds = 0
-        while asked:
+        while pending:
             try:
-                await self._ask(asked)
+                await self._ask(pending)
             except Fault as fault:
                 if not rounds:
                     all_ids = self._items.ids
                     raise fault_of(
                         fault.told, outcome_unknown=fault.outcome_unknown, attempts=fault.attempts, ids=all_ids
                     ) from None
-                self._told.update((item, fault.told) for item in asked)
+                self._told.update((item, fault.told) for item in pending)
                 break
             rounds += 1
-            asked = self._worth_retrying()
-            told = next((self._told[item] for item in asked if item in self._told), None)
-            if told is None or not await self._paused(told, rounds):
+            pending = self._worth_retrying()
+            status = next((self._told[item] for item in pending if item in self._told), None)
+            if status is None or not await self._paused(status, rounds):
                 break
         return BatchResults(self._items.ids, bytes(self._packed), self._faults())
 
     async def _ask(self, asked: Sequence[int]) -> None:
-        answers = await self._attempts.ask(
+        results = await self._attempts.ask(
             lambda endpoint, attempt, timeout_s: self._asked_once(endpoint, asked, attempt, timeout_s)
         )
-        self._place(asked, answers.packed)
+        self._place(asked, results.packed)
         for item in asked if self._told else ():
             self._told.pop(item, None)
-        for place, told in answers.told.items():
-            self._told[asked[place]] = told
-            if told.may_be_logged:
-                self._maybe_logged.add(asked[place])
-        for group, log_index in answers.log_indexes:
+        for index, status in results.told.items():
+            self._told[asked[index]] = status
+            if status.may_be_logged:
+                self._maybe_logged.add(asked[index])
+        for group, log_index in results.log_indexes:
             self.log_indexes[group] = max(log_index, self.log_indexes.get(group, 0))
 
     async def _asked_once(self, endpoint: Endpoint, asked: Sequence[int], attempt: int, timeout_s: float) -> Answers:
-        """Ask a server; raises `NotAnswered` also for what is no whole answer: the items may be posted all the same."""
+        """Make one attempt. A malformed response also raises `NotAnswered`, because the items may have been posted."""
         try:
-            answers = await self._items.ask(endpoint, asked, attempt, timeout_s)
-            if len(answers.packed) != len(asked) * RESULT_BYTES:
-                raise ValueError(f"{len(asked)} items were answered with {len(answers.packed)} bytes of results")
-            require_answers(answers.packed, len(answers.told))
+            results = await self._items.ask(endpoint, asked, attempt, timeout_s)
+            if len(results.packed) != len(asked) * RESULT_BYTES:
+                raise ValueError(f"{len(asked)} items were answered with {len(results.packed)} bytes of results")
+            require_answers(results.packed, len(results.told))
         except (ValueError, DecodeError) as error:
             raise NotAnswered(Told(grpc.StatusCode.UNKNOWN, f"{type(error).__name__}: {error}")) from None
-        return answers
+        return results
 
     def _place(self, asked: Sequence[int], packed: bytes) -> None:
         if len(packed) == len(self._packed):
             self._packed[:] = packed
             return
-        for place, item in enumerate(asked):
-            result = packed[place * RESULT_BYTES : (place + 1) * RESULT_BYTES]
+        for index, item in enumerate(asked):
+            result = packed[index * RESULT_BYTES : (index + 1) * RESULT_BYTES]
             self._packed[item * RESULT_BYTES : (item + 1) * RESULT_BYTES] = result
 
     def _worth_retrying(self) -> list[int]:
-        """Return the items, in whole chains, that another attempt may help; ascending."""
-        chains = {self._items.chain_of(item) for item, told in self._told.items() if told.is_transient}
-        hopeful = (chain for chain in chains if self._all_transient(chain))
-        return sorted(item for chain in hopeful for item in chain)
+        """Return the sorted indexes of the items to retry, in complete chains."""
+        chains = {self._items.chain_of(item) for item, status in self._told.items() if status.is_transient}
+        retryable = (chain for chain in chains if self._all_transient(chain))
+        return sorted(item for chain in retryable for item in chain)
 
     def _all_transient(self, chain: Iterable[int]) -> bool:
         return all(self._told[item].is_transient for item in chain if item in self._told)
 
     async def _paused(self, told: Told, rounds: int) -> bool:
-        """Wait for the next attempt; False if there is no time for it."""
+        """Sleep before the next attempt, or return False if there is no time for one."""
         pause = pause_s(told, rounds, 1)
         if pause + ATTEMPT_S_MIN >= self._attempts.left_s():
             return False
@@ -126,7 +126,7 @@ class Settling:
         return True
 
     def _faults(self) -> dict[int, Fault]:
-        """Return the items without an outcome, by ascending index."""
+        """Return the fault of each item without an outcome, by ascending index."""
         return {
             item: fault_of(
                 self._told[item]._replace(item=item),

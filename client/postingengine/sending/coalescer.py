@@ -1,9 +1,10 @@
-"""Many single posts, few calls: what is submitted in one turn of the loop, or while calls are in flight, goes together.
+"""Batches single posts that are submitted in the same event loop iteration or while other calls are in flight.
 
-One unary call costs gRPC some hundred microseconds on each side, a record in a batch next to nothing: packing k
-transfers into a call multiplies the rate almost by k. All that waits goes in one call: spread over several calls at a
-time, 256 posts in flight cost up to twice the processor time, on both sides, and gained nothing on two cores.
-Everything here runs on one event loop's thread.
+A unary gRPC call costs a few hundred microseconds on each side, and an extra record costs almost nothing, so packing k
+transfers into a call raises the rate almost k times. All waiting records go in one call. Spreading 256 posts over
+several concurrent calls cost up to twice the CPU time on both sides and gained nothing on two cores.
+
+Everything in this module runs on one event loop.
 """
 
 import asyncio
@@ -27,9 +28,9 @@ from postingengine.wire import packed_request
 
 CALLS_IN_FLIGHT_MAX: Final = 4
 QUEUE_TRANSFERS_MAX: Final = 65_536
-"""Transfers submitted and not yet answered."""
+"""Most transfers that may be submitted but unfinished."""
 SWEEP_S: Final = 0.05
-"""How often the waiting are looked over for passed deadlines."""
+"""Interval between checks for expired deadlines."""
 
 _NO_ANSWER: Final = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came within the deadline")
 _NOT_SENT: Final = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed before it could be sent", logged="no")
@@ -40,7 +41,7 @@ CLOSED: Final = Told(grpc.StatusCode.UNAVAILABLE, "the client is closed", "CLIEN
 
 
 class Coalescer:
-    """Sends rows, packed, in a bounded number of calls; asks again until each has an answer or its deadline passes."""
+    """Packs submitted records into a bounded number of calls, and retries each until it has a result or times out."""
 
     def __init__(
         self,
@@ -56,44 +57,44 @@ class Coalescer:
         self._filling = Batch()
         self._ready: deque[Batch] = deque()
         self._again = Batch()
-        """Rows whose items failed, waiting together for their next attempt."""
+        """Rows that got a transient fault and are waiting together for their next attempt."""
         self._sending: dict[Batch, asyncio.Task[None]] = {}
         self._sender: asyncio.Task[None]
-        """The task that was made last: it takes the next batch while `_send_is_due`, then is in `_sending`."""
+        """The newest send task. It takes the next batch while `_send_is_due`, and then moves to `_sending`."""
         self._waiting_for_room: deque[asyncio.Future[None]] = deque()
         self._send_is_due = self._resume_is_due = self._sweep_is_due = self._again_is_due = False
         self._closed = False
         self._failures, self._resume_s, self._again_s = 0, 0.0, 0.0
         self._rows = 0
         self.log_indexes: dict[int, int] = {}
-        """By group: the highest log index at which an outcome given to this client was applied."""
+        """For each group, the highest log index of an outcome returned to this client."""
 
     @property
     def is_full(self) -> bool:
-        """Whether a submission has to wait for room."""
+        """Whether a new submission must wait for room in the queue."""
         return self._rows >= self._queue_max
 
     @property
     def is_empty(self) -> bool:
-        """Whether everything that was submitted is answered."""
+        """Whether every submitted record has finished."""
         return not self._rows
 
     def submit(self, record: bytes, waiter: Waiter, deadline_s: float) -> None:
-        """Take one record; `deadline_s` is on the loop's clock. Raises `Unavailable` once closed."""
+        """Queue one record. `deadline_s` uses the event loop's clock. Raise `Unavailable` if the client is closed."""
         if self._closed:
             raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
         filling = self._filling
         if len(filling.waiters) >= BATCH_TRANSFERS_MAX:
             filling = self._seal()
         filling.add(record, waiter, deadline_s)
-        if self._traces is not None and (above := self._traces.current()) is not None:
-            filling.above.append(above)
+        if self._traces is not None and (span := self._traces.current()) is not None:
+            filling.above.append(span)
         self._rows += 1
         if not self._send_is_due:
             self._send_soon()
 
     def submit_chain(self, records: Sequence[bytes], waiters: Sequence[Waiter], deadline_s: float) -> None:
-        """Take the records of one chain, at most `BATCH_TRANSFERS_MAX`: they travel together."""
+        """Queue the records of one chain, at most `BATCH_TRANSFERS_MAX`, so that they are sent in the same batch."""
         if self._closed:
             raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
         filling = self._filling
@@ -101,13 +102,13 @@ class Coalescer:
             filling = self._seal()
         for record, waiter in zip(records, waiters, strict=True):
             filling.add(record, waiter, deadline_s)
-        if self._traces is not None and (above := self._traces.current()) is not None:
-            filling.above.append(above)
+        if self._traces is not None and (span := self._traces.current()) is not None:
+            filling.above.append(span)
         self._rows += len(records)
         self._send_soon()
 
     def take_over(self, batch: Batch, address: str, answer: PostTransfersResponse | Told) -> None:
-        """Go on with a batch that was sent to a server by another way: what it answered, or why it did not."""
+        """Continue a batch whose first attempt was sent directly, given that attempt's response or failure status."""
         self._rows += len(batch)
         batch.attempts = 1
         try:
@@ -121,11 +122,11 @@ class Coalescer:
 
     @property
     def is_closed(self) -> bool:
-        """Whether the client takes nothing more."""
+        """Whether the client has stopped accepting posts."""
         return self._closed
 
     async def room(self, deadline_s: float) -> None:
-        """Wait until the queue has room, or the client is closed; raises `NotAdmitted` at the deadline."""
+        """Wait until the queue has room or the client is closed. Raise `NotAdmitted` at the deadline."""
         while self.is_full and not self._closed:
             waiting = self._loop.create_future()
             self._waiting_for_room.append(waiting)
@@ -133,38 +134,38 @@ class Coalescer:
                 async with asyncio.timeout_at(deadline_s):
                     await waiting
             except (TimeoutError, asyncio.CancelledError) as error:
-                if not waiting.cancelled():  # there is room, which the next one may have
+                if not waiting.cancelled():  # This waiter was granted room, so pass it on.
                     self._let_in(1)
                 if isinstance(error, TimeoutError):
                     raise NotAdmitted(_QUEUE_FULL, outcome_unknown=False, attempts=0) from None
                 raise
 
     def saw(self, log_indexes: Iterable[tuple[int, int]]) -> None:
-        """Remember (group, log index) pairs at which outcomes were applied."""
+        """Record the (group, log index) pairs at which outcomes were applied."""
         for group, log_index in log_indexes:
             self.log_indexes[group] = max(log_index, self.log_indexes.get(group, 0))
 
     async def close(self) -> None:
-        """Wait until everything submitted is answered, at the latest by its deadline."""
+        """Stop accepting posts, and wait until every submitted record finishes or reaches its deadline."""
         self._closed = True
-        self._let_in(len(self._waiting_for_room))  # to hear of it
+        self._let_in(len(self._waiting_for_room))  # Wake the waiters, so that they see the client is closed.
         while any(
             not waiter.done() for batch in (*self._waiting_batches(), *self._sending) for waiter in batch.waiters
         ):
             await asyncio.sleep(SWEEP_S / 2)
         for sending in self._sending.values():
-            sending.cancel()  # nobody waits for this call any more
+            sending.cancel()  # No caller is waiting for this call any more.
         while self._sending or self._send_is_due:
             await asyncio.wait({self._sender, *self._sending.values()})
 
     def _seal(self) -> Batch:
-        """Put the batch that is being filled behind the others; return a new one."""
+        """Move the batch being filled to the send queue, and return a new empty batch."""
         self._ready.append(self._filling)
         self._filling = Batch()
         return self._filling
 
     def _send_soon(self) -> None:
-        """Send at the end of this turn of the loop, so that all that is submitted in it goes together."""
+        """Schedule a send for the end of this loop iteration, so that everything submitted in it shares a call."""
         if not self._send_is_due and len(self._sending) < self._calls_max:
             self._send_is_due = True
             self._sender = self._loop.create_task(self._send())
@@ -173,12 +174,12 @@ class Coalescer:
             self._loop.call_later(SWEEP_S, self._sweep)
 
     def _send_on(self) -> None:
-        """Send what is left, if anything is."""
+        """Schedule a send if any records are queued."""
         if self._ready or self._filling.waiters:
             self._send_soon()
 
     def _is_pausing(self) -> bool:
-        """Whether nothing is sent yet, because a call failed; then it is later."""
+        """Return whether sending is paused after a failure, and if so schedule its resumption."""
         if self._loop.time() >= self._resume_s:
             self._resume_s = 0.0
             return False
@@ -192,21 +193,21 @@ class Coalescer:
         self._send_on()
 
     def _next(self) -> Batch | None:
-        """Return the next batch in which somebody still waits."""
+        """Return the next batch that has a pending future, dropping finished chains."""
         while self._ready or self._filling.waiters:
             if not self._ready:
                 self._seal()
             batch = self._ready.popleft()
-            rest = batch.open_rows()
-            if rest is batch:
+            remaining = batch.open_rows()
+            if remaining is batch:
                 return batch
-            self._leave(len(batch) - len(rest))
-            if rest:
-                return rest
+            self._leave(len(batch) - len(remaining))
+            if remaining:
+                return remaining
         return None
 
     async def _send(self) -> None:
-        """Send the next batch; if that leaves any, another task sends on meanwhile."""
+        """Send the next batch, and schedule another task for any batches that remain."""
         self._send_is_due = False
         batch = None if self._resume_s and self._is_pausing() else self._next()
         if batch is None:
@@ -230,7 +231,7 @@ class Coalescer:
             self._send_on()
 
     def _answered(self, batch: Batch, response: PostTransfersResponse) -> None:
-        """All rows have a result or a fault; raises ValueError where that is not so."""
+        """Process a complete response. Raise ValueError if a row has neither a result nor a fault."""
         self._take_results(batch, response)
         require_answers(response.packed_results, len(response.faults))
         self._failures, rows = 0, len(batch)
@@ -239,8 +240,11 @@ class Coalescer:
         self._leave(rows)
 
     def _take_results(self, batch: Batch, response: PostTransfersResponse) -> None:
-        """Answer who waits for the results in a response; raises ValueError for one that is not of this batch."""
-        results, ids, at = response.packed_results, bytes(batch.packed), 0
+        """Resolve the futures of the rows that have an outcome.
+
+        Raise ValueError if the response has the wrong length.
+        """
+        results, ids, offset = response.packed_results, bytes(batch.packed), 0
         rows = len(batch.waiters)
         if len(results) != rows * PACKED_RESULT.size:
             raise ValueError(f"{rows} transfers were answered with {len(results)} bytes of results")
@@ -248,42 +252,46 @@ class Coalescer:
             PACKED_RESULT.iter_unpack(results), batch.waiters, strict=True
         ):
             if outcome and not waiter.done():
-                waiter.set_result(result_of(ids[at : at + 16], position, timestamp, outcome, flags, group))
-            at += RECORD_BYTES
-        self.saw([(seen.group, seen.log_index) for seen in response.log_indexes])
+                waiter.set_result(result_of(ids[offset : offset + 16], position, timestamp, outcome, flags, group))
+            offset += RECORD_BYTES
+        self.saw([(entry.group, entry.log_index) for entry in response.log_indexes])
 
     def _items_failed(self, batch: Batch, told: dict[int, Told]) -> int:
-        """Ask again for the chains that it may help; answer the others. Returns how many rows are asked again."""
+        """Queue chains with only transient faults for a retry, and fail the others.
+
+        Return the number of rows queued.
+        """
         retried = 0
         for chain in batch.chains(sorted(told)):
-            here = {row: told[row] for row in chain if row in told}
-            batch.told = here[min(here)]._replace(item=None)
-            if all(one.is_transient for one in here.values()):
-                self._ask_again(batch, chain, here)
+            chain_statuses = {row: told[row] for row in chain if row in told}
+            batch.told = chain_statuses[min(chain_statuses)]._replace(item=None)
+            if all(status.is_transient for status in chain_statuses.values()):
+                self._ask_again(batch, chain, chain_statuses)
                 retried += len(chain)
                 continue
-            for row, one in here.items():
-                unknown = one.may_be_logged or batch.may_be_logged
-                place = one._replace(item=row - chain.start)
-                batch.fail(row, place, outcome_unknown=unknown)
+            for row, status in chain_statuses.items():
+                unknown = status.may_be_logged or batch.may_be_logged
+                leg_status = status._replace(item=row - chain.start)
+                batch.fail(row, leg_status, outcome_unknown=unknown)
         return retried
 
     def _ask_again(self, batch: Batch, chain: range, told: dict[int, Told]) -> None:
         if len(self._again) + len(chain) > BATCH_TRANSFERS_MAX:
             self._release_again()
-        again, first = self._again, told[min(told)]._replace(item=None)
-        again.extend(batch, chain)
-        again.may_be_logged |= any(one.may_be_logged for one in told.values())
+        retry_batch, first = self._again, told[min(told)]._replace(item=None)
+        retry_batch.extend(batch, chain)
+        retry_batch.may_be_logged |= any(status.may_be_logged for status in told.values())
         if not self._again_is_due:
             self._again_is_due = True
             self._again_s = self._loop.time() + pause_s(first, batch.attempts, 1)
             self._loop.call_at(self._again_s, self._again_due)
-        if again.first_deadline_s <= self._again_s + ATTEMPT_S_MIN:
-            again.expire(self._again_s + ATTEMPT_S_MIN, first, outcome_unknown=again.may_be_logged)
+        if retry_batch.first_deadline_s <= self._again_s + ATTEMPT_S_MIN:
+            retry_batch.expire(self._again_s + ATTEMPT_S_MIN, first, outcome_unknown=retry_batch.may_be_logged)
 
     def _again_due(self) -> None:
         if 2 * sum(batch.attempts > 1 for batch in self._sending) >= max(self._calls_max, 2):
-            self._loop.call_later(SWEEP_S, self._again_due)  # what fails again and again leaves room for other posts
+            # Keep call slots free for new posts while retries keep failing.
+            self._loop.call_later(SWEEP_S, self._again_due)
             return
         self._again_is_due = False
         self._release_again()
@@ -295,7 +303,7 @@ class Coalescer:
             self._again = Batch()
 
     def _failed(self, batch: Batch, endpoint: Endpoint, told: Told) -> None:
-        """The whole call failed: the same rows again, elsewhere or later."""
+        """Handle the failure of a whole call by splitting the batch, failing it, or queueing it for a retry."""
         batch.may_be_logged |= told.may_be_logged
         if told.is_caused_by_content and (halves := batch.halves()):
             # The batch merges several calls. Halve it until the failure reaches only the call that caused it.
@@ -315,7 +323,7 @@ class Coalescer:
         self._ready.appendleft(batch)
 
     def _leave(self, rows: int) -> None:
-        """Rows are done with: let as many in."""
+        """Remove finished rows from the queue count, and admit as many waiting submissions."""
         self._rows -= rows
         self._let_in(rows)
 
@@ -327,16 +335,16 @@ class Coalescer:
                 rows -= 1
 
     def _sweep(self) -> None:
-        """Answer those whose deadline has passed."""
+        """Fail the rows whose deadline has passed."""
         now_s = self._loop.time()
         for batch in self._waiting_batches():
             if batch.first_deadline_s <= now_s:
-                told = batch.told or (_NO_ANSWER if batch.attempts else _NOT_SENT)
-                batch.expire(now_s, told, outcome_unknown=batch.may_be_logged)
+                status = batch.told or (_NO_ANSWER if batch.attempts else _NOT_SENT)
+                batch.expire(now_s, status, outcome_unknown=batch.may_be_logged)
         for batch in self._sending:
             if batch.first_deadline_s <= now_s:
-                told = batch.told if batch.told is not None and batch.told.reason else _NO_ANSWER
-                batch.expire(now_s, told, outcome_unknown=True)
+                status = batch.told if batch.told is not None and batch.told.reason else _NO_ANSWER
+                batch.expire(now_s, status, outcome_unknown=True)
         self._sweep_is_due = self._rows > 0
         if self._sweep_is_due:
             self._loop.call_later(SWEEP_S, self._sweep)

@@ -1,7 +1,7 @@
-"""Posts of a blocking caller, made by its own thread: one connection, one open StreamTransfers call, no event loop.
+"""Sends a blocking caller's posts from its own thread, over one open stream and without an event loop.
 
-Nothing depends on it. Whatever is not a plain answer, be it a fault, a silent server or one of an older release, is
-handed to the coalescer, which goes on with the same ids as after an attempt of its own.
+This path is only an optimization. After a fault, a timeout or a response from an older server, the post is handed to
+the coalescer, which retries it with the same ids.
 """
 
 import os
@@ -44,32 +44,32 @@ from postingengine.wire import (
 )
 
 RECORDS_MAX: Final = MESSAGE_BYTES_MAX // RECORD_BYTES - 1
-"""Of one post; longer chains go by the coalescer."""
+"""Most records in one direct post. Longer chains use the coalescer."""
 IDLE_S_MAX: Final = 10.0
-"""After so long a pause the connection is made anew: nobody pinged the server meanwhile, nor answered its pings."""
+"""A connection that was idle for this long is replaced, because no keepalive pings were exchanged on it."""
 LOOK_S_MIN: Final = 0.01
-"""After so long a pause, look first whether the server ended the call."""
+"""After this much idle time, check that the server has not ended the call before posting."""
 HEADERS_WAIT_S_MAX: Final = 0.25
 """How long a post waits for the response headers of a new stream. A buffering proxy never forwards them."""
 
 
 class Place(NamedTuple):
-    """A server."""
+    """A server's address, and the credentials for connecting to it directly."""
 
     address: str
-    """As it was given."""
+    """The address as the application gave it."""
     host: str
     port: int
     shown: Shown | None = None
-    """None: in plain text."""
+    """TLS credentials, or None for plaintext."""
 
 
 class Tried(NamedTuple):
-    """An attempt that did not settle everything."""
+    """A direct attempt that left at least one record without an outcome."""
 
     address: str
     answer: PostTransfersResponse | Told
-    """What the server answered, or why it did not."""
+    """The server's response, or the status of the failure."""
 
 
 class _NoStream(Exception):
@@ -77,31 +77,31 @@ class _NoStream(Exception):
 
 
 class Direct:
-    """Posts of one thread at a time: the one that `take` let in, until it calls `let_next`."""
+    """Sends posts from the calling thread. One thread at a time may post, between `try_acquire` and `release`."""
 
     def __init__(self, places: Sequence[Place], traces: Traces | None = None) -> None:
-        """Nothing is connected yet; without any place, nobody is ever let in."""
+        """Create the sender without connecting. If there are no servers, `try_acquire` always fails."""
         self._places, self._at, self._traces = places, 0, traces
         self._one_at_a_time, self._thread = threading.Lock(), 0
-        """`_thread`: the one that was let in; 0: none."""
+        """`_thread` is the id of the thread that holds the lock, or 0."""
         self._call: StreamCall | LinkCall | None = None
         self._pending: StreamCall | None = None
         """A stream without response headers so far. Posts use the coalescer until the headers arrive."""
         self._headers_were_late = False
         """If set, no post waits for the headers of the next stream."""
-        self._linking = Linking(takes_leaders=traces is None)  # routers trace each post
+        self._linking = Linking(takes_leaders=traces is None)  # Traced posts must pass a router.
         self._number = self._failures = 0
         self._heard_s = self._resume_s = 0.0
-        """On the monotonic clock: when a server answered last; before when to leave posts to the coalescer."""
+        """Monotonic times of the last response, and until which posts must use the coalescer."""
         self.log_indexes: dict[int, int] = {}
-        """By group: the highest log index at which an outcome given here was applied."""
+        """For each group, the highest log index of an outcome received on this path."""
 
     def __del__(self) -> None:
-        """Disconnect, also where a client was not closed."""
+        """Disconnect if the client was never closed."""
         self.leave()
 
     def take(self) -> bool:
-        """Whether the calling thread may post by this way now."""
+        """Acquire the direct path for the calling thread without blocking, and return whether that succeeded."""
         if not self._places or self._resume_s > time.monotonic():
             return False
         if not self._one_at_a_time.acquire(blocking=False):
@@ -110,16 +110,16 @@ class Direct:
         return True
 
     def let_next(self) -> None:
-        """The thread that was let in is done."""
+        """Release the direct path for the next thread."""
         self._thread = 0
         self._one_at_a_time.release()
 
     def close(self, timeout_s: float) -> None:
-        """Let a post that is under way end, disconnect, and let nobody in any more. Idempotent."""
+        """Wait for a post in progress, disconnect, and refuse further posts. Idempotent."""
         if self._thread == threading.get_ident():
-            return  # a signal's handler closes in the midst of a post, which ends behind it
+            return  # A signal handler interrupted this thread's own post, which finishes afterwards.
         until_s = time.monotonic() + timeout_s
-        # Not by the lock: made before threads became greenlets, it would hold up the one that has it.
+        # Poll, because a lock created before monkey patching would block the greenlet that holds it.
         while not self._one_at_a_time.acquire(blocking=False):
             if time.monotonic() >= until_s:
                 return
@@ -127,7 +127,7 @@ class Direct:
         self.leave()
 
     def leave(self) -> None:
-        """Disconnect; a forked child does so of what it has from its parent, which keeps the connection."""
+        """Close this process's connections. In a forked child, the parent's copies stay open."""
         calls, self._call, self._pending = (self._call, self._pending), None, None
         self._linking.end()
         for call in calls:
@@ -135,35 +135,38 @@ class Direct:
                 call.close()
 
     def post(self, records: Sequence[bytes], timeout_s: float) -> list[Result] | Tried | None:
-        """Post the records of one transfer or chain, at most `RECORDS_MAX`, once; None where that is not possible."""
-        if self._traces is None or (above := self._traces.current()) is None:
+        """Make one attempt to post a transfer or chain of at most `RECORDS_MAX` records.
+
+        Returns the results, an `IncompleteAttempt` for the coalescer to continue, or None if nothing could be sent.
+        """
+        if self._traces is None or (parent_span := self._traces.current()) is None:
             return self._post(records, timeout_s)
-        sent = self._traces.begin(POST_TRANSFERS, [above])
+        span = self._traces.begin(POST_TRANSFERS, [parent_span])
         try:
-            tried = self._post(records, timeout_s, sent.traceparent)
-            if isinstance(tried, Tried) and isinstance(tried.answer, Told):
-                sent.failed(tried.answer)
-            return tried
+            attempt = self._post(records, timeout_s, span.traceparent)
+            if isinstance(attempt, Tried) and isinstance(attempt.answer, Told):
+                span.failed(attempt.answer)
+            return attempt
         finally:
-            sent.end()
+            span.end()
 
     def _post(self, records: Sequence[bytes], timeout_s: float, traceparent: str = "") -> list[Result] | Tried | None:
         texts = texts_of(records)
         if texts and len(records) * RECORD_BYTES + sum(map(len, texts)) > RECORDS_MAX * RECORD_BYTES:
             return None
-        address, asked_s = self._places[self._at].address, time.monotonic()
-        until_s = asked_s + min(timeout_s, ATTEMPT_S_MAX if len(self._places) == 1 else SILENT_S_MAX)
+        address, started_s = self._places[self._at].address, time.monotonic()
+        until_s = started_s + min(timeout_s, ATTEMPT_S_MAX if len(self._places) == 1 else SILENT_S_MAX)
         call = None
         try:
-            call = self._ready(asked_s, until_s)
+            call = self._ready(started_s, until_s)
             if call.is_leaders:
-                until_s = min(until_s, asked_s + LEADER_SILENT_S_MAX)
-            answer = self._ask(call, b"".join(records), texts, until_s, traceparent)
+                until_s = min(until_s, started_s + LEADER_SILENT_S_MAX)
+            response = self._ask(call, b"".join(records), texts, until_s, traceparent)
         except _NoStream:
             return None
         except (OSError, CallEnded, DecodeError) as error:
-            return Tried(address, self._failed(error, asked_s, is_sent=call is not None))
-        except BaseException:  # such as KeyboardInterrupt, which may have come within a message
+            return Tried(address, self._failed(error, started_s, is_sent=call is not None))
+        except BaseException:  # For example KeyboardInterrupt, possibly in the middle of a message.
             self.leave()
             raise
         self._heard_s, self._failures = time.monotonic(), 0
@@ -171,37 +174,37 @@ class Direct:
             self.leave()
         elif not call.is_leaders:
             self._go_by_link(call)
-        if isinstance(answer, tuple):
-            fields, group, log_index = answer
+        if isinstance(response, tuple):
+            fields, group, log_index = response
             self._saw(group, log_index)
             return [result_of(records[0][:ID_BYTES], *fields)]
-        if answer.WhichOneof("answer") != "results":
-            told = told_by(answer.fault)
-            self._resume_s = self._heard_s + pause_s(told, 1, 1) if told.is_transient else 0.0
-            if isinstance(call, LinkCall) and call.is_leaders and told.is_transient:
+        if response.WhichOneof("answer") != "results":
+            status = told_by(response.fault)
+            self._resume_s = self._heard_s + pause_s(status, 1, 1) if status.is_transient else 0.0
+            if isinstance(call, LinkCall) and call.is_leaders and status.is_transient:
                 self._linking.lost(call)
                 self.leave()
-            return Tried(address, told)
-        return self._results(records, answer.results) or Tried(address, answer.results)
+            return Tried(address, status)
+        return self._results(records, response.results) or Tried(address, response.results)
 
     def _results(self, records: Sequence[bytes], response: PostTransfersResponse) -> list[Result] | None:
-        """Return the outcomes; None unless each record has one."""
+        """Return the results, or None unless every record has an outcome."""
         packed = response.packed_results
         if response.faults or len(packed) != len(records) * PACKED_RESULT.size:
             return None
         results = list(PACKED_RESULT.iter_unpack(packed))
         if not all(outcome for _, _, outcome, _, _ in results):
             return None
-        for seen in response.log_indexes:
-            self._saw(seen.group, seen.log_index)
+        for entry in response.log_indexes:
+            self._saw(entry.group, entry.log_index)
         return [result_of(record[:ID_BYTES], *fields) for record, fields in zip(records, results, strict=True)]
 
     def _go_by_link(self, call: StreamCall | LinkCall) -> None:
-        """Leave a call for a better one, once there is one."""
-        place = self._places[self._at]
+        """Switch to a binary transport connection once a faster one is ready."""
+        target = self._places[self._at]
 
         def dial(host: str, port: int, timeout_s: float) -> socket.socket:
-            return _dialled(place._replace(host=host or place.host, port=port), timeout_s)
+            return _dialled(target._replace(host=host or target.host, port=port), timeout_s)
 
         link = self._linking.posted(dial, is_linked=isinstance(call, LinkCall))
         if link is not None:
@@ -209,7 +212,7 @@ class Direct:
             call.close()
 
     def _ready(self, now_s: float, until_s: float) -> StreamCall | LinkCall:
-        """Return the call that takes posts, a new one if need be; raises `_NoStream`, `CallEnded` or OSError."""
+        """Return the connection to post on, opening one if necessary. Raise `_NoStream`, `CallEnded` or OSError."""
         if self._pending is not None:
             self._poll_pending(self._pending, now_s)
         call, pause_s = self._call, now_s - self._heard_s
@@ -225,9 +228,9 @@ class Direct:
 
     def _open(self, until_s: float) -> StreamCall:
         forking.require_grpc()
-        place = self._places[self._at]
-        is_secure = place.shown is not None
-        call = StreamCall(_connected(place, until_s), place.address, STREAM_TRANSFERS, is_secure=is_secure)
+        target = self._places[self._at]
+        is_secure = target.shown is not None
+        call = StreamCall(_connected(target, until_s), target.address, STREAM_TRANSFERS, is_secure=is_secure)
         self._pending = call
         call.wait_for_settings(until_s)
         self._heard_s = now_s = time.monotonic()
@@ -252,7 +255,7 @@ class Direct:
         self._headers_were_late = not call.has_headers
         if not call.has_headers:
             raise _NoStream
-        # Servers write this header as it is. Where a proxy has compressed it, posts go by gRPC's own connections.
+        # Servers send this header uncompressed. If a proxy has compressed it, posts use the gRPC channel instead.
         if ACCEPTS_KEY.encode() not in call.headers or ACCEPTS.encode() not in call.headers:
             self._abandon_stream()
         self._call, self._pending = call, None
@@ -277,15 +280,15 @@ class Direct:
         call.send(request, until_s)
         while True:
             message = call.receive(until_s)
-            lone = lone_result(message, number) if len(packed) == RECORD_BYTES else None
-            if lone is not None:
-                return lone
-            answer = StreamTransfersResponse.FromString(message)
-            if answer.batch_number == number:  # else it comes late, and its caller has gone on without it
-                return answer
+            single_result = lone_result(message, number) if len(packed) == RECORD_BYTES else None
+            if single_result is not None:
+                return single_result
+            response = StreamTransfersResponse.FromString(message)
+            if response.batch_number == number:  # Other responses are late, and their callers have moved on.
+                return response
 
     def _failed(self, error: Exception, asked_s: float, *, is_sent: bool) -> Told:
-        """Return why an attempt failed; unless its server lives, the next one goes to the next server."""
+        """Return the status of a failed attempt, and move on to the next server unless this one is merely slow."""
         now_s = time.monotonic()
         call = self._call
         if isinstance(call, LinkCall) and call.is_leaders:
@@ -294,34 +297,34 @@ class Direct:
             return Told(grpc.StatusCode.UNAVAILABLE, f"the leader did not answer: {error or 'it was silent'}")
         if is_sent and isinstance(error, TimeoutError) and now_s - max(asked_s, self._heard_s) < SILENT_S_MAX:
             return LATE
-        why = str(error) or "it was silent for too long"
+        reason = str(error) or "it was silent for too long"
         if is_sent:
-            told = Told(grpc.StatusCode.UNAVAILABLE, f"the connection for posts was lost before the answer: {why}")
+            status = Told(grpc.StatusCode.UNAVAILABLE, f"the connection for posts was lost before the answer: {reason}")
         else:
-            told = Told(grpc.StatusCode.UNAVAILABLE, f"no connection for posts could be made: {why}", logged="no")
+            status = Told(grpc.StatusCode.UNAVAILABLE, f"no connection for posts could be made: {reason}", logged="no")
         if isinstance(call, LinkCall):
             self._linking.lost(call)
         self.leave()
         self._at = (self._at + 1) % len(self._places)
         self._failures += 1
-        self._resume_s = now_s + pause_s(told, self._failures, len(self._places))
-        return told
+        self._resume_s = now_s + pause_s(status, self._failures, len(self._places))
+        return status
 
 
 def places_of(addresses: Sequence[str], shown: Shown | None = None) -> tuple[Place, ...]:
-    """Return where to connect to; nothing if gRPC alone knows how to reach one of them."""
-    found = [Place(address, *parts, shown) for address in addresses if (parts := host_and_port(address)) is not None]
-    return () if len(found) < len(addresses) or GRPC_PROXY in os.environ else tuple(found)
+    """Parse the addresses for direct connections. Return none if a proxy or any address requires gRPC's resolver."""
+    targets = [Place(address, *parts, shown) for address in addresses if (parts := host_and_port(address)) is not None]
+    return () if len(targets) < len(addresses) or GRPC_PROXY in os.environ else tuple(targets)
 
 
 def _connected(place: Place, until_s: float) -> socket.socket:
-    """Connect; raises OSError, TimeoutError at a time of the monotonic clock."""
+    """Connect to a server. Raise OSError, or TimeoutError at the monotonic time `until_s`."""
     timeout_s = max(until_s - time.monotonic(), 0.0)
-    made = connecting(lambda: _dialled(place, timeout_s))
+    future = connecting(lambda: _dialled(place, timeout_s))
     try:
-        return made.result(timeout_s)
+        return future.result(timeout_s)
     except TimeoutError:
-        made.add_done_callback(close_late)
+        future.add_done_callback(close_late)
         raise
 
 
@@ -333,36 +336,36 @@ def _dialled(place: Place, timeout_s: float) -> socket.socket:
     try:
         place.shown.look()
         if place.shown.tls is None:
-            raise OSError("gRPC alone can connect")
+            raise OSError("these credentials can be used only with a gRPC channel")
         return place.shown.tls.wrap_socket(connection, server_hostname=place.host)
     except BaseException:
         connection.close()
         raise
 
 
-# What a blocking caller hands to the client's own thread.
+# Posts that a blocking caller hands to the client's background thread.
 
 Submit = Callable[[Sequence[bytes], Sequence[Waiter], float], bool]
 
 
 class Submission(NamedTuple):
-    """Records of one transfer or chain, on their way to the loop's thread."""
+    """The records of one transfer or chain, queued for the background thread."""
 
     records: Sequence[bytes]
     answers: list[Future[Result]]
     timeout_s: float
     tried: Tried | None
-    """What became of a first attempt."""
+    """The result of a direct first attempt, if there was one."""
     context: Context | None = None
-    """The caller's, where its trace may be wanted."""
+    """The caller's context variables, if tracing is enabled."""
 
     def submit_to(self, submit: Submit) -> bool:
-        """Submit it, in its caller's context if it has one; return what that returns."""
+        """Call `submit` with these records in the caller's context, and return its result."""
         if self.context is None:
             return submit(self.records, self.answers, self.timeout_s)
         return self.context.run(submit, self.records, self.answers, self.timeout_s)
 
     def fail(self, error: Exception) -> None:
-        """Tell its caller that there are no answers."""
-        for answer in self.answers:
-            answer.set_exception(error)
+        """Fail all of the caller's futures with the error."""
+        for future in self.answers:
+            future.set_exception(error)

@@ -1,4 +1,4 @@
-"""The servers that a client may ask, one at a time: routers, or nodes; when one fails, the next."""
+"""Manages the connections to a client's routers or nodes. One server is used at a time, until it fails."""
 
 import asyncio
 import contextlib
@@ -25,21 +25,20 @@ if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
 
 
-# Whether a server lives of which nothing is heard: one that stands still is left for the next, one that is busy is
-# waited for. Only where there is a next one.
+# Liveness checks distinguish a stalled server, which the client abandons, from a busy one, which it waits for. They run
+# only if there is another server to use.
 
 QUIET_S_MAX: Final = 0.3
-"""So long a server may answer nothing to those who wait, before it is asked whether it lives;"""
+"""Time without any response to pending calls after which the client sends a health check."""
 LIVES_S_MAX: Final = 0.4
-"""and so long it has for that."""
+"""Timeout for that health check."""
 
 
 class Watch:
-    """Of one server. Lives on the event loop."""
+    """Detects that a server has stalled while calls are pending. Use it only on the event loop."""
 
     def __init__(self, lives: Callable[[float], Awaitable[bool]], left: Callable[[], None]) -> None:
-        """`lives` asks the server something small, for so many seconds at most; `left` is called if it does not answer
-        that either."""
+        """`check_health` probes the server with a timeout in seconds. `on_stalled` is called if the probe fails."""
         self._lives, self._left = lives, left
         self._loop = asyncio.get_running_loop()
         self._calls, self._heard_s = 0, 0.0
@@ -48,7 +47,7 @@ class Watch:
 
     @contextmanager
     def call(self) -> Iterator[None]:
-        """Watch while a call is under way; its end without an error is an answer."""
+        """Monitor the server during one call. A call that ends without an error counts as a response."""
         if not self._calls:
             self._heard_s = self._loop.time()
         self._calls += 1
@@ -61,7 +60,7 @@ class Watch:
             self._calls -= 1
 
     def stop(self) -> None:
-        """Watch no more until the next call."""
+        """Stop monitoring until the next call."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -96,65 +95,67 @@ class Watch:
 MESSAGE_BYTES_MAX: Final = 16 << 20
 _WITH_PORT: Final = re.compile(r"([^:/\s]+|\[[0-9A-Fa-f:.%\w]+\]):([0-9]{1,5})")
 _NAMED_BY_SCHEME: Final = ("dns:", "unix:", "unix-abstract:", "ipv4:", "ipv6:")
-"""gRPC's own, for those who know them."""
+"""gRPC name-resolver schemes, which are accepted instead of host:port."""
 RECONNECT_FIRST_MS: Final = 50
 RECONNECT_MS_MAX: Final = 500
 CONNECT_MS_MAX: Final = 2000
 KEEPALIVE_MS: Final = 10_000
-"""Servers allow a ping every 5 s."""
+"""Keepalive ping interval. Servers allow one ping every 5 s."""
 PING_MS_MAX: Final = 3000
 SILENT_S_MAX: Final = 1.0
-"""A connection on which nothing was answered for so long when a call's time is over is left for a new one."""
+"""If a call times out and the connection has had no response for this long, the connection is replaced."""
 RETIRE_S_MAX: Final = 3.0
-"""What is under way on a connection that was left may still be answered."""
+"""Grace period for the calls in flight on a replaced connection."""
 LOOK_S: Final = 10.0
-"""How often to look whether the certificates' files changed, as long as there is a connection: gRPC would try for ever
-to renew one by an authority that no server has any more, whether somebody calls or not."""
+"""Interval between checks for changed certificate files.
+
+Without these checks, an idle channel would keep reconnecting with a CA that the servers no longer use.
+"""
 GRPC_PROXY: Final = "grpc_proxy"
-"""The environment's proxy for gRPC alone. Those for the web, `http_proxy` and its like, lead to no server of ours."""
+"""The only proxy variable that the client honors. Web proxies such as `http_proxy` are ignored."""
 STREAM_PAUSE_FIRST_S: Final = 0.1
 STREAM_PAUSE_S_MAX: Final = 30.0
 STREAM_DOUBLINGS_MAX: Final = 9
-"""How long to do without a stream after one that ended: longer the more often none answered anything."""
+"""Most doublings of the pause before reopening a stream. It doubles each time a stream ends without a response."""
 _UNCONNECTED: Final = ("failed to connect to all addresses", "DNS resolution failed")
-"""What gRPC's words begin with where there was no connection to send a call by."""
+"""Prefixes of gRPC's error text when it had no connection on which to send a call."""
 _CLOSED: Final = Told(grpc.StatusCode.UNAVAILABLE, "the connection was closed before the answer")
 OPTIONS: Final = (
-    # gRPC's own first back-off is 1 s and its longest 2 minutes: a restart of a router would cost that much.
+    # gRPC's default backoff of 1 s to 2 minutes would make a router restart cost that long.
     ("grpc.initial_reconnect_backoff_ms", RECONNECT_FIRST_MS),
-    # Not a pause: the least time that connecting may take.
+    # Despite its name, this option is the minimum timeout for connecting.
     ("grpc.min_reconnect_backoff_ms", CONNECT_MS_MAX),
     ("grpc.max_reconnect_backoff_ms", RECONNECT_MS_MAX),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
-    # A connection may go silent, behind a NAT or a load balancer or with its host: pings find out, idle or not.
-    # grpcio heeds no `grpc.keepalive_timeout_ms`.
+    # Pings detect a connection that a NAT, load balancer or dead host dropped silently, even while it is idle. grpcio
+    # ignores `grpc.keepalive_timeout_ms`.
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     ("grpc.http2.ping_timeout_ms", PING_MS_MAX),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.enable_http_proxy", int(GRPC_PROXY in os.environ)),
-    # Retries are ours: they count attempts, honour the engine's pushback and change the server.
+    # The client does its own retries, which count attempts, honor pushback and switch servers.
     ("grpc.enable_retries", 0),
-    # A connection of one's own, not one shared with other clients of this process.
+    # Do not share connections with other clients in this process.
     ("grpc.use_local_subchannel_pool", 1),
 )
 
 
 class Endpoint:
-    """One server: its channel, the stream that takes posts, and by method what calls it with bytes."""
+    """The gRPC channel and posting stream for one server."""
 
     def __init__(self, address: str, shown: Shown | None, traces: Traces | None = None) -> None:
         self.address, self._traces = address, traces
         self._shown, self.version = shown, 0
-        """What to connect with by TLS, and which version of it the channel has."""
+        """The TLS credentials, and the version of them that the current channel uses."""
         self._loop = asyncio.get_running_loop()
         self._heard_s = 0.0
-        """When it answered anything last, on the loop's clock."""
+        """Event loop time of the server's last response."""
         self.may_connect = asyncio.Event()
         self.may_connect.set()
         """Cleared while this process forks."""
         self._retiring: set[asyncio.Task[None]] = set()
-        """Connections that were left."""
+        """Tasks that are closing replaced connections."""
         self._channel: grpc.aio.Channel | None = None
         self._methods: dict[str, grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]] = {}
         self._stream: Stream | None = None
@@ -163,55 +164,55 @@ class Endpoint:
         self._looks: asyncio.TimerHandle | None = None
 
     def be_watched(self) -> None:
-        """Leave the connection soon if the server stands still: there is another one to ask."""
+        """Enable liveness checks, so that the client fails over quickly if this server stalls."""
         self._watch = Watch(self._lives, self._cut_off)
 
     async def call(self, path: str, request: bytes, timeout_s: float) -> bytes:
-        """Call a unary method; serialised messages either way. Raises `NotAnswered`."""
-        if self._traces is None or (above := self._traces.current()) is None:
+        """Call a unary method with serialized messages. Raise `NotAnswered` if the call fails."""
+        if self._traces is None or (parent_span := self._traces.current()) is None:
             return await self._call(path, request, timeout_s)
-        with self._traced(self._traces, path, [above]) as sent:
-            return await self._call(path, request, timeout_s, sent.traceparent)
+        with self._traced(self._traces, path, [parent_span]) as span:
+            return await self._call(path, request, timeout_s, span.traceparent)
 
     def _watched(self) -> AbstractContextManager[None]:
         return nullcontext() if self._watch is None else self._watch.call()
 
     @contextmanager
     def _traced(self, traces: Traces, path: str, above: "Sequence[SpanContext]") -> Iterator[Sent]:
-        sent = traces.begin(path, above)
+        span = traces.begin(path, above)
         try:
-            yield sent
+            yield span
         except NotAnswered as failed:
-            sent.failed(failed.told)
+            span.failed(failed.told)
             raise
         finally:
-            sent.end()
+            span.end()
 
     async def _call(self, path: str, request: bytes, timeout_s: float, traceparent: str = "") -> bytes:
         await self.may_connect.wait()
-        asked_s, method = self._loop.time(), self._method(path)
-        shown = self.version
+        started_s, method = self._loop.time(), self._method(path)
+        credentials_version = self.version
         metadata = ((TRACEPARENT, traceparent),) if traceparent else None
         channel = self._open()
         try:
             with self._watched():
-                answer: bytes = await method(request, timeout=timeout_s, metadata=metadata)
+                response: bytes = await method(request, timeout=timeout_s, metadata=metadata)
         except grpc.aio.AioRpcError as error:
-            told = self._unsent(error, channel) or told_by_error(error)
-            raise self._not_answered(self.refused(told, shown), asked_s) from None
+            status = self._unsent(error, channel) or told_by_error(error)
+            raise self._not_answered(self.refused(status, credentials_version), started_s) from None
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
-            raise NotAnswered(_CLOSED) from None  # gRPC says so of a call whose channel was closed here
+            raise NotAnswered(_CLOSED) from None  # gRPC raises this if the client closed the channel.
         self._heard_s = self._loop.time()
-        return answer
+        return response
 
     async def subscribe(self, request: bytes) -> "grpc.aio.UnaryStreamCall[bytes, bytes]":
-        """Ask for events; serialised messages either way."""
+        """Start a Subscribe call with serialized messages."""
         await self.may_connect.wait()
-        ask: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = self._open().unary_stream(SUBSCRIBE)
-        return ask(request)
+        method: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = self._open().unary_stream(SUBSCRIBE)
+        return method(request)
 
     async def post(
         self,
@@ -220,71 +221,72 @@ class Endpoint:
         above: "Sequence[SpanContext] | None" = None,
         take_part: TakePart | None = None,
     ) -> PostTransfersResponse:
-        """Send a serialised PostTransfersRequest by the stream, or by a call that opens one. Raises `NotAnswered`.
+        """Send a serialized `PostTransfersRequest`, on the stream if one is ready. Raise `NotAnswered` if it fails.
 
-        above: the spans of the callers that are traced; None: that of whoever calls. take_part: see `Stream.post`.
+        `caller_spans` holds the spans of the traced callers, or None to use the current span. For `take_part`, see
+        `Stream.post`.
         """
         if above is None:
             current = None if self._traces is None else self._traces.current()
             above = () if current is None else (current,)
         if self._traces is None or not above:
             return await self._post(request, timeout_s, take_part=take_part)
-        with self._traced(self._traces, POST_TRANSFERS, above) as sent:
-            return await self._post(request, timeout_s, sent.traceparent, take_part)
+        with self._traced(self._traces, POST_TRANSFERS, above) as span:
+            return await self._post(request, timeout_s, span.traceparent, take_part)
 
     async def _post(
         self, request: bytes, timeout_s: float, traceparent: str = "", take_part: TakePart | None = None
     ) -> PostTransfersResponse:
-        stream, asked_s = self.stream, self._loop.time()
+        stream, started_s = self.stream, self._loop.time()
         is_large = len(request) > REQUEST_BYTES_MAX
         if stream is None or is_large:
-            answer = await self._call(POST_TRANSFERS, request, timeout_s, traceparent)
+            serialized = await self._call(POST_TRANSFERS, request, timeout_s, traceparent)
             if not is_large:
                 self._open_stream()
-            return PostTransfersResponse.FromString(answer)
+            return PostTransfersResponse.FromString(serialized)
         try:
             with self._watched():
                 response = await stream.post(request, timeout_s, traceparent, take_part)
         except NotAnswered as failed:
-            raise self._not_answered(failed.told, asked_s) from None
+            raise self._not_answered(failed.told, started_s) from None
         self._heard_s = self._loop.time()
         return response
 
     @property
     def stream(self) -> Stream | None:
-        """The stream that takes posts; None while there is none that is ready."""
+        """The posting stream, or None if none is ready."""
         return self._stream if self._stream is not None and self._stream.is_ready else None
 
     def _open_stream(self) -> None:
-        """Open the stream in the background; after one that ended, not too soon."""
+        """Open the posting stream in the background, backing off if the previous stream has ended."""
         if self._channel is None:
-            return  # closed
-        before, now_s = self._stream, self._loop.time()
-        if before is not None and before.ended_s is None:
+            return  # The endpoint is closed.
+        previous, now_s = self._stream, self._loop.time()
+        if previous is not None and previous.ended_s is None:
             return
-        if before is not None and before.ended_s is not None:
+        if previous is not None and previous.ended_s is not None:
             self._stream = None
-            self._streams_failed = 0 if before.has_answered else self._streams_failed + 1
+            self._streams_failed = 0 if previous.has_answered else self._streams_failed + 1
             doublings = min(self._streams_failed, STREAM_DOUBLINGS_MAX)
             pause_s = min(STREAM_PAUSE_FIRST_S * 2.0**doublings, STREAM_PAUSE_S_MAX) * random.uniform(0.5, 1.0)
-            self._reopen_s = before.ended_s + pause_s
+            self._reopen_s = previous.ended_s + pause_s
         if now_s >= self._reopen_s:
             self._stream = Stream(self._channel.stream_stream(STREAM_TRANSFERS)(), self._host())
 
     def _host(self) -> Host | None:
-        """Return where the server is, where others than gRPC can connect to it."""
-        found = None if GRPC_PROXY in os.environ else host_and_port(self.address)
-        if found is None or (self._shown is not None and self._shown.tls is None):
+        """Return the host for binary transport connections, or None if only gRPC can reach the server."""
+        parts = None if GRPC_PROXY in os.environ else host_and_port(self.address)
+        if parts is None or (self._shown is not None and self._shown.tls is None):
             return None
-        # Routers trace each post.
-        return Host(found[0], None if self._shown is None else self._shown.tls, takes_leaders=self._traces is None)
+        # Traced posts must pass a router.
+        return Host(parts[0], None if self._shown is None else self._shown.tls, takes_leaders=self._traces is None)
 
     def _method(self, path: str) -> "grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]":
-        found = self._methods.get(path)
-        if found is None:
-            # Bytes in and out: messages of a megabyte are not copied by (de)serialisers, and each call is cheaper.
-            found = self._methods[path] = self._open().unary_unary(path)
-        return found
+        method = self._methods.get(path)
+        if method is None:
+            # Raw bytes avoid copying megabyte messages in serializers, and make each call cheaper.
+            method = self._methods[path] = self._open().unary_unary(path)
+        return method
 
     def _open(self) -> grpc.aio.Channel:
         if self._channel is None:
@@ -313,40 +315,48 @@ class Endpoint:
             self._looks = None
 
     def _not_answered(self, told: Told, asked_s: float) -> NotAnswered:
-        """Take in that a call failed: leave the connection if nothing comes by it any more."""
+        """Build the error for a failed call, and replace the connection if it is unresponsive or its credentials
+        changed.
+        """
         now_s = self._loop.time()
         if told.reason or told.code is not grpc.StatusCode.DEADLINE_EXCEEDED:
             self._heard_s = now_s
             if not told.reason:
                 is_renewed = self.renew()
                 if not is_renewed and self._shown is not None and HUNG_UP in told.message:
-                    why = self._shown.why_hung_up()
-                    told = told._replace(message=f"the server {HUNG_UP}{why}") if why else told
+                    problem = self._shown.why_hung_up()
+                    told = told._replace(message=f"the server {HUNG_UP}{problem}") if problem else told
         elif now_s - max(asked_s, self._heard_s) >= SILENT_S_MAX:
             self._leave_channel()
         return NotAnswered(told)
 
     def _unsent(self, error: grpc.aio.AioRpcError, channel: grpc.aio.Channel) -> Told | None:
-        """Return why a call was never sent, as gRPC came to no connection; None if it may have been. The same words
-        from a proxy, of its own connections, would say nothing: then there is one to the proxy."""
-        said = error.details() or ""
+        """Return a "not logged" status if gRPC failed to connect, or None if the call may have been sent.
+
+        A proxy can return the same text about its own upstream connections. That case is recognized because the channel
+        to the proxy is ready.
+        """
+        error_text = error.details() or ""
         is_open = channel is self._channel
-        if not (said.startswith(_UNCONNECTED) and is_open) or channel.get_state() is grpc.ChannelConnectivity.READY:
+        if (
+            not (error_text.startswith(_UNCONNECTED) and is_open)
+            or channel.get_state() is grpc.ChannelConnectivity.READY
+        ):
             return None
-        told = told_by_error(error)._replace(logged="no")
-        if told.message != said:
-            return told  # it says what is wrong with a certificate
-        return told._replace(message=f"{self.address} cannot be reached: {said.split(': ')[-1]}")
+        status = told_by_error(error)._replace(logged="no")
+        if status.message != error_text:
+            return status  # The message already explains a certificate problem.
+        return status._replace(message=f"{self.address} cannot be reached: {error_text.split(': ')[-1]}")
 
     def refused(self, told: Told, shown: int) -> Told:
-        """Return why a call failed that showed this version: who was not known by it may be by a newer one."""
+        """Make an UNAUTHENTICATED status retryable if the credentials have changed since the call was made."""
         if told.code is not grpc.StatusCode.UNAUTHENTICATED or self._shown is None:
             return told
         self.renew()
         return told if self._shown.version == shown else told._replace(code=grpc.StatusCode.UNAVAILABLE)
 
     def renew(self) -> bool:
-        """Connect anew if what is shown to servers has changed since; return whether it has."""
+        """Reconnect if the TLS credentials have changed, and return whether they had."""
         if self._shown is None:
             return False
         self._shown.look()
@@ -356,7 +366,7 @@ class Endpoint:
         return True
 
     def _leave_channel(self, grace_s: float = RETIRE_S_MAX) -> None:
-        """Let what is under way end within some time, and connect anew for all else."""
+        """Replace the channel, giving its calls in flight `grace_s` seconds to finish."""
         self._look_no_more()
         if self._channel is not None:
             retired = self._loop.create_task(_retire(self._channel, self._stream, grace_s))
@@ -366,7 +376,7 @@ class Endpoint:
             self._methods.clear()
 
     async def _lives(self, within_s: float) -> bool:
-        """Whether the server answers anything at all."""
+        """Send a health check, and return whether the server responded at all."""
         try:
             await self._method(HEALTH_CHECK)(b"", timeout=within_s)
         except grpc.aio.AioRpcError as error:
@@ -374,9 +384,9 @@ class Endpoint:
         return True
 
     def _cut_off(self) -> None:
-        """End what is under way: nothing comes by this connection."""
+        """Abort all calls in flight and replace the connection, because the server has stalled."""
         if self._stream is not None:
-            self._stream.end("the server stands still")
+            self._stream.end("the server is unresponsive")
         self._leave_channel(0.0)
 
     async def close(self) -> None:
@@ -398,7 +408,7 @@ class Endpoint:
 
 
 async def _retire(channel: grpc.aio.Channel, stream: Stream | None, grace_s: float) -> None:
-    """Close a connection that was left, once nothing is under way on it, or that takes too long."""
+    """Close a replaced connection after its calls finish or the grace period ends."""
     with contextlib.suppress(asyncio.CancelledError):
         if stream is not None:
             await stream.close()
@@ -406,7 +416,7 @@ async def _retire(channel: grpc.aio.Channel, stream: Stream | None, grace_s: flo
 
 
 class Endpoints:
-    """All servers, and which of them to ask now. Lives on one event loop."""
+    """The client's servers, and the one currently in use. Use it only on the event loop."""
 
     def __init__(self, addresses: Sequence[str], shown: Shown | None, traces: Traces | None = None) -> None:
         if not addresses:
@@ -422,15 +432,15 @@ class Endpoints:
 
     @property
     def current(self) -> Endpoint:
-        """The server to ask now."""
+        """The server to use for the next call."""
         return self._all[self._at]
 
     def at(self, address: str) -> Endpoint:
-        """Return the server at one of the addresses."""
+        """Return the endpoint with this address."""
         return next(endpoint for endpoint in self._all if endpoint.address == address)
 
     def leave(self, failed: Endpoint) -> None:
-        """Go on to the next server, unless another call has done so already."""
+        """Switch to the next server, unless another failed call has already done so."""
         if failed is self.current:
             self._at = (self._at + 1) % len(self._all)
 
@@ -440,30 +450,30 @@ class Endpoints:
             await endpoint.close()
 
     async def let_go(self) -> None:
-        """Close all channels, and open none before `go_on`; calls under way fail, and are asked again then."""
+        """Close all channels and open none before `resume`. Calls in flight fail and are retried afterwards."""
         for endpoint in self._all:
             endpoint.may_connect.clear()
         await self.close()
 
     def go_on(self) -> None:
-        """Open channels as needed."""
+        """Allow channels to be opened again."""
         for endpoint in self._all:
             endpoint.may_connect.set()
 
 
 def addresses_of(addresses: str | Sequence[str]) -> tuple[str, ...]:
-    """Return addresses given as "host:port", as several with commas between, or as a sequence; raises ValueError."""
+    """Parse "host:port" addresses from a comma-separated string or a sequence. Raise ValueError if one is malformed."""
     if isinstance(addresses, str):
         addresses = addresses.split(",")
-    found = tuple(address.strip() for address in addresses if address.strip())
-    for address in found:
+    parsed = tuple(address.strip() for address in addresses if address.strip())
+    for address in parsed:
         if _WITH_PORT.fullmatch(address) is None and not address.startswith(_NAMED_BY_SCHEME):
-            # Else gRPC would ask port 443, or resolve for as long as the caller waits.
-            raise ValueError(f"{address!r} is no address: write host:port, such as 127.0.0.1:7000")
-    return found
+            # gRPC would otherwise use port 443, or keep resolving the name until the deadline.
+            raise ValueError(f"{address!r} is not an address: write host:port, such as 127.0.0.1:7000")
+    return parsed
 
 
 def host_and_port(address: str) -> tuple[str, int] | None:
-    """Return the parts of "host:port"; None of an address that only gRPC knows how to reach."""
-    found = _WITH_PORT.fullmatch(address)
-    return None if found is None else (found[1].strip("[]"), int(found[2]))
+    """Split "host:port", or return None for an address that only gRPC can resolve."""
+    match = _WITH_PORT.fullmatch(address)
+    return None if match is None else (match[1].strip("[]"), int(match[2]))

@@ -1,9 +1,9 @@
-"""Processes that fork: gRPC does not survive it, so clients let go of it before, and begin anew behind it.
+"""Keeps clients working across `fork`, which open gRPC channels do not survive.
 
-gRPC's own fork handlers do their work only while none of its threads waits for events, and asyncio's always does while
-a channel lives. A child that used gRPC all the same would wait for ever, and take its parent's wake-ups. So each
-`Client` closes its connections before a fork; what is under way is asked again behind it, with the same ids. An
-`AsyncClient` cannot be held up from outside: where one has connections, the children are without gRPC, and are told so.
+gRPC's fork handlers work only while none of its threads is polling, and its asyncio poller runs as long as any channel
+exists. A child that used gRPC anyway would hang and steal its parent's wake-ups. Each `Client` therefore closes its
+connections before a fork, and afterwards retries pending calls with the same ids. An `AsyncClient` cannot be paused
+from outside, so if one is connected, calls in the child raise an error that explains this.
 """
 
 import asyncio
@@ -21,11 +21,11 @@ from postingengine.faults import Told, Unavailable
 from postingengine.sending import greenlets
 
 LET_GO_S_MAX: Final = 2.0
-"""How long a fork may wait for the clients."""
+"""Longest time that a fork waits for the clients to disconnect."""
 LOOK_S: Final = 0.001
 NOWHERE: Final = "127.0.0.1:1"
 _POLLER: Final = "_poll_wrapper"
-"""The function of the thread that waits for the events of all asyncio channels; in the thread's name."""
+"""Name of the function that polls all asyncio gRPC channels. It appears in the poller thread's name."""
 _LEFT_WITHOUT: Final = Told(
     grpc.StatusCode.UNAVAILABLE,
     "this process was forked while its parent had an AsyncClient open, or another gRPC channel of asyncio, which gRPC"
@@ -36,41 +36,47 @@ _LEFT_WITHOUT: Final = Told(
 
 
 _CALL: Final = "_AioCall."
-"""The class of a call within grpcio; in the name of the task that hears how it ended."""
+"""Name of grpcio's call class. It appears in the name of the coroutine that awaits a call's status."""
 _left_behind: Final[list[object]] = []
 
 
 class Forkable(Protocol):
-    """What has connections, and a thread that would not live in a child."""
+    """A client whose connections and thread must be paused around a fork."""
 
     def let_go(self, until_s: float) -> None:
-        """Close the connections, at the latest by then on the monotonic clock, and make none before `go_on`."""
+        """Close all connections by the monotonic time `until_s`, and open none before `go_on`."""
 
     def leave_grpc(self, until_s: float) -> None:
-        """Once all have let go: return when the thread is out of gRPC, which ends with the last reference to a channel.
-        A lock that is held there at the fork would be held in the child for ever."""
+        """Wait until the client's thread has left gRPC. Called after every client has disconnected.
+
+        gRPC shuts down when the last channel is released. A lock that it held during the fork would stay locked in the
+        child.
+        """
 
     def go_on(self) -> None:
-        """In the parent: connect again as needed."""
+        """Allow new connections in the parent after the fork."""
 
     def begin_anew(self) -> None:
-        """In the child: there is no thread and no connection."""
+        """Reset the client in the child, which has no background thread and must not use the parent's connections."""
 
 
 class _Forks:
-    """What this process knows about forks."""
+    """The fork hooks of this process, and the clients that they pause."""
 
     def __init__(self) -> None:
         self.clients: WeakSet[Forkable] = WeakSet()
         self.is_left_without_grpc = False
         self._is_polling = False
         self._idle: grpc.Channel | None = None
-        """Never connected. Without any channel gRPC would be ending at the fork, and its handlers do nothing then."""
+        """A channel that never connects.
+
+        It keeps gRPC initialized, because its fork handlers do nothing during shutdown.
+        """
         self._one_at_a_time = threading.RLock()
         self._held: list[Forkable] = []
 
     def let_go(self) -> None:
-        """Also at the end of a process: else asyncio complains of calls that a client without `close` left."""
+        """Disconnect all clients. This also runs at exit, because asyncio would warn about unclosed clients' calls."""
         until_s = time.monotonic() + LET_GO_S_MAX
         self._held = list(self.clients)
         for client in self._held:
@@ -85,7 +91,7 @@ class _Forks:
         self.let_go()
         self._is_polling = _is_polling()
         if self._held and self._is_polling:
-            gc.collect()  # a channel ends with the last reference to it, which may be within a cycle
+            gc.collect()  # The last reference to a channel may be in a reference cycle.
             self._is_polling = _is_polling()
 
     def after_in_parent(self) -> None:
@@ -111,7 +117,7 @@ os.register_at_fork(before=_forks.before, after_in_parent=_forks.after_in_parent
 
 
 async def calls_ended() -> None:
-    """Return when no call of this event loop holds on to its channel; those that were cancelled do for a moment."""
+    """Wait until no gRPC call on this event loop references its channel. Cancelled calls do so briefly."""
     until_s = time.monotonic() + LET_GO_S_MAX
     while time.monotonic() < until_s and any(
         _CALL in getattr(task.get_coro(), "__qualname__", "") for task in asyncio.all_tasks()
@@ -120,9 +126,9 @@ async def calls_ended() -> None:
 
 
 def leave_behind(loop: asyncio.AbstractEventLoop) -> None:
-    """Keep the event loop of a parent's thread, and its tasks, as they are for ever.
+    """Keep a parent's event loop and tasks referenced in the child, so that they are never finalized.
 
-    To close it would take its file descriptors from a selector that both processes share.
+    Closing the loop would remove its file descriptors from a selector that both processes share.
     """
     tasks = asyncio.all_tasks(loop)
     for task in tasks:
@@ -133,7 +139,7 @@ def leave_behind(loop: asyncio.AbstractEventLoop) -> None:
 atexit.register(_forks.let_go)
 
 watch = _forks.clients.add
-"""Let go of a client's connections before forks, for as long as it lives."""
+"""Register a client with the fork hooks for as long as it exists."""
 
 
 def require_grpc() -> None:

@@ -1,11 +1,11 @@
-"""Processes whose threads are greenlets, as gunicorn and Celery make them with gevent and eventlet.
+"""Support for gevent and eventlet, which replace threads with greenlets in gunicorn and Celery workers.
 
-All of the client but gRPC is plain Python, which gevent and eventlet patch: its event loop runs in a greenlet of its
-own, and waits as they do. gRPC for asyncio has one thread that waits within C code. As a greenlet, that would hold up
-every other one for ever; so here it is given a thread of the operating system.
+Apart from gRPC, the client is plain Python, so its event loop runs in a greenlet and yields like any other. gRPC's
+asyncio poller blocks in C code and would stall every greenlet, so it is given a native thread.
 
-To asyncio all greenlets are one thread, which runs one loop at most. So all clients share theirs, and while it waits it
-does not count as running: Django would refuse its database to every greenlet, and `asyncio.run` to start.
+asyncio sees all greenlets as one thread, which can run only one loop. All clients therefore share a loop, and that loop
+is marked as not running while it waits. Otherwise Django would refuse database access in every greenlet, and
+`asyncio.run` would refuse to start.
 """
 
 import _thread
@@ -39,14 +39,14 @@ _NOT_SERVED: Final = Told(
 
 
 class _Native:
-    """What Python's own `threading` is made of, as it was before anybody patched it."""
+    """The original thread and lock primitives, from before monkey patching."""
 
     def __init__(self, start: Callable[..., Any], lock: Callable[[], Any]) -> None:
         self.start, self.lock = start, lock
 
 
 def _native() -> _Native | None:
-    """Return that; None in a process whose threads are threads."""
+    """Return the original threading primitives, or None if `threading` has not been patched."""
     gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
     if gevent is not None and gevent.is_module_patched("threading"):
         return _Native(*(gevent.get_original("_thread", name) for name in ("start_new_thread", "allocate_lock")))
@@ -57,7 +57,7 @@ def _native() -> _Native | None:
 
 
 class _Thread:
-    """As much of a `threading.Thread` as gRPC uses, by a thread of the operating system."""
+    """A native thread with the part of the `threading.Thread` interface that gRPC uses."""
 
     running = 0
 
@@ -82,7 +82,7 @@ class _Thread:
 
 
 def shared_loop() -> asyncio.AbstractEventLoop | None:
-    """Return the loop of all clients, which runs for ever; None in a process whose threads are threads."""
+    """Return the event loop that all clients share under gevent or eventlet, or None if `threading` is not patched."""
     if _native() is None:
         return None
     shared = _shared(os.getpid())
@@ -91,18 +91,18 @@ def shared_loop() -> asyncio.AbstractEventLoop | None:
 
 
 class _Shared:
-    """An event loop in a greenlet, which other greenlets do not notice."""
+    """An event loop that runs in a greenlet and is invisible to other greenlets."""
 
     def __init__(self, pid: int) -> None:
         selector: Any = selectors.DefaultSelector()
         self._select, selector.select = selector.select, self._wait
         self.loop, self._pid, self._is_started = asyncio.SelectorEventLoop(selector), pid, False
         self._others: asyncio.AbstractEventLoop | None = None
-        """The loop that ran when this one's turn began."""
+        """The running loop of the other greenlets, restored whenever this loop waits."""
 
     def start(self) -> None:
         if not self._is_started:
-            self._is_started = True  # first: other greenlets get their turn while this one starts
+            self._is_started = True  # Set first, because starting the thread yields to other greenlets.
             threading.Thread(target=self._run, name=THREAD, daemon=True).start()
 
     def _run(self) -> None:
@@ -113,7 +113,7 @@ class _Shared:
     def _wait(self, timeout: float | None = None) -> Any:
         asyncio._set_running_loop(self._others)
         ready = self._select(timeout)
-        if os.getpid() != self._pid:  # greenlets live on behind a fork: this one would take its parent's wake-ups
+        if os.getpid() != self._pid:  # Greenlets survive a fork, and this one would steal its parent's wake-ups.
             threading.Event().wait()
         self._others = asyncio._get_running_loop()
         asyncio._set_running_loop(self.loop)
@@ -159,14 +159,13 @@ def dispatch_tokens_to_greenlets() -> None:
 
 
 def is_polling() -> bool:
-    """Whether such a thread waits for the events of gRPC's channels."""
+    """Return whether a native gRPC poller thread is running."""
     return _Thread.running > 0
 
 
 @contextmanager
 def native_threads() -> Iterator[None]:
-    """What gRPC starts meanwhile is a thread, also where others are greenlets. Raises `Unavailable` where grpcio gives
-    no way to that."""
+    """Make gRPC start native threads during the block. Raise `Unavailable` if this grpcio does not allow that."""
     native = _native()
     if native is None:
         yield
@@ -176,9 +175,9 @@ def native_threads() -> Iterator[None]:
         module = getattr(cygrpc, "threading", None)
         if not isinstance(module, ModuleType):
             raise Unavailable(_NOT_SERVED, outcome_unknown=False, attempts=0)
-        shown = ModuleType(module.__name__)
-        vars(shown).update(vars(module), Thread=lambda target, **_: _Thread(native, target))
-        cygrpc.threading = shown
+        patched_module = ModuleType(module.__name__)
+        vars(patched_module).update(vars(module), Thread=lambda target, **_: _Thread(native, target))
+        cygrpc.threading = patched_module
         try:
             yield
         finally:

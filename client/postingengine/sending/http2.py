@@ -1,8 +1,8 @@
-"""One gRPC call of messages both ways over a connection of its own, made by the thread that waits: RFC 9113 by hand.
+"""A minimal blocking HTTP/2 client (RFC 9113) for one bidirectional gRPC call on its own connection.
 
-gRPC's own channels hand each message from thread to thread, which costs a blocking caller several times as much as all
-else that a post takes. Here a message is one system call out and one in. Only what one long call needs is there: no
-second call, and no compression of headers (RFC 7541) but what every receiver understands.
+gRPC channels pass each message between threads, which costs a blocking caller several times as much as the rest of a
+post. Here a message takes one system call in each direction. The module supports only what one long call needs: no
+second stream, and only the static table of header compression (RFC 7541).
 
 Behind a load balancer this call carries every single blocking post, because the binary transport is unreachable there.
 Measured in client CPU time per post, the `h2` library costs about 1.5 times as much and gRPC 3 to 5 times as much.
@@ -22,7 +22,7 @@ ANSWER_BYTES_MAX: Final = 1 << 20
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _HEAD: Final = struct.Struct(">BHBBI")
-"""Of a frame: length (high, low), kind, flags, stream."""
+"""Frame header layout: length (high, low), type, flags, stream id."""
 _DATA: Final = 0x0
 _HEADERS: Final = 0x1
 _RST_STREAM: Final = 0x3
@@ -37,21 +37,21 @@ _ACK: Final = 0x1
 _END_HEADERS: Final = 0x4
 _PADDED: Final = 0x8
 _STREAM: Final = 1
-"""The call's number: the first that a client may give."""
+"""The stream id of the call, which is the first id that a client may use."""
 _HEADER_TABLE_SIZE: Final = 0x1
 _ENABLE_PUSH: Final = 0x2
 _INITIAL_WINDOW_SIZE: Final = 0x4
 _SETTING: Final = struct.Struct(">HI")
 _NUMBER: Final = struct.Struct(">I")
 _WINDOW_BYTES: Final = 65_535
-"""How much may be sent, either way, before the receiver allows more."""
+"""HTTP/2's initial flow-control window in each direction."""
 _ALLOW_AT_BYTES: Final = _WINDOW_BYTES // 2
 _FRAME_BYTES_MAX: Final = 1 << 14
 _HEADERS_BYTES_MAX: Final = 1 << 16
 _RECEIVE_BYTES: Final = 1 << 16
 _REPLY_S_MAX: Final = 1.0
 _MESSAGE_HEAD: Final = struct.Struct(">BI")
-"""Before each message of gRPC's: whether it is compressed, and its length."""
+"""gRPC's message prefix: a compression flag and the length."""
 _METHOD_POST: Final = b"\x83"
 _SCHEME_HTTP: Final = b"\x86"
 _SCHEME_HTTPS: Final = b"\x87"
@@ -60,31 +60,36 @@ _LENGTH_IN_BYTE_MAX: Final = 126
 
 
 class CallEnded(Exception):
-    """The call is over, or the connection; the text says why."""
+    """Raised when the call or its connection has ended. The message gives the reason."""
 
 
 class StreamCall:
-    """A call from its beginning to its end. One thread at a time; after an exception other than TimeoutError it can
-    only be closed."""
+    """One blocking, bidirectional gRPC call. Use it from one thread at a time.
+
+    After any exception other than TimeoutError, the call can only be closed.
+    """
 
     def __init__(self, connection: socket.socket, authority: str, path: str, *, is_secure: bool = False) -> None:
-        """Begin it on a new connection, which is the call's from now on; raises OSError. `is_secure`: by TLS."""
+        """Start the call and take ownership of `connection`.
+
+        `is_secure` says whether it uses TLS. May raise OSError.
+        """
         self._socket = connection
         self._received = bytearray()
-        """What does not make a whole frame yet."""
+        """Received bytes that do not form a complete frame yet."""
         self._data = bytearray()
-        """What does not make a whole message yet."""
+        """DATA payload that does not form a complete message yet."""
         self._replies = bytearray()
         self.headers = bytearray()
-        """The answer's, packed as they came."""
+        """The response headers, still in HPACK encoding."""
         self.has_headers = self.is_leaving = self.is_leaders = False
-        """Whether the answer has begun; whether the server wants the connection to end."""
+        """Whether the response headers arrived, whether the server sent GOAWAY, and whether the peer is a leader."""
         self._has_settings = False
         self._server_initial_window = self._call_window = self._connection_window = _WINDOW_BYTES
         self._taken = 0
-        """Bytes of data received since the server was last allowed more."""
+        """DATA bytes received since the last WINDOW_UPDATE was sent."""
         self._end = ""
-        """Why nothing comes any more."""
+        """The reason that the call ended, or "" while it is open."""
         settings = _SETTING.pack(_HEADER_TABLE_SIZE, 0) + _SETTING.pack(_ENABLE_PUSH, 0)
         headers = (
             _METHOD_POST
@@ -102,8 +107,10 @@ class StreamCall:
             self._receive(until_s)
 
     def wait_for_headers(self, until_s: float) -> None:
-        """Return once the answer has begun; raises `CallEnded` or OSError, TimeoutError at a time of the monotonic
-        clock."""
+        """Wait for the response headers.
+
+        Raise `CallEnded`, OSError, or TimeoutError at the monotonic time `until_s`.
+        """
         while not self.has_headers:
             self._receive(until_s)
 
@@ -130,13 +137,13 @@ class StreamCall:
             raise
 
     def receive(self, until_s: float) -> bytes:
-        """Return the next message; raises as `wait_for_headers`."""
+        """Wait for the next message and return it. Raises as `wait_for_headers`."""
         while (message := self._message()) is None:
             self._receive(until_s)
         return message
 
     def look(self) -> None:
-        """Take in what came meanwhile, without waiting; raises `CallEnded` or OSError if the call did not live on."""
+        """Process pending input without blocking. Raise `CallEnded` or OSError if the call has ended."""
         while True:
             self._socket.settimeout(0)
             try:
@@ -148,7 +155,7 @@ class StreamCall:
             raise CallEnded(self._end)
 
     def close(self) -> None:
-        """Close the connection, of this process alone. Idempotent."""
+        """Close this process's copy of the socket. Idempotent."""
         self._socket.close()
 
     def _message(self) -> bytes | None:
@@ -157,7 +164,7 @@ class StreamCall:
             return None
         is_compressed, size = _MESSAGE_HEAD.unpack_from(data)
         if is_compressed or size > ANSWER_BYTES_MAX:
-            raise CallEnded(f"the server sent a message of {size} bytes that was not asked for")
+            raise CallEnded(f"the server sent a compressed or oversized message of {size} bytes")
         end = _MESSAGE_HEAD.size + size
         if len(data) < end:
             return None
@@ -166,7 +173,7 @@ class StreamCall:
         return message
 
     def _receive(self, until_s: float) -> None:
-        """Wait for bytes, and take in the frames that they make whole."""
+        """Wait for more bytes and process the frames that they complete."""
         if self._end:
             raise CallEnded(self._end)
         self._socket.settimeout(left_s(until_s))
@@ -177,21 +184,21 @@ class StreamCall:
             raise CallEnded("the server closed the connection")
         frames = self._received
         frames += received
-        at = 0
-        while len(frames) - at >= _HEAD.size:
-            high, low, kind, flags, stream = _HEAD.unpack_from(frames, at)
+        offset = 0
+        while len(frames) - offset >= _HEAD.size:
+            high, low, kind, flags, stream = _HEAD.unpack_from(frames, offset)
             size = high << 16 | low
             if size > _FRAME_BYTES_MAX:
                 raise CallEnded("what the server sent is not HTTP/2")
-            end = at + _HEAD.size + size
+            end = offset + _HEAD.size + size
             if len(frames) < end:
                 break
             try:
-                self._frame(kind, flags, stream, bytes(frames[at + _HEAD.size : end]))
+                self._frame(kind, flags, stream, bytes(frames[offset + _HEAD.size : end]))
             except (struct.error, IndexError):
                 raise CallEnded("what the server sent is not HTTP/2") from None
-            at = end
-        del frames[:at]
+            offset = end
+        del frames[:offset]
         if self._replies:
             self._socket.settimeout(_REPLY_S_MAX)
             self._socket.sendall(self._replies)
@@ -207,7 +214,7 @@ class StreamCall:
             self._data += body[1 : len(body) - body[0]] if flags & _PADDED else body
         elif kind in {_HEADERS, _CONTINUATION}:
             if len(self.headers) > _HEADERS_BYTES_MAX:
-                raise CallEnded("the server sent headers without end")
+                raise CallEnded("the server's response headers are too large")
             self.headers += body
             self.has_headers = bool(flags & _END_HEADERS)
         elif kind == _WINDOW_UPDATE:
@@ -222,7 +229,7 @@ class StreamCall:
             if _NUMBER.unpack_from(body)[0] < _STREAM:
                 self._end = "the server takes no more calls on this connection"
         elif kind in {_RST_STREAM, _PUSH_PROMISE}:
-            self._end = "the server gave the call up"
+            self._end = "the server reset the call"
         if kind in {_DATA, _HEADERS} and flags & _END_STREAM:
             self._end = "the server ended the call"
 
@@ -245,7 +252,7 @@ def _frame(kind: int, flags: int, stream: int, body: bytes | bytearray) -> bytes
 
 
 def _literal(name: str, value: str) -> bytes:
-    """A header as it is: neither compressed nor to be remembered."""
+    """Encode a header as an HPACK literal, without Huffman coding or indexing."""
     return _LITERAL + _text(name) + _text(value)
 
 
@@ -257,7 +264,7 @@ def _text(text: str) -> bytes:
 
 
 def left_s(until_s: float) -> float:
-    """Return the seconds until a time of the monotonic clock; raises TimeoutError if there are none."""
+    """Return the seconds left until the monotonic time `until_s`. Raise TimeoutError if it has passed."""
     seconds = until_s - time.monotonic()
     if seconds <= 0:
         raise TimeoutError

@@ -1,4 +1,4 @@
-"""What is asked item by item: packed transfers, accounts to create, accounts to update."""
+"""The kinds of batch calls: packed transfers, accounts to create and accounts to update."""
 
 from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple
@@ -19,7 +19,7 @@ ODD: Final = "BATCH_LENGTH_ODD"
 
 
 class Method(NamedTuple):
-    """A call about accounts, and the field of its request that has the items."""
+    """An account RPC: its path, message types and the request field that holds the items."""
 
     path: str
     field: str
@@ -32,18 +32,18 @@ UPDATE: Final = Method(wire.UPDATE_ACCOUNTS, "updates", api.UpdateAccountsReques
 
 
 class PackedTransfers:
-    """A batch of n x 128 bytes; raises `InvalidItem` if it is empty, too long, or not whole records."""
+    """A batch of 128-byte records. Raises `InvalidItem` if it is empty, too long or ends in a partial record."""
 
     def __init__(self, packed: bytes | bytearray, texts: Collection[bytes] = ()) -> None:
-        count, rest = divmod(len(packed), RECORD_BYTES)
-        if rest:
+        count, remainder = divmod(len(packed), RECORD_BYTES)
+        if remainder:
             raise invalid(f"a packed batch of {len(packed)} bytes is not a multiple of {RECORD_BYTES}", reason=ODD)
         _require_count(count, "transfers")
         self._packed, self._texts = packed, texts
         self.ids: Sequence[bytes] = PackedIds(packed, RECORD_BYTES)
 
     async def ask(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> Answers:
-        """Post these; small batches go by the quickest way that there is."""
+        """Post the records with these indexes, over the fastest available connection if the batch is small."""
         packed = self._packed
         if len(items) != len(self.ids):
             packed = b"".join(packed[item * RECORD_BYTES : (item + 1) * RECORD_BYTES] for item in items)
@@ -51,12 +51,12 @@ class PackedTransfers:
         return post_answers(await endpoint.post(request, timeout_s))
 
     def chain_of(self, item: int) -> range:
-        """Return the legs of the item's chain."""
+        """Return the indexes of all legs of the item's chain."""
         return chain_of(self._packed, item)
 
 
 class AccountItems:
-    """Accounts to create, or updates of accounts."""
+    """A batch of accounts to create or of account updates."""
 
     def __init__(self, items: Sequence[account_pb2.Account | account_pb2.AccountUpdate], method: Method) -> None:
         _require_count(len(items), method.field)
@@ -64,15 +64,15 @@ class AccountItems:
         self.ids: Sequence[bytes] = [item.id for item in items]
 
     async def ask(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> Answers:
-        """Ask for these."""
-        path, field, asked, answered = self._method
-        these = [self._items[item] for item in items]
-        request = asked(**{field: these}, attempt=attempt).SerializeToString()
-        response = answered.FromString(await endpoint.call(path, request, timeout_s))
-        return account_answers(these, response.results, response.log_indexes)
+        """Send the accounts or updates with these indexes."""
+        path, field, request_type, response_type = self._method
+        selected = [self._items[item] for item in items]
+        request = request_type(**{field: selected}, attempt=attempt).SerializeToString()
+        response = response_type.FromString(await endpoint.call(path, request, timeout_s))
+        return account_answers(selected, response.results, response.log_indexes)
 
     def chain_of(self, item: int) -> range:
-        """Each item stands alone."""
+        """Return only the item itself, because account requests are never linked."""
         return range(item, item + 1)
 
 

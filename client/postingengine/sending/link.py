@@ -1,8 +1,9 @@
-"""Ports for the posts of Python clients: the messages of StreamTransfers, each behind its length.
+"""The blocking side of the binary transport, which carries length-prefixed StreamTransfers messages over TCP.
 
-gRPC takes most of what a lone post costs a router, so routers have such a port. Where one replica leads the whole
-cluster it has one too, and spares the way through the router. The stream's initial metadata tells of both. Nothing
-depends on them: the stream goes on until a connection is there, and again once it is lost, or where none can be made.
+gRPC accounts for most of a router's cost for a single post, so routers offer this transport on a separate port. If one
+replica leads the whole cluster, it offers the transport too, which saves the hop through the router. The gRPC stream's
+initial metadata announces both. The transport is only an optimization: posts use the gRPC stream whenever it is
+unavailable.
 """
 
 import socket
@@ -19,60 +20,58 @@ from typing import Final, NamedTuple, TypeVar
 from postingengine.sending.http2 import ANSWER_BYTES_MAX, CallEnded, left_s
 
 KEY: Final = "postingengine-link"
-"""Of the initial metadata: the port, and the cluster's id, with which both sides greet."""
+"""Metadata key for the router's binary transport port and the cluster id that both sides send as a greeting."""
 LEADERS_KEY: Final = "postingengine-leaders"
-"""Likewise: where replicas take posts while they lead, as host:port with commas between."""
+"""Metadata key for the comma-separated host:port addresses at which replicas accept posts while they lead."""
 POSTS_MIN: Final = 16
-"""Whoever posts less by one stream needs nothing quicker."""
+"""Number of posts on a stream after which the client tries a faster transport."""
 CONNECT_S_MAX: Final = 2.0
 PAUSE_S: Final = 60.0
-"""Where the port cannot be reached, or a connection is lost, posts go by the stream for so long."""
+"""How long posts use the gRPC stream after the router's binary transport fails."""
 LEADERS_CONNECT_S_MAX: Final = 0.5
-"""For all replicas together: there is a router if none can be reached."""
+"""Total timeout for connecting to any leader. It is short, because the router is the fallback."""
 LEADER_SILENT_S_MAX: Final = 0.15
-"""A leader that answers nothing for so long may have another one behind it. Routers find it: they are asked then, with
-the same ids."""
+"""A leader that does not respond for this long may have been replaced, so the post is retried through a router."""
 LEADERS_PAUSE_FIRST_S: Final = 1.0
 LEADERS_PAUSE_S_MAX: Final = 600.0
-"""Where no replica takes posts, or one was lost, they go through a router for so long: each time twice as long, until
-one has taken them for"""
+"""Longest pause before looking for a leader again. The pause doubles after each failure."""
 LEADERS_STEADY_S: Final = 10.0
-"""so long."""
+"""A leader connection that lasts this long resets the pause to its initial value."""
 _GREETING: Final = struct.Struct("<8sI32s")
 _MAGIC: Final = b"PE-LINK1"
 _ROUTER: Final = (1 << 32) - 1
 _LENGTH: Final = struct.Struct("<I")
 _RECEIVE_BYTES: Final = 1 << 16
 _LENGTH_IN_BYTE_MAX: Final = 126
-"""A header's value has its length before it: in a byte, or from 127 on in more. The top bit says: compressed."""
+"""Largest HPACK string length that fits in one byte. The top bit of that byte marks Huffman coding."""
 
 
 class Offer(NamedTuple):
-    """What a server tells of its port."""
+    """A server's announcement of its binary transport."""
 
     port: int
     greeting: bytes
     leaders: tuple[str, ...] = ()
-    """Where replicas take posts while they lead: host:port."""
+    """The host:port addresses at which replicas accept posts while they lead."""
 
 
 class LeadersPause:
-    """When to look for a leader again. Times are of one monotonic clock."""
+    """Exponential backoff for attempts to connect directly to a leader. All times use one monotonic clock."""
 
     def __init__(self) -> None:
-        """At once."""
+        """Allow the first attempt immediately."""
         self._until_s, self._found_s, self._next_s = 0.0, 0.0, LEADERS_PAUSE_FIRST_S
 
     def is_over(self, now_s: float) -> bool:
-        """Whether to look now."""
+        """Return whether the next attempt is due."""
         return now_s >= self._until_s
 
     def found(self, now_s: float) -> None:
-        """A leader takes posts."""
+        """Record that a leader accepted the connection."""
         self._found_s = now_s
 
     def begin(self, now_s: float) -> None:
-        """There is none, or it was lost."""
+        """Start a pause, because no leader was found or the connection was lost."""
         if self._found_s and now_s - self._found_s >= LEADERS_STEADY_S:
             self._next_s = LEADERS_PAUSE_FIRST_S
         self._until_s, self._found_s = now_s + self._next_s, 0.0
@@ -80,21 +79,26 @@ class LeadersPause:
 
 
 class LinkCall:
-    """A connection to the port. Used as `http2.StreamCall` is, by one thread at a time."""
+    """A blocking binary transport connection with the interface of `http2.StreamCall`.
+
+    Use it from one thread at a time.
+    """
 
     is_leaving = False
 
     def __init__(self, connection: socket.socket, greeting: bytes, until_s: float, *, is_leaders: bool = False) -> None:
-        """Greet on a new connection, which is the call's from now on; raises `CallEnded` or OSError, TimeoutError at a
-        time of the monotonic clock. is_leaders: it leads to a replica, not to a router."""
+        """Take ownership of `connection` and exchange greetings. `is_leaders` says that the peer is a replica.
+
+        Raises `CallEnded`, OSError, or TimeoutError at the monotonic time `until_s`.
+        """
         self._socket, self.is_leaders = connection, is_leaders
         self._data = bytearray()
-        """What does not make a whole message yet."""
-        connection.sendall(greeting)  # at once: a port that takes TLS as well waits for the first byte
+        """Received bytes that do not form a complete message yet."""
+        connection.sendall(greeting)  # Send first, because a port that also accepts TLS waits for the first byte.
         while len(self._data) < len(greeting):
             self._receive(until_s)
         if self._data != greeting:
-            raise CallEnded("another server answers there")
+            raise CallEnded("the server's greeting does not match this cluster")
         self._data.clear()
 
     def send(self, message: bytes, until_s: float) -> None:
@@ -103,21 +107,21 @@ class LinkCall:
         try:
             self._socket.sendall(_LENGTH.pack(len(message)) + message)
         except TimeoutError:
-            raise CallEnded("the server takes nothing in") from None
+            raise CallEnded("the server did not accept the request in time") from None
 
     def receive(self, until_s: float) -> bytes:
-        """Return the next message; raises as the constructor."""
+        """Wait for the next message and return it. Raises as the constructor does."""
         data = self._data
         while len(data) < _LENGTH.size or len(data) < (end := _LENGTH.size + _LENGTH.unpack_from(data)[0]):
             if len(data) > ANSWER_BYTES_MAX:
-                raise CallEnded("the server sent a message without end")
+                raise CallEnded("the server sent an oversized message")
             self._receive(until_s)
         message = bytes(data[_LENGTH.size : end])
         del data[:end]
         return message
 
     def look(self) -> None:
-        """Take in what came meanwhile, without waiting; raises `CallEnded` or OSError if the connection is lost."""
+        """Read pending input without blocking. Raise `CallEnded` or OSError if the connection is lost."""
         self._socket.settimeout(0)
         try:
             self._take(self._socket.recv(_RECEIVE_BYTES))
@@ -125,7 +129,7 @@ class LinkCall:
             return
 
     def close(self) -> None:
-        """Close the connection, of this process alone. Idempotent."""
+        """Close this process's copy of the socket. Idempotent."""
         self._socket.close()
 
     def _receive(self, until_s: float) -> None:
@@ -140,53 +144,55 @@ class LinkCall:
 
 Made = TypeVar("Made", socket.socket, LinkCall)
 Dial = Callable[[str, int, float], socket.socket]
-"""Connects to a port of a host, of the stream's own where none is named, within so many seconds."""
+"""A function that connects to (host, port, timeout in seconds). An empty host means the gRPC stream's host."""
 
 
 class Linking:
-    """The way from a stream to a link, and on to a leader's, made while posts go on. One thread at a time."""
+    """Upgrades a blocking stream to the router's binary transport, or to a leader's, in the background.
+
+    Use it from one thread at a time.
+    """
 
     def __init__(self, *, takes_leaders: bool = True) -> None:
-        """Nothing is offered yet. takes_leaders: whether to go to replicas that lead, or to routers only."""
+        """Start without an offer. `takes_leaders` says whether connections directly to a leader are allowed."""
         self._takes_leaders = takes_leaders
         self._offer: Offer | None = None
         self._posts = 0
         self._asked = Offer(0, b"")
-        """What is being connected to."""
+        """The offer for which a connection is being made."""
         self._coming: Future[LinkCall] | None = None
         self._resume_s, self._leaders_pause = 0.0, LeadersPause()
 
     def begin(self, headers: bytes) -> None:
-        """A stream has begun; `headers`: its initial metadata, packed as they came."""
+        """Start over for a new stream, reading the offer from its HPACK-encoded initial metadata."""
         self.end()
         self._offer, self._posts = offer_in(headers), 0
 
     def posted(self, dial: Dial, *, is_linked: bool) -> LinkCall | None:
-        """Another post went by the stream, or by a router's link; return the link to use from now on, if there is a
-        better one."""
+        """Count a post that went through a router, and return a faster connection if one has become ready."""
         if self._coming is not None:
             return self._come(self._coming) if self._coming.done() else None
-        if self._offer is not None and (wanted := self._wanted(self._offer, is_linked)) is not None:
+        if self._offer is not None and (upgrade := self._wanted(self._offer, is_linked)) is not None:
             self._posts += 1
             if self._posts >= POSTS_MIN:
-                self._asked, self._coming = wanted, connecting(partial(_best_link, wanted, dial))
+                self._asked, self._coming = upgrade, connecting(partial(_best_link, upgrade, dial))
         return None
 
     def lost(self, call: LinkCall) -> None:
-        """Leave links of its kind alone for a while."""
+        """Back off from this kind of connection, either to a leader or to a router."""
         if call.is_leaders:
             self._leaders_pause.begin(time.monotonic())
         else:
             self._resume_s = time.monotonic() + PAUSE_S
 
     def end(self) -> None:
-        """The stream has ended: nobody waits for a link any more."""
-        coming, self._coming, self._offer = self._coming, None, None
-        if coming is not None:
-            coming.add_done_callback(close_late)
+        """Forget the offer and discard any pending connection, because the stream has ended."""
+        pending, self._coming, self._offer = self._coming, None, None
+        if pending is not None:
+            pending.add_done_callback(close_late)
 
     def _wanted(self, offer: Offer, is_linked: bool) -> Offer | None:
-        """Return what of an offer would be better than what there is."""
+        """Return the parts of the offer that would improve on the current connection, or None."""
         now_s = time.monotonic()
         port = 0 if is_linked or now_s < self._resume_s else offer.port
         leaders = offer.leaders if self._takes_leaders and self._leaders_pause.is_over(now_s) else ()
@@ -205,56 +211,56 @@ class Linking:
 
 
 def offer_in(headers: bytes) -> Offer | None:
-    """Return what a server's initial metadata, as it came, tells of its ports; nothing where a proxy compressed it."""
+    """Parse the offer from HPACK-encoded initial metadata. Return None if it is absent or a proxy compressed it."""
     return offer_of(_value_in(headers, KEY), _value_in(headers, LEADERS_KEY))
 
 
 def offer_of(told: bytes, leaders: bytes = b"") -> Offer | None:
-    """Return what a server tells of its port under `KEY`, and under `LEADERS_KEY`; None if that is nothing."""
+    """Parse the metadata values of `PORT_KEY` and `LEADERS_KEY`. Return None if no port is offered."""
     port, _, cluster = told.partition(b" ")
     if not port.isdigit():
         return None
-    named = tuple(filter(None, leaders.decode("ascii", "replace").split(",")))
-    return Offer(int(port), _GREETING.pack(_MAGIC, _ROUTER, cluster), named)
+    leader_addresses = tuple(filter(None, leaders.decode("ascii", "replace").split(",")))
+    return Offer(int(port), _GREETING.pack(_MAGIC, _ROUTER, cluster), leader_addresses)
 
 
 def _value_in(headers: bytes, key: str) -> bytes:
-    """Return the plain value of a header; nothing if there is none."""
+    """Return the value of an uncompressed header, or empty bytes if there is none."""
     _, _, rest = headers.partition(key.encode())
     if not rest or rest[0] > _LENGTH_IN_BYTE_MAX + 1:
         return b""
-    length, at = rest[0], 1
+    length, offset = rest[0], 1
     if length > _LENGTH_IN_BYTE_MAX:
         for shift in (0, 7):
-            length += (rest[at] & 0x7F) << shift
-            at += 1
-            if rest[at - 1] < 0x80:
+            length += (rest[offset] & 0x7F) << shift
+            offset += 1
+            if rest[offset - 1] < 0x80:
                 break
-    return rest[at : at + length]
+    return rest[offset : offset + length]
 
 
 def connecting(connect: Callable[[], Made]) -> "Future[Made]":
-    """Connect in a thread of its own, as nothing bounds how long the name of a host may take."""
-    made: Future[Made] = Future()
+    """Run `connect` in a new thread and return its future, because name resolution has no timeout."""
+    future: Future[Made] = Future()
 
     def run() -> None:
         try:
-            made.set_result(connect())
+            future.set_result(connect())
         except BaseException as error:
-            made.set_exception(error)
+            future.set_exception(error)
 
     threading.Thread(target=run, name="posting-engine-connect", daemon=True).start()
-    return made
+    return future
 
 
 def close_late(made: "Future[Made]") -> None:
-    """Close what was connected when nobody waited for it any more."""
+    """Close a connection that completed after its caller stopped waiting."""
     if made.exception() is None:
         made.result().close()
 
 
 def _best_link(offer: Offer, dial: Dial) -> LinkCall:
-    """Ask one replica after the other, as only who leads greets; then the router."""
+    """Try each replica, of which only a leader sends the greeting, and then fall back to the router."""
     until_s = time.monotonic() + LEADERS_CONNECT_S_MAX
     for address in offer.leaders:
         host, _, port = address.rpartition(":")
@@ -264,7 +270,7 @@ def _best_link(offer: Offer, dial: Dial) -> LinkCall:
 
 
 def _greeted(offer: Offer, dial: Dial, host: str, port: int, timeout_s: float) -> LinkCall:
-    """Connect, and greet; raises `CallEnded` or OSError."""
+    """Connect and exchange greetings. Raise `CallEnded` or OSError on failure."""
     if not port:
         raise CallEnded("nothing else is offered")
     connection = dial(host, port, timeout_s)

@@ -1,4 +1,4 @@
-"""A connection to a router's port for posts, on an event loop: `stream.Stream` uses it as it does gRPC's call."""
+"""An asyncio connection for the binary transport, with the interface of a gRPC call so that `Stream` can use it."""
 
 import asyncio
 import ssl
@@ -11,39 +11,39 @@ from postingengine.sending.link import Offer
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY
 
 RECEIVED_BYTES: Final = 64 << 10
-"""Taken from the socket at once."""
+"""Size of the receive buffer."""
 LONE_BYTES_MAX: Final = 4096
-"""A larger message is in no such hurry that it cannot wait for the end of this pass of the loop."""
+"""Largest message that is written immediately. Larger messages wait for the end of the loop iteration."""
 _LENGTH: Final = struct.Struct("<I")
 _END: Final = _LENGTH.pack(0)
-"""A frame without a message: no more comes."""
+"""An empty frame, which marks the end of the requests."""
 
 
 class Host(NamedTuple):
-    """Where a client has reached a router."""
+    """The host name and TLS context with which the client reached a router."""
 
     name: str
     tls: ssl.SSLContext | None
     takes_leaders: bool = True
-    """Whether posts may go to a leader itself."""
+    """Whether posts may bypass the router and go directly to a leader."""
 
 
 class LinkConnection(asyncio.BufferedProtocol):
-    """One connection, made when its `initial_metadata` is asked for.
+    """A binary transport connection, which connects when `initial_metadata` is called.
 
-    It brings the buffer: by TLS, event loops would else have 256 KiB of memory mapped anew for each answer.
+    It supplies its own receive buffer, because with TLS the event loop would otherwise map 256 KiB for each response.
     """
 
     def __init__(self, host: Host, offer: Offer) -> None:
-        """Nothing is connected yet."""
+        """Create the protocol without connecting."""
         self._host, self._offer = host, offer
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._greeted: asyncio.Future[None] = self._loop.create_future()
         self._received = memoryview(bytearray(RECEIVED_BYTES))
-        """What came last."""
+        """The buffer into which the event loop reads."""
         self._data = bytearray()
-        """What does not make a whole message yet."""
+        """Received bytes that do not form a complete message yet."""
         self._messages: deque[bytes] = deque()
         self._arrival: asyncio.Future[None] | None = None
         self._is_lost = self._is_cancelled = False
@@ -57,10 +57,10 @@ class LinkConnection(asyncio.BufferedProtocol):
         """Whether `write` returns without waiting."""
         return self._has_room.is_set()
 
-    # -- as gRPC's call
+    # The interface of a gRPC streaming call.
 
     async def initial_metadata(self) -> tuple[tuple[str, str]]:
-        """Connect, and return once the server has greeted what a stream would tell; raises OSError."""
+        """Connect, exchange greetings, and return the metadata that a gRPC stream would send. May raise OSError."""
         await self._loop.create_connection(
             lambda: self,
             self._host.name,
@@ -72,8 +72,11 @@ class LinkConnection(asyncio.BufferedProtocol):
         return ((ACCEPTS_KEY, ACCEPTS),)
 
     async def write(self, message: bytes) -> None:
-        """Send a message: a small one by itself at once, others with those that follow in this pass of the loop, which
-        the server then logs together. Raises InvalidStateError where the connection is lost."""
+        """Send a message. Raise InvalidStateError if the connection is lost.
+
+        A small message is written at once if no other is pending. Other messages are written together at the end of the
+        loop iteration, so that the server logs them together.
+        """
         if not self._has_room.is_set():
             await self._has_room.wait()
         if self._is_lost or self._transport is None:
@@ -87,28 +90,28 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._unsent += (_LENGTH.pack(len(message)), message)
 
     async def read(self) -> bytes | None:
-        """Return the next message; None at the end."""
+        """Return the next message, or None after the connection has ended."""
         while not self._messages and not self._is_lost:
             self._arrival = self._loop.create_future()
             await self._arrival
         return self._messages.popleft() if self._messages else None
 
     async def done_writing(self) -> None:
-        """Say that no more comes."""
+        """Flush pending messages and send the end marker."""
         self._send()
         if self._transport is not None:
             self._transport.write(_END)
 
     def cancel(self) -> None:
-        """Disconnect, also where the connection is only coming."""
+        """Abort the connection, even if it is still being established."""
         self._is_cancelled = True
         if self._transport is not None:
             self._transport.abort()
 
-    # -- called by the loop
+    # Callbacks from the event loop.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See `asyncio.BaseProtocol`."""
+        """Send the greeting, or abort if the connection was cancelled while connecting."""
         self._transport = cast(asyncio.Transport, transport)
         if self._is_cancelled:
             self._transport.abort()
@@ -116,7 +119,7 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._transport.write(self._offer.greeting)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """See `asyncio.BaseProtocol`."""
+        """Wake all readers and writers, and fail a pending greeting."""
         self._is_lost = True
         self._has_room.set()
         self._wake()
@@ -124,45 +127,45 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._greeted.set_exception(exc or ConnectionResetError("the server closed the connection"))
 
     def pause_writing(self) -> None:
-        """See `asyncio.BaseProtocol`."""
+        """Block writers, because the send buffer is full."""
         self._has_room.clear()
 
     def resume_writing(self) -> None:
-        """See `asyncio.BaseProtocol`."""
+        """Unblock writers."""
         self._has_room.set()
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """See `asyncio.BufferedProtocol`."""
+        """Return the receive buffer."""
         return self._received
 
     def buffer_updated(self, nbytes: int) -> None:
-        """See `asyncio.BufferedProtocol`."""
+        """Process `nbytes` newly received bytes."""
         self._data += self._received[:nbytes]
         if self._greeted.done() or self._greet():
             self._take_messages()
             self._wake()
 
     def _send(self) -> None:
-        """Send what was written in this pass."""
+        """Write the messages that were queued in this loop iteration."""
         unsent, self._unsent = self._unsent, []
         if unsent and self._transport is not None:
             self._transport.writelines(unsent)
 
     def _take_messages(self) -> None:
-        at = 0
-        while len(self._data) - at >= _LENGTH.size:
-            end = at + _LENGTH.size + _LENGTH.unpack_from(self._data, at)[0]
-            if end - at > ANSWER_BYTES_MAX:
+        offset = 0
+        while len(self._data) - offset >= _LENGTH.size:
+            end = offset + _LENGTH.size + _LENGTH.unpack_from(self._data, offset)[0]
+            if end - offset > ANSWER_BYTES_MAX:
                 self.cancel()
             if len(self._data) < end:
                 break
-            self._messages.append(bytes(self._data[at + _LENGTH.size : end]))
+            self._messages.append(bytes(self._data[offset + _LENGTH.size : end]))
             self._unanswered -= 1
-            at = end
-        del self._data[:at]
+            offset = end
+        del self._data[:offset]
 
     def _greet(self) -> bool:
-        """Whether the server has greeted, and as it should."""
+        """Consume the server's greeting and return whether it is complete and valid. Abort if it is invalid."""
         greeting = self._offer.greeting
         if len(self._data) < len(greeting):
             return False

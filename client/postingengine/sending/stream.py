@@ -1,9 +1,9 @@
-"""One open StreamTransfers call that takes a server's posts: each is a message either way, not a call.
+"""Sends batches as messages on one long-lived StreamTransfers call instead of as separate calls.
 
-A unary call passes through several of gRPC's threads on both sides, which is most of what a single post takes. Nothing
-depends on the stream: until the server has said that it takes batches with a time of their own, and once anything is
-wrong with it, posts go by unary calls. What it leaves unanswered has an outcome that is unknown, as behind any broken
-call, and is asked again with the same ids.
+A unary call passes through several gRPC threads on both sides, which is most of the latency of a single post. The
+stream is only an optimization: posts use unary calls until the server announces per-batch timeouts, and after any
+stream failure. Batches that a failed stream leaves without a response have an unknown outcome, and are retried with the
+same ids.
 """
 
 import asyncio
@@ -30,22 +30,22 @@ from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTr
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY, numbered_request
 
 REQUEST_BYTES_MAX: Final = 128 << 10
-"""A larger request goes by a call of its own: on a stream, those behind it would wait until it has arrived."""
+"""Larger requests use a unary call, because they would delay the messages after them on the stream."""
 OPEN_S_MAX: Final = 5.0
-"""A server that has not said by then what it takes is an older one."""
+"""Timeout for the server's initial metadata. A server that sends none is an older release."""
 SILENT_S_MAX: Final = 1.0
-"""A stream that has answered nothing for so long when a batch's time is over is left."""
+"""If a batch times out and the stream has had no response for this long, the stream is closed."""
 CLOSE_S_MAX: Final = 0.5
 
 LATE: Final = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came in time")
 
 TakePart: TypeAlias = Callable[[PostTransfersResponse], None]
-"""Takes the results of some of a batch's transfers: those that are not there yet have outcome 0."""
+"""A callback for partial results of a batch. Transfers that are still pending have outcome 0."""
 StreamCall: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes] | LinkConnection"
 
 
 class NotAnswered(Exception):
-    """A batch has no answer; `told` says why, as a failed call would."""
+    """Raised when an attempt gets no usable response. `status` gives the reason."""
 
     def __init__(self, told: Told) -> None:
         super().__init__(told.message)
@@ -53,56 +53,60 @@ class NotAnswered(Exception):
 
 
 class Stream:
-    """A call from its beginning to its end. Lives on one event loop."""
+    """One posting stream, over gRPC or the binary transport. Use it only on its event loop."""
 
     def __init__(self, call: StreamCall, host: Host | None = None, *, patience_s: float | None = None) -> None:
-        """Open it in the background. `host`: where its server is, if posts may go by a link to it once there is one.
-        `patience_s`: how long it may answer nothing while batches wait; None: as long as they wait."""
+        """Open the stream in the background.
+
+        `host` enables the upgrade to the binary transport. `stall_timeout_s` ends the stream if pending batches get no
+        response for that long. With None, only the batches' own timeouts apply.
+        """
         self._loop = asyncio.get_running_loop()
         self._host, self._patience_s = host, patience_s
         self._ways: Ways | None = None
         self._call = call
         self.is_ready = self.has_answered = False
-        """Whether posts may go by it; whether any was answered."""
+        """Whether the stream accepts posts, and whether it has returned any response."""
         self.ended_s: float | None = None
-        """When it ended, on the loop's clock."""
+        """Event loop time at which the stream ended, or None while it is open."""
         self._waiting: dict[int, asyncio.Future[PostTransfersResponse]] = {}
-        """By number: the batches without an answer yet."""
+        """Futures of the batches that await a response, by batch number."""
         self._takes_part: dict[int, TakePart] = {}
-        """By number, for some of them."""
+        """Callbacks for partial results, by batch number."""
         self._until_s: dict[int, float] = {}
-        """By number, on the loop's clock: when their time is over."""
+        """Deadlines on the event loop's clock, by batch number."""
         self._timer: asyncio.TimerHandle | None = None
-        """Set for the first of these times, or sooner: a timer for each batch would cost several times as much."""
+        """One timer for the earliest deadline, because a timer per batch would cost several times as much."""
         self._unsent: dict[int, bytes] = {}
-        """By number: the messages of batches that still wait, behind the one that is being written."""
+        """Messages that are waiting to be written, by batch number."""
         self._writer: asyncio.Task[None] | None = None
-        """Writes them, one at a time as gRPC takes them. A caller who did so could leave only by ending the call."""
+        """The task that writes the messages. Callers do not write, because cancelling a write would end the call."""
         self._number = 0
         self._silent_since_s: float | None = None
-        """When the first batch was given to it after the last answer."""
+        """Time of the first post since the last response."""
         self._running = self._loop.create_task(self._run())
 
     async def post(
         self, request: bytes, timeout_s: float, traceparent: str = "", take_part: TakePart | None = None
     ) -> PostTransfersResponse:
-        """Send a serialised PostTransfersRequest and return its answer; raises `NotAnswered`.
+        """Send a serialized `PostTransfersRequest` and return its response. Raise `NotAnswered` if it fails.
 
-        take_part: called with results that come before the others."""
-        way = None if self._ways is None else self._ways.best(self._number)
-        if way is not None:
-            return await way.post(request, timeout_s, traceparent, take_part)
+        `take_part` is called with partial results that arrive before the full response.
+        """
+        faster_stream = None if self._ways is None else self._ways.best(self._number)
+        if faster_stream is not None:
+            return await faster_stream.post(request, timeout_s, traceparent, take_part)
         self._number = number = self._number + 1
-        answered = self._waiting[number] = self._loop.create_future()
+        future = self._waiting[number] = self._loop.create_future()
         if take_part is not None:
             self._takes_part[number] = take_part
         now_s = self._loop.time()
         if self._silent_since_s is None:
             self._silent_since_s = now_s
         self._until_s[number] = until_s = now_s + timeout_s
-        look_s = until_s if self._patience_s is None else min(until_s, now_s + self._patience_s)
-        if self._timer is None or look_s < self._timer.when():
-            self._look_at(look_s)
+        check_s = until_s if self._patience_s is None else min(until_s, now_s + self._patience_s)
+        if self._timer is None or check_s < self._timer.when():
+            self._look_at(check_s)
         try:
             timeout_ms = max(int(timeout_s * 1000), 1)
             in_parts = take_part is not None
@@ -112,7 +116,7 @@ class Stream:
             else:
                 self._unsent[number] = message
                 self._writer = self._writer or self._loop.create_task(self._write_unsent())
-            response: PostTransfersResponse = await answered
+            response: PostTransfersResponse = await future
             return response
         finally:
             del self._waiting[number], self._until_s[number]
@@ -120,7 +124,7 @@ class Stream:
             self._takes_part.pop(number, None)
 
     async def close(self) -> None:
-        """Say that no more comes, and give the server a moment to end it. Idempotent."""
+        """Signal the end of the requests, and wait briefly for the server to end the stream. Idempotent."""
         if self._ways is not None:
             await self._ways.close()
         if self.is_ready:
@@ -143,55 +147,56 @@ class Stream:
             self._writer = None
 
     async def _write(self, message: bytes) -> None:
-        """Write a message; if that fails, the stream ends, and the answer's future says so."""
+        """Write a message. A failure ends the stream, which fails all pending batches."""
         try:
             await self._call.write(message)
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
-            self.end("it was given up")  # gRPC says so of a call that was cancelled here
+            self.end("it was given up")  # gRPC raises this if the client cancelled the call.
         except Exception as error:
-            self.end(f"it took no message: {error}")
+            self.end(f"a write failed: {error}")
 
     async def _run(self) -> None:
-        """Wait until the server takes batches, then hand on its answers, to the end."""
-        why = "the server ended it"
+        """Wait for the server's initial metadata, and then dispatch responses until the stream ends."""
+        reason = "the server ended it"
         try:
             async with asyncio.timeout(OPEN_S_MAX):
-                told = dict(await self._call.initial_metadata() or ())
-            if self.ended_s is None and told.get(ACCEPTS_KEY) == ACCEPTS:
+                metadata = dict(await self._call.initial_metadata() or ())
+            if self.ended_s is None and metadata.get(ACCEPTS_KEY) == ACCEPTS:
                 self.is_ready = True
-                offer = offer_of(*(str(told.get(key, "")).encode() for key in (KEY, LEADERS_KEY)))
+                offer = offer_of(*(str(metadata.get(key, "")).encode() for key in (KEY, LEADERS_KEY)))
                 if offer is not None and self._host is not None:
                     self._ways = Ways(self._host, offer)
                 await self._hand_on()
         except grpc.aio.AioRpcError as error:
-            why = f"{error.code().name}: {error.details()}"
+            reason = f"{error.code().name}: {error.details()}"
         except Exception as error:
-            why = f"{type(error).__name__}: {error}"
+            reason = f"{type(error).__name__}: {error}"
         finally:
-            self.end(why)
+            self.end(reason)
 
     async def _hand_on(self) -> None:
-        while isinstance(answer := await self._call.read(), bytes):  # else gRPC's mark of the end
-            self._take(StreamTransfersResponse.FromString(answer))
+        # Anything but bytes is gRPC's end-of-stream marker.
+        while isinstance(response := await self._call.read(), bytes):
+            self._take(StreamTransfersResponse.FromString(response))
 
     def _take(self, answer: StreamTransfersResponse) -> None:
-        """Hand an answer to who waits for it; nobody does if it is late."""
+        """Deliver a response to its batch's future, or drop it if the batch has timed out."""
         self.has_answered, self._silent_since_s = True, None
-        answered = self._waiting.get(answer.batch_number)
-        if answered is None or answered.done():
+        future = self._waiting.get(answer.batch_number)
+        if future is None or future.done():
             return
         if answer.rest_follows:
             self._takes_part[answer.batch_number](answer.results)
         elif answer.WhichOneof("answer") == "results":
-            answered.set_result(answer.results)
+            future.set_result(answer.results)
         else:
-            answered.set_exception(NotAnswered(told_by(answer.fault)))
+            future.set_exception(NotAnswered(told_by(answer.fault)))
 
     def _look_at(self, when_s: float) -> None:
-        """Look for batches whose time is over then, not later."""
+        """Schedule the next deadline check for `when_s`."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_at(when_s, self._look)
@@ -210,15 +215,15 @@ class Stream:
         return None
 
     def _give_up(self, number: int) -> None:
-        """A batch's time is over."""
-        answered, since_s = self._waiting[number], self._silent_since_s
-        if not answered.done():
-            answered.set_exception(NotAnswered(LATE))
+        """Fail a batch that has timed out, and end the stream if it is unresponsive."""
+        future, since_s = self._waiting[number], self._silent_since_s
+        if not future.done():
+            future.set_exception(NotAnswered(LATE))
         if since_s is not None and self._loop.time() - since_s >= SILENT_S_MAX:
             self.end("it did not answer")
 
     def end(self, why: str) -> None:
-        """Whoever waits has no answer; idempotent."""
+        """End the stream and fail all pending batches. Idempotent."""
         if self.ended_s is not None:
             return
         self.is_ready, self.ended_s = False, self._loop.time()
@@ -229,39 +234,38 @@ class Stream:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        told = Told(grpc.StatusCode.UNAVAILABLE, f"the stream of posts ended before the answer: {why}")
-        for answered in self._waiting.values():
-            if not answered.done():
-                answered.set_exception(NotAnswered(told))
+        status = Told(grpc.StatusCode.UNAVAILABLE, f"the stream of posts ended before the answer: {why}")
+        for future in self._waiting.values():
+            if not future.done():
+                future.set_exception(NotAnswered(status))
 
 
-# What an event loop's posts take instead of a stream of gRPC: its router's port for links, then that of a leader.
-#
-# Each is connected to in the background, once there are posts enough, and left for the next best once it ends.
+# Faster transports for the asyncio client: first the router's binary transport, then a leader's. Each is connected in
+# the background after enough posts, and the client falls back if it ends.
 
 IDLE_S_MAX: Final = 10.0
-"""After so long a pause a link is made anew: unlike gRPC's connections, nobody pings it."""
+"""A binary transport connection that was idle for this long is replaced, because it has no keepalive pings."""
 
 
 class Ways:
-    """The links beside one stream. Lives on its event loop."""
+    """Manages the binary transport connections that replace one gRPC stream. Use it only on the event loop."""
 
     def __init__(self, host: Host, offer: Offer) -> None:
         self._host, self._offer = host, offer
         self._loop = asyncio.get_running_loop()
         self._used: Stream | None = None
         self._is_leaders = False
-        """Whether what is used leads to a replica."""
+        """Whether the active connection goes directly to a replica."""
         self._coming: Stream | None = None
-        """A leader's, perhaps: not ready yet."""
+        """A connection that is being opened to a possible leader."""
         self._tried = 0
-        """How many of the replicas have not answered as leaders since one was last looked for."""
+        """Number of replicas that have been tried in the current search for a leader."""
         self._used_s = self._no_link_until_s = 0.0
         self._leaders_pause = LeadersPause()
         self._closing: set[asyncio.Task[None]] = set()
 
     def best(self, posts: int) -> Stream | None:
-        """Return the way for the next post, if there is a better one than the stream, by which so many went."""
+        """Return a faster stream for the next post, or None. `posts` counts the posts on the gRPC stream so far."""
         now_s = self._loop.time()
         if self._used is None:
             if posts >= POSTS_MIN and now_s >= self._no_link_until_s:
@@ -282,18 +286,18 @@ class Ways:
         return self._used
 
     async def close(self) -> None:
-        """Let go of all, as `Stream.close`."""
-        for one in (self._used, self._coming):
-            if one is not None:
-                await one.close()
+        """Close all connections gracefully, as `Stream.close` does."""
+        for stream in (self._used, self._coming):
+            if stream is not None:
+                await stream.close()
         if self._closing:
             await asyncio.wait(self._closing)
 
     def end(self, why: str) -> None:
-        """Disconnect."""
-        for one in (self._used, self._coming):
-            if one is not None:
-                one.end(why)
+        """End all connections immediately."""
+        for stream in (self._used, self._coming):
+            if stream is not None:
+                stream.end(why)
 
     def _open(self, host: Host, port: int, *, is_leaders: bool = False) -> Stream:
         connection = LinkConnection(host, self._offer._replace(port=port))
@@ -307,20 +311,20 @@ class Ways:
             self._no_link_until_s = now_s + PAUSE_S
 
     def _look_for_leader(self, now_s: float) -> None:
-        """Ask one replica after the other: only who leads greets."""
-        coming = self._coming
-        if coming is None:
+        """Advance the search for a leader, trying one replica at a time. Only a leader sends the greeting."""
+        candidate = self._coming
+        if candidate is None:
             if self._leaders_pause.is_over(now_s):
                 name, _, port = self._offer.leaders[self._tried].rpartition(":")
                 self._coming = self._open(self._host._replace(name=name.strip("[]")), int(port), is_leaders=True)
-        elif coming.is_ready:
+        elif candidate.is_ready:
             if self._used is not None:
                 closing = self._loop.create_task(self._used.close())
                 self._closing.add(closing)
                 closing.add_done_callback(self._closing.discard)
-            self._used, self._is_leaders, self._coming, self._tried = coming, True, None, 0
+            self._used, self._is_leaders, self._coming, self._tried = candidate, True, None, 0
             self._leaders_pause.found(now_s)
-        elif coming.ended_s is not None:
+        elif candidate.ended_s is not None:
             self._coming, self._tried = None, self._tried + 1
             if self._tried == len(self._offer.leaders):
                 self._tried = 0
