@@ -1,14 +1,16 @@
-"""The contracts' own tool: generate their Python code, and check that code, style and compatibility are in order.
+"""Generates the Python code for the protobuf contracts, and checks their style and compatibility.
 
-There are two: the public one, `postingengine.v1`, whose code the client ships, and what nodes and routers say among
-themselves, `engine.peer.v1`, whose code is the engine's own.
+There are two contracts. `postingengine.v1` is public, and its code ships with the client. `engine.peer.v1` is internal
+to nodes and routers. Run `python proto/contract.py COMMAND` with one of these commands:
 
-`python proto/contract.py generate` writes `client/postingengine/v1` and `engine/peer/v1`. `check` fails if that code is
-not current, if buf's lint rules are not met, or if a contract breaks the one in `proto/baseline.binpb`. `baseline`
-accepts today's contracts as the ones that later changes must not break. `export` writes the public contract with all
-that it imports to `.build/contract`, for the code generators of other languages. All of it works offline: what they
-import from Google comes with googleapis-common-protos, and buf is given the compiled contracts instead of fetching
-anything.
+- `generate` writes `client/postingengine/v1` and `engine/peer/v1`.
+- `check` fails if that code is out of date, buf's lint rules are violated, or a contract is incompatible with
+  `proto/baseline.binpb`.
+- `baseline` records the current contracts as the baseline that later changes must not break.
+- `export` writes the public contract and its imports to `.build/contract`, for other languages' generators.
+
+All commands work offline, because the Google imports come from googleapis-common-protos and buf is given compiled
+descriptors.
 """
 
 import re
@@ -34,38 +36,44 @@ ROOT: Final = PROTO.parent
 PACKAGE: Final = Path("postingengine/v1")
 PEER_PACKAGE: Final = Path("engine/peer/v1")
 HOMES: Final = {PACKAGE: Path("client"), PEER_PACKAGE: Path()}
-"""Below which folder of the repository the code of each package lies."""
+"""The repository folder under which each package's generated code is written."""
 IMPORTED: Final = (Path("google/rpc/status.proto"), Path("google/rpc/error_details.proto"))
-"""Of these: the messages of faults, and of their details."""
+"""The Google files that define faults and their details, which `export` includes."""
 EXPORTED: Final = ROOT / ".build" / "contract"
 BASELINE: Final = PROTO / "baseline.binpb"
 GOOGLE: Final = Path(status_pb2.__file__).resolve().parents[2]
-"""Where googleapis-common-protos puts google/rpc/status.proto."""
+"""The include folder in which googleapis-common-protos installs google/rpc/status.proto."""
 OUTCOMES: Final = "outcomes.py"
 GENERATED: Final = ("*_pb2.py", "*_pb2.pyi", "*_pb2_grpc.py", "*_pb2_grpc.pyi", OUTCOMES)
 BUF_SECONDS_MAX: Final = 60
 NEEDED_RUNTIME: Final = re.compile(r"(?<=_runtime_version\.Domain\.PUBLIC,\n)    \d+,\n    \d+,\n    \d+,\n")
 RUNTIME_MIN: Final = "    6,\n    31,\n    1,\n"
-"""The oldest protobuf that services may have. Protoc asks for its own version or a newer one, though what it writes of
-contracts such as ours is for older ones, too: `tests/install` tries it with this one."""
+"""The oldest protobuf runtime that the client supports, written into the generated version check.
+
+protoc demands its own version, although its output for these contracts also works on older runtimes. `tests/install`
+verifies this version.
+"""
 
 
 OUTCOME_HEAD: Final = '''\
-"""How a request ended. Generated from the contract by proto/contract.py: do not edit."""
+"""The outcomes of requests. Generated from the contract by proto/contract.py: do not edit."""
 
 from enum import IntEnum
 
 
 class Outcome(IntEnum):
-    """The deterministic, replicated, final answer for an id. The number says the class: 1-9 it took effect; 10-39 its
-    id is already taken by another body; 40-59 refused by the request; 60-99 by an account; 100-129 by the reservation
-    or transfer that it follows; 130-149 by its chain; 150-199 account commands."""
+    """The permanent outcome of a request. A retry with the same id and fields returns the same outcome.
+
+    The number gives the class: 1-9 success; 10-39 the id was already used with different fields; 40-59 refused because
+    of the request; 60-99 because of an account; 100-129 because of the original reservation or transfer; 130-149
+    because of the chain; 150-199 refusals of account commands.
+    """
 
 '''
 OUTCOME_TAIL: Final = '''
     @classmethod
     def _missing_(cls, value: object) -> "Outcome | None":
-        """Outcomes are appended: a newer engine's is a member by its number, `OUTCOME_<number>`."""
+        """Create a member `OUTCOME_<number>` for an outcome that a newer engine added."""
         if not isinstance(value, int) or not 0 <= value <= 0xFFFF:
             return None
         member = int.__new__(cls, value)
@@ -73,17 +81,17 @@ OUTCOME_TAIL: Final = '''
         return cls._value2member_map_.setdefault(value, member)  # type: ignore[return-value]
 
     def __reduce_ex__(self, _: object) -> tuple[type, tuple[int]]:
-        """Let other processes read it by its number: they may not have met a newer engine's."""
+        """Pickle the member by number, because another process may not know a newer engine's outcomes."""
         return type(self), (self.value,)
 '''
 
 
 class ContractError(Exception):
-    """One sentence, or a tool's own lines, that say what is wrong with the contract."""
+    """Raised if a contract fails to compile or fails a check. The message may be a tool's output."""
 
 
 def protoc(contract: Path, *options: str) -> None:
-    """Run protoc over every .proto file below `contract`; raise `ContractError` with its lines if it refuses."""
+    """Run protoc on all contract files. Raise `ContractError` with its output if it fails."""
     compile_files(contract, tuple(HOMES), *options)
 
 
@@ -95,14 +103,14 @@ def compile_files(contract: Path, packages: tuple[Path, ...], *options: str) -> 
 
 
 def run(command: list[str]) -> None:
-    """Run one tool to its end; raise `ContractError` with its lines if it fails."""
+    """Run a tool to completion. Raise `ContractError` with its output if it fails."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=BUF_SECONDS_MAX, check=False)
     if done.returncode:
         raise ContractError((done.stdout + done.stderr).strip())
 
 
 def image(contract: Path, folder: Path) -> Path:
-    """Compile the contract with all that it imports into one file that buf reads; return its path."""
+    """Compile the contracts and their imports into one descriptor set for buf, and return its path."""
     path = folder / "image.binpb"
     protoc(contract, "--include_imports", "--include_source_info", f"--descriptor_set_out={path}")
     return path
@@ -112,7 +120,7 @@ def generate(contract: Path, root: Path) -> None:
     """Write the Python code of the contracts below `root`, replacing what was generated there before."""
     files = list(descriptors(contract))
     for package, home in HOMES.items():
-        generate_package(contract, package, root / home, [one for one in files if is_of(one, package)])
+        generate_package(contract, package, root / home, [file for file in files if is_of(file, package)])
 
 
 def generate_package(contract: Path, package: Path, home: Path, files: list[FileDescriptorProto]) -> None:
@@ -136,12 +144,12 @@ def generate_package(contract: Path, package: Path, home: Path, files: list[File
 
 
 def is_of(file: FileDescriptorProto, package: Path) -> bool:
-    """Whether a compiled file belongs to a package."""
+    """Return whether a compiled file belongs to the package."""
     return file.name.startswith(f"{package.as_posix()}/")
 
 
 def generated(target: Path) -> list[Path]:
-    """Return the generated files in a folder, by name."""
+    """Return the generated files in a folder, sorted by name."""
     return sorted(path for pattern in GENERATED for path in target.glob(pattern))
 
 
@@ -150,38 +158,38 @@ def stale(contract: Path, root: Path) -> list[str]:
     with tempfile.TemporaryDirectory() as folder:
         generate(contract, Path(folder))
         fresh = contents(Path(folder))
-    found = contents(root)
-    return sorted(name for name in fresh.keys() | found.keys() if fresh.get(name) != found.get(name))
+    current = contents(root)
+    return sorted(name for name in fresh.keys() | current.keys() if fresh.get(name) != current.get(name))
 
 
 def contents(root: Path) -> dict[str, bytes]:
-    """Return what is generated below `root`, by file name."""
+    """Return the contents of the generated files below `root`, by file name."""
     return {
         path.name: path.read_bytes() for package, home in HOMES.items() for path in generated(root / home / package)
     }
 
 
 def buf(*arguments: str) -> None:
-    """Run buf under our rules on the files of our packages; raise `ContractError` with its lines if any is broken."""
+    """Run buf on both packages with `buf.yaml`. Raise `ContractError` with its output if a rule is violated."""
     binary = Path(sys.executable).parent / "buf"
-    paths = [word for package in HOMES for word in ("--path", str(package.parent))]
+    paths = [argument for package in HOMES for argument in ("--path", str(package.parent))]
     run([str(binary), *arguments, "--config", str(PROTO / "buf.yaml"), *paths])
 
 
 def lint(contract: Path) -> None:
-    """Hold the contract to buf's lint rules."""
+    """Check the contracts against buf's lint rules."""
     with tempfile.TemporaryDirectory() as folder:
         buf("lint", str(image(contract, Path(folder))))
 
 
 def breaking(contract: Path, baseline: Path = BASELINE) -> None:
-    """Hold the contract to what `baseline` promises: nothing that is there may vanish or change its meaning."""
+    """Check that the contracts are backward compatible with `baseline`."""
     with tempfile.TemporaryDirectory() as folder:
         buf("breaking", str(image(contract, Path(folder))), "--against", str(baseline))
 
 
 def write_baseline(contract: Path, baseline: Path = BASELINE) -> None:
-    """Accept the contract as it is: later ones must not break it."""
+    """Record the current contracts as the compatibility baseline."""
     protoc(contract, "--include_imports", f"--descriptor_set_out={baseline}")
 
 
@@ -193,12 +201,12 @@ def descriptors(contract: Path) -> Iterator[FileDescriptorProto]:
 
 
 def stub_path(file: FileDescriptorProto) -> str:
-    """Return where protoc puts the code of a file's services; it writes one for files without any too."""
+    """Return the path of the gRPC module that protoc writes for a file, even if the file has no services."""
     return file.name.removesuffix(".proto") + "_pb2_grpc.py"
 
 
 def stub_types(file: FileDescriptorProto, package: Path) -> str:
-    """Return the types of a file's services, which protoc leaves out: for asyncio servicers, and both sorts of stub."""
+    """Return the `.pyi` source for a file's servicers and stubs, which protoc does not generate."""
     module = f"{Path(file.name).stem}_pb2"
     head = [
         "# Generated from the contract by proto/contract.py: do not edit.",
@@ -215,7 +223,7 @@ def stub_types(file: FileDescriptorProto, package: Path) -> str:
 
 
 def service_types(service: ServiceDescriptorProto) -> list[str]:
-    """Return the lines for one service: stub, asyncio stub, servicer and its registration."""
+    """Return the `.pyi` lines for one service: its stub, asyncio stub, servicer and registration function."""
     name = service.name
     return [
         f"class {name}Stub:",
@@ -248,12 +256,12 @@ def callable_type(method: MethodDescriptorProto) -> str:
 def servicer_method(method: MethodDescriptorProto) -> list[str]:
     """Return the lines for one method of an asyncio servicer."""
     request, response = message(method.input_type), message(method.output_type)
-    given = f"request_iterator: AsyncIterator[{request}]" if method.client_streaming else f"request: {request}"
-    answer = f"AsyncIterator[{response}]" if method.server_streaming else f"Awaitable[{response}]"
+    parameter = f"request_iterator: AsyncIterator[{request}]" if method.client_streaming else f"request: {request}"
+    return_type = f"AsyncIterator[{response}]" if method.server_streaming else f"Awaitable[{response}]"
     return [
         f"    def {method.name}(",
-        f"        self, {given}, context: grpc.aio.ServicerContext[{request}, {response}]",
-        f"    ) -> {answer}: ...",
+        f"        self, {parameter}, context: grpc.aio.ServicerContext[{request}, {response}]",
+        f"    ) -> {return_type}: ...",
     ]
 
 
@@ -263,33 +271,33 @@ def message(type_name: str) -> str:
 
 
 def documented_enums(file: FileDescriptorProto) -> Iterator[tuple[EnumDescriptorProto, dict[int, str]]]:
-    """Yield the enums of a file, each with the comments of its values by their place."""
-    ours, values = FileDescriptorProto.ENUM_TYPE_FIELD_NUMBER, EnumDescriptorProto.VALUE_FIELD_NUMBER
+    """Yield each enum of a file with the comments of its values, by value index."""
+    enum_field, value_field = FileDescriptorProto.ENUM_TYPE_FIELD_NUMBER, EnumDescriptorProto.VALUE_FIELD_NUMBER
     for number, enum in enumerate(file.enum_type):
         yield (
             enum,
             {
-                place.path[3]: place.leading_comments.strip()
-                for place in file.source_code_info.location
-                if list(place.path[:3]) == [ours, number, values] and len(place.path) == 4
+                location.path[3]: location.leading_comments.strip()
+                for location in file.source_code_info.location
+                if list(location.path[:3]) == [enum_field, number, value_field] and len(location.path) == 4
             },
         )
 
 
 def outcome_module(enum: EnumDescriptorProto, comments: dict[int, str]) -> str:
-    """Return the outcomes as a Python enum, without the prefix that protobuf needs."""
+    """Return the source of the Python `Outcome` enum, without protobuf's `OUTCOME_` prefix."""
     lines = OUTCOME_HEAD.splitlines()
-    for place, value in enumerate(enum.value):
-        told = " ".join(comments[place].split())
-        lines += [f"    {value.name.removeprefix('OUTCOME_')} = {value.number}", f'    """{told}"""']
+    for index, value in enumerate(enum.value):
+        comment = " ".join(comments[index].split())
+        lines += [f"    {value.name.removeprefix('OUTCOME_')} = {value.number}", f'    """{comment}"""']
     return "\n".join([*lines, *OUTCOME_TAIL.splitlines(), ""])
 
 
 def export(contract: Path, folder: Path) -> None:
-    """Write the public contract, whole: protoc needs no other include path. What was in the folder goes."""
+    """Replace the contents of `folder` with the public contract and all the files that it imports."""
     shutil.rmtree(folder, ignore_errors=True)
-    wanted = [path.relative_to(contract) for path in (contract / PACKAGE).glob("*.proto")]
-    for source, names in ((contract, wanted), (GOOGLE, IMPORTED)):
+    public_files = [path.relative_to(contract) for path in (contract / PACKAGE).glob("*.proto")]
+    for source, names in ((contract, public_files), (GOOGLE, IMPORTED)):
         for name in names:
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(source / name, folder / name)
@@ -297,7 +305,7 @@ def export(contract: Path, folder: Path) -> None:
 
 
 def check() -> None:
-    """Do all checks; raise `ContractError` at the first that fails."""
+    """Run all checks, and raise `ContractError` at the first failure."""
     names = stale(PROTO, ROOT)
     if names:
         raise ContractError(f"The generated code is not current ({', '.join(names)}): run 'make proto'.")
@@ -314,7 +322,7 @@ COMMANDS: Final[dict[str, Callable[[], None]]] = {
 
 
 def main(arguments: list[str]) -> int:
-    """Run the one command named; return the exit status."""
+    """Run the named command and return the exit status."""
     if len(arguments) != 1 or arguments[0] not in COMMANDS:
         print(f"usage: python proto/contract.py {'|'.join(COMMANDS)}", file=sys.stderr)
         return 2

@@ -28,7 +28,7 @@ if _version_not_supported:
 
 
 class AdminServiceStub:
-    """What operators and auditors ask. No role is checked: let only them reach the port.
+    """Calls for operators and auditors. Unless roles are enforced, anyone who can reach the port can make these calls.
     """
 
     def __init__(self, channel):
@@ -140,19 +140,18 @@ class AdminServiceStub:
 
 
 class AdminServiceServicer:
-    """What operators and auditors ask. No role is checked: let only them reach the port.
+    """Calls for operators and auditors. Unless roles are enforced, anyone who can reach the port can make these calls.
     """
 
     def DescribeCluster(self, request, context):
-        """Reads groups, replicas, leaders, indexes and lag.
+        """Reads the cluster's groups, replicas, leaders, log indexes and lag.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListOpen(self, request, context):
-        """Lists what is open, with its age, oldest first: reservations, and cross-group transactions that wait for the
-        group that decides them, their coordinator.
+        """Lists open reservations, and cross-group transactions that await their coordinator's decision, oldest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -166,142 +165,146 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ReportHeat(self, request, context):
-        """Reads which accounts take most of each group's work, as its leader measured it, and which of them to split, and why.
+        """Reports the accounts that cause most of each group's load, and whether each one should be split.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SplitAccount(self, request, context):
-        """Splits a hot account into one bucket in each group, for ever: from then on a transfer by itself with this account
-        runs wholly in the group of its other account. Runs under load. NOT_FOUND (ACCOUNT_NOT_FOUND) for
-        an unknown account; INVALID_ARGUMENT for another number of buckets than there are groups (BUCKETS_INVALID) and for
-        the engine's own accounts (ACCOUNT_IS_INTERNAL); FAILED_PRECONDITION for a closed account (ACCOUNT_CLOSED) and for
-        one that was split before (ACCOUNT_SPLIT_ALREADY). May be repeated after a fault of the network.
+        """Permanently splits a hot account into one bucket per group, while the cluster serves traffic. An unlinked transfer
+        with this account then runs entirely in the group of its other account. A retry after a network failure is safe.
+        - NOT_FOUND (ACCOUNT_NOT_FOUND): the account does not exist.
+        - INVALID_ARGUMENT (BUCKETS_INVALID): the number of buckets differs from the number of groups.
+        - INVALID_ARGUMENT (ACCOUNT_IS_INTERNAL): the account belongs to the engine.
+        - FAILED_PRECONDITION (ACCOUNT_CLOSED): the account is closed.
+        - FAILED_PRECONDITION (ACCOUNT_SPLIT_ALREADY): the account was split before.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MergeAccount(self, request, context):
-        """Brings the money of a split account home, once: what its other buckets can spend, and what their reservations give
-        back while it waits for them, bounded by the call's deadline. The account stays split. FAILED_PRECONDITION
-        (ACCOUNT_NOT_SPLIT) for an account that was never split; UNAVAILABLE (MERGE_UNFINISHED) where reservations are still
-        open at the deadline: what was brought home stays there, ask again.
+        """Moves the funds of a split account to its home group, once. The call moves the available amount of every other
+        bucket, and waits until its deadline for their reservations to end. The account stays split.
+        - FAILED_PRECONDITION (ACCOUNT_NOT_SPLIT): the account was never split.
+        - UNAVAILABLE (MERGE_UNFINISHED): reservations were still open at the deadline. Funds that were moved stay in the
+        home group, so retry the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeadership(self, request, context):
-        """Asks a group's leader to hand over to a replica that is caught up. FAILED_PRECONDITION (LEADER_UNCHANGED) for one
-        without a vote, or with a full disk, damage or a wrong clock while another voter is better off.
+        """Asks a group's leader to hand over to a replica that has caught up. It fails with FAILED_PRECONDITION
+        (LEADER_UNCHANGED) if the target is not a voter, or if the target has a full disk, damaged data or a wrong clock
+        while another voter is healthier.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeReplicas(self, request, context):
-        """Takes the next step towards the replicas that decide in a group: one gets or loses its vote at a time. Ask again
-        until `waits_for` is empty. FAILED_PRECONDITION (REPLICAS_UNCHANGED) where the group would lose its majority, or
-        need a full disk, or somebody else changes them.
+        """Takes the next step towards a new set of voters in a group, adding or removing one voter at a time. Repeat the call
+        until `waits_for` is empty. It fails with FAILED_PRECONDITION (REPLICAS_UNCHANGED) if the group would lose its
+        majority or depend on a replica with a full disk, or if another change is in progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddLedger(self, request, context):
-        """Adds a currency or asset to the running cluster, for ever, through the log of every group. No group makes accounts
-        in it before all groups know it: as long as one does not answer, the ledger is not in use, and `unreachable` names
-        the group; ask again then. Repeating it changes nothing. FAILED_PRECONDITION (LEDGER_DIFFERS) if the code or the
-        number is that of a ledger with another scale, number or code; INVALID_ARGUMENT for what no ledger can have.
+        """Permanently adds a currency or asset to every group of the running cluster. Accounts can be created in the ledger
+        only after all groups have it. If `unreachable` lists a group, retry later; a retry is safe.
+        - FAILED_PRECONDITION (LEDGER_DIFFERS): the code or number belongs to a ledger with different settings.
+        - INVALID_ARGUMENT: the code, scale or number is invalid.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RenameLedger(self, request, context):
-        """Gives a ledger another code, in every group: nothing that is booked refers to it. Likewise in all else. NOT_FOUND
-        (LEDGER_NOT_FOUND) if no ledger has that number.
+        """Changes a ledger's code in every group. Booked data is unaffected, because it refers to the ledger's number.
+        Retries and errors are as for AddLedger. It fails with NOT_FOUND (LEDGER_NOT_FOUND) if the ledger does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadSettings(self, request, context):
-        """Reads the settings that the log has, and how they came about: who changed them, when, from what to what.
+        """Reads the replicated settings and their history: who changed each one, when, and from which value.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeRoles(self, request, context):
-        """Grants and revokes roles, and says what becomes of calls whose caller lacks one. For administrators; the first one
-        makes themselves one. ReadSettings has the roles and their history.
+        """Grants and revokes roles, and sets the policy for callers that lack a role. It is for administrators, and the first
+        administrator grants the role to themselves. ReadSettings returns the roles and their history.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadDays(self, request, context):
-        """Reads the calendar, the closed business days, and which one is to be closed next.
+        """Reads the business calendar, the closed business days, and the next day to close.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CloseDay(self, request, context):
-        """Closes a business day in every group, for ever: what was booked up to its cut belongs to it, and a transfer whose
-        effective_at lies before that is refused from then on (DAY_CLOSED) unless it is flagged LATE. Repeating it changes
-        nothing, or finishes what was begun: as long as `unreachable` names a group, that one may still book into the day.
-        FAILED_PRECONDITION (DAY_NOT_NEXT) if the day has not ended, is no business day, or is not the next one to close.
+        """Permanently closes a business day in every group. The day consists of everything booked up to its cutoff.
+        Afterwards, a transfer with an effective_at before the cutoff is refused (DAY_CLOSED) unless it has the LATE flag.
+
+        A retry is safe and completes a partial close. A group listed in `unreachable` may still book into the day. The
+        call fails with FAILED_PRECONDITION (DAY_NOT_NEXT) if the day has not ended, is not a business day, or is not the
+        next day to close.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportDay(self, request, context):
-        """Reports a closed business day: balances by ledger and account code, and what was late. It is the same whenever it is
-        asked for. FAILED_PRECONDITION (DAY_NOT_CLOSED) for a day that is not closed in each of the groups.
+        """Reports a closed business day: balances by ledger and account code, and back-dated transfers. The report never
+        changes. It fails with FAILED_PRECONDITION (DAY_NOT_CLOSED) unless every group has closed the day.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SumEntries(self, request, context):
-        """Adds up what was posted to the accounts of one code until the end of a closed business day, by account or by date.
-        Likewise in all else. FAILED_PRECONDITION (SUMS_TOO_LARGE)
-        where a sum is more than the answer can hold.
+        """Sums the entries on all accounts with one code up to the end of a closed business day, by account or by date. It
+        fails like ReportDay, and with FAILED_PRECONDITION (SUMS_TOO_LARGE) if a sum does not fit in the response.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeCalendar(self, request, context):
-        """Changes when business days end, from the next one to close on.
+        """Changes the business calendar, starting with the next day to close.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MarkTime(self, request, context):
-        """Logs an empty record in a group, so that all it logs from then on bears a later time than what it logged before. For
-        its leader: nodes serve this, routers do not.
+        """Logs an empty record in a group, so that all later records have a later timestamp than all earlier ones. Only the
+        group's leader serves this call; routers do not.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadJournal(self, request, context):
-        """Copies the journal of a group, as a replica has saved it, a few megabytes at a time: for backups. Nodes serve this,
-        followers too; routers do not.
+        """Reads a replica's saved journal for a backup, a few megabytes per call. Any node serves this call; routers do not.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def NoteBackup(self, request, context):
-        """Tells a replica how far a backup reaches, so that its metrics can. Nodes serve this, followers too; routers do not.
+        """Reports a backup's progress to a replica, which exposes it as a metric. Any node serves this call; routers do not.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -419,7 +422,7 @@ def add_AdminServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AdminService:
-    """What operators and auditors ask. No role is checked: let only them reach the port.
+    """Calls for operators and auditors. Unless roles are enforced, anyone who can reach the port can make these calls.
     """
 
     @staticmethod

@@ -1,137 +1,140 @@
-"""How a request ended. Generated from the contract by proto/contract.py: do not edit."""
+"""The outcomes of requests. Generated from the contract by proto/contract.py: do not edit."""
 
 from enum import IntEnum
 
 
 class Outcome(IntEnum):
-    """The deterministic, replicated, final answer for an id. The number says the class: 1-9 it took effect; 10-39 its
-    id is already taken by another body; 40-59 refused by the request; 60-99 by an account; 100-129 by the reservation
-    or transfer that it follows; 130-149 by its chain; 150-199 account commands."""
+    """The permanent outcome of a request. A retry with the same id and fields returns the same outcome.
+
+    The number gives the class: 1-9 success; 10-39 the id was already used with different fields; 40-59 refused because
+    of the request; 60-99 because of an account; 100-129 because of the original reservation or transfer; 130-149
+    because of the chain; 150-199 refusals of account commands.
+    """
 
     UNSPECIFIED = 0
-    """Never an answer by itself; in packed results: this item has a fault instead of an outcome."""
+    """No outcome: in packed results, this item has a fault instead."""
     POSTED = 1
-    """The transfer took effect: money moved, was reserved, committed, released or reversed."""
+    """The transfer took effect: money was moved, reserved, committed, released or reversed."""
     ACCOUNT_CREATED = 2
-    """The account exists now, with the fields asked for."""
+    """The account was created with the requested fields."""
     ACCOUNT_UPDATED = 3
-    """The account has the limit and flags asked for."""
+    """The account was updated with the requested settings."""
     BUCKET_MADE = 5
-    """The account has its bucket in this group."""
+    """The split account's bucket was created in this group."""
     ID_REUSED_WITH_DIFFERENT_KIND = 10
-    """The id is taken by a transfer of another kind."""
+    """The id was already used for a transfer of a different kind."""
     ID_REUSED_WITH_DIFFERENT_LEDGER = 11
-    """The id is taken by a body with another ledger."""
+    """The id was already used for a request with a different ledger."""
     ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT = 12
-    """The id is taken by a body with another debit account (of UpdateAccounts: another account)."""
+    """The id was already used with a different debit account, or for an update of a different account."""
     ID_REUSED_WITH_DIFFERENT_CREDIT_ACCOUNT = 13
-    """The id is taken by a body with another credit account."""
+    """The id was already used for a transfer with a different credit account."""
     ID_REUSED_WITH_DIFFERENT_AMOUNT = 14
-    """The id is taken by a body with another amount (of accounts: another limit)."""
+    """The id was already used with a different amount, or for an account with a different limit."""
     ID_REUSED_WITH_DIFFERENT_FOLLOWED_ID = 15
-    """The id is taken by a body that follows another transfer."""
+    """The id was already used to commit, release or reverse a different transfer."""
     ID_REUSED_WITH_DIFFERENT_FLAGS = 16
-    """The id is taken by a body with other flags."""
+    """The id was already used for a request with different flags."""
     ID_REUSED_WITH_DIFFERENT_TIMEOUT = 17
-    """The id is taken by a body with another timeout."""
+    """The id was already used for a reservation with a different timeout."""
     ID_REUSED_WITH_DIFFERENT_CODE = 18
-    """The id is taken by a body with another code."""
+    """The id was already used for a request with a different code."""
     ID_REUSED_WITH_DIFFERENT_REFERENCE = 19
-    """The id is taken by a body with another reference or description."""
+    """The id was already used for a request with a different reference or description."""
     ID_REUSED_WITH_DIFFERENT_EFFECTIVE_AT = 20
-    """The id is taken by a body with another effective_at."""
+    """The id was already used for a transfer with a different effective_at."""
     ID_REUSED_WITH_DIFFERENT_CHAIN = 21
-    """The id is taken by this body alone or as a leg of another chain."""
+    """The id was already used for the same transfer, but outside a chain or in a different chain."""
     ID_REUSED_WITH_DIFFERENT_EXPECTED_VERSION = 22
-    """The id is taken by an update that expected another version."""
+    """The id was already used for an update with a different expected version."""
     LEDGER_UNKNOWN = 40
-    """The cluster has no such ledger."""
+    """The cluster has no ledger with this number."""
     ACCOUNT_IN_ANOTHER_GROUP = 41
-    """The node that was asked lacks one of the accounts, which lives in another group: send transfers to a router."""
+    """The request went to a node whose group does not own both accounts: send transfers to a router."""
     DAY_CLOSED = 42
-    """effective_at lies in a business day that is closed, and the transfer is not flagged LATE."""
+    """effective_at lies in a closed business day, and the transfer does not have the LATE flag."""
     DEBIT_ACCOUNT_UNKNOWN = 60
-    """There is no such debit account."""
+    """The debit account does not exist."""
     CREDIT_ACCOUNT_UNKNOWN = 61
-    """There is no such credit account."""
+    """The credit account does not exist."""
     DEBIT_ACCOUNT_OF_ANOTHER_LEDGER = 62
-    """The debit account belongs to another ledger than the transfer."""
+    """The debit account is not in the transfer's ledger."""
     CREDIT_ACCOUNT_OF_ANOTHER_LEDGER = 63
-    """The credit account belongs to another ledger than the transfer."""
+    """The credit account is not in the transfer's ledger."""
     DEBIT_ACCOUNT_CLOSED = 64
-    """The debit account is closed, for ever."""
+    """The debit account is permanently closed."""
     CREDIT_ACCOUNT_CLOSED = 65
-    """The credit account is closed, for ever."""
+    """The credit account is permanently closed."""
     DEBIT_ACCOUNT_FROZEN = 66
-    """The debit account is frozen: only RELEASE and expiry pass it."""
+    """The debit account is frozen, so its reservations can only be released or expire."""
     CREDIT_ACCOUNT_FROZEN = 67
-    """The credit account is frozen: only RELEASE and expiry pass it."""
+    """The credit account is frozen, so its reservations can only be released or expire."""
     DEBIT_ACCOUNT_OVERFLOW = 68
-    """Posted plus reserved debits of the debit account would reach 2^127."""
+    """The debit account's posted and reserved debits would reach 2^127."""
     CREDIT_ACCOUNT_OVERFLOW = 69
-    """Posted plus reserved credits of the credit account would reach 2^127."""
+    """The credit account's posted and reserved credits would reach 2^127."""
     INSUFFICIENT_FUNDS = 70
-    """The debit account's limit: what is available there is below the amount."""
+    """The debit account's available balance, including its overdraft limit, is less than the amount."""
     CREDIT_LIMIT_EXCEEDED = 71
-    """The credit account's limit: its credits would exceed its debits and overdraft limit."""
+    """The credit account's credits would exceed its debits plus its overdraft limit."""
     DEBIT_PAYMENT_MAX_EXCEEDED = 72
-    """More than may leave the debit account in one payment."""
+    """The amount exceeds the debit account's limit for one outgoing payment."""
     DEBIT_DAY_MAX_EXCEEDED = 73
-    """More than may still leave the debit account in this business day."""
+    """The amount exceeds what remains of the debit account's daily limit for outgoing payments."""
     DEBIT_MONTH_MAX_EXCEEDED = 74
-    """More than may still leave the debit account in this month."""
+    """The amount exceeds what remains of the debit account's monthly limit for outgoing payments."""
     CREDIT_PAYMENT_MAX_EXCEEDED = 75
-    """More than may reach the credit account in one payment."""
+    """The amount exceeds the credit account's limit for one incoming payment."""
     CREDIT_DAY_MAX_EXCEEDED = 76
-    """More than may still reach the credit account in this business day."""
+    """The amount exceeds what remains of the credit account's daily limit for incoming payments."""
     CREDIT_MONTH_MAX_EXCEEDED = 77
-    """More than may still reach the credit account in this month."""
+    """The amount exceeds what remains of the credit account's monthly limit for incoming payments."""
     FOLLOWED_MISSING = 100
-    """No reservation or transfer of the followed id took effect."""
+    """The original reservation or transfer, named by `followed`, does not exist or was refused."""
     FOLLOWED_OF_WRONG_KIND = 101
-    """What the followed id names is of a kind that this transfer cannot follow."""
+    """The original is of the wrong kind: COMMIT and RELEASE need a RESERVE, and REVERSE a POST or COMMIT."""
     FOLLOWED_OF_ANOTHER_LEDGER = 102
-    """What the followed id names is of another ledger."""
+    """The original reservation or transfer is in a different ledger."""
     FOLLOWED_DEBIT_ACCOUNT_DIFFERS = 103
-    """What the followed id names has another debit account."""
+    """The original reservation or transfer has a different debit account."""
     FOLLOWED_CREDIT_ACCOUNT_DIFFERS = 104
-    """What the followed id names has another credit account."""
+    """The original reservation or transfer has a different credit account."""
     RESERVATION_ALREADY_COMMITTED = 105
-    """Nothing is left of the reservation: it was committed."""
+    """The reservation was already committed, and nothing remains of it."""
     RESERVATION_ALREADY_RELEASED = 106
-    """Nothing is left of the reservation: it was released."""
+    """The reservation was already released."""
     RESERVATION_EXPIRED = 107
-    """Nothing is left of the reservation: it met its deadline."""
+    """The reservation has expired."""
     AMOUNT_EXCEEDS_RESERVATION = 108
-    """More than what is left of the reservation."""
+    """The amount exceeds what remains of the reservation."""
     AMOUNT_EXCEEDS_ORIGINAL = 109
-    """With this the reversals would exceed what they reverse."""
+    """The reversals would add up to more than the original transfer."""
     CHAIN_FAILED = 130
-    """Another leg of the chain was refused; that leg says why."""
+    """Another leg of the chain was refused, and that leg's outcome gives the reason."""
     CHAIN_ABORTED = 131
-    """Not all of its groups could reserve for it in time, or it and another chain waited for each other's money."""
+    """The cross-group transaction was aborted, because a group did not prepare in time or it was deadlocked."""
     ACCOUNT_UNKNOWN = 150
-    """There is no such account."""
+    """The account does not exist."""
     ACCOUNT_VERSION_DIFFERS = 151
-    """The account has another version than expected: read it again."""
+    """The account does not have the expected version: read it again and send a new update."""
     ACCOUNT_CLOSED = 152
-    """The account is closed, for ever."""
+    """The account is permanently closed."""
     ACCOUNT_NOT_EMPTY = 153
-    """Closing needs equal debits and credits and nothing reserved."""
+    """The account cannot be closed until its debits equal its credits and nothing is reserved."""
     LIMIT_BELOW_USE = 154
-    """The new overdraft limit is below what is used already."""
+    """The new overdraft limit is less than the overdraft that the account already uses."""
     ACCOUNT_ID_RESERVED = 155
-    """Ids whose first eight bytes are all ones are the engine's own."""
+    """Account ids that start with eight 0xFF bytes are reserved for the engine."""
     ACCOUNT_IS_INTERNAL = 156
-    """The engine's own accounts cannot be split."""
+    """The engine's internal accounts cannot be split."""
     ACCOUNT_IS_SPLIT = 157
-    """A split account cannot have limits over time, as no one group sees all its payments: keep them on another account."""
+    """A split account cannot have velocity limits, because no single group sees all of its payments."""
     ACCOUNT_HAS_LIMITS = 158
-    """An account with limits over time cannot be split: take them off first."""
+    """An account with velocity limits cannot be split: remove the limits first."""
 
     @classmethod
     def _missing_(cls, value: object) -> "Outcome | None":
-        """Outcomes are appended: a newer engine's is a member by its number, `OUTCOME_<number>`."""
+        """Create a member `OUTCOME_<number>` for an outcome that a newer engine added."""
         if not isinstance(value, int) or not 0 <= value <= 0xFFFF:
             return None
         member = int.__new__(cls, value)
@@ -139,5 +142,5 @@ class Outcome(IntEnum):
         return cls._value2member_map_.setdefault(value, member)  # type: ignore[return-value]
 
     def __reduce_ex__(self, _: object) -> tuple[type, tuple[int]]:
-        """Let other processes read it by its number: they may not have met a newer engine's."""
+        """Pickle the member by number, because another process may not know a newer engine's outcomes."""
         return type(self), (self.value,)

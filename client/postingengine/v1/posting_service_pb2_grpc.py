@@ -29,12 +29,17 @@ if _version_not_supported:
 
 
 class PostingServiceStub:
-    """Posts transfers and reads what became of them. The router serves it; a node serves it too, for the accounts of its own group.
+    """Posts transfers and reads accounts, transfers and events. Routers serve the whole cluster, and a node serves the
+    accounts of its own group.
 
-    Faults are per item: each result is an outcome or a status. The call itself fails only if it is unreadable
-    (INVALID_ARGUMENT), unauthenticated, or not admitted (RESOURCE_EXHAUSTED with our ErrorInfo: nothing was logged).
-    UNAVAILABLE, DEADLINE_EXCEEDED and any status without our ErrorInfo: unknown, retry the same ids. ABORTED: stale
-    placement, refresh. See ItemFault.
+    Each item of a request gets either an outcome or a fault (see ItemFault). Every write is safe to retry with the same
+    ids and fields. A whole call can fail as follows:
+    - INVALID_ARGUMENT: the request is malformed.
+    - UNAUTHENTICATED: the caller was not identified.
+    - RESOURCE_EXHAUSTED with the engine's ErrorInfo: the server is overloaded and logged nothing.
+    - ABORTED: the account placement is out of date, so refresh it.
+    - UNAVAILABLE, DEADLINE_EXCEEDED, or any status without the engine's ErrorInfo: the outcome is unknown, so retry with
+    the same ids.
     """
 
     def __init__(self, channel):
@@ -121,75 +126,84 @@ class PostingServiceStub:
 
 
 class PostingServiceServicer:
-    """Posts transfers and reads what became of them. The router serves it; a node serves it too, for the accounts of its own group.
+    """Posts transfers and reads accounts, transfers and events. Routers serve the whole cluster, and a node serves the
+    accounts of its own group.
 
-    Faults are per item: each result is an outcome or a status. The call itself fails only if it is unreadable
-    (INVALID_ARGUMENT), unauthenticated, or not admitted (RESOURCE_EXHAUSTED with our ErrorInfo: nothing was logged).
-    UNAVAILABLE, DEADLINE_EXCEEDED and any status without our ErrorInfo: unknown, retry the same ids. ABORTED: stale
-    placement, refresh. See ItemFault.
+    Each item of a request gets either an outcome or a fault (see ItemFault). Every write is safe to retry with the same
+    ids and fields. A whole call can fail as follows:
+    - INVALID_ARGUMENT: the request is malformed.
+    - UNAUTHENTICATED: the caller was not identified.
+    - RESOURCE_EXHAUSTED with the engine's ErrorInfo: the server is overloaded and logged nothing.
+    - ABORTED: the account placement is out of date, so refresh it.
+    - UNAVAILABLE, DEADLINE_EXCEEDED, or any status without the engine's ErrorInfo: the outcome is unknown, so retry with
+    the same ids.
     """
 
     def CreateAccounts(self, request, context):
-        """Creates accounts; one result per account, in order.
+        """Creates accounts, and returns one result per account, in order. A retry with the same fields is safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateAccounts(self, request, context):
-        """Changes limits, freezes, thaws and closes accounts; one result per update, in order.
+        """Changes the limits or name of accounts, or freezes, unfreezes or closes them. Returns one result per update, in
+        order. A retry with the same update ids is safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PostTransfers(self, request, context):
-        """Posts a batch of transfers; one result per transfer, in order.
+        """Posts a batch of transfers, and returns one result per transfer, in order. A retry with the same ids is safe,
+        because each id takes effect at most once.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def StreamTransfers(self, request_iterator, context):
-        """Posts batches in a pipeline. Answers come as they are ready, in any order: the batch number says whose they are.
-        A server that honours timeout_ms says so at once, in its initial metadata: "postingengine-stream" is "timeout_ms".
-        A server that stops answers the batches that it has, then ends the stream with OK; what it has not answered then
-        has an outcome that is unknown: ask again, elsewhere, with the same ids.
+        """Posts a pipeline of batches. Responses arrive in any order and carry the batch number of their request.
+
+        A server that honors timeout_ms announces this at once, with the initial metadata "postingengine-stream" set to
+        "timeout_ms". A server that shuts down responds to the batches that it has received and then ends the stream with
+        OK. Any batch without a response has an unknown outcome: retry it on another server with the same ids.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetAccounts(self, request, context):
-        """Reads accounts and their balances; one answer per id, in order.
+        """Reads accounts with their balances, and returns one result per id, in order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetTransfers(self, request, context):
-        """Reads transfers with their outcomes; one answer per id, in order. Ids do not place: all groups are asked.
+        """Reads transfers with their outcomes, and returns one result per id, in order. It queries all groups, because an id
+        does not identify a group.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetTransferHistory(self, request, context):
-        """Tells the whole life of a transfer: what each group did, who asked, and what followed it.
+        """Reads the audit trail of a transfer: each group's steps, the callers, and its commits, releases and reversals.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListEntries(self, request, context):
-        """Reads the statement of an account: its entries with the running balance.
+        """Reads a page of an account's statement, with the running balance after each entry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetBalanceAt(self, request, context):
-        """Reads what was posted to an account as of a time.
+        """Reads an account's posted balance as of a past time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -203,7 +217,7 @@ class PostingServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListAccounts(self, request, context):
-        """Finds accounts by ledger, code or reference.
+        """Finds accounts by ledger, code, reference or name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -217,23 +231,27 @@ class PostingServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def MakeIds(self, request, context):
-        """Makes ids for new accounts that are to live in one group with another one, for ever. Nothing is stored.
+        """Generates ids for new accounts that will always be in the same group as a given account. Nothing is stored.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Subscribe(self, request, context):
-        """Tells what happened, and goes on as it happens: each event at least once, the same whenever it is told again. One
-        transfer is one event, also between groups: its coordinator group tells it, and all that follows it. The events of a
-        group come in the order of its journal; those of different groups have no order but their time of booking.
+        """Streams past events and then new events as they happen. Each event is delivered at least once, and is identical if
+        it is delivered again.
+
+        A transfer produces one event, even if it crosses groups. Its coordinator group publishes that event and those of
+        its commits, releases and reversals. A group's events arrive in journal order. Events of different groups can be
+        ordered only by their booking time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepPlace(self, request, context):
-        """Keeps in the engine how far a named subscription is, so that another instance goes on where one ended.
+        """Stores the cursor ("place") of a named subscription in the engine, so that another instance can resume from it. It
+        also manages the lease that lets one instance at a time use the subscription.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -326,12 +344,17 @@ def add_PostingServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class PostingService:
-    """Posts transfers and reads what became of them. The router serves it; a node serves it too, for the accounts of its own group.
+    """Posts transfers and reads accounts, transfers and events. Routers serve the whole cluster, and a node serves the
+    accounts of its own group.
 
-    Faults are per item: each result is an outcome or a status. The call itself fails only if it is unreadable
-    (INVALID_ARGUMENT), unauthenticated, or not admitted (RESOURCE_EXHAUSTED with our ErrorInfo: nothing was logged).
-    UNAVAILABLE, DEADLINE_EXCEEDED and any status without our ErrorInfo: unknown, retry the same ids. ABORTED: stale
-    placement, refresh. See ItemFault.
+    Each item of a request gets either an outcome or a fault (see ItemFault). Every write is safe to retry with the same
+    ids and fields. A whole call can fail as follows:
+    - INVALID_ARGUMENT: the request is malformed.
+    - UNAUTHENTICATED: the caller was not identified.
+    - RESOURCE_EXHAUSTED with the engine's ErrorInfo: the server is overloaded and logged nothing.
+    - ABORTED: the account placement is out of date, so refresh it.
+    - UNAVAILABLE, DEADLINE_EXCEEDED, or any status without the engine's ErrorInfo: the outcome is unknown, so retry with
+    the same ids.
     """
 
     @staticmethod

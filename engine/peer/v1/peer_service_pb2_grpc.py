@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class PeerServiceStub:
-    """What routers and nodes of one cluster send each other. No part of the public contract: the client does not have it.
+    """Internal calls between the routers and nodes of one cluster. This service is not part of the public API or the
+    client.
     """
 
     def __init__(self, channel):
@@ -73,56 +74,59 @@ class PeerServiceStub:
 
 
 class PeerServiceServicer:
-    """What routers and nodes of one cluster send each other. No part of the public contract: the client does not have it.
+    """Internal calls between the routers and nodes of one cluster. This service is not part of the public API or the
+    client.
     """
 
     def Step(self, request, context):
-        """Carries steps of cross-group transactions to the leader of one group, and the states that they are in there back.
-        Each step takes effect at most once, however often it comes, so that any call may be repeated.
+        """Sends steps of cross-group transactions to a group's leader, and returns each transaction's state in that group. A
+        retry is safe, because each step takes effect at most once.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MakeBuckets(self, request, context):
-        """Gives the group its buckets of some accounts, or brings these up to what the accounts' home says of them. May
-        be repeated.
+        """Creates this group's buckets of split accounts, or updates them to match the accounts' home groups. A retry is
+        safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadBuckets(self, request, context):
-        """What the group has of some accounts, or of all that have a bucket there. Linearizable.
+        """Reads this group's buckets of the given accounts, or all of its buckets. Linearizable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FindIds(self, request, context):
-        """Tells which ids the group may have on record: all that it has, and one in a thousand of the others. Linearizable.
+        """Returns which of the ids the group may have recorded, with no false negatives and about 0.1% false positives.
+        Linearizable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadReusedIds(self, request, context):
-        """What the group's leader found when it compared its ids with those of the other groups, and how far it is. For its
-        followers, one of which may lead next.
+        """Reads the leader's progress and findings in comparing its ids with those of other groups. Followers call this, so
+        that a new leader can continue the comparison.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepTexts(self, request, context):
-        """Makes texts known to the group, before rows come that refer to them. May be repeated.
+        """Stores texts in the group before the rows that refer to them arrive. A retry is safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeLedgers(self, request, context):
-        """Changes a ledger or the roles in this group's log, or nothing, and tells which the group has then. May be repeated.
+        """Applies an optional change of the settings, such as ledgers or roles, and returns the group's settings. A retry is
+        safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -175,7 +179,8 @@ def add_PeerServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class PeerService:
-    """What routers and nodes of one cluster send each other. No part of the public contract: the client does not have it.
+    """Internal calls between the routers and nodes of one cluster. This service is not part of the public API or the
+    client.
     """
 
     @staticmethod
