@@ -1,4 +1,4 @@
-// Accounts: what creates them, and what the engine tells of them.
+// Account types, and their conversion to and from protobuf messages.
 
 import { AMOUNT_ALL, type Halves, halvesOf, signed, unsigned } from "./amounts.js";
 import { line, oneOf, refuse, type Texts, textsMessage, textsOf, whole } from "./checks.js";
@@ -11,51 +11,54 @@ const ACCOUNT_FLAGS = ["DEBITS_MUST_NOT_EXCEED_CREDITS", "CREDITS_MUST_NOT_EXCEE
 
 export type AccountFlag = (typeof ACCOUNT_FLAGS)[number];
 
-/** Limits over time of one side of an account, minor units. */
+/** Velocity limits for one side of an account, in minor units. */
 export interface Limits {
   paymentMax?: bigint;
-  /** The account's `limitsTimeZone` says when days and months begin. */
+  /** The most per day. The account's `limitsTimeZone` defines when days and months begin. */
   dayMax?: bigint;
   monthMax?: bigint;
 }
 
-/** What limits over time leave to one side of an account, minor units. */
+/** The used and remaining amounts under the velocity limits of one side of an account, in minor units. */
 export interface Allowance {
-  /** By the limits of day and month, if there are any. */
+  /** The amount still allowed today under the day and month limits, if there are any. */
   leftToday?: bigint;
   leftThisMonth?: bigint;
   spentToday: bigint;
   spentThisMonth: bigint;
-  /** When more is free. */
+  /** When the daily total resets. */
   nextDayAt: Date;
   nextMonthAt: Date;
-  /** Payments before this time are in neither sum; for a new limit, when the side got its first limit. Not enumerable. */
+  /**
+   * Payments before this time count in neither total. For a new limit, it is when the side got its first limit. Not
+   * enumerable.
+   */
   countsFrom?: Date;
 }
 
-/** In the `Limits` of an update: takes that limit off. */
+/** Use this value in the `Limits` of an update to remove a limit. */
 export const NO_LIMIT = AMOUNT_ALL;
 
-/** What a limit over time leaves after a refusal, minor units. */
+/** The velocity limit that refused a transfer (`most`) and the amount that it still allows (`left`), in minor units. */
 export interface Left {
   account: AccountState;
   side: "debit" | "credit";
-  /** That of a payment, or the one of day and month that leaves less. */
+  /** The payment limit, or whichever of the day and month limits allows less. */
   limit: keyof Limits;
   most: bigint;
   left: bigint;
-  /** When more is free; left out where waiting frees nothing. */
+  /** When the limit resets. Undefined if waiting would not help. */
   freeAt?: Date;
 }
 
-/** What to change of an account; what is left out stays as it is. */
+/** The changes to make to an account. Omitted fields keep their values. */
 export interface AccountChange extends Pick<Account, "overdraftLimit" | "name" | "debitLimits" | "creditLimits" | "limitsTimeZone"> {
-  /** Of the update: with the same one it takes effect once. Left out: a new one is made. */
+  /** The idempotency key of the update. The default is a new id. */
   id?: string;
   frozen?: boolean;
-  /** For ever; only with equal debits and credits and nothing reserved. */
+  /** Closes the account permanently. Its debits and credits must be equal, with nothing reserved. */
   closed?: boolean;
-  /** Why, as you define it: 0 to 65535. */
+  /** Your reason code for the update, 0 to 65535. */
   code?: number;
   reference?: string;
 }
@@ -65,19 +68,19 @@ export type SidesMessage = Record<"debitLimits" | "creditLimits", LimitsMessage 
 type AllowanceMessage = Record<"leftToday" | "leftThisMonth" | "spentToday" | "spentThisMonth", Halves | null> &
   Record<"nextDayAt" | "nextMonthAt" | "countsFrom", string>;
 
-/** An account to create; creating it again with the same fields is no error. */
+/** An account to create. Creating it again with the same fields is safe, and is reported as `replayed`. */
 export interface Account extends Texts {
   id: string;
   ledger: number;
   code?: number;
   flags?: AccountFlag[];
-  /** Minor units that a limited account may go below zero. */
+  /** How far below zero an account with a balance rule may go, in minor units. */
   overdraftLimit?: bigint;
-  /** The business key, where that is a UUID; for any other there is `referenceText`. */
+  /** Your business key, if it is a UUID. Use `referenceText` for any other key. */
   reference?: string;
-  /** What people call it: one line of up to 256 bytes. */
+  /** The display name: one line of up to 256 bytes. */
   name?: string;
-  /** Limits over time on what leaves it, and on what reaches it. */
+  /** Velocity limits on money leaving the account. `creditLimits` applies to money entering it. */
   debitLimits?: Limits;
   creditLimits?: Limits;
   /**
@@ -87,45 +90,47 @@ export interface Account extends Texts {
   limitsTimeZone?: string;
 }
 
-/** What an account holds, minor units. */
+/** An account's posted, available and reserved amounts, in minor units. */
 export interface Balance {
-  /** Credits less debits posted. */
+  /** Posted credits minus posted debits. */
   posted: bigint;
-  /** What a limit check may spend. */
+  /** The amount that can still be spent, after reservations and including the overdraft limit. */
   available: bigint;
   debitsReserved: bigint;
   creditsReserved: bigint;
-  /** What may still leave it, and reach it, where it has limits over time. */
+  /** The remaining velocity limits for debits, if any. `creditAllowance` has those for credits. */
   debitAllowance?: Allowance;
   creditAllowance?: Allowance;
 }
 
-/** An account that was found, as it stands. */
+/** An account's current settings, as returned by a search. */
 export interface FoundAccount extends Texts {
   id: string;
   ledger: number;
   code: number;
-  /** Such as FROZEN or CLOSED. */
+  /** The account's flags, such as FROZEN or CLOSED. */
   flags: string[];
-  /** Minor units that a limited account may go below zero. */
+  /** How far below zero an account with a balance rule may go, in minor units. */
   overdraftLimit: bigint;
   reference?: string;
   name?: string;
-  /** Limits over time on what leaves it, and on what reaches it. */
+  /** Velocity limits on money leaving the account. `creditLimits` applies to money entering it. */
   debitLimits?: Limits;
   creditLimits?: Limits;
   /** The zone whose calendar days the limits count, or "business". */
   limitsTimeZone?: string;
 }
 
-/** An account as it was read by its id: what an update begins with. */
+/** An account with its version and balance. Pass it to `updateAccount` to change the account. */
 export interface AccountState extends FoundAccount {
-  /** Grows by one with each update. */
+  /** The version, which increases by one with each update. */
   version: number;
   balance: Balance;
 }
 
-/** What a search for accounts finds: an id, what the account holds, the account. Programs may take it for a pair. */
+/**
+ * A result of `findAccounts`: the id, the balance, and at index 2 the account. It is typed as a pair for compatibility.
+ */
 export type FoundEntry = [id: string, balance: Balance] & { 2: FoundAccount };
 
 /** A currency or asset. */
@@ -133,11 +138,11 @@ export interface Ledger {
   ledger: number;
   /** ISO 4217 code, ticker, or any name. */
   code: string;
-  /** Decimal places of one whole unit: see `minorUnits`. */
+  /** The number of decimal places, such as 2 for EUR. Pass it to `minorUnits`. */
   scale: number;
 }
 
-/** The answer for an account on the wire. */
+/** The protobuf form of one result of an account read. */
 export interface AccountAnswer {
   answer?: string;
   fault: StatusMessage;
@@ -162,7 +167,7 @@ export interface AccountAnswer {
   };
 }
 
-/** Returns an account to create for the wire; throws an error that names the field at fault. */
+/** Encodes an account to create. Throws an error that names any invalid field. */
 export function accountMessage(account: Account): object {
   const { id, ledger, code, flags, overdraftLimit, reference, ...rest } = account;
   const { name, referenceText, description, debitLimits, creditLimits, limitsTimeZone, ...unknown } = rest;
@@ -181,13 +186,13 @@ export function accountMessage(account: Account): object {
   };
 }
 
-/** Returns an update of an account, as it was read, for the wire; throws an error that names the field at fault. */
+/** Encodes an update of an account that was read earlier. Throws an error that names any invalid field. */
 export function updateMessage(account: AccountState, change: AccountChange & { id: string }): object {
   const { id, overdraftLimit, frozen, closed, code, reference, name, ...rest } = change;
   const { debitLimits, creditLimits, limitsTimeZone, ...unknown } = rest;
   refuse(unknown, "a change of an account");
   if (account?.version === undefined) {
-    throw new TypeError("an update is of an account as it was read: give what `account(id)` returns");
+    throw new TypeError("an update needs the account's version: pass the object that `account(id)` returns");
   }
   for (const [field, mark] of Object.entries({ frozen, closed })) {
     if (mark !== undefined && typeof mark !== "boolean") {
@@ -210,29 +215,29 @@ export function updateMessage(account: AccountState, change: AccountChange & { i
   };
 }
 
-/** Says whether an account, or a change, names any limit over time. */
+/** Returns whether an account or change sets any velocity limit. */
 export function namesLimits({ debitLimits, creditLimits }: Account | AccountChange): boolean {
   return [debitLimits, creditLimits].some((limits) => Object.values(limits ?? {}).some((most) => most !== undefined));
 }
 
-/** Returns what is left to one side of an account; undefined if it has no such limit. */
+/** Returns the remaining amount under a velocity limit, or undefined if the account has no such limit. */
 export function leftOf(account: AccountState, side: Left["side"], span: string): Left | undefined {
-  const [limits, told] = [account[`${side}Limits`] ?? {}, account.balance[`${side}Allowance`]];
+  const [limits, allowance] = [account[`${side}Limits`] ?? {}, account.balance[`${side}Allowance`]];
   const isPayment = span === "PAYMENT";
-  const least = isPayment ? limits.paymentMax : told?.leftToday;
-  if (told === undefined || least === undefined) {
+  const remaining = isPayment ? limits.paymentMax : allowance?.leftToday;
+  if (allowance === undefined || remaining === undefined) {
     return undefined;
   }
-  // The next day frees nothing where the month refused, or leaves no more than the day does.
-  const ofMonth = isPayment || least === limits.dayMax ? undefined : told.leftThisMonth;
-  const isMonth = ofMonth === least || (span === "MONTH" && ofMonth !== undefined);
-  const left = isMonth ? ofMonth! : least;
+  // Waiting for the next day does not help if the month limit refused, or if it allows no more than the day limit.
+  const leftThisMonth = isPayment || remaining === limits.dayMax ? undefined : allowance.leftThisMonth;
+  const isMonth = leftThisMonth === remaining || (span === "MONTH" && leftThisMonth !== undefined);
+  const left = isMonth ? leftThisMonth! : remaining;
   const limit = isPayment ? "paymentMax" : isMonth ? "monthMax" : "dayMax";
   const most = limits[limit]!;
-  return { account, side, limit, most, left, ...(left < most && { freeAt: isMonth ? told.nextMonthAt : told.nextDayAt }) };
+  return { account, side, limit, most, left, ...(left < most && { freeAt: isMonth ? allowance.nextMonthAt : allowance.nextDayAt }) };
 }
 
-/** Reads the limits over time of those sides that have any. */
+/** Decodes the velocity limits of each side that has any. */
 export function sidesOf({ debitLimits, creditLimits }: SidesMessage): Pick<Account, keyof SidesMessage> {
   return {
     ...(debitLimits && { debitLimits: amountsOf(debitLimits) }),
@@ -253,13 +258,13 @@ function limitsMessage(limits: Limits, field: string): object {
   }
   const { paymentMax, dayMax, monthMax, ...unknown } = limits;
   refuse(unknown, field);
-  const named = Object.entries({ paymentMax, dayMax, monthMax }).filter(([, most]) => most !== undefined);
-  return Object.fromEntries(named.map(([name, most]) => [name, halvesOf(most!, `${field}.${name}`)]));
+  const setLimits = Object.entries({ paymentMax, dayMax, monthMax }).filter(([, most]) => most !== undefined);
+  return Object.fromEntries(setLimits.map(([name, most]) => [name, halvesOf(most!, `${field}.${name}`)]));
 }
 
-/** Reads those of some amounts that are there. */
-function amountsOf(told: Record<string, Halves | null>): Record<string, bigint> {
-  return Object.fromEntries(Object.entries(told).flatMap(([name, one]) => (one ? [[name, unsigned(one)]] : [])));
+/** Decodes the amounts that are present, and omits the others. */
+function amountsOf(amounts: Record<string, Halves | null>): Record<string, bigint> {
+  return Object.fromEntries(Object.entries(amounts).flatMap(([name, amount]) => (amount ? [[name, unsigned(amount)]] : [])));
 }
 
 function allowanceOf({ nextDayAt, nextMonthAt, countsFrom, spentToday, spentThisMonth, ...left }: AllowanceMessage): Allowance {
@@ -274,7 +279,7 @@ function allowanceOf({ nextDayAt, nextMonthAt, countsFrom, spentToday, spentThis
   return countsFrom === "0" ? allowance : Object.defineProperty(allowance, "countsFrom", { value: dateOf(countsFrom) });
 }
 
-/** Reads what an account holds; undefined if there is none. */
+/** Decodes an account's balance, or returns undefined if the result has no account. */
 export function balanceOf({ answer, state }: AccountAnswer): Balance | undefined {
   if (answer !== "state") {
     return undefined;
@@ -290,15 +295,15 @@ export function balanceOf({ answer, state }: AccountAnswer): Balance | undefined
   };
 }
 
-/** Reads an account that was asked for by its id. */
-export function accountStateOf(found: AccountAnswer): AccountState {
-  const [, balance, account] = foundEntryOf(found);
-  return { ...account, version: found.state.version, balance };
+/** Decodes a result of GetAccounts. */
+export function accountStateOf(response: AccountAnswer): AccountState {
+  const [, balance, account] = foundEntryOf(response);
+  return { ...account, version: response.state.version, balance };
 }
 
-/** Reads an account that was found. */
-export function foundEntryOf(found: AccountAnswer): FoundEntry {
-  const { id, ledger, code, flags, overdraftLimit, reference, name, ...rest } = found.state.account;
+/** Decodes a result of ListAccounts. */
+export function foundEntryOf(response: AccountAnswer): FoundEntry {
+  const { id, ledger, code, flags, overdraftLimit, reference, name, ...rest } = response.state.account;
   const { debitLimits, creditLimits, limitsTimeZone, ...texts } = rest;
   const account = {
     id: idOf(id),
@@ -312,5 +317,5 @@ export function foundEntryOf(found: AccountAnswer): FoundEntry {
     ...sidesOf({ debitLimits, creditLimits }),
     ...(limitsTimeZone && { limitsTimeZone }),
   };
-  return [account.id, balanceOf(found)!, account] as unknown as FoundEntry;
+  return [account.id, balanceOf(response)!, account] as unknown as FoundEntry;
 }

@@ -1,11 +1,11 @@
-// What requests may say: all else is refused by name.
+// Validates request fields, with errors that name the invalid field.
 
 export const KINDS = ["POST", "RESERVE", "COMMIT", "RELEASE", "REVERSE"] as const;
 
-/** What a transfer does. */
+/** The operation that a transfer performs. */
 export type Kind = (typeof KINDS)[number];
 
-/** protobufjs drops what it does not know, and what it cannot read becomes 0: here that is an error. */
+/** Throws a TypeError if `unknown` has any field, because protobufjs would silently drop misspelled fields. */
 export function refuse(unknown: object, what: string): void {
   const [name] = Object.keys(unknown);
   if (name !== undefined) {
@@ -13,7 +13,7 @@ export function refuse(unknown: object, what: string): void {
   }
 }
 
-/** Returns the name; throws a TypeError that lists the known ones if it is none. */
+/** Returns `name` if it is one of `names`. Otherwise throws a TypeError that lists them. */
 export function oneOf<Name extends string>(names: readonly Name[], name: Name, field: string): Name {
   if (!names.includes(name)) {
     throw new TypeError(`${field} has ${JSON.stringify(name)}; it may be ${names.join(", ")}`);
@@ -21,7 +21,7 @@ export function oneOf<Name extends string>(names: readonly Name[], name: Name, f
   return name;
 }
 
-/** Returns the number; throws a TypeError unless it is whole and from 0 to `most`. */
+/** Returns `value` if it is an integer from 0 to `most`. Otherwise throws a TypeError. */
 export function whole(value: number, field: string, most: number): number {
   if (!Number.isInteger(value) || value < 0 || value > most) {
     throw new TypeError(`${field} is ${JSON.stringify(value)}; it must be a whole number from 0 to ${most}`);
@@ -31,7 +31,7 @@ export function whole(value: number, field: string, most: number): number {
 
 const NO_TEXT = /[\p{Cc}\p{Cs}\p{Zl}\p{Zp}]/u;
 
-/** Returns one line of text; throws a TypeError where the engine would not keep it. */
+/** Returns `value` if it is one line of at most `bytesMax` bytes. Otherwise throws a TypeError. */
 export function line(value: string | undefined, field: string, bytesMax: number): string {
   if (value === undefined) {
     return "";
@@ -43,15 +43,15 @@ export function line(value: string | undefined, field: string, bytesMax: number)
   return value;
 }
 
-/** What people read beside a transfer or account, and find it by. */
+/** The text fields of a transfer or account. */
 export interface Texts {
-  /** The business key, where that is a text, in place of `reference`; up to 64 bytes. */
+  /** A searchable business key of up to 64 bytes, instead of `reference`. */
   referenceText?: string;
-  /** Payee, purpose; up to 256 bytes. */
+  /** Free text such as payee and purpose, up to 256 bytes. */
   description?: string;
 }
 
-/** Returns the texts for the wire. */
+/** Validates and encodes the text fields. */
 export function textsMessage(referenceText: string | undefined, description: string | undefined): Required<Texts> {
   return {
     referenceText: line(referenceText, "referenceText", 64),
@@ -59,7 +59,7 @@ export function textsMessage(referenceText: string | undefined, description: str
   };
 }
 
-/** Reads the texts of an answer, which has empty ones where there are none. */
+/** Decodes the text fields of a response, omitting those that are empty. */
 export function textsOf({ referenceText, description }: Texts): Texts {
   return { ...(referenceText && { referenceText }), ...(description && { description }) };
 }

@@ -1,4 +1,4 @@
-// Posts transfers and reads balances. Outcomes are values, refusals too; only faults are thrown.
+// The client class. Refusals are returned as results, and a `Fault` is thrown only if a request has no outcome.
 
 import { readFileSync } from "node:fs";
 import { inspect } from "node:util";
@@ -35,14 +35,14 @@ import { type EntriesPage, type Entry, entryOf, type Period, statementMessage } 
 import { type Followed, type Follower, following, type Result, resultOf, type Transfer, transferMessage } from "./transfers.js";
 
 const ITEMS_MAX = 8190;
-const NO_ANSWER = { code: status.UNKNOWN, message: "the server left it out of its answer", details: [] };
-const LEFT_OUT: Answer = { outcome: 0, fault: null, replayed: false };
-/** Protobuf lets an older engine pass over what it does not know. */
+const MISSING_RESULT_STATUS = { code: status.UNKNOWN, message: "the server's response has no result for this item", details: [] };
+const MISSING_RESULT: ResultMessage = { outcome: 0, fault: null, replayed: false };
+/** The error for an older engine that silently ignored the name or velocity limits of a request. */
 const LIMITS_IGNORED: Told = {
   code: status.UNIMPLEMENTED,
   message:
-    "the engine is of a version without names and limits over time, and did this without them: upgrade it, then set" +
-    " them by an update of the account",
+    "the engine runs a version without account names or velocity limits, and applied this request without them:" +
+    " upgrade it, then set them with an account update",
   reason: "LIMITS_IGNORED",
   mayBeLogged: false,
   isTransient: false,
@@ -50,17 +50,19 @@ const LIMITS_IGNORED: Told = {
 };
 
 export interface Options {
-  /** How long a call may take, retries included; 10 000 if left out. */
+  /** The time limit of a call in milliseconds, including retries. The default is 10,000. */
   timeoutMs?: number;
-  /** For TLS: the authority to trust, this service's certificate and its key, in PEM: paths, or what the files hold. */
+  /**
+   * For TLS, the CA certificate to trust. Like this service's `cert` and `key`, it is a PEM file's path or contents.
+   */
   ca?: string | Buffer;
   cert?: string | Buffer;
   key?: string | Buffer;
-  /** Or gRPC's own, made by the very copy of @grpc/grpc-js that this package has. */
+  /** gRPC credentials to use instead. They must come from the same copy of @grpc/grpc-js that this package uses. */
   credentials?: ChannelCredentials;
 }
 
-interface Answer {
+interface ResultMessage {
   answer?: string;
   outcome: string | number;
   fault: StatusMessage | null;
@@ -68,8 +70,8 @@ interface Answer {
   knowsLimits?: boolean;
 }
 
-/** For each item: whether it is a reservation, and whether it names limits over time. */
-type Marks = Partial<Record<"holds" | "limited", readonly boolean[]>>;
+/** For each item of a call, whether it is a reservation and whether it sets velocity limits. */
+type ItemTraits = Partial<Record<"holds" | "limited", readonly boolean[]>>;
 
 interface TransfersPage extends Page {
   transfers: FoundMessage[];
@@ -83,233 +85,274 @@ interface LedgersPage extends Page {
   ledgers: Ledger[];
 }
 
-/** A connection to a router or node. */
+/**
+ * Posts transfers and reads accounts, balances and events through a router or node.
+ *
+ * A refusal, such as insufficient funds, is returned as a `Result`. A `Fault` is thrown only if there is no outcome.
+ * The client retries transient failures with the same ids until `timeoutMs` has passed. Repeating a write with the same
+ * id and fields is always safe, because it takes effect at most once.
+ */
 export class PostingClient {
   readonly #connection: Connection;
 
-  /** `address`: host:port. */
+  /** Creates a client for the router or node at `address`, given as host:port. */
   constructor(address: string, options: Options = {}) {
     const timeoutMs = options.timeoutMs ?? 10_000;
     if (typeof timeoutMs !== "number" || Number.isNaN(timeoutMs)) {
       throw new TypeError(`timeoutMs is ${inspect(timeoutMs)}; it must be a number of milliseconds`);
     }
-    this.#connection = new Connection(address, shownOf(options), timeoutMs);
+    this.#connection = new Connection(address, buildCredentials(options), timeoutMs);
   }
 
   close(): void {
     this.#connection.close();
   }
 
-  /** Posts one transfer. */
+  /**
+   * Posts one transfer and returns its result. A refusal is returned, not thrown, so check `posted`.
+   *
+   * Throws a TypeError or RangeError for an invalid field, and a `Fault` if there is no outcome. If `outcomeUnknown` is
+   * true, the money may have moved: post the transfer again with the id in `ids`, and it moves at most once.
+   */
   async post(transfer: Transfer): Promise<Result> {
-    return only(await this.postAll([transfer]));
+    return singleResult(await this.postAll([transfer]));
   }
 
-  /** Holds an amount until it is committed, released, or `timeoutS` seconds have passed. */
+  /**
+   * Reserves an amount until it is committed or released, or until `timeoutS` seconds have passed. Throws as `post`.
+   */
   reserve(transfer: Omit<Transfer, "kind" | "followed">): Promise<Result> {
     return this.post({ ...transfer, kind: "RESERVE" });
   }
 
-  /** Posts a reservation: an `amount` of it, or all that is left. The rest is released, unless `keepRest`. */
-  commit(hold: Followed, { keepRest, ...how }: Follower & { keepRest?: boolean } = {}): Promise<Result> {
-    return this.post({ ...following("COMMIT", hold, how, AMOUNT_ALL), flags: keepRest ? ["KEEP_REST"] : [] });
+  /**
+   * Posts an `amount` of a reservation, by default all that remains. The rest is released unless `keepRest` is set.
+   *
+   * Throws as `post`. A retry is safe only with the same `id`, which is the commit's own idempotency key.
+   */
+  commit(reservation: Followed, { keepRest, ...options }: Follower & { keepRest?: boolean } = {}): Promise<Result> {
+    return this.post({ ...following("COMMIT", reservation, options, AMOUNT_ALL), flags: keepRest ? ["KEEP_REST"] : [] });
   }
 
-  /** Gives back what is left of a reservation. */
-  release(hold: Followed, how: Omit<Follower, "amount"> = {}): Promise<Result> {
-    return this.post(following("RELEASE", hold, how, 0n));
+  /** Cancels a reservation, making its remaining amount available again. Throws as `post`. */
+  release(reservation: Followed, options: Omit<Follower, "amount"> = {}): Promise<Result> {
+    return this.post(following("RELEASE", reservation, options, 0n));
   }
 
-  /** Moves money of an earlier transfer back: an `amount` of it, or all that is left. */
-  reverse(transfer: Followed, how: Follower = {}): Promise<Result> {
-    return this.post(following("REVERSE", transfer, how, AMOUNT_ALL));
+  /**
+   * Moves an `amount` of an earlier transfer back, by default all that has not been reversed yet.
+   *
+   * Throws as `post`. A retry is safe only with the same `id`, which is the reversal's own idempotency key.
+   */
+  reverse(transfer: Followed, options: Follower = {}): Promise<Result> {
+    return this.post(following("REVERSE", transfer, options, AMOUNT_ALL));
   }
 
-  /** Posts up to 8190 transfers in one call: one `Result` or `Fault` for each, in order. */
+  /**
+   * Posts up to 8190 transfers in one call, and returns one `Result` or `Fault` per transfer, in order.
+   *
+   * Throws a `Fault` if the call as a whole got no response. A retry is safe if every transfer has the same `id`.
+   */
   async postAll(transfers: readonly Transfer[]): Promise<(Result | Fault)[]> {
-    const whole = few(transfers).map((transfer) => ({ ...transfer, id: transfer.id ?? newId() }));
-    const request = { transfers: whole.map(transferMessage) };
-    const holds = whole.map(({ kind }) => kind === "RESERVE");
-    return this.#settle("PostTransfers", request, whole.map(({ id }) => id), { holds });
+    const withIds = requireBatchSize(transfers).map((transfer) => ({ ...transfer, id: transfer.id ?? newId() }));
+    const request = { transfers: withIds.map(transferMessage) };
+    const holds = withIds.map(({ kind }) => kind === "RESERVE");
+    return this.#sendBatch("PostTransfers", request, withIds.map(({ id }) => id), { holds });
   }
 
-  /** Creates one account. */
+  /** Creates one account and returns its result. Throws a `Fault` if there is no outcome. A retry is safe. */
   async createAccount(account: Account): Promise<Result> {
-    return only(await this.createAccounts([account]));
+    return singleResult(await this.createAccounts([account]));
   }
 
-  /** Creates up to 8190 accounts: one `Result` or `Fault` for each, in order. */
+  /** Creates up to 8190 accounts, and returns one `Result` or `Fault` per account, in order. A retry is safe. */
   async createAccounts(accounts: readonly Account[]): Promise<(Result | Fault)[]> {
-    const request = { accounts: few(accounts).map(accountMessage) };
-    return this.#settle("CreateAccounts", request, accounts.map(({ id }) => id), { limited: accounts.map(namesLimits) });
+    const request = { accounts: requireBatchSize(accounts).map(accountMessage) };
+    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => id), { limited: accounts.map(namesLimits) });
   }
 
-  /** Changes limits or the name of an account as it was read, freezes, thaws or closes it; refused if it changed since. */
+  /**
+   * Changes the limits or name of an account, or freezes, unfreezes or closes it.
+   *
+   * `account` must come from `account(id)`, and the update is refused if the account has changed since. Throws a
+   * `Fault` if there is no outcome. A retry with the same `change.id` returns the original outcome.
+   */
   async updateAccount(account: AccountState, change: AccountChange): Promise<Result> {
     const id = change.id ?? newId();
     const request = { updates: [updateMessage(account, { ...change, id })] };
-    return only(await this.#settle("UpdateAccounts", request, [id], { limited: [namesLimits(change) || change.name !== undefined] }));
+    return singleResult(await this.#sendBatch("UpdateAccounts", request, [id], { limited: [namesLimits(change) || change.name !== undefined] }));
   }
 
-  /** Reads one account; throws a `Fault` if there is none. */
+  /** Reads one account with its version and balance. Throws a `Fault` if it does not exist. */
   async account(id: string): Promise<AccountState> {
-    return this.#connection.ask("GetAccounts", { ids: [bytesOf(id, "id")] }, [], ({ accounts: [one] }: AccountsPage) =>
-      one?.answer === "state" ? [accountStateOf(one), undefined] : [undefined, toldBy(one?.fault ?? NO_ANSWER)],
+    return this.#connection.ask("GetAccounts", { ids: [bytesOf(id, "id")] }, [], ({ accounts: [item] }: AccountsPage) =>
+      item?.answer === "state" ? [accountStateOf(item), undefined] : [undefined, toldBy(item?.fault ?? MISSING_RESULT_STATUS)],
     );
   }
 
   /**
-   * Reads what the limit over time leaves now that refused a transfer, and when more is free; undefined after any other
-   * outcome, or if that limit was taken off since.
+   * Explains a refusal by a velocity limit: how much the limit allows now, and when it resets.
+   *
+   * Returns undefined for any other outcome, or if the limit has since been removed.
    */
   async whatIsLeft(refused: Result, transfer: Pick<Transfer, "debit" | "credit">): Promise<Left | undefined> {
-    const [, whose, span] = /^(DEBIT|CREDIT)_(PAYMENT|DAY|MONTH)_MAX_EXCEEDED$/.exec(refused.outcome) ?? [];
-    const side = whose === "DEBIT" ? "debit" : "credit";
-    return whose === undefined ? undefined : leftOf(await this.account(transfer[side]), side, span!);
+    const [, limitedSide, span] = /^(DEBIT|CREDIT)_(PAYMENT|DAY|MONTH)_MAX_EXCEEDED$/.exec(refused.outcome) ?? [];
+    const side = limitedSide === "DEBIT" ? "debit" : "credit";
+    return limitedSide === undefined ? undefined : leftOf(await this.account(transfer[side]), side, span!);
   }
 
-  /** Reads the ledgers, by number. */
+  /** Reads all ledgers, and returns them by ledger number. */
   async ledgers(): Promise<Map<number, Ledger>> {
-    const found = new Map<number, Ledger>();
+    const ledgers = new Map<number, Ledger>();
     for await (const page of this.#connection.pages<LedgersPage>("ListLedgers", {})) {
-      page.ledgers.forEach(({ ledger, code, scale }) => found.set(ledger, { ledger, code, scale }));
+      page.ledgers.forEach(({ ledger, code, scale }) => ledgers.set(ledger, { ledger, code, scale }));
     }
-    return found;
+    return ledgers;
   }
 
-  /** Reads what accounts hold, in the order of the ids; undefined where there is no such account. */
+  /** Reads the balances of up to 8190 accounts, in the order of `ids`. A missing account is returned as undefined. */
   async balances(ids: readonly string[]): Promise<(Balance | undefined)[]> {
-    const request = { ids: few(ids).map((id) => bytesOf(id, "id")) };
+    const request = { ids: requireBatchSize(ids).map((id) => bytesOf(id, "id")) };
     return this.#connection.ask("GetAccounts", request, [], (response: { accounts: AccountAnswer[] }) => {
-      const faults = response.accounts.filter((one) => one.answer !== "state").map((one) => toldBy(one.fault));
-      const serious = faults.find((told) => told.code !== status.NOT_FOUND);
-      return [serious === undefined ? response.accounts.map(balanceOf) : undefined, serious];
+      const faults = response.accounts.filter((item) => item.answer !== "state").map((item) => toldBy(item.fault));
+      const failure = faults.find((fault) => fault.code !== status.NOT_FOUND);
+      return [failure === undefined ? response.accounts.map(balanceOf) : undefined, failure];
     });
   }
 
   /**
-   * Makes up to 1000 ids for new accounts that pay this one, or each other, all day: they will live in its group for
-   * ever, where transfers cost a third. Accounts that exist do not move.
+   * Generates up to 1000 ids for new accounts that will always be in the same group as `account`.
+   *
+   * Use them for accounts that often pay each other, because a transfer within a group costs about a third of a
+   * cross-group transfer. Existing accounts do not move.
    */
   async idsNear(account: string, count = 1): Promise<string[]> {
     const request = { near: bytesOf(account, "account"), count: whole(count, "count", 1000) };
     return (await this.#connection.read<{ ids: Uint8Array[] }>("MakeIds", request)).ids.map(idOf);
   }
 
-  /** Finds the transfers of an account, or those with a reference, in order of booking, page after page. */
+  /** Iterates over the transfers of an account or with a reference, in booking order. Pages are fetched on demand. */
   async *findTransfers(search: Search): AsyncGenerator<Found, void, undefined> {
     for await (const page of this.#connection.pages<TransfersPage>("ListTransfers", searchMessage(search))) {
       yield* page.transfers.map(foundOf);
     }
   }
 
-  /** Finds accounts by ledger, code or reference: their ids, with what they hold, and the accounts themselves. */
+  /** Iterates over the accounts that match a ledger, code, reference or name, yielding id, balance and account. */
   async *findAccounts(search: AccountSearch): AsyncGenerator<FoundEntry, void, undefined> {
     const failed = ({ accounts }: AccountsPage): Told | undefined => {
-      const fault = accounts.find((one) => one.answer !== "state")?.fault;
+      const fault = accounts.find((item) => item.answer !== "state")?.fault;
       return fault && toldBy(fault);
     };
     for await (const page of this.#connection.pages("ListAccounts", accountSearchMessage(search), failed)) {
-      // A group of a version without names passes over the one that is sought.
-      yield* page.accounts.map(foundEntryOf).filter((one) => one[2].name || !search.name);
+      // A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
+      yield* page.accounts.map(foundEntryOf).filter((item) => item[2].name || !search.name);
     }
   }
 
-  /** Finds an account's open reservations, oldest first. */
+  /** Iterates over an account's open reservations, oldest first. */
   holds(account: string): AsyncGenerator<Found, void, undefined> {
     return this.findTransfers({ account, openHolds: true });
   }
 
-  /** Tells the entries of an account, each with the balance after it. Throws a `Fault` if there is no such account. */
+  /** Iterates over an account's entries with the running balance. Throws a `Fault` if the account does not exist. */
   async *statement(account: string, period: Period = {}): AsyncGenerator<Entry, void, undefined> {
     for await (const page of this.#connection.pages<EntriesPage>("ListEntries", statementMessage(account, period))) {
       yield* page.entries.map(entryOf);
     }
   }
 
-  /** Tells the life of a transfer: what each group did for it, who asked, what followed it. Throws a `Fault` if there is none. */
+  /**
+   * Reads the audit trail of a transfer: each group's steps, the callers, and its commits, releases and reversals.
+   * Throws a `Fault` if no transfer has this id.
+   */
   async history(id: string, { stale }: { stale?: boolean } = {}): Promise<History> {
     return historyOf(await this.#connection.read<HistoryMessage>("GetTransferHistory", historyMessage(id, stale)));
   }
 
   /**
-   * Follows what happens, without end and without a gap: each transfer once, those of a group in its order. Goes on by
-   * itself wherever a server fails; throws a `Fault` if none answers at the beginning.
+   * Iterates over ledger events as they happen, without end. Each transfer appears once, and the events of one group
+   * arrive in order.
+   *
+   * The iterator reconnects after failures without skipping events. It throws a `Fault` if no server responds at the
+   * start.
    */
   events(following: Following = {}): AsyncGenerator<Event, void, undefined> {
     return follow(this.#connection, following);
   }
 
-  /** Asks until each item has its outcome, or its fault: no later attempt takes back what an earlier one was told. */
-  async #settle(method: string, request: object, ids: readonly string[], { holds = [], limited = [] }: Marks): Promise<(Result | Fault)[]> {
-    const told: (Result | Fault | undefined)[] = []; // asked again because of others, it would come back as replayed
-    const doubted = new Set<number>(); // items that some attempt may have logged
-    let isAnswered = false;
-    const read = (response: { results: Answer[] }, mayBeLogged: boolean): [(Result | Fault)[], Told | undefined] => {
-      isAnswered = true;
-      let again: Told | undefined;
-      const answers = ids.map((id, at) => {
-        const { answer, outcome, fault, replayed, knowsLimits } = response.results[at] ?? LEFT_OUT;
+  /** Retries a batch until each item has an outcome or a fault. An item keeps the first outcome that it receives. */
+  async #sendBatch(method: string, request: object, ids: readonly string[], { holds = [], limited = [] }: ItemTraits): Promise<(Result | Fault)[]> {
+    // Keep the first outcome, because a retry for other items would report this one as replayed.
+    const outcomes: (Result | Fault | undefined)[] = [];
+    const inDoubt = new Set<number>(); // Items that an attempt may have logged.
+    let hasResponded = false;
+    const read = (response: { results: ResultMessage[] }, mayBeLogged: boolean): [(Result | Fault)[], Told | undefined] => {
+      hasResponded = true;
+      let retryStatus: Told | undefined;
+      const results = ids.map((id, index) => {
+        const { answer, outcome, fault, replayed, knowsLimits } = response.results[index] ?? MISSING_RESULT;
         if (answer === "outcome") {
-          const result = resultOf(id, outcome, replayed, holds[at] ?? false);
-          told[at] ??= result.posted && limited[at] && !knowsLimits ? new Fault(LIMITS_IGNORED, false, [id]) : result;
+          const result = resultOf(id, outcome, replayed, holds[index] ?? false);
+          outcomes[index] ??= result.posted && limited[index] && !knowsLimits ? new Fault(LIMITS_IGNORED, false, [id]) : result;
         }
-        if (told[at] !== undefined) {
-          return told[at];
+        if (outcomes[index] !== undefined) {
+          return outcomes[index];
         }
-        const why = toldBy(fault ?? NO_ANSWER);
-        again ??= why.isTransient ? { ...why, mayBeLogged: false } : undefined; // which is said of one item alone
-        if (mayBeLogged || why.mayBeLogged) {
-          doubted.add(at);
+        const itemStatus = toldBy(fault ?? MISSING_RESULT_STATUS);
+        // `mayBeLogged` applies to this item only, not to the whole call.
+        retryStatus ??= itemStatus.isTransient ? { ...itemStatus, mayBeLogged: false } : undefined;
+        if (mayBeLogged || itemStatus.mayBeLogged) {
+          inDoubt.add(index);
         }
-        return new Fault(why, doubted.has(at), [id]);
+        return new Fault(itemStatus, inDoubt.has(index), [id]);
       });
-      return [answers, again];
+      return [results, retryStatus];
     };
     try {
       return await this.#connection.ask(method, request, ids, read);
     } catch (error) {
-      if (!isAnswered || !(error instanceof Fault)) {
+      if (!hasResponded || !(error instanceof Fault)) {
         throw error;
       }
-      return ids.map((id, at) => told[at] ?? new Fault(error.told, error.outcomeUnknown || doubted.has(at), [id]));
+      return ids.map((id, index) => outcomes[index] ?? new Fault(error.told, error.outcomeUnknown || inDoubt.has(index), [id]));
     }
   }
 }
 
-/** Returns the items of a call; throws the engine's own `Fault` for more than it takes, before any is sent. */
-function few<Item>(items: readonly Item[]): readonly Item[] {
+/** Returns the items, or throws the engine's BATCH_TOO_LARGE `Fault` before sending if there are too many. */
+function requireBatchSize<Item>(items: readonly Item[]): readonly Item[] {
   if (items.length > ITEMS_MAX) {
     const message = `${items.length} items in one call are more than ${ITEMS_MAX}; send several calls`;
-    const told = toldBy({ code: status.INVALID_ARGUMENT, message, details: [] });
-    throw new Fault({ ...told, reason: "BATCH_TOO_LARGE", mayBeLogged: false, isTransient: false }, false, []);
+    const failure = toldBy({ code: status.INVALID_ARGUMENT, message, details: [] });
+    throw new Fault({ ...failure, reason: "BATCH_TOO_LARGE", mayBeLogged: false, isTransient: false }, false, []);
   }
   return items;
 }
 
-/** Returns the result of a call for one item; throws its fault. */
-function only([answer]: (Result | Fault)[]): Result {
+/** Returns the result of a one-item call, or throws its fault. */
+function singleResult([answer]: (Result | Fault)[]): Result {
   if (answer instanceof Fault) {
     throw answer;
   }
   return answer!;
 }
 
-/** Returns what to connect with; throws an error for what would not do. */
-function shownOf({ ca, cert, key, credentials: given }: Options): ChannelCredentials {
+/** Builds the channel credentials from the options. Throws a TypeError for an invalid combination. */
+function buildCredentials({ ca, cert, key, credentials: channelCredentials }: Options): ChannelCredentials {
   const isPem = ca !== undefined || cert !== undefined || key !== undefined;
-  if (given !== undefined && isPem) {
+  if (channelCredentials !== undefined && isPem) {
     throw new TypeError("credentials and ca, cert and key exclude each other: give one or the other");
   }
-  if (given !== undefined && !(given instanceof ChannelCredentials)) {
+  if (channelCredentials !== undefined && !(channelCredentials instanceof ChannelCredentials)) {
     throw new TypeError("credentials are of another copy of @grpc/grpc-js, which this one cannot use: give ca, cert and key");
   }
   if (!isPem) {
-    return given ?? credentials.createInsecure();
+    return channelCredentials ?? credentials.createInsecure();
   }
   if ((cert === undefined) !== (key === undefined)) {
     throw new TypeError("a certificate and its key belong together: give both, cert and key");
   }
-  const [root, secret, chain] = [ca, key, cert].map((one) => (typeof one === "string" ? readFileSync(one) : one ?? null));
+  const [root, secret, chain] = [ca, key, cert].map((item) => (typeof item === "string" ? readFileSync(item) : item ?? null));
   return credentials.createSsl(root, secret, chain);
 }

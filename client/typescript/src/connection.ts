@@ -1,4 +1,4 @@
-// The connection to a router or node: asks until there is an answer or the time is over, and hears what a server tells.
+// The gRPC connection to a router or node, with retries, paging and event streams.
 
 import { setTimeout as pause } from "node:timers/promises";
 
@@ -10,55 +10,55 @@ import { Fault, type Told, toldBy, toldByError } from "./faults.js";
 const PACKAGE = "postingengine.v1.";
 const READY = connectivityState.READY;
 const ATTEMPT_MS_MAX = 3000;
-/** Servers tell how far they are every second or two: one that says nothing for so long is left. */
-const SILENT_MS_MAX = 5000;
-const SILENT = toldBy({ code: status.UNAVAILABLE, message: "the server that tells events fell silent", details: [] });
-const ENDED = toldBy({ code: status.UNAVAILABLE, message: "the server ended the stream", details: [] });
+/** A stream that sends nothing for this long is abandoned, because servers report progress every second or two. */
+const STREAM_IDLE_MS_MAX = 5000;
+const STREAM_TIMED_OUT = toldBy({ code: status.UNAVAILABLE, message: "the server stopped responding on the event stream", details: [] });
+const STREAM_ENDED = toldBy({ code: status.UNAVAILABLE, message: "the server ended the stream", details: [] });
 const CLOSED = toldBy({ code: status.UNAVAILABLE, message: "the client is closed", details: [] });
 const PAUSE_FIRST_MS = 20;
 const PAUSE_MS_MAX = 500;
 const PUSHBACK_MS_MAX = 5000;
-/** A connection on which nothing was answered for so long when a call's time is over is left for a new one. */
-const QUIET_MS_MAX = 1000;
-/** With less time left, one more attempt would only make the outcome unknown. */
+/** If a call times out and the connection has had no response for this long, the connection is replaced. */
+const UNRESPONSIVE_MS_MAX = 1000;
+/** No attempt starts with less time than this left, because it would only make the outcome unknown. */
 const ATTEMPT_MS_MIN = 10;
 const ATTEMPT_MAX = 65535;
-/** So long a closed client waits for what is to be said at the end. */
+/** How long a closed client waits for final calls, such as releasing a subscription. */
 const CLOSING_MS_MAX = 8000;
 
-/** A part of a list. */
+/** One page of a list response. */
 export interface Page {
   nextPageToken: string;
 }
 
-/** How to ask. */
-interface How {
-  /** Left out: as long as a call of this client may take. */
+/** Options for a single call. */
+interface CallOptions {
+  /** The time limit of the call. The default is the client's timeout. */
   timeoutMs?: number;
-  /** Whether it may be said at the end, see `holdOpen`. */
+  /** Whether the call is still allowed while the client is closing. See `holdOpen`. */
   isLast?: boolean;
 }
 
-/** Calls the rpcs of the contract by their names. */
+/** Calls the methods of PostingService by name. */
 export class Connection {
   readonly timeoutMs: number;
   readonly #address: string;
   readonly #credentials: ChannelCredentials;
   readonly #streams = new Set<ClientReadableStream<Buffer>>();
   #client: Client;
-  /** When anything was answered last, and when the first call began that came since. */
-  #heardMs = 0;
-  #askedMs = 0;
+  /** The time of the last response, and the start of the first call after it. */
+  #lastResponseMs = 0;
+  #waitingSinceMs = 0;
   #isClosed = false;
   #isOver = false;
-  /** How many have something to say at the end. */
-  #held = 0;
-  #ending: NodeJS.Timeout | undefined;
+  /** The number of `holdOpen` callers that have not finished their final calls. */
+  #finalCallers = 0;
+  #closeTimer: NodeJS.Timeout | undefined;
 
-  /** `timeoutMs`: how long a call may take, retries included. */
-  constructor(address: string, shown: ChannelCredentials, timeoutMs: number) {
+  /** `timeoutMs` is the time limit of a call, including retries. */
+  constructor(address: string, credentials: ChannelCredentials, timeoutMs: number) {
     this.#address = address;
-    this.#credentials = shown;
+    this.#credentials = credentials;
     this.timeoutMs = timeoutMs;
     this.#client = this.#connect();
   }
@@ -66,42 +66,42 @@ export class Connection {
   close(): void {
     this.#isClosed = true;
     this.#streams.forEach((stream) => stream.cancel());
-    if (this.#held === 0) {
+    if (this.#finalCallers === 0) {
       this.#end();
     } else {
-      this.#ending ??= setTimeout(() => this.#end(), CLOSING_MS_MAX).unref();
+      this.#closeTimer ??= setTimeout(() => this.#end(), CLOSING_MS_MAX).unref();
     }
   }
 
-  /** Lets somebody say a last thing once the client is closed; returns what to call when it is said. */
+  /** Keeps the connection open for final calls after `close`. Call the returned function when they are done. */
   holdOpen(): () => void {
-    this.#held++;
+    this.#finalCallers++;
     return () => {
-      this.#held--;
-      if (this.#isClosed && this.#held === 0) {
+      this.#finalCallers--;
+      if (this.#isClosed && this.#finalCallers === 0) {
         this.#end();
       }
     };
   }
 
-  /** Whether nothing can be said any more. */
+  /** Whether the connection is fully closed, even for final calls. */
   get isOver(): boolean {
     return this.#isOver;
   }
 
-  /** Throws a `Fault` once the client is closed. */
+  /** Throws a `Fault` if the client is closed. */
   requireOpen(): void {
     if (this.#isClosed) {
       throw new Fault(CLOSED, false, []);
     }
   }
 
-  /** Reads something; throws a `Fault` where nobody answers in time. */
-  read<Response>(method: string, request: object, how: How = {}): Promise<Response> {
-    return this.ask(method, request, [], (response: Response) => [response, undefined], how);
+  /** Calls a read method with retries. Throws a `Fault` if it does not succeed in time. */
+  read<Response>(method: string, request: object, options: CallOptions = {}): Promise<Response> {
+    return this.ask(method, request, [], (response: Response) => [response, undefined], options);
   }
 
-  /** Reads page after page. `failed` says why one has to be asked for again, if it does. */
+  /** Yields the pages of a list call. `failed` returns the status of a page that must be retried. */
   async *pages<Response extends Page>(
     method: string,
     request: object,
@@ -110,8 +110,8 @@ export class Connection {
     let pageToken = "";
     do {
       const page = await this.ask(method, { ...request, pageToken }, [], (response: Response) => {
-        const told = failed(response);
-        return [told === undefined ? response : undefined, told];
+        const failure = failed(response);
+        return [failure === undefined ? response : undefined, failure];
       });
       yield page;
       pageToken = page.nextPageToken;
@@ -119,81 +119,82 @@ export class Connection {
   }
 
   /**
-   * Asks until nothing is left that asking again may help, or the time is over: always the same request, with the same
-   * ids. `read` returns what to answer, if anything, and why to ask again.
+   * Retries a request with the same ids until it succeeds, fails permanently or times out.
+   *
+   * `read` converts a response into the value to return, if there is one, and the status that calls for a retry.
    */
   async ask<Response, Value>(
     method: string,
     request: object,
     ids: readonly string[],
     read: (response: Response, mayBeLogged: boolean) => [Value | undefined, Told | undefined],
-    { timeoutMs = this.timeoutMs, isLast = false }: How = {},
+    { timeoutMs = this.timeoutMs, isLast = false }: CallOptions = {},
   ): Promise<Value> {
-    const untilMs = performance.now() + timeoutMs; // whatever becomes of the clock
+    const untilMs = performance.now() + timeoutMs; // A monotonic clock, which wall-clock changes do not affect.
     let mayBeLogged = false;
-    let engineTold: Told | undefined;
+    let lastEngineStatus: Told | undefined;
     let attemptMs = ATTEMPT_MS_MAX;
     for (let attempt = 1; ; attempt++) {
       if (isLast ? this.#isOver : this.#isClosed) {
         throw new Fault(CLOSED, mayBeLogged && ids.length > 0, ids);
       }
       const client = this.#client;
-      this.#askedMs = this.#heardMs >= this.#askedMs ? performance.now() : this.#askedMs;
+      this.#waitingSinceMs = this.#lastResponseMs >= this.#waitingSinceMs ? performance.now() : this.#waitingSinceMs;
       const data = encode(`${PACKAGE}${method}Request`, { ...request, attempt: Math.min(attempt, ATTEMPT_MAX) });
       let value: Value | undefined;
-      let told: Told | undefined;
-      const begunMs = performance.now();
-      const answer = await this.#call(method, data, Math.min(untilMs - begunMs, attemptMs));
-      if (performance.now() - begunMs > attemptMs / 2) {
-        attemptMs *= 2; // thousands of transfers may take longer, and would never be answered
+      let failure: Told | undefined;
+      const startedMs = performance.now();
+      const reply = await this.#call(method, data, Math.min(untilMs - startedMs, attemptMs));
+      if (performance.now() - startedMs > attemptMs / 2) {
+        attemptMs *= 2; // A large batch may need more time and would otherwise never finish.
       }
-      if (answer instanceof Error) {
-        told = toldByError(answer, this.#isOver || client.getChannel().getConnectivityState(false) === READY);
+      if (reply instanceof Error) {
+        failure = toldByError(reply, this.#isOver || client.getChannel().getConnectivityState(false) === READY);
       } else {
-        [value, told] = read(decode<Response>(`${PACKAGE}${method}Response`, answer), mayBeLogged);
+        [value, failure] = read(decode<Response>(`${PACKAGE}${method}Response`, reply), mayBeLogged);
       }
-      if (!(answer instanceof Error) || told!.code !== status.DEADLINE_EXCEEDED || told!.reason !== "") {
-        this.#heardMs = performance.now();
+      if (!(reply instanceof Error) || failure!.code !== status.DEADLINE_EXCEEDED || failure!.reason !== "") {
+        this.#lastResponseMs = performance.now();
       } else {
-        if (performance.now() - Math.max(this.#askedMs, this.#heardMs) >= QUIET_MS_MAX) {
-          this.#leave(client);
+        if (performance.now() - Math.max(this.#waitingSinceMs, this.#lastResponseMs) >= UNRESPONSIVE_MS_MAX) {
+          this.#reconnect(client);
         }
-        const before = engineTold ? `; an earlier attempt failed: ${engineTold.message}` : "";
-        told = { ...told!, message: `no answer came in time${before}` };
+        const before = lastEngineStatus ? `; an earlier attempt failed: ${lastEngineStatus.message}` : "";
+        failure = { ...failure!, message: `no answer came in time${before}` };
       }
-      engineTold = told?.reason ? told : engineTold;
-      const pauseMs = pauseAfter(told, attempt - 1);
-      const isOver = !told?.isTransient || performance.now() + pauseMs + ATTEMPT_MS_MIN >= untilMs;
+      lastEngineStatus = failure?.reason ? failure : lastEngineStatus;
+      const pauseMs = pauseAfter(failure, attempt - 1);
+      const isOver = !failure?.isTransient || performance.now() + pauseMs + ATTEMPT_MS_MIN >= untilMs;
       if (isOver && value !== undefined) {
         return value;
       }
-      mayBeLogged ||= told!.mayBeLogged;
+      mayBeLogged ||= failure!.mayBeLogged;
       if (isOver) {
-        throw new Fault(told!, mayBeLogged && ids.length > 0, ids);
+        throw new Fault(failure!, mayBeLogged && ids.length > 0, ids);
       }
       await pause(pauseMs);
     }
   }
 
-  /** Yields what a server tells; throws a `Fault` that says why it ended. */
+  /** Yields the responses of a server stream, and throws a `Fault` with the reason when it ends. */
   async *hear<Response>(method: string, request: object): AsyncGenerator<Response, never, undefined> {
     this.requireOpen();
     const client = this.#client;
     const data = encode(`${PACKAGE}${method}Request`, request);
-    const stream = client.makeServerStreamRequest(pathOf(method), same, same, data);
-    stream.on("error", () => undefined); // who iterates is told, and nobody else need be
+    const stream = client.makeServerStreamRequest(pathOf(method), identity, identity, data);
+    stream.on("error", () => undefined); // The iterator reports the error.
     this.#streams.add(stream);
     try {
-      const answers = stream[Symbol.asyncIterator]() as AsyncIterator<Buffer>;
+      const replies = stream[Symbol.asyncIterator]() as AsyncIterator<Buffer>;
       for (;;) {
-        const answer = await next(stream, answers);
-        if ("isTransient" in answer) {
-          if (answer === SILENT) {
-            this.#leave(client);
+        const reply = await nextResponse(stream, replies);
+        if ("isTransient" in reply) {
+          if (reply === STREAM_TIMED_OUT) {
+            this.#reconnect(client);
           }
-          throw new Fault(this.#isClosed ? CLOSED : answer, false, []);
+          throw new Fault(this.#isClosed ? CLOSED : reply, false, []);
         }
-        yield decode<Response>(`${PACKAGE}${method}Response`, answer);
+        yield decode<Response>(`${PACKAGE}${method}Response`, reply);
       }
     } finally {
       this.#streams.delete(stream);
@@ -202,7 +203,7 @@ export class Connection {
   }
 
   #end(): void {
-    clearTimeout(this.#ending);
+    clearTimeout(this.#closeTimer);
     this.#isOver = true;
     this.#client.close();
   }
@@ -210,18 +211,20 @@ export class Connection {
   #call(method: string, data: Buffer, timeoutMs: number): Promise<Buffer | ServiceError> {
     const deadline = Date.now() + timeoutMs;
     return new Promise((resolve) => {
-      this.#client.makeUnaryRequest(pathOf(method), same, same, data, { deadline }, (error, answer) =>
-        resolve(error ?? answer!),
+      this.#client.makeUnaryRequest(pathOf(method), identity, identity, data, { deadline }, (error, reply) =>
+        resolve(error ?? reply!),
       );
     });
   }
 
-  /** Connects anew where a connection has gone silent, behind a NAT or with its host: once, however many calls notice. */
-  #leave(silent: Client): void {
-    if (silent === this.#client && !this.#isClosed) {
-      silent.close(); // what is under way on it may still be answered
+  /**
+   * Replaces a connection that a NAT or a dead host dropped silently. It reconnects once, however many calls notice.
+   */
+  #reconnect(stalled: Client): void {
+    if (stalled === this.#client && !this.#isClosed) {
+      stalled.close(); // Calls in flight can still complete.
       this.#client = this.#connect();
-      this.#heardMs = performance.now();
+      this.#lastResponseMs = performance.now();
     }
   }
 
@@ -239,15 +242,17 @@ export class Connection {
   }
 }
 
-/** Returns how long to wait after so many failures before this one: never less than the engine asks for. */
-export function pauseAfter(told: Told | undefined, failures: number): number {
-  if (told?.retryAfterMs) {
-    return Math.min(told.retryAfterMs, PUSHBACK_MS_MAX) * (1 + Math.random() / 2);
+/**
+ * Returns the backoff in milliseconds after `failures` earlier failures, honoring a delay that the engine requested.
+ */
+export function pauseAfter(failure: Told | undefined, failures: number): number {
+  if (failure?.retryAfterMs) {
+    return Math.min(failure.retryAfterMs, PUSHBACK_MS_MAX) * (1 + Math.random() / 2);
   }
   return Math.min(PAUSE_FIRST_MS * 2 ** failures, PAUSE_MS_MAX) * (0.5 + Math.random() / 2);
 }
 
-function same(bytes: Buffer): Buffer {
+function identity(bytes: Buffer): Buffer {
   return bytes;
 }
 
@@ -255,19 +260,19 @@ function pathOf(method: string): string {
   return `/${PACKAGE}PostingService/${method}`;
 }
 
-/** Returns the next answer of a stream, or why there is none. */
-async function next(stream: ClientReadableStream<Buffer>, answers: AsyncIterator<Buffer>): Promise<Buffer | Told> {
-  let isSilent = false;
-  const silence = setTimeout(() => {
-    isSilent = true;
+/** Returns the next response of a stream, or the status with which the stream ended. */
+async function nextResponse(stream: ClientReadableStream<Buffer>, replies: AsyncIterator<Buffer>): Promise<Buffer | Told> {
+  let timedOut = false;
+  const idleTimer = setTimeout(() => {
+    timedOut = true;
     stream.cancel();
-  }, SILENT_MS_MAX);
+  }, STREAM_IDLE_MS_MAX);
   try {
-    const { done, value } = await answers.next();
-    return done ? ENDED : value;
+    const { done, value } = await replies.next();
+    return done ? STREAM_ENDED : value;
   } catch (error) {
-    return isSilent ? SILENT : toldByError(error as ServiceError);
+    return timedOut ? STREAM_TIMED_OUT : toldByError(error as ServiceError);
   } finally {
-    clearTimeout(silence);
+    clearTimeout(idleTimer);
   }
 }

@@ -1,4 +1,4 @@
-// The messages of the contract, as proto/postingengine/v1 describes them. Whole numbers of 64 bits are text.
+// Encodes and decodes the messages in proto/postingengine/v1. 64-bit integers are represented as strings.
 
 import { fileURLToPath } from "node:url";
 
@@ -10,25 +10,25 @@ const root = new protobuf.Root();
 root.resolvePath = (_, target) => (target.startsWith("google/protobuf/") ? target : FOLDER + target.replace(FOLDER, ""));
 root.loadSync(["google/rpc/status.proto", "google/rpc/error_details.proto", "postingengine/v1/posting_service.proto"]);
 
-/** Returns the bytes of a message. */
+/** Serializes a message of the named type. */
 export function encode(name: string, message: object): Buffer {
   const type = root.lookupType(name);
   return Buffer.from(type.encode(type.fromObject(message)).finish());
 }
 
-/** Reads a message; what it leaves out has its default. */
+/** Parses a message of the named type, filling in defaults for omitted fields. */
 export function decode<Message>(name: string, data: Uint8Array): Message {
   const type = root.lookupType(name);
   const options = { longs: String, enums: String, bytes: Buffer, defaults: true, oneofs: true };
   return type.toObject(type.decode(data), options) as Message;
 }
 
-/** Returns a member of an enum as an answer has it, without its prefix: of one that a newer engine has, the number. */
-export function memberOf(told: string | number, prefix: string): string {
-  return String(told).replace(prefix, "");
+/** Returns a decoded enum value without its prefix, or its number as a string if a newer engine added it. */
+export function memberOf(value: string | number, prefix: string): string {
+  return String(value).replace(prefix, "");
 }
 
-/** Returns whether an outcome means that the request took effect: those are 1 to 9, for ever, also a newer engine's. */
+/** Returns whether an outcome means that the request took effect. Success is always 1 to 9, also for newer engines. */
 export function tookEffect(outcome: string | number): boolean {
   const number = typeof outcome === "number" ? outcome : root.lookupEnum("postingengine.v1.Outcome").values[outcome];
   return number !== undefined && number >= 1 && number <= 9;

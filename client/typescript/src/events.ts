@@ -1,4 +1,4 @@
-// What happens: requests for events, and the packed records by which they come.
+// Event types, subscription requests, and the decoding of packed event records.
 
 import { type Limits, type SidesMessage, sidesOf } from "./accounts.js";
 import { type Halves, unsigned } from "./amounts.js";
@@ -14,78 +14,82 @@ const EVENT_KINDS = [
 ] as const;
 const RECORD_BYTES = 128;
 
-/** What an event tells of. EXPIRE ends a reservation by itself; an engine that is newer may know more. */
+/** The type of an event. EXPIRE means that a reservation timed out. A newer engine may send further kinds. */
 export type EventKind = (typeof EVENT_KINDS)[number];
 
-/** Which events to follow, and from where: what passes all that is given. */
+/** The options of `events`: where to start, and filters that an event must all pass. */
 export interface Following {
-  /** An event's `cursor`, to go on behind it; or a time. Left out: from now on. */
+  /** An event's `cursor` to resume after that event, or a start time. The default is new events only. */
   from?: string | Date;
-  /** The ledgers' numbers. */
+  /** Only events in the ledgers with these numbers. */
   ledgers?: readonly number[];
-  /** On either side. */
+  /** Only events with one of these accounts on either side. */
   accounts?: readonly string[];
   kinds?: readonly EventKind[];
   codes?: readonly number[];
-  /** Whether to tell of refusals too. */
+  /** Whether to include refused requests. */
   refusals?: boolean;
   /**
-   * Whether each transfer comes with what its accounts held after it: that is read one by one, so it is for hundreds of
-   * events a second, not for bulk.
+   * Whether to add both accounts' balances after each transfer. Each balance is a separate read, so this suits hundreds
+   * of events per second but not bulk load.
    */
   balances?: boolean;
   /**
-   * A name under which the engine keeps how far the work is: whoever follows under it next goes on there, and `from`
-   * counts for the first one alone. One instance at a time is told events, the others wait. An event is worked on once
-   * the next one is asked for; `break` lets the next instance begin at once.
+   * A name under which the engine stores the cursor, so that the next subscriber with this name resumes there.
+   *
+   * `from` then applies only to the first use of the name. One instance at a time receives events while the others
+   * wait. An event counts as processed when the next one is requested. Leaving the loop with `break` lets the next
+   * instance start at once.
    */
   subscription?: string;
-  /** How long nobody may answer, or another instance have the subscription, before a `Fault` says so; left out: for ever. */
+  /** How long to wait for a server or for another instance before throwing a `Fault`. The default is no limit. */
   waitMs?: number;
 }
 
-/** Something that happened. `group` and `position` name it for ever; told again, it is the same. */
+/** One ledger event. `group` and `position` identify it permanently, so use them to detect redelivery. */
 export interface Event extends Texts {
   kind: EventKind;
-  /** Of the transfer; of an EXPIRE, the reservation's; of a new account, its own. */
+  /** The id of the transfer or of the created account. For EXPIRE, the id of the reservation. */
   id: string;
-  /** Where to go on behind this event: keep it with what you made of it. */
+  /** The cursor that resumes after this event. Store it with the result of your work. */
   cursor: string;
   /** The account that was created or updated. */
   account?: string;
-  /** Of transfers, and of an EXPIRE. */
+  /** The debit account of a transfer or an EXPIRE. */
   debit?: string;
   credit?: string;
-  /** Minor units that moved, were held or given back; asked for, if refused; an account's overdraft limit. */
+  /**
+   * Minor units moved, reserved or released. For a refusal, the requested amount. For an account, its overdraft limit.
+   */
   amount: bigint;
-  /** What was asked for, where another amount moved. */
+  /** The requested amount, if it differs from the amount moved. */
   requested?: bigint;
-  /** Where `balances` were asked for: what the account debited held after it, credits less debits posted. */
+  /** The debit account's posted balance after the transfer, if `balances` was requested. */
   debitBalance?: bigint;
   creditBalance?: bigint;
-  /** The limits over time that an account's creation or update names; `NO_LIMIT` takes one off. */
+  /** The debit velocity limits that an account event sets. `NO_LIMIT` removes a limit. */
   debitLimits?: Limits;
   creditLimits?: Limits;
   ledger: number;
   code: number;
-  /** Such as KEEP_REST or FROZEN. */
+  /** The flags of the transfer or account, such as KEEP_REST or FROZEN. */
   flags: string[];
   reference?: string;
-  /** What it commits, releases or reverses. */
+  /** The id of the original transfer that this event commits, releases or reverses. */
   followed?: string;
-  /** POSTED, or why it was refused. */
+  /** The name of the outcome, such as POSTED or the reason for a refusal. */
   outcome: string;
   posted: boolean;
   bookedAt: Date;
-  /** The business date, where the caller gave one. */
+  /** The value date, if the caller gave one. */
   effectiveAt?: Date;
-  /** Who asked for it; empty where nobody did, or the journal cannot tell. */
+  /** The name of the caller. Empty if the engine acted itself or the caller is unknown. */
   askedBy: string;
   group: number;
   position: bigint;
 }
 
-/** An answer on the wire. */
+/** The protobuf form of a SubscribeResponse. */
 export interface SubscribeMessage {
   group: number;
   packed: Buffer;
@@ -98,12 +102,12 @@ export interface SubscribeMessage {
   limits: ({ event: number } & SidesMessage)[];
 }
 
-/** Returns a request for the wire; throws an error that names the field at fault. */
+/** Encodes a SubscribeRequest. Throws an error that names any invalid field. */
 export function followingMessage(following: Following): object {
-  const { from, ledgers, accounts, kinds, codes, refusals, ...how } = following;
-  const { balances, subscription, waitMs, ...unknown } = how;
+  const { from, ledgers, accounts, kinds, codes, refusals, ...options } = following;
+  const { balances, subscription, waitMs, ...unknown } = options;
   refuse(unknown, "a request for events");
-  line(subscription, "subscription", 256); // the engine says the rest
+  line(subscription, "subscription", 256); // The engine checks the remaining rules.
   whole(waitMs ?? 0, "waitMs", 2 ** 31 - 1);
   const request = {
     ledgers: (ledgers ?? []).map((ledger) => whole(ledger, "ledgers", 2 ** 32 - 1)),
@@ -117,50 +121,50 @@ export function followingMessage(following: Following): object {
     : { ...request, ...(from && { fromTime: nanoseconds(from, "from") }) };
 }
 
-/** Returns a request that goes on where others ended, and follows no other group. */
+/** Returns a copy of the request that resumes at `places`, and subscribes to those groups only. */
 export function goingOn(request: object, places: Places): object {
   return { ...request, fromTime: undefined, groups: [...places.keys()], begin: placesMessage(places) };
 }
 
-/** Reads the events of an answer; `before`: where to go on before it. */
+/** Decodes the events of a response. `before` holds each group's position before this response. */
 export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<Event, void, undefined> {
-  const texts = new Map(answer.texts.map(({ event, ...said }) => [event, said]));
+  const texts = new Map(answer.texts.map(({ event, ...eventTexts }) => [event, eventTexts]));
   const requested = new Map(answer.requested.map(({ event, amount }) => [event, unsigned(amount)]));
-  const limits = new Map(answer.limits.map((named) => [named.event, sidesOf(named)]));
+  const limits = new Map(answer.limits.map((eventLimits) => [eventLimits.event, sidesOf(eventLimits)]));
   const callers = ["", ...answer.callers];
-  for (let at = 0; at * RECORD_BYTES < answer.packed.length; at++) {
-    const record = answer.packed.subarray(at * RECORD_BYTES, (at + 1) * RECORD_BYTES);
-    const position = answer.positions.readBigUInt64LE(at * 8);
+  for (let index = 0; index * RECORD_BYTES < answer.packed.length; index++) {
+    const record = answer.packed.subarray(index * RECORD_BYTES, (index + 1) * RECORD_BYTES);
+    const position = answer.positions.readBigUInt64LE(index * 8);
     const timestamp = record.readBigUInt64LE(104);
     const place = [String(position + 1n), String(timestamp)] as const;
     yield {
-      ...fieldsOf(record),
-      ...textsOf(texts.get(at) ?? {}),
-      ...(requested.has(at) && { requested: requested.get(at)! }),
-      ...limits.get(at),
+      ...decodeRecord(record),
+      ...textsOf(texts.get(index) ?? {}),
+      ...(requested.has(index) && { requested: requested.get(index)! }),
+      ...limits.get(index),
       cursor: cursorOf(new Map(before).set(answer.group, place)),
-      askedBy: answer.askedBy.length > 0 ? callers[answer.askedBy.readUInt16LE(at * 2)]! : "",
+      askedBy: answer.askedBy.length > 0 ? callers[answer.askedBy.readUInt16LE(index * 2)]! : "",
       group: answer.group,
       position,
     };
   }
 }
 
-function fieldsOf(record: Buffer): Omit<Event, "cursor" | "askedBy" | "group" | "position" | "requested"> {
-  const [id, debit, credit, followed, reference] = [0, 16, 32, 64, 80].map((at) => idIfAny(record.subarray(at, at + 16)));
+function decodeRecord(record: Buffer): Omit<Event, "cursor" | "askedBy" | "group" | "position" | "requested"> {
+  const [id, debit, credit, followed, reference] = [0, 16, 32, 64, 80].map((index) => idIfAny(record.subarray(index, index + 16)));
   const kind = nameOf("EventKind", record.readUInt8(122)) as EventKind;
   const outcome = record.readUInt16LE(124);
   const effectiveAt = record.readBigUInt64LE(96);
-  const isAccounts = kind === "CREATE_ACCOUNT" || kind === "UPDATE_ACCOUNT";
+  const isAccountEvent = kind === "CREATE_ACCOUNT" || kind === "UPDATE_ACCOUNT";
   const account = kind === "CREATE_ACCOUNT" ? id : debit;
   return {
     kind,
     id: id ?? idOf(record.subarray(0, 16)),
-    ...(isAccounts ? account !== undefined && { account } : { ...(debit && { debit }), ...(credit && { credit }) }),
+    ...(isAccountEvent ? account !== undefined && { account } : { ...(debit && { debit }), ...(credit && { credit }) }),
     amount: record.readBigUInt64LE(48) | (record.readBigUInt64LE(56) << 64n),
     ledger: record.readUInt32LE(112),
     code: record.readUInt16LE(120),
-    flags: flagsOf(isAccounts ? "AccountFlag" : "TransferFlag", record.readUInt8(123)),
+    flags: decodeFlags(isAccountEvent ? "AccountFlag" : "TransferFlag", record.readUInt8(123)),
     ...(reference !== undefined && { reference }),
     ...(followed !== undefined && { followed }),
     outcome: nameOf("Outcome", outcome),
@@ -170,6 +174,6 @@ function fieldsOf(record: Buffer): Omit<Event, "cursor" | "askedBy" | "group" | 
   };
 }
 
-function flagsOf(type: string, bits: number): string[] {
+function decodeFlags(type: string, bits: number): string[] {
   return [1, 2, 4, 8, 16, 32, 64, 128].filter((bit) => bits & bit).map((bit) => nameOf(type, bit));
 }

@@ -1,12 +1,12 @@
-// Faults: why there is no outcome. A refusal is no fault: it is an outcome, and a value.
+// Errors for requests that have no outcome. A refusal is an outcome, and is returned rather than thrown.
 
 import { status, type ServiceError } from "@grpc/grpc-js";
 
 import { decode } from "./contract.js";
 
-/** Asking again cannot help, whoever says so. */
-const HOPELESS: ReadonlySet<number> = new Set([status.UNAUTHENTICATED, status.PERMISSION_DENIED, status.UNIMPLEMENTED]);
-const TRANSIENT: ReadonlySet<number> = new Set([
+/** Status codes for which a retry cannot help, whether they come from the engine or from a proxy. */
+const PERMANENT_CODES: ReadonlySet<number> = new Set([status.UNAUTHENTICATED, status.PERMISSION_DENIED, status.UNIMPLEMENTED]);
+const TRANSIENT_CODES: ReadonlySet<number> = new Set([
   status.UNAVAILABLE,
   status.DEADLINE_EXCEEDED,
   status.RESOURCE_EXHAUSTED,
@@ -16,33 +16,36 @@ const TRANSIENT: ReadonlySet<number> = new Set([
   status.INTERNAL,
 ]);
 
-/** What one status says. */
+/** The parsed status of a failed call or item. */
 export interface Told {
   code: number;
   message: string;
-  /** In UPPER_SNAKE_CASE; empty if the status is not the engine's. */
+  /** The engine's error reason in UPPER_SNAKE_CASE, or empty if the status did not come from the engine. */
   reason: string;
-  /** Whether the request may have taken effect: only the engine's own word denies it. */
+  /** Whether the request may have taken effect. Only an explicit statement of the engine rules that out. */
   mayBeLogged: boolean;
-  /** Whether asking again may help. */
+  /** Whether a retry may succeed. */
   isTransient: boolean;
   retryAfterMs: number | undefined;
 }
 
-/** There is no outcome. Where it is unknown, ask again with the same ids, for ever if need be: the money moves once. */
+/**
+ * Thrown if a request has no outcome. If `outcomeUnknown` is true, retry with the same `ids`: money moves at most once.
+ */
 export class Fault extends Error {
-  /** What the last status said. */
+  /** The status of the last attempt. */
   readonly told: Told;
   /** The gRPC status code. */
   readonly code: number;
   readonly reason: string;
-  /** The ids whose outcome is unknown, also those that the client made. */
+  /** The ids whose outcome is unknown, including ids that the client generated. Retry with these. */
   readonly ids: readonly string[];
 
   constructor(told: Told, mayBeUnknown: boolean, ids: readonly string[]) {
-    const outcomeUnknown = mayBeUnknown && (told.code !== status.INVALID_ARGUMENT || told.mayBeLogged); // it was so before
-    const named = ids.length > 3 ? `${ids.slice(0, 3).join(", ")} and ${ids.length - 3} more` : ids.join(", ");
-    super(told.message + (outcomeUnknown ? `; the outcome is unknown: ask again with the same id ${named}` : ""));
+    // A request that is invalid now was equally invalid in every earlier attempt.
+    const outcomeUnknown = mayBeUnknown && (told.code !== status.INVALID_ARGUMENT || told.mayBeLogged);
+    const listedIds = ids.length > 3 ? `${ids.slice(0, 3).join(", ")} and ${ids.length - 3} more` : ids.join(", ");
+    super(told.message + (outcomeUnknown ? `; the outcome is unknown: retry with the same id ${listedIds}` : ""));
     this.name = "Fault";
     this.told = told;
     this.code = told.code;
@@ -50,7 +53,7 @@ export class Fault extends Error {
     this.ids = outcomeUnknown ? ids : [];
   }
 
-  /** Whether the same call, with the same ids, may succeed later, also where nothing was sent. */
+  /** Whether the same call with the same ids may succeed later. */
   get retryable(): boolean {
     return this.outcomeUnknown || this.told.isTransient;
   }
@@ -61,19 +64,19 @@ export class Fault extends Error {
   }
 }
 
-/** A status on the wire. */
+/** The protobuf form of a google.rpc.Status. */
 export interface StatusMessage {
   code: number;
   message: string;
-  details: { type_url: string; value: Buffer }[]; // protobufjs names them so
+  details: { type_url: string; value: Buffer }[]; // protobufjs keeps this name in snake case.
 }
 
-/** Reads the status of an item. */
-export function toldBy(one: StatusMessage): Told {
+/** Parses a google.rpc.Status and its error details. */
+export function toldBy(statusMessage: StatusMessage): Told {
   let reason = "";
   let logged = "unknown";
   let retryAfterMs: number | undefined;
-  for (const { type_url: typeUrl, value } of one.details) {
+  for (const { type_url: typeUrl, value } of statusMessage.details) {
     if (typeUrl.endsWith("/google.rpc.ErrorInfo")) {
       const info = decode<{ reason: string; domain: string; metadata: Record<string, string> }>("google.rpc.ErrorInfo", value);
       if (info.domain === "postingengine") {
@@ -85,18 +88,19 @@ export function toldBy(one: StatusMessage): Told {
       retryAfterMs = Number(retryDelay.seconds) * 1000 + retryDelay.nanos / 1e6;
     }
   }
-  const mayPass = TRANSIENT.has(one.code) || reason === "" || retryAfterMs !== undefined; // proxies say anything
-  const isTransient = mayPass && !HOPELESS.has(one.code);
-  return { code: one.code, message: one.message, reason, mayBeLogged: logged !== "no", isTransient, retryAfterMs };
+  // A status without a reason may come from a proxy, so its code is not reliable.
+  const mayRetry = TRANSIENT_CODES.has(statusMessage.code) || reason === "" || retryAfterMs !== undefined;
+  const isTransient = mayRetry && !PERMANENT_CODES.has(statusMessage.code);
+  return { code: statusMessage.code, message: statusMessage.message, reason, mayBeLogged: logged !== "no", isTransient, retryAfterMs };
 }
 
-/** What grpc-js says where there was no connection to send a call by. */
-const UNCONNECTED = /^(No connection established|Name resolution failed)/;
+/** Matches the error text of grpc-js when it had no connection on which to send a call. */
+const CONNECT_FAILURE = /^(No connection established|Name resolution failed)/;
 
 const HTTP_413 = "Received HTTP status code 413";
 const TOO_LARGE: Told = {
   code: status.FAILED_PRECONDITION,
-  message: "a proxy takes no request of this size (HTTP 413): send smaller batches, or raise its limit",
+  message: "a proxy rejected the request as too large (HTTP 413): send smaller batches, or raise its limit",
   reason: "TOO_LARGE_FOR_PROXY",
   mayBeLogged: true,
   isTransient: false,
@@ -121,7 +125,10 @@ function messageTooLarge(details: string): Told {
   };
 }
 
-/** Reads the status of a failed call. `isConnected`: whether there is a connection, by which a proxy may say anything. */
+/**
+ * Parses the status of a failed call. If `isConnected`, a connection error may come from a proxy, so the call may have
+ * been sent.
+ */
 export function toldByError(error: ServiceError, isConnected = true): Told {
   const [packed] = error.metadata.get("grpc-status-details-bin");
   if (packed instanceof Buffer) {
@@ -134,10 +141,10 @@ export function toldByError(error: ServiceError, isConnected = true): Told {
     return messageTooLarge(error.details);
   }
   const told = toldBy({ code: error.code, message: error.details, details: [] });
-  if (!UNCONNECTED.test(error.details) || isConnected) {
+  if (!CONNECT_FAILURE.test(error.details) || isConnected) {
     return told;
   }
-  // grpc-js says the same of a closed port as of a handshake that failed.
+  // grpc-js reports a closed port and a failed handshake with the same text.
   const message = `${error.details.replace(/\.? Resolution note: $/, "")}; is a router there, and does it take your certificate?`;
   return { ...told, message, mayBeLogged: false };
 }

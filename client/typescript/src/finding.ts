@@ -1,4 +1,4 @@
-// Searches for transfers, and what they find.
+// Search criteria and results for transfers and accounts.
 
 import { type Halves, halvesOf, unsigned } from "./amounts.js";
 import { type Kind, KINDS, line, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
@@ -6,51 +6,51 @@ import { memberOf, tookEffect } from "./contract.js";
 import { bytesOf, idOf, referenceBytes } from "./ids.js";
 import { dateOf, nanoseconds } from "./times.js";
 
-/** What to find: transfers that pass all that is given. At least an account or a reference is. */
+/** The criteria of `findTransfers`. All given filters apply, and an account or a reference is required. */
 export interface Search {
-  /** On either side. */
+  /** Only transfers with this account on either side. */
   account?: string;
   reference?: string;
-  /** A reference that is a text, in place of `reference`. */
+  /** Only transfers with this reference text. Use it instead of `reference`. */
   referenceText?: string;
   /** The ledger's number. */
   ledger?: number;
-  /** Of the account. */
+  /** Only transfers that debit, or only transfers that credit, `account`. */
   side?: "DEBIT" | "CREDIT";
   kinds?: readonly Kind[];
   codes?: readonly number[];
-  /** Booked then or later. */
+  /** Only transfers booked at or after this time. */
   from?: Date;
-  /** Booked before then. */
+  /** Only transfers booked before this time. */
   to?: Date;
-  /** Minor units that moved, at least. */
+  /** The smallest amount moved, in minor units, inclusive. */
   amountMin?: bigint;
-  /** At most. */
+  /** The largest amount moved, in minor units, inclusive. */
   amountMax?: bigint;
-  /** Whether to find refusals too. */
+  /** Whether to include refused transfers. */
   refusals?: boolean;
-  /** Only reservations of the account that are open. */
+  /** Whether to return only the open reservations of `account`. */
   openHolds?: boolean;
   newestFirst?: boolean;
-  /** Whether what one replica knows will do, which answers sooner, and also while most are away. */
+  /** Whether possibly outdated data from one replica is acceptable. This is faster, and works without a majority. */
   stale?: boolean;
 }
 
-/** Which accounts to find: those that pass all that is given. */
+/** The criteria of `findAccounts`. All given filters apply. */
 export interface AccountSearch {
   /** The ledger's number. */
   ledger?: number;
   codes?: readonly number[];
   reference?: string;
-  /** A reference that is a text, in place of `reference`. */
+  /** Only accounts with this reference text. Use it instead of `reference`. */
   referenceText?: string;
-  /** Their name; one that ends in an asterisk finds all that begin so. */
+  /** The account name. A trailing asterisk matches every name with that prefix. */
   name?: string;
-  /** As in `Search`. */
+  /** Whether possibly outdated data from one replica is acceptable. */
   stale?: boolean;
 }
 
-/** A transfer that was found, as it stands. */
+/** A stored transfer with its outcome and current state. */
 export interface Found extends Texts {
   id: string;
   kind: Kind;
@@ -66,11 +66,11 @@ export interface Found extends Texts {
   outcome: string;
   posted: boolean;
   bookedAt: Date;
-  /** Of a reservation: minor units still reserved. */
+  /** For a reservation, the minor units that are still reserved. */
   remaining: bigint;
 }
 
-/** The same on the wire. */
+/** The protobuf form of a StoredTransfer. */
 export interface FoundMessage {
   transfer: {
     id: Uint8Array;
@@ -90,7 +90,7 @@ export interface FoundMessage {
   timestamp: string;
 }
 
-/** Returns a search for the wire; throws an error that names the field at fault. */
+/** Encodes a ListTransfersRequest. Throws an error that names any invalid field. */
 export function searchMessage(search: Search): object {
   const { account, reference, ledger, side, kinds, codes, from, to, amountMin, amountMax, ...flags } = search;
   const { refusals, openHolds, newestFirst, stale, referenceText, ...unknown } = flags;
@@ -114,7 +114,7 @@ export function searchMessage(search: Search): object {
   };
 }
 
-/** Returns a search for accounts for the wire; throws an error that names the field at fault. */
+/** Encodes a ListAccountsRequest. Throws an error that names any invalid field. */
 export function accountSearchMessage(search: AccountSearch): object {
   const { ledger, codes, reference, referenceText, name, stale, ...unknown } = search;
   refuse(unknown, "a search");
@@ -128,12 +128,12 @@ export function accountSearchMessage(search: AccountSearch): object {
   };
 }
 
-/** Returns how fresh a read must be, for the wire. */
+/** Encodes the consistency level of a read: stale, or linearizable by default. */
 export function consistencyMessage(stale: boolean | undefined): object | undefined {
   return stale ? { stale: {} } : undefined;
 }
 
-/** Reads a transfer that was found. */
+/** Decodes a stored transfer. */
 export function foundOf({ transfer, moved, remaining, outcome, timestamp }: FoundMessage): Found {
   return {
     id: idOf(transfer.id),

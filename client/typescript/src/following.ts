@@ -1,4 +1,4 @@
-// Following the engine: events as they happen, from one connection after another, without a gap.
+// Streams events from the engine, and resumes without a gap after a connection failure.
 
 import { setTimeout as pause } from "node:timers/promises";
 
@@ -9,7 +9,7 @@ import { withBalances } from "./holdings.js";
 import { cursorOf, type Places, placesAfter } from "./places.js";
 import { Subscription, TAKEN } from "./subscriptions.js";
 
-/** What came at once: an answer, and where to go on before and behind it. */
+/** One response of the event stream, with each group's position before and after it. */
 interface Batch {
   answer: SubscribeMessage;
   before: Places;
@@ -18,35 +18,35 @@ interface Batch {
 
 type Events = AsyncGenerator<Event, void, undefined>;
 
-/** Yields events without end, as `PostingClient.events` says. */
+/** Yields events without end, as described in `PostingClient.events`. */
 export async function* follow(connection: Connection, following: Following): Events {
   const request = followingMessage(following);
   const { subscription, waitMs } = following;
   if (subscription === undefined) {
-    for await (const batch of batchesOf(connection, request, waitMs)) {
+    for await (const batch of streamBatches(connection, request, waitMs)) {
       yield* eventsIn(batch, connection, following);
     }
-    return; // never: events have no end
+    return; // Unreachable, because the event stream has no end.
   }
-  for (let wasAnswered = false; ; wasAnswered = true) {
+  for (let hasResponded = false; ; hasResponded = true) {
     try {
-      yield* keptEvents(connection, following, request, wasAnswered);
+      yield* subscriptionEvents(connection, following, request, hasResponded);
     } catch (error) {
       if (!(error instanceof Fault) || error.reason !== TAKEN || waitMs !== undefined) {
         throw error;
-      } // this process stood still, or was cut off, for so long that another one took over: it is the next
+      } // Another instance took over while this process was stalled or disconnected. Wait for the next turn.
     }
   }
 }
 
-/** Yields events under a name, once no other instance has it; throws a `Fault` (`TAKEN`) where one took over. */
-async function* keptEvents(connection: Connection, following: Following, request: object, wasAnswered: boolean): Events {
+/** Acquires a named subscription and yields its events. Throws a `Fault` (`TAKEN`) if another instance takes over. */
+async function* subscriptionEvents(connection: Connection, following: Following, request: object, hasResponded: boolean): Events {
   const { subscription, ledgers, waitMs } = following;
-  const kept = new Subscription(connection, subscription!, ledgers ?? [], waitMs, wasAnswered);
+  const kept = new Subscription(connection, subscription!, ledgers ?? [], waitMs, hasResponded);
   try {
     await kept.take();
-    const goesOn = kept.places.size > 0 ? await behind(connection, kept.places, following, request) : request;
-    for await (const batch of batchesOf(connection, goesOn, waitMs, true)) {
+    const nextRequest = kept.places.size > 0 ? await resumeRequest(connection, kept.places, following, request) : request;
+    for await (const batch of streamBatches(connection, nextRequest, waitMs, true)) {
       await kept.begin(batch.places);
       for await (const event of eventsIn(batch, connection, following)) {
         kept.requireHeld();
@@ -67,53 +67,58 @@ function eventsIn({ answer, before }: Batch, connection: Connection, following: 
 }
 
 /**
- * Returns a request that goes on behind what the engine has kept of a subscription. That may lack a group, where the
- * first instance ended before all had heard of it: there it begins as if it were new, and not now, but at the time that the
- * others have reached. What came since would be missed.
+ * Returns the request that resumes a named subscription from the positions that the engine stored.
+ *
+ * A group has no stored position if the first instance stopped before saving to every group. That group starts at
+ * `from`, or else at the time that the other groups have reached. Starting it now would skip events.
  */
-async function behind(connection: Connection, kept: Places, following: Following, request: object): Promise<object> {
+async function resumeRequest(connection: Connection, kept: Places, following: Following, request: object): Promise<object> {
   const { from, ...others } = following;
   const now = followingMessage(others);
-  const places = new Map(await firstPlaces(connection, { ...goingOn(now, kept), groups: [] }, following.waitMs));
+  const places = new Map(await startPositions(connection, { ...goingOn(now, kept), groups: [] }, following.waitMs));
   const wasAdded = ([position, time]: readonly string[]): boolean => position === "0" && time === "0";
-  const lacking = [...places].filter(([group, place]) => !kept.has(group) && !wasAdded(place));
-  if (lacking.length > 0) {
+  const missingGroups = [...places].filter(([group, place]) => !kept.has(group) && !wasAdded(place));
+  if (missingGroups.length > 0) {
     const reached = new Date(Math.max(...[...kept.values()].map(([, time]) => Number(BigInt(time) / 1_000_000n))));
     const since = from === undefined ? followingMessage({ ...others, from: reached }) : request;
-    const begun = await firstPlaces(connection, since, following.waitMs);
-    lacking.forEach(([group, place]) => places.set(group, begun.get(group) ?? place));
+    const startPlaces = await startPositions(connection, since, following.waitMs);
+    missingGroups.forEach(([group, place]) => places.set(group, startPlaces.get(group) ?? place));
   }
   return goingOn(now, new Map([...places, ...kept]));
 }
 
-/** Returns where events would begin. */
-async function firstPlaces(connection: Connection, request: object, waitMs?: number): Promise<Places> {
-  for await (const { places } of batchesOf(connection, request, waitMs, true)) {
+/** Returns the position at which each group's events would start for this request. */
+async function startPositions(connection: Connection, request: object, waitMs?: number): Promise<Places> {
+  for await (const { places } of streamBatches(connection, request, waitMs, true)) {
     return places;
   }
   throw new Error("events have no end");
 }
 
-/** `wasAnswered`: whether a server is known to be there, so that its absence is waited out from the first. */
-async function* batchesOf(
+/**
+ * Yields batches, reconnecting after failures. If a server has responded before, `waitMs` also covers the first
+ * connection.
+ */
+async function* streamBatches(
   connection: Connection,
   request: object,
   waitMs = Infinity,
-  wasAnswered = false,
+  hasResponded = false,
 ): AsyncGenerator<Batch, never, undefined> {
-  let untilMs = performance.now() + Math.max(connection.timeoutMs, wasAnswered ? waitMs : 0);
+  let untilMs = performance.now() + Math.max(connection.timeoutMs, hasResponded ? waitMs : 0);
   let places: Places = new Map();
   for (let failures = 0; ; failures++) {
     try {
-      let hasBegun = false;
-      const goesOn = places.size > 0 ? goingOn(request, places) : request;
-      for await (const answer of connection.hear<SubscribeMessage>("Subscribe", goesOn)) {
+      let hasStarted = false;
+      const nextRequest = places.size > 0 ? goingOn(request, places) : request;
+      for await (const answer of connection.hear<SubscribeMessage>("Subscribe", nextRequest)) {
         const before = places;
         places = placesAfter(answer.next, before);
         yield { answer, before, places };
         untilMs = performance.now() + waitMs;
-        failures = hasBegun ? 0 : failures; // a server may say where it begins, and fail again at once
-        hasBegun = true;
+        // The first response does not count, because a server may send it and then fail at once.
+        failures = hasStarted ? 0 : failures;
+        hasStarted = true;
       }
     } catch (error) {
       connection.requireOpen();

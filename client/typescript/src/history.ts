@@ -1,4 +1,4 @@
-// The life of a transfer: what each group did for it, who asked, what followed it.
+// The audit trail of a transfer: each group's steps, the callers, and its commits, releases and reversals.
 
 import { type Halves, signed, unsigned } from "./amounts.js";
 import { memberOf } from "./contract.js";
@@ -7,45 +7,48 @@ import type { EventKind } from "./events.js";
 import { bytesOf, idOf } from "./ids.js";
 import { dateOf } from "./times.js";
 
-/** What one group did for a transfer, or for one that followed it. */
+/** One group's step for a transfer, or for one of its commits, releases or reversals. */
 export interface Step {
-  /** The transfer, or the one that followed it. */
+  /** The id of the transfer, or of its commit, release or reversal. */
   id: string;
   kind: EventKind;
-  /** JUDGED, RESERVED, DECIDED, COMMITTED, HELD, GIVEN_BACK, REFUSAL_NOTED, EXPIRED; REPEATED: it was asked for again. */
+  /**
+   * JUDGED (applied within one group), RESERVED (prepared), DECIDED, COMMITTED, HELD, GIVEN_BACK, REFUSAL_NOTED,
+   * EXPIRED, or REPEATED (a retry). See `TransferStep` in history.proto.
+   */
   step: string;
-  /** How it ended there; left out of a step that ended nothing. */
+  /** The outcome in this group. Undefined if the step did not produce one. */
   outcome?: string;
-  /** Minor units that moved, were reserved or given back; of a refusal what was asked for. */
+  /** Minor units moved, reserved or released. For a refusal, the requested amount. */
   amount: bigint;
   at: Date;
   group: number;
   position: bigint;
-  /** Empty where nobody asked, or the journal cannot tell who. */
+  /** The name of the caller. Empty if the engine acted itself or the caller is unknown. */
   askedBy: string;
-  /** When the engine first saw the request, where that is known. */
+  /** When the engine first saw the request, if known. */
   askedAt?: Date;
-  /** What the account debited held after it, credits less debits, where this group has the account. */
+  /** The debit account's posted balance after the step, if this group owns the account. */
   debitBalance?: bigint;
   creditBalance?: bigint;
   description?: string;
-  /** `posting-engine verify --head` proves it offline by this. */
+  /** The value to pass to `posting-engine verify --head` to check the step offline. */
   proof?: string;
 }
 
-/** The life of a transfer. */
+/** The audit trail of a transfer. */
 export interface History {
-  /** As it stands. */
+  /** The transfer's current state. */
   transfer: Found;
-  /** By time, with those of all that followed it. */
+  /** The steps of the transfer and of its commits, releases and reversals, in time order. */
   steps: Step[];
-  /** Groups whose decision others wait for. */
+  /** Groups whose decision other groups are still waiting for. */
   waitsFor: number[];
-  /** Groups that did not answer: what they did lacks here. */
+  /** Groups that did not respond, so their steps are missing. */
   missing: number[];
 }
 
-/** The same on the wire. */
+/** The protobuf form of a GetTransferHistoryResponse. */
 export interface HistoryMessage {
   transfer: FoundMessage;
   events: StepMessage[];
@@ -71,31 +74,31 @@ interface StepMessage {
   description: string;
 }
 
-/** Returns what asks for the life of a transfer, for the wire. */
+/** Encodes a GetTransferHistoryRequest. */
 export function historyMessage(id: string, stale: boolean | undefined): object {
   return { id: bytesOf(id, "id"), withRepeats: true, consistency: consistencyMessage(stale) };
 }
 
-/** Reads the life of a transfer. */
+/** Decodes the audit trail of a transfer. */
 export function historyOf({ transfer, events, waitsFor, missing }: HistoryMessage): History {
-  return { transfer: foundOf(transfer), steps: events.map(stepOf), waitsFor, missing };
+  return { transfer: foundOf(transfer), steps: events.map(decodeStep), waitsFor, missing };
 }
 
-function stepOf(one: StepMessage): Step {
+function decodeStep(message: StepMessage): Step {
   return {
-    id: idOf(one.transferId),
-    kind: memberOf(one.kind, "EVENT_KIND_") as EventKind,
-    step: memberOf(one.step, "TRANSFER_STEP_"),
-    ...(one.outcome !== "OUTCOME_UNSPECIFIED" && { outcome: memberOf(one.outcome, "OUTCOME_") }),
-    amount: unsigned(one.amount),
-    at: dateOf(one.timestamp),
-    group: one.group,
-    position: BigInt(one.position),
-    askedBy: one.askedBy,
-    ...(one.askedAt !== "0" && { askedAt: dateOf(one.askedAt) }),
-    ...(one.debitBalance && { debitBalance: signed(one.debitBalance) }),
-    ...(one.creditBalance && { creditBalance: signed(one.creditBalance) }),
-    ...(one.description !== "" && { description: one.description }),
-    ...(one.blockHash.length > 0 && { proof: `${one.logIndex}:${one.blockHash.toString("hex")}` }),
+    id: idOf(message.transferId),
+    kind: memberOf(message.kind, "EVENT_KIND_") as EventKind,
+    step: memberOf(message.step, "TRANSFER_STEP_"),
+    ...(message.outcome !== "OUTCOME_UNSPECIFIED" && { outcome: memberOf(message.outcome, "OUTCOME_") }),
+    amount: unsigned(message.amount),
+    at: dateOf(message.timestamp),
+    group: message.group,
+    position: BigInt(message.position),
+    askedBy: message.askedBy,
+    ...(message.askedAt !== "0" && { askedAt: dateOf(message.askedAt) }),
+    ...(message.debitBalance && { debitBalance: signed(message.debitBalance) }),
+    ...(message.creditBalance && { creditBalance: signed(message.creditBalance) }),
+    ...(message.description !== "" && { description: message.description }),
+    ...(message.blockHash.length > 0 && { proof: `${message.logIndex}:${message.blockHash.toString("hex")}` }),
   };
 }

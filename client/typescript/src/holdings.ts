@@ -1,4 +1,4 @@
-// What accounts held after transfers: read of the past, so it is the same whenever an event is told.
+// Adds account balances to events. The balances are historical, so a redelivered event has the same values.
 
 import { setTimeout as pause } from "node:timers/promises";
 
@@ -9,48 +9,48 @@ import { Fault } from "./faults.js";
 import { bytesOf } from "./ids.js";
 import { placesOf } from "./places.js";
 
-/** Balances read at a time. */
-const READS_MAX = 32;
-/** Events that wait for each other's balances. */
-const TOGETHER_MAX = 64;
+/** The most concurrent balance reads. */
+const BALANCE_READS_MAX = 32;
+/** The most events whose balances are read before any of them is delivered. */
+const EVENTS_PER_CHUNK = 64;
 
-/** An account and a time, nanoseconds as text. */
-type Moment = readonly [account: string, time: string];
+/** An account and a time in nanoseconds, as a decimal string. */
+type BalanceLookup = readonly [account: string, time: string];
 
-/** Yields the same events, transfers with what both accounts held after them. */
+/** Yields the events, adding both accounts' balances after each transfer. */
 export async function* withBalances(
   connection: Connection,
   events: Iterable<Event>,
   waitMs?: number,
 ): AsyncGenerator<Event, void, undefined> {
-  let together: Event[] = [];
+  let chunk: Event[] = [];
   for (const event of events) {
-    together.push(event);
-    if (together.length === TOGETHER_MAX) {
-      yield* await balanced(connection, together, waitMs);
-      together = [];
+    chunk.push(event);
+    if (chunk.length === EVENTS_PER_CHUNK) {
+      yield* await addBalances(connection, chunk, waitMs);
+      chunk = [];
     }
   }
-  yield* await balanced(connection, together, waitMs);
+  yield* await addBalances(connection, chunk, waitMs);
 }
 
-async function balanced(connection: Connection, events: readonly Event[], waitMs = Infinity): Promise<Event[]> {
+async function addBalances(connection: Connection, events: readonly Event[], waitMs = Infinity): Promise<Event[]> {
   const untilMs = performance.now() + waitMs;
-  const moments = events.flatMap(momentsOf);
-  const waiting = [...new Map(moments.map((moment) => [String(moment), moment])).values()];
-  const found = new Map<string, bigint | undefined>();
+  const lookups = events.flatMap(balanceLookups);
+  const waiting = [...new Map(lookups.map((lookup) => [String(lookup), lookup])).values()];
+  const balances = new Map<string, bigint | undefined>();
   const read = async (): Promise<void> => {
-    for (let moment = waiting.pop(); moment !== undefined; moment = waiting.pop()) {
-      found.set(String(moment), await heldAt(connection, moment, untilMs));
+    for (let lookup = waiting.pop(); lookup !== undefined; lookup = waiting.pop()) {
+      balances.set(String(lookup), await readBalance(connection, lookup, untilMs));
     }
   };
   try {
-    await Promise.all(Array.from({ length: Math.min(READS_MAX, waiting.length) }, read));
+    await Promise.all(Array.from({ length: Math.min(BALANCE_READS_MAX, waiting.length) }, read));
   } finally {
-    waiting.length = 0; // where one failed, the others need not go on
+    waiting.length = 0; // If one read failed, stop the others.
   }
   return events.map((event) => {
-    const [debitBalance, creditBalance] = momentsOf(event).map((moment) => found.get(String(moment)));
+    const [debitBalance, creditBalance] = balanceLookups(event).map((lookup) => balances.get(String(lookup)));
     return {
       ...event,
       ...(debitBalance !== undefined && { debitBalance }),
@@ -59,8 +59,8 @@ async function balanced(connection: Connection, events: readonly Event[], waitMs
   });
 }
 
-/** Returns the accounts of a transfer, and when it was booked: its cursor has that to the nanosecond. */
-function momentsOf({ debit, credit, cursor, group }: Event): Moment[] {
+/** Returns the balance lookups for a transfer. The time comes from its cursor, which has nanosecond precision. */
+function balanceLookups({ debit, credit, cursor, group }: Event): BalanceLookup[] {
   if (debit === undefined || credit === undefined) {
     return [];
   }
@@ -68,8 +68,8 @@ function momentsOf({ debit, credit, cursor, group }: Event): Moment[] {
   return [[debit, time], [credit, time]];
 }
 
-/** Returns what an account held, as soon as its group says so; undefined if there is none. */
-async function heldAt(connection: Connection, [account, time]: Moment, untilMs: number): Promise<bigint | undefined> {
+/** Returns an account's posted balance at a time, retrying until `untilMs`. Returns undefined if it does not exist. */
+async function readBalance(connection: Connection, [account, time]: BalanceLookup, untilMs: number): Promise<bigint | undefined> {
   const request = { account: bytesOf(account, "account"), basis: "BASIS_BOOKED", time };
   for (let failures = 0; ; failures++) {
     try {

@@ -1,4 +1,4 @@
-// Ids: UUIDs as text outside, 16 bytes on the wire.
+// Ids are UUID strings in the client's API, and 16 bytes in protobuf messages.
 
 import { randomBytes } from "node:crypto";
 
@@ -6,9 +6,9 @@ import { blake2b } from "@noble/hashes/blake2b";
 
 const UUID = /^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$/i;
 const NAME_PERSON = Buffer.from("posting-engine\0\0");
-const NONE = "00000000-0000-0000-0000-000000000000";
+const ZERO_UUID = "00000000-0000-0000-0000-000000000000";
 
-/** Returns a new time-ordered UUID (version 7). Keep it with your order before you post with it. */
+/** Returns a new time-ordered UUID (version 7). Store it before you post, so that you can retry with the same id. */
 export function newId(): string {
   const bytes = randomBytes(16);
   bytes.writeUIntBE(Date.now(), 0, 6);
@@ -17,32 +17,32 @@ export function newId(): string {
   return idOf(bytes);
 }
 
-/** Returns the id that the command line knows as name:NAME: the same everywhere and for ever. */
+/** Returns the id that the command line calls name:NAME. The same name always gives the same id. */
 export function idOfName(name: string): string {
   if (typeof name !== "string" || name.trim() === "" || name !== name.trim() || name.startsWith("name:")) {
     const what = "some text, without blanks around it and without the command line's prefix";
     throw new TypeError(`the name is ${JSON.stringify(name)}; it must be ${what}, such as alice`);
   }
-  return idOf(custom(blake2b(name.normalize("NFC"), { dkLen: 16, personalization: NAME_PERSON })));
+  return idOf(markAsVersion8(blake2b(name.normalize("NFC"), { dkLen: 16, personalization: NAME_PERSON })));
 }
 
 /** Marks 16 bytes as a UUID of version 8. */
-function custom(digest: Uint8Array): Buffer {
+function markAsVersion8(digest: Uint8Array): Buffer {
   const bytes = Buffer.from(digest);
   bytes[6] = (bytes[6]! & 0x0f) | 0x80;
   bytes[8] = (bytes[8]! & 0x3f) | 0x80;
   return bytes;
 }
 
-/** Returns the 16 bytes of a UUID; throws a TypeError that names the field, and says what else there is to do. */
+/** Returns the 16 bytes of a UUID. Throws a TypeError that names the field, with `orElse` appended as advice. */
 export function bytesOf(id: string, field: string, orElse = ""): Buffer {
-  if (typeof id !== "string" || !UUID.test(id) || id === NONE) {
+  if (typeof id !== "string" || !UUID.test(id) || id === ZERO_UUID) {
     throw new TypeError(`${field} is ${JSON.stringify(id)}; it must be a UUID as text, and not all zeros${orElse}`);
   }
   return Buffer.from(id.replaceAll("-", ""), "hex");
 }
 
-/** Returns the 16 bytes of a business key, if there is one; throws a TypeError that says where other texts belong. */
+/** Returns the 16 bytes of an optional reference. Throws a TypeError if it is not a UUID. */
 export function referenceBytes(reference: string | undefined): Buffer | undefined {
   return reference === undefined ? undefined : bytesOf(reference, "reference", ": any other text is a referenceText");
 }
@@ -53,8 +53,8 @@ export function idOf(bytes: Uint8Array): string {
   return [digits.slice(0, 8), digits.slice(8, 12), digits.slice(12, 16), digits.slice(16, 20), digits.slice(20)].join("-");
 }
 
-/** Returns the UUID of 16 bytes; undefined where they are all zeros, which stand for none. */
+/** Returns the UUID of 16 bytes, or undefined if they are all zeros. */
 export function idIfAny(bytes: Uint8Array): string | undefined {
   const id = idOf(bytes);
-  return id === NONE ? undefined : id;
+  return id === ZERO_UUID ? undefined : id;
 }

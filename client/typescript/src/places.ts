@@ -1,41 +1,41 @@
-// Places in the events of the groups: where to go on. As text they are a cursor.
+// Positions from which an event stream resumes, and their text form, the cursor.
 
 const CURSOR = /^[0-9]+:[0-9]+:[0-9]+(,[0-9]+:[0-9]+:[0-9]+)*$/;
 
-/** Where to go on, by group: position and time. */
+/** For each group, the journal position of the next event and the booking time of the record before it. */
 export type Places = ReadonlyMap<number, readonly [position: string, time: string]>;
 
-/** One of them on the wire. */
+/** The protobuf form of one group's position. */
 export interface PlaceMessage {
   group: number;
   position: string;
   time: string;
 }
 
-/** Returns places for the wire. */
+/** Encodes positions as GroupPosition messages. */
 export function placesMessage(places: Places): PlaceMessage[] {
   return [...places].map(([group, [position, time]]) => ({ group, position, time }));
 }
 
-/** Returns where to go on once an answer has named some places. */
-export function placesAfter(named: readonly PlaceMessage[], before: Places = new Map()): Places {
-  return new Map([...before, ...named.map(({ group, position, time }) => [group, [position, time]] as const)]);
+/** Returns the positions in `before`, updated with those from a response. */
+export function placesAfter(updates: readonly PlaceMessage[], before: Places = new Map()): Places {
+  return new Map([...before, ...updates.map(({ group, position, time }) => [group, [position, time]] as const)]);
 }
 
-/** Writes places as text. */
+/** Formats positions as a cursor string. */
 export function cursorOf(places: Places): string {
-  const sorted = [...places].sort(([one], [other]) => one - other);
+  const sorted = [...places].sort(([item], [other]) => item - other);
   return sorted.map(([group, [position, time]]) => `${group}:${position}:${time}`).join(",");
 }
 
-/** Reads a cursor; throws a TypeError for any other text. */
+/** Parses a cursor string. Throws a TypeError if it is malformed. */
 export function placesOf(cursor: string): Places {
   if (!CURSOR.test(cursor)) {
     throw new TypeError(`from is ${JSON.stringify(cursor)}; it must be the cursor of an event, or a Date`);
   }
   return new Map(
-    cursor.split(",").map((one) => {
-      const [group, position, time] = one.split(":") as [string, string, string];
+    cursor.split(",").map((item) => {
+      const [group, position, time] = item.split(":") as [string, string, string];
       return [Number(group), [position, time]];
     }),
   );

@@ -1,4 +1,4 @@
-// Statements: the entries of an account, each with the balance after it.
+// Account statements, which list each entry with the running balance.
 
 import { type Halves, signed, unsigned } from "./amounts.js";
 import { type Kind, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
@@ -8,45 +8,45 @@ import { consistencyMessage } from "./finding.js";
 import { bytesOf, idOf } from "./ids.js";
 import { dateOf, nanoseconds } from "./times.js";
 
-/** Which entries of an account to tell. */
+/** The period and options of a statement. */
 export interface Period {
-  /** The first time included; left out: from the beginning. */
+  /** The start of the period, inclusive. The default is no lower bound. */
   from?: Date;
-  /** The first time no longer included; left out: to the end. */
+  /** The end of the period, exclusive. The default is no upper bound. */
   to?: Date;
-  /** What orders and bounds the statement: the time of booking, or with VALUE the business date. */
+  /** The time by which entries are ordered and selected: the booking time (default) or the value date. */
   basis?: "BOOKED" | "VALUE";
-  /** How many entries to fetch at a time, up to 8190; 1000 if left out. */
+  /** The number of entries to fetch per page, up to 8190. The default is 1000. */
   pageEntries?: number;
-  /** As in `Search`. */
+  /** Whether possibly outdated data from one replica is acceptable. */
   stale?: boolean;
 }
 
-/** One line of a statement. */
+/** One entry of an account statement. */
 export interface Entry extends Texts {
-  /** The transfer. */
+  /** The transfer's id. */
   id: string;
   kind: Kind;
-  /** Of this account. */
+  /** Whether the entry debits or credits this account. */
   side: "DEBIT" | "CREDIT";
   /** Minor units that moved. */
   amount: bigint;
-  /** What the account held after this line: credits less debits posted, minor units. */
+  /** Posted credits minus debits after this entry, in minor units. */
   balance: bigint;
   counterAccount: string;
   ledger: number;
   code: number;
   reference?: string;
-  /** What it commits or reverses. */
+  /** The id of the original transfer that this entry commits or reverses. */
   followed?: string;
   bookedAt: Date;
-  /** The business date; `bookedAt` where the caller gave none. */
+  /** The value date. It equals `bookedAt` if the caller gave none. */
   effectiveAt: Date;
   group: number;
   position: bigint;
 }
 
-/** A part of a statement on the wire. */
+/** The protobuf form of one page of a statement. */
 export interface EntriesPage extends Page {
   entries: EntryMessage[];
 }
@@ -70,7 +70,7 @@ interface EntryMessage {
   description: string;
 }
 
-/** Returns what asks for a statement, for the wire; throws an error that names the field at fault. */
+/** Encodes a ListEntriesRequest. Throws an error that names any invalid field. */
 export function statementMessage(account: string, period: Period): object {
   const { from, to, basis, pageEntries, stale, ...unknown } = period;
   refuse(unknown, "a statement");
@@ -84,23 +84,23 @@ export function statementMessage(account: string, period: Period): object {
   };
 }
 
-/** Reads a line of a statement. */
-export function entryOf(one: EntryMessage): Entry {
+/** Decodes a statement entry. */
+export function entryOf(message: EntryMessage): Entry {
   return {
-    id: idOf(one.transferId),
-    kind: memberOf(one.kind, "TRANSFER_KIND_") as Kind,
-    side: memberOf(one.side, "ENTRY_SIDE_") as Entry["side"],
-    amount: unsigned(one.amount),
-    balance: signed(one.runningBalance),
-    counterAccount: idOf(one.counterAccount),
-    ledger: one.ledger,
-    code: one.code,
-    ...(one.reference.length > 0 && { reference: idOf(one.reference) }),
-    ...(one.followed.length > 0 && { followed: idOf(one.followed) }),
-    ...textsOf(one),
-    bookedAt: dateOf(one.timestamp),
-    effectiveAt: dateOf(one.effectiveAt),
-    group: one.group,
-    position: BigInt(one.position),
+    id: idOf(message.transferId),
+    kind: memberOf(message.kind, "TRANSFER_KIND_") as Kind,
+    side: memberOf(message.side, "ENTRY_SIDE_") as Entry["side"],
+    amount: unsigned(message.amount),
+    balance: signed(message.runningBalance),
+    counterAccount: idOf(message.counterAccount),
+    ledger: message.ledger,
+    code: message.code,
+    ...(message.reference.length > 0 && { reference: idOf(message.reference) }),
+    ...(message.followed.length > 0 && { followed: idOf(message.followed) }),
+    ...textsOf(message),
+    bookedAt: dateOf(message.timestamp),
+    effectiveAt: dateOf(message.effectiveAt),
+    group: message.group,
+    position: BigInt(message.position),
   };
 }

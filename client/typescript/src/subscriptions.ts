@@ -1,4 +1,4 @@
-// Named subscriptions: the engine keeps how far they are, and lets one instance at a time have them.
+// Named subscriptions, for which the engine stores the cursor and grants a lease to one instance at a time.
 
 import { setTimeout as pause } from "node:timers/promises";
 
@@ -9,151 +9,154 @@ import { Fault } from "./faults.js";
 import { bytesOf, newId } from "./ids.js";
 import { type PlaceMessage, type Places, placesAfter, placesMessage, placesOf } from "./places.js";
 
-/** Why a `Fault` says that another instance has a subscription. */
+/** The `Fault` reason when another instance holds the subscription. */
 export const TAKEN = "SUBSCRIPTION_TAKEN";
-/** Between two looks at how far the work is. */
-const KEPT_MS = 1000;
-/** Within this a call has to succeed, or the next one does: servers wait 10 s for whoever has a subscription. */
+/** The interval at which the cursor is saved and the lease is renewed. */
+const RENEW_INTERVAL_MS = 1000;
+/** The timeout for one lease call. It is shorter than the 10 s after which servers revoke the lease. */
 const CALL_MS = 8000;
-/** Between two attempts to take what another instance has. */
-const WAIT_MS = 1000;
+/** The interval between attempts to acquire a subscription that another instance holds. */
+const ACQUIRE_INTERVAL_MS = 1000;
 
-/** One instance of a named subscription: waits until it has it, then keeps its place until it ends. */
+/** One instance's lease on a named subscription. It waits for the lease, and then saves the cursor periodically. */
 export class Subscription {
-  /** What the engine has. */
+  /** The positions that the engine has stored. */
   places: Places = new Map();
   readonly #connection: Connection;
   readonly #name: string;
   readonly #ledgers: readonly number[];
   readonly #instance = bytesOf(newId(), "instance");
-  readonly #letClose: () => void;
+  readonly #allowClose: () => void;
   readonly #waitMs: number;
-  #wasAnswered: boolean;
-  #workedOn = "";
-  #keeping: Promise<void> | undefined;
+  #hasResponded: boolean;
+  #processedCursor = "";
+  #renewal: Promise<void> | undefined;
   #timer: NodeJS.Timeout | undefined;
   #isOver = false;
-  #lost: unknown;
+  #leaseError: unknown;
 
-  /** Whoever makes one calls `end`. `waitMs`: for another instance; as long for a server, once one has answered. */
-  constructor(connection: Connection, name: string, ledgers: readonly number[], waitMs = Infinity, wasAnswered = false) {
+  /**
+   * The caller must call `end`. `waitMs` limits the wait for another instance, and for a server that has responded
+   * before.
+   */
+  constructor(connection: Connection, name: string, ledgers: readonly number[], waitMs = Infinity, hasResponded = false) {
     this.#waitMs = waitMs;
-    this.#wasAnswered = wasAnswered;
+    this.#hasResponded = hasResponded;
     this.#connection = connection;
     this.#name = name;
     this.#ledgers = ledgers;
-    this.#letClose = connection.holdOpen();
+    this.#allowClose = connection.holdOpen();
   }
 
-  /** Returns once no other instance has it; throws a `Fault` where it cannot be had, or not for so long. */
+  /** Waits for the lease and starts renewing it. Throws a `Fault` if it cannot be acquired in time. */
   async take(): Promise<void> {
-    this.places = await this.#insist("TAKE", new Map());
-    this.#keeping = Promise.resolve();
-    this.#keepLater();
+    this.places = await this.#callUntilGranted("TAKE", new Map());
+    this.#renewal = Promise.resolve();
+    this.#scheduleRenewal();
   }
 
-  /** Keeps where a new subscription begins, before anything is worked on; throws a `Fault`. */
+  /** Saves the starting position of any new group before events are processed. May throw a `Fault`. */
   async begin(places: Places): Promise<void> {
     if ([...places.keys()].some((group) => !this.places.has(group))) {
-      const kept = await this.#insist("KEEP", places);
-      this.places = new Map([...this.places, ...kept]);
+      const stored = await this.#callUntilGranted("KEEP", places);
+      this.places = new Map([...this.places, ...stored]);
     }
   }
 
-  /** Notes that all is worked on up to a cursor. */
+  /** Marks all events up to the cursor as processed. */
   workedOn(cursor: string): void {
-    this.#workedOn = cursor;
+    this.#processedCursor = cursor;
   }
 
   /** Throws a `Fault` if another instance has taken over, or the client is closed. */
   requireHeld(): void {
     this.#connection.requireOpen();
-    if (this.#lost !== undefined) {
-      throw this.#lost;
+    if (this.#leaseError !== undefined) {
+      throw this.#leaseError;
     }
   }
 
-  /** Keeps the last place, and lets the next instance have it. */
+  /** Saves the final cursor and releases the lease. */
   async end(): Promise<void> {
     this.#isOver = true;
     clearTimeout(this.#timer);
     try {
-      await this.#keeping;
-      if (this.#keeping !== undefined && this.#lost === undefined) {
-        await this.#ask("LEAVE", await this.#toKeep());
+      await this.#renewal;
+      if (this.#renewal !== undefined && this.#leaseError === undefined) {
+        await this.#callKeepPlace("LEAVE", await this.#positionsToSave());
       }
     } catch (error) {
       if (!(error instanceof Fault)) {
         throw error;
-      } // else whoever is next waits a little longer, and is told a little again
+      } // After a fault the lease expires, and the next instance receives a few events again.
     } finally {
-      this.#letClose();
+      this.#allowClose();
     }
   }
 
-  #keepLater(): void {
-    if (!this.#isOver && this.#lost === undefined) {
+  #scheduleRenewal(): void {
+    if (!this.#isOver && this.#leaseError === undefined) {
       this.#timer = setTimeout(() => {
-        this.#keeping = this.#keep().then(() => this.#keepLater());
-      }, KEPT_MS).unref();
+        this.#renewal = this.#renew().then(() => this.#scheduleRenewal());
+      }, RENEW_INTERVAL_MS).unref();
     }
   }
 
-  /** Tells the engine what is worked on, and that this instance is there. */
-  async #keep(): Promise<void> {
+  /** Saves the cursor and renews the lease. */
+  async #renew(): Promise<void> {
     try {
-      const moved = await this.#toKeep();
-      const kept = await this.#ask("KEEP", moved);
-      // The first group always answers: without a place, somebody had the subscription forgotten in all.
-      const isKept = this.places.size === 0 || kept.has(firstOf(this.places));
-      this.places = isKept ? new Map([...this.places, ...moved]) : kept;
+      const changed = await this.#positionsToSave();
+      const stored = await this.#callKeepPlace("KEEP", changed);
+      // The first group always responds. If it has no position, the subscription was deleted in all groups.
+      const isStored = this.places.size === 0 || stored.has(lowestGroup(this.places));
+      this.places = isStored ? new Map([...this.places, ...changed]) : stored;
     } catch (error) {
-      const mayPass = error instanceof Fault && error.reason !== TAKEN && error.code !== status.INVALID_ARGUMENT;
-      this.#lost = mayPass && !this.#connection.isOver ? undefined : error;
+      const mayRetry = error instanceof Fault && error.reason !== TAKEN && error.code !== status.INVALID_ARGUMENT;
+      this.#leaseError = mayRetry && !this.#connection.isOver ? undefined : error;
     }
   }
 
   /**
-   * Returns the places that the engine lacks. Where somebody had the subscription forgotten, that is each of them, and
-   * the first group, which would tell, does so only while it is given none.
+   * Returns the positions that need saving, which is all of them if the subscription was deleted. The first group
+   * reveals a deletion only in a call that sends it no position, so such a call is made first.
    */
-  async #toKeep(): Promise<Places> {
-    const moved = this.#moved();
-    if (moved.has(firstOf(this.places)) && (await this.#ask("KEEP", new Map())).size === 0) {
+  async #positionsToSave(): Promise<Places> {
+    const changed = this.#changedPositions();
+    if (changed.has(lowestGroup(this.places)) && (await this.#callKeepPlace("KEEP", new Map())).size === 0) {
       this.places = new Map();
-      return this.#moved();
+      return this.#changedPositions();
     }
-    return moved;
+    return changed;
   }
 
-  /** Returns the places that are other than the engine's. */
-  #moved(): Places {
-    const done = this.#workedOn === "" ? [] : [...placesOf(this.#workedOn)];
+  /** Returns the processed positions that differ from the stored positions. */
+  #changedPositions(): Places {
+    const done = this.#processedCursor === "" ? [] : [...placesOf(this.#processedCursor)];
     return new Map(done.filter(([group, place]) => String(this.places.get(group)) !== String(place)));
   }
 
-  /** Asks until it is granted; throws a `Fault` where the wait ends. */
-  async #insist(action: "TAKE" | "KEEP", places: Places): Promise<Places> {
+  /** Retries a lease call until it succeeds. Throws a `Fault` when the wait ends. */
+  async #callUntilGranted(action: "TAKE" | "KEEP", places: Places): Promise<Places> {
     const untilMs = performance.now() + this.#waitMs;
     for (;;) {
       try {
-        const kept = await this.#ask(action, places);
-        this.#wasAnswered = true;
-        return kept;
+        const stored = await this.#callKeepPlace(action, places);
+        this.#hasResponded = true;
+        return stored;
       } catch (error) {
         const isTaken = error instanceof Fault && error.reason === TAKEN;
-        this.#wasAnswered ||= isTaken;
-        const mayPass = isTaken ? action === "TAKE" : this.#wasAnswered && error instanceof Fault && error.told.isTransient;
-        if (!mayPass || performance.now() >= untilMs) {
+        this.#hasResponded ||= isTaken;
+        const mayRetry = isTaken ? action === "TAKE" : this.#hasResponded && error instanceof Fault && error.told.isTransient;
+        if (!mayRetry || performance.now() >= untilMs) {
           throw error;
         }
       }
       this.#connection.requireOpen();
-      await pause(WAIT_MS);
+      await pause(ACQUIRE_INTERVAL_MS);
     }
   }
 
-  async #ask(action: "TAKE" | "KEEP" | "LEAVE", places: Places): Promise<Places> {
+  async #callKeepPlace(action: "TAKE" | "KEEP" | "LEAVE", places: Places): Promise<Places> {
     const request = {
       subscription: this.#name,
       action: `SUBSCRIPTION_ACTION_${action}`,
@@ -161,11 +164,11 @@ export class Subscription {
       places: placesMessage(places),
       ledgers: this.#ledgers,
     };
-    const how = { timeoutMs: CALL_MS, isLast: action !== "TAKE" };
-    return placesAfter((await this.#connection.read<{ places: PlaceMessage[] }>("KeepPlace", request, how)).places);
+    const options = { timeoutMs: CALL_MS, isLast: action !== "TAKE" };
+    return placesAfter((await this.#connection.read<{ places: PlaceMessage[] }>("KeepPlace", request, options)).places);
   }
 }
 
-function firstOf(places: Places): number {
+function lowestGroup(places: Places): number {
   return Math.min(...places.keys());
 }

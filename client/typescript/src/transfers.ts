@@ -1,4 +1,4 @@
-// Transfers to post, and how they end.
+// Types for transfers and their results.
 
 import { halvesOf } from "./amounts.js";
 import { type Kind, KINDS, oneOf, refuse, type Texts, textsMessage, whole } from "./checks.js";
@@ -9,56 +9,59 @@ const TRANSFER_FLAGS = ["LINKED", "BALANCING_DEBIT", "BALANCING_CREDIT", "FORCE"
 
 export type TransferFlag = (typeof TRANSFER_FLAGS)[number];
 
-/** Moves an amount from the debit account to the credit account; ids are UUIDs as text. */
+/** An instruction to move an amount from the debit account to the credit account. Ids are UUID strings. */
 export interface Transfer extends Texts {
-  /** Keep it with your order, and post it again with the same one: the money moves once. Left out: a new one is made. */
+  /**
+   * The idempotency key. Store it before posting and reuse it for retries, so that the money moves once. The default is
+   * a new id.
+   */
   id?: string;
   debit: string;
   credit: string;
-  /** Minor units: 1250n are 12.50 EUR. See `minorUnits`. */
+  /** The amount in minor units: 1250n is 12.50 EUR. See `minorUnits`. */
   amount: bigint;
   /** The ledger's number. */
   ledger: number;
-  /** Left out: POST. */
+  /** The operation to perform. The default is POST. */
   kind?: Kind;
-  /** LINKED: this transfer and the next all take effect, or none. */
+  /** Options such as LINKED, which makes this transfer and the next one take effect together or not at all. */
   flags?: TransferFlag[];
-  /** The reservation to commit or release, or the transfer to reverse. */
+  /** The id of the original transfer: the reservation to commit or release, or the transfer to reverse. */
   followed?: string;
-  /** The business key, where that is a UUID; for any other there is `referenceText`. */
+  /** Your business key, if it is a UUID. Use `referenceText` for any other key. */
   reference?: string;
-  /** 0 to 65535. */
+  /** Your category or reason for the transfer, 0 to 65535. */
   code?: number;
-  /** RESERVE only: seconds until what is left is released by itself. */
+  /** RESERVE only: seconds until the remaining amount is released automatically. The default is never. */
   timeoutS?: number;
 }
 
-/** What is committed, released or reversed: the transfer as it was posted, or one that was found. */
+/** The original transfer to commit, release or reverse, as it was posted or as a search returned it. */
 export type Followed = Required<Pick<Transfer, "id" | "debit" | "credit" | "ledger">>;
 
-/** How to commit, release or reverse. */
+/** The own fields of a commit, release or reversal, such as its id and amount. */
 export type Follower = Partial<Pick<Transfer, "id" | "amount" | "code" | "reference" | "referenceText" | "description">>;
 
-/** Returns a transfer that follows another one. */
+/** Builds a COMMIT, RELEASE or REVERSE of the original transfer `followed`. */
 export function following(kind: Kind, followed: Followed, follower: Follower, amount: bigint): Transfer {
   const { id, debit, credit, ledger } = followed;
   return { amount, ...follower, debit, credit, ledger, kind, followed: id };
 }
 
-/** The final answer for an id. */
+/** The permanent outcome of a request. A retry with the same id returns the same outcome. */
 export interface Result {
   id: string;
-  /** POSTED, or why it was refused, such as INSUFFICIENT_FUNDS: `posting-engine errors` lists them. */
+  /** The name of the outcome, such as POSTED or INSUFFICIENT_FUNDS. `posting-engine errors` lists them all. */
   outcome: string;
-  /** Whether it took effect. */
+  /** Whether the request took effect. */
   posted: boolean;
-  /** Whether that was to hold an amount: no money has moved. */
+  /** Whether this is a successful reservation, which has moved no money yet. */
   reserved: boolean;
-  /** Whether this is the stored outcome of an earlier request with this very id and body. */
+  /** Whether this is the stored outcome of an earlier, identical request. Nothing was applied again. */
   replayed: boolean;
 }
 
-/** Returns a transfer for the wire; throws an error that names the field at fault. */
+/** Encodes a transfer. Throws an error that names any invalid field. */
 export function transferMessage(transfer: Transfer & { id: string }): object {
   const { id, debit, credit, amount, ledger, kind, flags, followed, reference, code, timeoutS, ...rest } = transfer;
   const { referenceText, description, ...unknown } = rest;
@@ -79,8 +82,8 @@ export function transferMessage(transfer: Transfer & { id: string }): object {
   };
 }
 
-/** Reads how a request ended. */
-export function resultOf(id: string, outcome: string | number, replayed: boolean, isHold: boolean): Result {
+/** Builds the `Result` of a request from its decoded outcome. */
+export function resultOf(id: string, outcome: string | number, replayed: boolean, isReservation: boolean): Result {
   const posted = tookEffect(outcome);
-  return { id, outcome: memberOf(outcome, "OUTCOME_"), posted, reserved: posted && isHold, replayed };
+  return { id, outcome: memberOf(outcome, "OUTCOME_"), posted, reserved: posted && isReservation, replayed };
 }
