@@ -26,9 +26,9 @@ UNKNOWN: Final = "?"
 def page(runs: Runs, machine: Mapping[str, object], options: Mapping[str, object], differences: int) -> str:
     """Return the report as an HTML document."""
     summary = (
-        f"{differences} balances differ from the transfers: the figures are void."
+        f"{differences} balances do not match the posted transfers, so these results are invalid."
         if differences
-        else "Every balance is what the transfers add up to."
+        else "Every balance matches the posted transfers."
     )
     parts = [part for mix, runs_by_system in runs.items() for part in _mix_part(mix, runs_by_system)]
     parts += ["<h2>Machine</h2>", named_values(machine), "<h2>Options</h2>", named_values(options)]

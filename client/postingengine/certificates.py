@@ -26,21 +26,21 @@ _NO_PASSWORD: Final = "-"
 """A dummy password, because OpenSSL would otherwise prompt on the terminal for an encrypted key."""
 _WHY: Final = {
     9: "is not valid yet: compare the clocks of the two machines",
-    10: "has expired: have a new one made",
+    10: "has expired: renew it",
     18: "is self-signed: have it signed by the authority that the cluster trusts",
-    19: "is not of the authority that is trusted here",
-    20: "is not of the authority that is trusted here",
-    21: "is not of the authority that is trusted here",
-    REVOKED: "was revoked: have a new one made",
+    19: "is not signed by a trusted CA",
+    20: "is not signed by a trusted CA",
+    21: "is not signed by a trusted CA",
+    REVOKED: "was revoked: request a new one",
     26: "was not made for this purpose",
     62: "names other hosts",
     64: "names other addresses",
 }
 """Explanations of certificate problems, by OpenSSL verification error code."""
 _WHY_NOT_TLS: Final = {
-    "HTTP_REQUEST": "it speaks no TLS",
-    "WRONG_VERSION_NUMBER": "it speaks no TLS",
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it showed no certificate",
+    "HTTP_REQUEST": "it does not use TLS",
+    "WRONG_VERSION_NUMBER": "it does not use TLS",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it presented no certificate",
 }
 _CLOSED: Final = "Socket closed"
 HUNG_UP: Final = "hung up before it answered: "
@@ -51,8 +51,8 @@ _WHY_BY_GRPC: Final = {
     "VERIFY_FAILED: certificate has expired": "its certificate has expired",
     "VERIFY_FAILED: certificate is not yet valid": "its certificate is not valid yet: compare the clocks",
     "VERIFY_FAILED: unsupported certificate purpose": "its certificate was not made for this purpose",
-    "VERIFY_FAILED": "its certificate is not of the authority that is trusted here",
-    "Hostname Verification Check failed": "its certificate names other hosts: ask at one of those, or renew it",
+    "VERIFY_FAILED": "its certificate is not signed by a trusted CA",
+    "Hostname Verification Check failed": "its certificate names other hosts: connect to one of those, or reissue it",
 }
 """Explanations of handshake failures, by a substring of gRPC's error text. The first match wins."""
 _REASON: Final = re.compile(r"OPENSSL_internal:(\w+)")

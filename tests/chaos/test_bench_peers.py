@@ -113,4 +113,4 @@ def test_a_short_run_measures_both_systems_and_finds_every_cent(tmp_path: Path) 
     for name in set(small) - {"ratios"}:
         assert small[name]["transfers_per_s"] > 0
         assert small[name]["bytes_on_disk_per_transfer"] > 0
-    assert "Every balance is what the transfers add up to." in (tmp_path / "peers.html").read_text()
+    assert "Every balance matches the posted transfers." in (tmp_path / "peers.html").read_text()

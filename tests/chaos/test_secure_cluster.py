@@ -70,7 +70,7 @@ def test_a_command_says_in_one_line_why_it_trusts_no_server(engine: Engine, tmp_
     asked = [executable(), "ledgers", "--server", engine.address, "--deadline", "1", *chain.from_iterable(shown)]
     done = subprocess.run(asked, capture_output=True, text=True, timeout=60, check=False)
     (line,) = done.stderr.splitlines()
-    assert line.endswith("cannot be trusted: its certificate is not of the authority that is trusted here")
+    assert line.endswith("cannot be trusted: its certificate is not signed by a trusted CA")
 
 
 def test_a_plain_client_gets_no_answer(engine: Engine) -> None:

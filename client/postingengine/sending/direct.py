@@ -294,10 +294,10 @@ class Direct:
         if isinstance(call, LinkCall) and call.is_leaders:
             self._linking.lost(call)
             self.leave()
-            return Told(grpc.StatusCode.UNAVAILABLE, f"the leader did not answer: {error or 'it was silent'}")
+            return Told(grpc.StatusCode.UNAVAILABLE, f"the leader did not answer: {error or 'timed out'}")
         if is_sent and isinstance(error, TimeoutError) and now_s - max(asked_s, self._heard_s) < SILENT_S_MAX:
             return LATE
-        reason = str(error) or "it was silent for too long"
+        reason = str(error) or "the server did not respond in time"
         if is_sent:
             status = Told(grpc.StatusCode.UNAVAILABLE, f"the connection for posts was lost before the answer: {reason}")
         else:

@@ -28,8 +28,8 @@ _POLLER: Final = "_poll_wrapper"
 """Name of the function that polls all asyncio gRPC channels. It appears in the poller thread's name."""
 _LEFT_WITHOUT: Final = Told(
     grpc.StatusCode.UNAVAILABLE,
-    "this process was forked while its parent had an AsyncClient open, or another gRPC channel of asyncio, which gRPC"
-    " does not survive: close it before the fork, or start the process by multiprocessing's `spawn`",
+    "this process was forked while its parent had an AsyncClient open, or another asyncio gRPC channel, which gRPC"
+    " does not survive: close it before the fork, or start the process with multiprocessing's `spawn`",
     "FORKED",
     "no",
 )

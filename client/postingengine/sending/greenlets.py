@@ -31,8 +31,8 @@ THREAD: Final = "posting-engine-client"
 _PATCHING: Final = threading.RLock()
 _NOT_SERVED: Final = Told(
     grpc.StatusCode.UNAVAILABLE,
-    "the threads of this process are greenlets, of gevent or eventlet, which this version of grpcio does not survive:"
-    " take another worker class, such as gunicorn's gthread, or grpcio 1.85 to 1.86",
+    "this process uses gevent or eventlet greenlets, which this version of grpcio does not support:"
+    " use another worker class, such as gunicorn's gthread, or grpcio 1.85 to 1.86",
     "GREENLETS",
     "no",
 )

@@ -154,7 +154,7 @@ class Stream:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
-            self.end("it was given up")  # gRPC raises this if the client cancelled the call.
+            self.end("it was cancelled")  # gRPC raises this if the client cancelled the call.
         except Exception as error:
             self.end(f"a write failed: {error}")
 
@@ -204,7 +204,7 @@ class Stream:
     def _look(self) -> None:
         self._timer, now_s, since_s = None, self._loop.time(), self._silent_since_s
         if self._patience_s is not None and since_s is not None and now_s - since_s >= self._patience_s:
-            return self.end("it was silent")
+            return self.end("it did not respond in time")
         for number in [number for number, until_s in self._until_s.items() if until_s <= now_s]:
             self._give_up(number)
         later = [until_s for until_s in self._until_s.values() if until_s > now_s]
@@ -275,7 +275,7 @@ class Ways:
             self._lost(now_s)
             return None
         if now_s - self._used_s > IDLE_S_MAX:
-            self._used.end("nobody used it")
+            self._used.end("it was idle")
             self._used = None
             return None
         self._used_s = now_s

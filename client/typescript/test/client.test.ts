@@ -225,7 +225,7 @@ test("a refusal tells what is left, and an update changes only what it names", a
   }
   assert.deepEqual(named, [{ dayMax: 70n }, { monthMax: 70n }, { dayMax: NO_LIMIT }]);
   await assert.rejects(client.account(newId()), { reason: "ACCOUNT_NOT_FOUND" });
-  await assert.rejects(client.updateAccount(card as never, {}), /as it was read/);
+  await assert.rejects(client.updateAccount(card as never, {}), /needs the account's version/);
   await assert.rejects(client.updateAccount(account, { frozen: "no" as never }), /true or false/);
 });
 
@@ -346,7 +346,7 @@ test("a fault names the ids to ask again with only where the outcome is unknown"
   const port = await serve("PostTransfers", (_, answer) => answer!(lost));
   const nowhere = new PostingClient(`127.0.0.1:${port}`, { timeoutMs: 200 });
   await assert.rejects(nowhere.post({ debit: bank, credit: alice, amount: 1n, ledger: 1 }), (fault: Fault) => {
-    assert.ok(fault.outcomeUnknown && fault.message.includes(`ask again with the same id ${fault.ids[0]}`));
+    assert.ok(fault.outcomeUnknown && fault.message.includes(`retry with the same id ${fault.ids[0]}`));
     return true;
   });
   nowhere.close();

@@ -128,7 +128,7 @@ def test_figures_are_medians_with_ratios_and_the_last_rate_that_was_kept() -> No
     assert figures["mixes"]["alone"]["ratios"] == {"postgresql": 2.0}
     assert figures["differences"] == 4
     shown = page(runs, {"load": 1}, {"seed": 1}, 4)
-    assert "the figures are void" in shown
+    assert "these results are invalid" in shown
     (drawn,) = (line for line in shown.splitlines() if line.startswith("<svg"))
     assert {"posting-engine p50", "posting-engine p99"} <= {
         text.text for text in ElementTree.fromstring(drawn).iter("text")

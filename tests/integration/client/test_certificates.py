@@ -52,10 +52,10 @@ def test_half_of_what_is_needed_is_refused(config: ClusterConfig, kind: type[Cli
 @pytest.mark.parametrize(
     ("server", "sentence"),
     [
-        ("another authority's", "its certificate is not of the authority that is trusted here"),
+        ("another authority's", "its certificate is not signed by a trusted CA"),
         ("another host's", "its certificate names other hosts"),
         ("expired", "its certificate has expired"),
-        ("plain", "it speaks no TLS"),
+        ("plain", "it does not use TLS"),
     ],
 )
 async def test_a_caller_is_told_why_it_cannot_trust_a_server(
@@ -181,14 +181,14 @@ def test_a_key_of_roots_may_be_read_by_the_group_that_it_was_given_to(
     key, own = tmp_path / "tls.key", os.getuid()
     key.write_bytes(b"secret")
     key.chmod(0o440)
-    with pytest.raises(ValueError, match="others than its owner"):
+    with pytest.raises(ValueError, match="that other users can read"):
         read_key(key)
     monkeypatch.setattr("postingengine.certificates.ROOT", own)
     monkeypatch.setattr(os, "geteuid", lambda: own + 1)
     assert read_key(key) == b"secret"
     for mode in (0o444, 0o460):
         key.chmod(mode)
-        with pytest.raises(ValueError, match="others than its owner"):
+        with pytest.raises(ValueError, match="that other users can read"):
             read_key(key)
 
 

@@ -123,11 +123,11 @@ async def test_what_happens_from_now_on_comes_by_itself(
 
 
 def test_a_cursor_or_filter_that_cannot_be_is_refused_with_a_sentence(client: Client) -> None:
-    with pytest.raises(TypeError, match="events knows no 'kind', only groups, "):
+    with pytest.raises(TypeError, match="events has no option 'kind'; the options are groups, "):
         next(client.events(0, kind=EventKind.POST))  # type: ignore[call-arg]
     with pytest.raises(InvalidRequest, match="begin is a time to come"):
         next(client.events((time.time_ns() // 1000 + 60_000_000) * 1000))
-    with pytest.raises(ValueError, match="'yesterday' is no cursor: give one that an event had, or a time"):
+    with pytest.raises(ValueError, match="'yesterday' is not a cursor: pass the cursor of an event, or a time"):
         next(client.events("yesterday"))
     with pytest.raises(InvalidRequest, match="position 99999999 is past the end of group 0"):
         next(client.events("0:99999999:1"))
@@ -193,7 +193,7 @@ async def test_who_is_told_nothing_for_long_says_so_once_and_when_that_is_over(
             await anext(batches)
         await batches.aclose()
     said = [one.message for one in caplog.records if one.name == following.LOG.name]
-    assert said == ["no events are told, and this asks on: it wants a certificate", "events are told again"]
+    assert said == ["no events are arriving, still retrying: it wants a certificate", "the event stream has resumed"]
 
 
 def test_a_group_that_tells_nothing_behind_a_living_router_is_named_once(
@@ -214,7 +214,7 @@ def test_a_group_that_tells_nothing_behind_a_living_router_is_named_once(
     virtually(follow())
     assert [one.message for one in caplog.records if one.name == following.LOG.name] == [
         "group 1 does not answer: its events are missing until it does",
-        "group 1 tells events again",
+        "the events of group 1 have resumed",
     ]
 
 

@@ -148,7 +148,7 @@ async def test_an_older_server_is_named_as_that() -> None:
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     async with AsyncClient(f"127.0.0.1:{port}") as client:
-        with pytest.raises(Fault, match="older version, which lacks this call: upgrade it"):
+        with pytest.raises(Fault, match="older version that does not support this call: upgrade it"):
             await anext(client.find_transfers(reference=INVOICE))
     await server.stop(None)
 
@@ -189,9 +189,9 @@ def test_a_search_that_lacks_a_name_is_a_mistake(posting_engine: Engine, words: 
 
 
 def test_a_filter_that_there_is_not_is_no_filter_in_silence(client: Client, shop: uuid.UUID) -> None:
-    with pytest.raises(TypeError, match="a search for transfers knows no 'code', only account, "):
+    with pytest.raises(TypeError, match="a search for transfers has no option 'code'; the options are account, "):
         next(client.find_transfers(account=shop, code=7))  # type: ignore[call-arg]
-    with pytest.raises(TypeError, match="a search for accounts knows no 'code', only ledger, codes, "):
+    with pytest.raises(TypeError, match="a search for accounts has no option 'code'; the options are ledger, codes, "):
         next(client.find_accounts(code=7))  # type: ignore[call-arg]
 
 

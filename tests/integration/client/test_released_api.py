@@ -136,7 +136,7 @@ def test_what_a_queue_of_the_first_release_holds_can_still_be_posted() -> None:
 
 def test_a_payment_with_a_date_in_seconds_can_be_asked_for_again() -> None:
     now = int(time.time())
-    with pytest.warns(RuntimeWarning, match="effective_at looks like seconds, and is read as nanoseconds"):
+    with pytest.warns(RuntimeWarning, match="effective_at looks like seconds but is read as nanoseconds"):
         packed = pack_transfer(dataclasses.replace(HOLD, effective_at=now), 5)
     assert now.to_bytes(8, "little") in packed
 

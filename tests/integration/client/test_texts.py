@@ -110,8 +110,8 @@ async def test_chains_too_large_for_one_message_take_theirs(
     [
         ({"description": "x" * 257}, "description has 257 bytes as UTF-8, more than 256: shorten it"),
         ({"reference": "ü" * 33}, "reference has 66 bytes"),
-        ({"description": "half \ud83d"}, "half a character at place 5"),
-        ({"description": "one\ntwo"}, r"control character '\\n' at place 3"),
+        ({"description": "half \ud83d"}, "unpaired surrogate at index 5"),
+        ({"description": "one\ntwo"}, r"control character '\\n' at index 3"),
     ],
 )
 def test_what_is_no_text_of_one_line_is_refused_before_it_is_sent(texts: dict[str, str], words: str) -> None:

@@ -45,5 +45,5 @@ def test_a_benchmark_that_is_stopped_leaves_no_folder(by: signal.Signals, of_ctr
         assert process.stdout.readline() == "begun\n"
         process.send_signal(by)
         _, said = process.communicate(timeout=60)
-    assert (process.returncode, said) == (1, "Stopped, and with it all that it had started.\n")
+    assert (process.returncode, said) == (1, "Stopped the benchmark and every process that it started.\n")
     assert not list(tmp_path.iterdir())

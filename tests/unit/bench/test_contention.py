@@ -252,7 +252,7 @@ def test_the_page_loads_nothing_and_says_whether_its_figures_count(differences: 
     text = page(figures, {"seed": 1}, RATIOS, PAYROLL)
     assert text.count("<svg") == 4
     assert not {"http:", "https:", "<script", "<link", "src=", "url("} & set(text.split('"') + text.split())
-    assert ("are void" in text) == bool(differences)
+    assert ("are invalid" in text) == bool(differences)
 
 
 def test_an_unknown_workload_is_refused() -> None:

@@ -44,7 +44,7 @@ def test_what_makes_no_sense_is_refused_at_once(options: list[str], words: str, 
     ("options", "words"),
     [
         pytest.param(["--server", free_address()], "gave no answer within 10 s", marks=pytest.mark.long, id="silent"),
-        (["--tigerbeetle", "/nowhere/tigerbeetle"], "/nowhere/tigerbeetle is no program that you may run"),
+        (["--tigerbeetle", "/nowhere/tigerbeetle"], "/nowhere/tigerbeetle does not exist or is not executable"),
         (["--report", "/proc/report"], "/proc/report"),
     ],
 )

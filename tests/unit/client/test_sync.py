@@ -191,7 +191,7 @@ def test_closing_lets_no_thread_wait_for_what_it_cut_off() -> None:
         reading = threads.submit(client.ledgers)
         assert asked.wait(WAIT_S_MAX)
         client.close()
-        with pytest.raises(Unavailable, match="the client was closed before the answer"):
+        with pytest.raises(Unavailable, match="the client was closed before the response arrived"):
             reading.result(WAIT_S_MAX)
 
 

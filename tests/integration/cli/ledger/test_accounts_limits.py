@@ -193,14 +193,14 @@ def test_an_engine_that_passes_over_limits_is_noticed(older: Any) -> None:
         ignored, made = client.create_accounts([Account(card, 1, debit_limits=Limits(0)), Account(plain, 1)])
         assert (ignored.reason, ignored.retryable, made.posted) == ("LIMITS_IGNORED", False, True)
         assert client.update_account(AccountUpdate(card, 1, 7, credit_limits=Limits(1))).refused
-        with pytest.raises(Fault, match="did this without them"):
+        with pytest.raises(Fault, match="applied this request without them"):
             client.update_account(AccountUpdate(card, 1, 1, credit_limits=Limits(1)))
         assert plain not in [one.id for one in client.find_accounts(name="Nobody")]
     assert str(plain) not in run(older, "accounts list --name Nobody")
-    assert "did this without them" in refusal(older, f"accounts update {card} --name Zoe")
+    assert "applied this request without them" in refusal(older, f"accounts update {card} --name Zoe")
     run(older, f"accounts update {card} --freeze")
-    assert "did this without them" in refusal(older, f"accounts update {card} --day-max 5")
-    assert "did this without them" in refusal(older, f"accounts create {new_id()} --ledger EUR --day-max 5")
+    assert "applied this request without them" in refusal(older, f"accounts update {card} --day-max 5")
+    assert "applied this request without them" in refusal(older, f"accounts create {new_id()} --ledger EUR --day-max 5")
 
 
 def test_an_update_that_is_sent_again_is_replayed_and_another_name_is_told(posting_engine: Engine) -> None:

@@ -90,9 +90,9 @@ def test_another_authority_signs_requests(tmp_path: Path, config: ClusterConfig)
     ("broken", "sentence"),
     [
         (lambda folder: (folder / "node-0-a.pem").unlink(), "node-0-a.pem cannot be read"),
-        (lambda folder: (folder / "node-0-a.key").chmod(0o644), "others than its owner may read: `chmod 600"),
+        (lambda folder: (folder / "node-0-a.key").chmod(0o644), "other users can read: run `chmod 600"),
         (lambda folder: (folder / "router-0.key").replace(folder / "node-0-a.key"), "are not a certificate in PEM and"),
-        (lambda folder: (folder / "ca.pem").write_text("nothing"), "is no authority's certificate in PEM"),
+        (lambda folder: (folder / "ca.pem").write_text("nothing"), "is not a CA certificate in PEM format"),
         (
             lambda folder: [(folder / f"node-0-b.{one}").replace(folder / f"node-0-a.{one}") for one in ("pem", "key")],
             "/node/0/b, not spiffe://",

@@ -139,7 +139,7 @@ async def test_one_attempt_that_may_be_logged_makes_the_outcome_unknown() -> Non
     fake = FakePosting()
     fake.call_faults = deque([UNKNOWN_FATE, TOO_LATE])
     async with serving(fake) as address, AsyncClient(address, timeout_s=4) as client:
-        with pytest.raises(Unavailable, match="ask again with the same id") as caught:
+        with pytest.raises(Unavailable, match="retry with the same id") as caught:
             await client.post(A, B, 5, ledger=1)
     assert caught.value.outcome_unknown
 
@@ -317,7 +317,7 @@ async def test_a_fault_names_the_ids_to_ask_again_with_also_those_that_the_clien
             again = await client.post(A, B, 5, ledger=1, id=told[0].ids[0])
     assert [list(one.ids) for one in told] == ids_of(fake)[:3]
     assert ids_of(fake)[3] == [again.id] == list(told[0].ids)
-    assert str(told[0]).endswith(f"ask again with the same id {again.id}")
+    assert str(told[0]).endswith(f"retry with the same id {again.id}")
     assert str(told[1]).endswith("and 2 more, see `ids`") and str(own) in str(told[1])
     assert told[2].ids[0] == own
 
@@ -347,7 +347,7 @@ async def test_reads_wait_in_the_client_where_posts_pass_them_and_who_gets_no_tu
     async with serving(Slow()) as address, AsyncClient(address) as client:
         first, second = (asyncio.create_task(client.ledgers()) for _ in range(2))
         await has_come.wait()
-        with pytest.raises(DeadlineExceeded, match="too many reads were asked of this client") as failed:
+        with pytest.raises(DeadlineExceeded, match="too many concurrent reads on this client") as failed:
             await client.ledgers(timeout_s=0.01)
         assert failed.value.retryable
         assert (await client.post(A, B, 1, ledger=1)).posted

@@ -149,9 +149,9 @@ async def test_two_groups_post_across_each_other_by_links(config: ClusterConfig)
 @pytest.mark.parametrize(
     ("who", "sentence"),
     [
-        ("another authority's", "is not of the authority that is trusted here"),
+        ("another authority's", "is not signed by a trusted CA"),
         ("self-signed", "is self-signed: have it signed"),
-        ("expired", "has expired: have a new one made"),
+        ("expired", "has expired: renew it"),
     ],
 )
 def test_a_client_is_told_before_it_connects(config: ClusterConfig, tmp_path: Path, who: str, sentence: str) -> None:
@@ -165,7 +165,7 @@ def test_a_key_that_others_may_read_is_refused(config: ClusterConfig) -> None:
     assert known.key is not None
     assert known.key.stat().st_mode & 0o777 == 0o600
     known.key.chmod(0o640)
-    with pytest.raises(ValueError, match="others than its owner may read: `chmod 600"):
+    with pytest.raises(ValueError, match="other users can read: run `chmod 600"):
         credentials_of(*known)
 
 

@@ -258,7 +258,7 @@ async def test_one_instance_is_told_while_the_others_say_that_they_wait_until_it
         events = client.events(0, subscription="books", kinds=[EventKind.POST])
         seen = [bytes((await anext(events)).id) for _ in range(3)]
         found = await told(client, 6)
-        assert caplog.text.count("another instance follows under books: this one waits until that ends") == 1
+        assert caplog.text.count("another instance holds the subscription books: waiting until it is released") == 1
         assert len(seen) == 3
         assert sorted(found) == sorted(sent), "nothing of the first one's was kept"
         await events.aclose()

@@ -26,10 +26,10 @@ def written(reason: str) -> bytes:
         (EXPIRED, "its certificate has expired"),
         (
             "CERTIFICATE_VERIFY_FAILED: unable to get local issuer certificate",
-            "its certificate is not of the authority that is trusted here",
+            "its certificate is not signed by a trusted CA",
         ),
-        ("PEER_DID_NOT_RETURN_A_CERTIFICATE: Invalid certificate verification context", "it showed no certificate"),
-        ("HTTP_REQUEST: Invalid certificate verification context", "it speaks no TLS"),
+        ("PEER_DID_NOT_RETURN_A_CERTIFICATE: Invalid certificate verification context", "it presented no certificate"),
+        ("HTTP_REQUEST: Invalid certificate verification context", "it does not use TLS"),
         ("NO_SHARED_CIPHER: ", "the two sides do not agree on TLS (no shared cipher)"),
     ],
 )
