@@ -98,7 +98,7 @@ async def test_a_caller_whose_certificate_expired_meanwhile_is_told_so(config: C
         with pytest.raises(Fault, match="it wants a certificate that it knows"):
             await client.ledgers()
         make(other, config.cluster_id, callers(["shop"]), 0, renew=True)
-        with pytest.raises(Fault, match=f"hung up before it answered: the certificate {cert} has expired: have a new"):
+        with pytest.raises(Fault, match=f"hung up before it answered: the certificate {cert} has expired: renew it"):
             await client.ledgers()
 
 
