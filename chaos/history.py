@@ -339,7 +339,7 @@ def read_history(path: Path) -> History:
     lines = _lines(path, strays)
     header = next(lines, (0, b"", {}))[2]
     if header.get("chaos") != FORMAT:
-        raise HistoryBroken(f"{path} is no history of this version: its first line does not say so")
+        raise HistoryBroken(f"{path} is not a chaos history that this release can read: its header is invalid")
     try:
         accounts = {name: Account(**fields) for name, fields in header["accounts"].items()}
         history = History(header["run"], accounts, [], header["began_at"], header["ledger"], strays=strays)

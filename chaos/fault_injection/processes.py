@@ -97,7 +97,7 @@ def _command(command: str) -> Do:
                 _send_all(process.pid, signal.SIGKILL)
             await exited
         if load_ended in done:
-            return "it still ran when the load ended, and was ended: mend what it had broken, if it did not"
+            return "it still ran when the load ended and was stopped: check that it undid its fault"
         return f"it ran for more than {COMMAND_S_MAX:g} s, and was ended"
 
     return run

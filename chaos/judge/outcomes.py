@@ -130,10 +130,10 @@ def _shut(facts: Facts, findings: Findings) -> None:
         if result.outcome in SHUT and not is_by_day_max(facts, leg, result)
     )
     for (account, outcome), times in refusal_counts.items():
-        message = f"somebody changed the run's accounts: {account} refused {times} payments as {outcome}"
+        message = f"accounts were changed outside the run: {account} refused {times} payments as {outcome}"
         findings.unseen.append(f"{message}, and the history cannot show whether that was correct at the time")
     if limited := sorted(name for name in facts.overdrafts if facts.history.accounts[name].is_limited):
-        message = f"somebody changed the run's accounts: {limited[0]} may go below zero"
+        message = f"accounts were changed outside the run: {limited[0]} may go below zero"
         findings.unseen.append(f"{message}, and the history cannot show whether its earlier limit was respected")
 
 

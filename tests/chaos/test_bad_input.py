@@ -32,7 +32,9 @@ async def test_what_does_not_belong_is_refused_and_the_group_goes_on(cluster: Cl
     load = asyncio.create_task(caller.post_until(stopped := asyncio.Event()))
     for attack in ATTACKS:
         await asyncio.to_thread(send_to_peer_port, cluster, "a", attack)
-    await until(lambda: len(warnings(cluster, "a", "let nobody but this group's replicas")) >= len(set(ATTACKS)) - 1)
+    await until(
+        lambda: len(warnings(cluster, "a", "restrict the peer port to this group's replicas")) >= len(set(ATTACKS)) - 1
+    )
     for replica in cluster.replicas:
         assert cluster.running[replica].poll() is None, cluster.output(replica)
 

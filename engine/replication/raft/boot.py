@@ -163,7 +163,7 @@ def _require_majority(voters: Voters | None, placement: Placement) -> None:
     require(
         not voter_ids or 2 * len(configured) > len(voter_ids),
         ExitCode.CONFIG_INVALID,
-        f"of the replicas {', '.join(voter_ids)}, which decide in group {placement.group}, cluster.yml names only "
+        f"of the replicas {', '.join(voter_ids)}, which vote in group {placement.group}, cluster.yml names only "
         f"{', '.join(configured) or 'none'}: name the others again, and take their votes first, "
         f"by `posting-engine replicas {' '.join(placement.members)} --group {placement.group}`; if that was done "
         "while this replica was down, replace it",

@@ -331,7 +331,7 @@ class Scheduler:
 
     def halt_for(self, error: Exception) -> None:
         """Halt because of an unexpected exception, which indicates a bug."""
-        message = f"the replicated log met a state it cannot be in ({error!r}): report this"
+        message = f"unexpected error in the replicated log ({error!r}): report this"
         self.halt(EngineStopped(ExitCode.FAILED, message))
 
     def _turn(self) -> None:

@@ -382,7 +382,7 @@ class SnapshotReceiver:
         except EngineStopped as stopped:
             self._stop(stopped)
         except Exception as error:  # the store may be unusable, so stop instead of hanging silently
-            message = f"a snapshot could not be installed ({error!r}): look at the disk, and start this replica again"
+            message = f"a snapshot could not be installed ({error!r}): check the disk, then restart this replica"
             self._stop(EngineStopped(ExitCode.FAILED, message))
         finally:
             self._finishing = None

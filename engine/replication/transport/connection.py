@@ -28,8 +28,8 @@ WRITE_BUFFER_BYTES: Final = 8 << 20
 LARGE_FRAME_BYTES: Final = RECEIVE_BYTES // 2
 JOIN_BYTES_MAX: Final = 4096
 """Buffers smaller than this are concatenated before a write. Larger ones are not copied."""
-STRANGER: Final = "let nobody but this group's replicas, all of one release, reach the peer port"
-DAMAGED: Final = "it is dialled again; if this goes on, check the network and the memory of both machines"
+STRANGER: Final = "restrict the peer port to this group's replicas, and check their releases"
+DAMAGED: Final = "reconnecting; if this keeps happening, check the network and the memory of both machines"
 
 
 class Owner(Protocol):

@@ -80,11 +80,11 @@ def parse_prefix(view: Buffer, offset: int, length_max: int) -> Prefix:
 def decode_header(header: Buffer, prefix: Prefix) -> AnyMessage:
     """Verify and decode a frame header. Raises `FrameRefused` unless it is a valid message."""
     if crc32c(header, prefix.length) != prefix.checksum:
-        raise FrameRefused("a frame's checksum does not fit: not a peer of this engine, or damaged on the way")
+        raise FrameRefused("a frame's checksum is wrong: it is not from a replica, or was damaged in transit")
     try:
         return _decoder.decode(header)
     except msgspec.DecodeError as error:
-        raise FrameRefused(f"a frame's header is no message of this protocol: {error}") from error
+        raise FrameRefused(f"a frame's header is not a message of this protocol: {error}") from error
 
 
 def decode_frame(frame: Buffer, length_max: int = FRAME_BYTES_MAX) -> tuple[AnyMessage, memoryview]:
@@ -114,6 +114,6 @@ def _checked_records(append: Append, payload: memoryview) -> Iterator[Record]:
         index += 1
         data = payload[start : start + length]
         if crc32c(data) != checksum:
-            raise FrameRefused(f"record {index} was damaged on the way: its checksum does not fit its bytes")
+            raise FrameRefused(f"record {index} was damaged on the way: its checksum does not match")
         start += length
         yield Record(data, index, term, checksum)

@@ -209,7 +209,7 @@ class AsyncioTransport:
         if isinstance(message, Refusal) and connection.dialled is not None:
             return self._refused_by(connection, connection.dialled, message)
         if not isinstance(message, Hello):
-            return connection.refuse(f"its first message was no hello; {STRANGER}")
+            return connection.refuse(f"its first message was not a hello; {STRANGER}")
         refusal = self._judge(connection, message)
         if refusal is not None:
             connection.say(refusal)

@@ -274,7 +274,7 @@ def _segment(files: SegmentFiles, number: int) -> _Segment:
         raise _damaged(f"{path} has format {header.version}, this engine reads {FORMAT_VERSION}: use the newer engine")
     _check_identity(header.identity, files)
     if files.size(number) != header.segment_bytes:
-        raise _damaged(f"{path} does not have the {header.segment_bytes} bytes that its header tells")
+        raise _damaged(f"{path} does not have the {header.segment_bytes} bytes that its header specifies")
     return _Segment(number, header, _start_of(files, header))
 
 
@@ -284,7 +284,7 @@ def _check_identity(found: Identity, files: SegmentFiles) -> None:
         ExitCode.CLUSTER_MISMATCH,
         f"the log in {files.folder} belongs to replica {found.replica} of group {found.group} in cluster"
         f" {found.cluster_id}, not to replica {files.identity.replica} of group {files.identity.group} in cluster"
-        f" {files.identity.cluster_id}; give this one the folder that is its own",
+        f" {files.identity.cluster_id}; configure this replica with its own folder",
     )
 
 
@@ -449,7 +449,7 @@ class _Reader:
             self._base_index, self._base_term = header.log_index, header.term
             self.index.reset(start.last_index, 0)
         elif start.last_index != self.index.last_index:
-            raise _damaged(f"a segment begins after log record {start.last_index}, the one before ends otherwise")
+            raise _damaged(f"a segment begins after log record {start.last_index}, but the previous one ends elsewhere")
 
     def _truncate(self, index: int) -> None:
         if index <= self.index.base_index:

@@ -64,7 +64,7 @@ def test_a_days_limit_is_held_to_the_cent(day_max: int, second: str, broken: lis
     ]
     found = judge(History("r", ACCOUNTS | {"b": ACCOUNTS["b"]._replace(day_max=day_max)}, calls))
     assert list(found.broken) == broken
-    assert not any("somebody changed" in one for one in found.unseen)
+    assert not any("changed outside the run" in one for one in found.unseen)
 
 
 def test_a_refusal_that_nobody_can_have_brought_about_is_broken() -> None:

@@ -85,9 +85,9 @@ async def attack(address: Address, data: bytes) -> bytes:
         (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", "over the limit"),
         (PREFIX.pack(FRAME_BYTES_MAX + 1, 0, 10), "over the limit"),
         (PREFIX.pack(100_000, 0, 10), "over the limit"),  # allowed for a peer, not before the greeting
-        (PREFIX.pack(20, 12345, 20) + bytes(20), "checksum does not fit"),
-        (encode_frame(Ping()), "its first message was no hello"),
-        (PREFIX.pack(3, crc32c(b"abc", 3), 3) + b"abc", "no message of this protocol"),
+        (PREFIX.pack(20, 12345, 20) + bytes(20), "checksum is wrong"),
+        (encode_frame(Ping()), "its first message was not a hello"),
+        (PREFIX.pack(3, crc32c(b"abc", 3), 3) + b"abc", "not a message of this protocol"),
     ],
 )
 async def test_what_is_no_greeting_is_refused_in_one_sentence(caplog, data, sentence):
@@ -99,7 +99,7 @@ async def test_what_is_no_greeting_is_refused_in_one_sentence(caplog, data, sent
     assert one.peers == []
     (told,) = [record.message for record in caplog.records]
     assert sentence in told
-    assert "let nobody but this group's replicas" in told
+    assert "restrict the peer port to this group's replicas" in told
 
 
 async def test_a_silent_connection_is_closed(monkeypatch):
