@@ -1,11 +1,12 @@
-"""What stands beside an account's row: its name, and whose it is. Only accounts that have any of it cost anything.
+"""Account metadata: the display name of an account, and the command that owns it.
 
-All sixteen words of a row are taken, and no rule of the ledger asks for what is here. So it is kept in the store, by
-the account's id, and not in the book. A field is added at the end of `Beside`, with a default that means "none": what
-was written before stays as it is, and an engine that does not know the field stops at it.
+Metadata is kept in the store by account id, not in the ledger state, because an account row has no free word and no
+ledger rule reads it. Accounts without metadata cost nothing. Add a new field at the end of `AccountMetadata`, with a
+default that means "none". Existing data then stays valid, and an engine that does not know the field stops when it
+meets it.
 
-Each value goes with a version of the account's row. The greater one holds, whatever order they come in: so a request
-that is sent again, after years too, takes nothing back.
+Each value carries a version of the account row. The higher version wins regardless of arrival order, so a late retry
+never undoes a newer change.
 """
 
 from typing import Final
@@ -14,32 +15,32 @@ from unicodedata import normalize
 import msgspec
 
 FIRST_VERSION: Final = 1
-"""Of a new account."""
+"""The version of a newly created account."""
 
 
 class Beside(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """What stands beside one account. Replicated format: append fields, never change one."""
+    """The metadata of one account. This format is replicated: append fields, and never change one."""
 
     version: int
-    """Of the account's row, since when it is so."""
+    """The version of the account row from which this metadata applies."""
     name: str = ""
-    """For people. Several accounts may have the same."""
+    """The display name, which need not be unique."""
     kept_by: str = ""
-    """The command that made the account for itself; its users look for their own ones."""
+    """The command that created the account for its own use. Empty for accounts that users created."""
 
 
 class SetBeside(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set beside accounts"):
-    """Changes what stands beside some accounts."""
+    """A logged change that sets the metadata of one or more accounts."""
 
     accounts: tuple[tuple[bytes, Beside], ...]
-    """By their ids."""
+    """Pairs of account id and new metadata."""
 
 
 def composed(name: str) -> str:
-    """Return a name as it is kept: names that look the same are the same. It may be longer than it was."""
+    """Return a name in Unicode NFC form, so that names that look alike compare equal. The result may be longer."""
     return normalize("NFC", name)
 
 
 def newer(before: Beside | None, after: Beside) -> bool:
-    """Whether a value takes the place of another one."""
+    """Return whether new metadata replaces the stored metadata, which requires a higher version."""
     return before is None or after.version > before.version

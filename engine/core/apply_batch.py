@@ -1,7 +1,8 @@
-"""The fast implementation of the rules: a log record's batch applied to a book, and journal rows replayed.
+"""Applies log records to the ledger state with the compiled kernel, and replays journal rows.
 
-`apply_events`, `apply_settings` and `apply_change` are pure functions of (book, record, what is known): they cannot
-refuse a record, only answer it. What must not be raises `EngineStopped(APPLY_FAILED)` before it could fork the state.
+`apply_events`, `apply_settings` and `apply_change` depend only on the ledger state, the log record and the preloaded
+rows. They cannot reject a log record, because it is already committed. An impossible input raises
+`EngineStopped(APPLY_FAILED)`, so that the replica stops instead of diverging.
 """
 
 from typing import Final, NamedTuple, TypeVar
@@ -56,78 +57,97 @@ Scalar = TypeVar("Scalar", bound=np.generic)
 _TIMESTAMP_MAX: Final = 1 << 63
 _EXPIRY_ROWS: Final = 1024
 _LINE_ROWS: Final = 5
-"""Of `Work.line`, for each record: it names two ids and two accounts."""
+"""Rows of `WorkArrays.wait_table` per record. A record mentions up to two ids and two accounts."""
 _NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
 AS_ASKED: Final = (np.empty(0, np.uint32), np.empty((0, 2), np.uint64))
-"""Of rows that all moved what they asked for: those that did not, and their amounts."""
+"""Empty `requested_index` and `requested_amount` arrays, for a batch in which every row moved its requested amount."""
 _SETTINGS_META: Final = (Outcome.POSTED << 32) | (Kind.SETTINGS << 16)
 
 
 class Ready(NamedTuple):
-    """An EVENTS batch with all that judging it takes. The book knows nothing of it yet."""
+    """An EVENTS batch with its work arrays allocated, which has not yet been applied to the ledger state."""
 
     work: Work
     unknown: int
-    """Records of kinds that no caller may send."""
+    """The number of records of a kind that callers may not send."""
     creates: int
-    """Accounts that it makes, at most."""
+    """An upper bound on the accounts that the batch creates."""
     reserves: int
-    """Reservations that it makes, at most."""
+    """An upper bound on the reservations that the batch opens."""
     allowances: int
-    """And allowances."""
+    """An upper bound on the velocity limit rows that the batch creates."""
 
 
 def make_ready(batch: Words, known: Known, in_order: Words = NO_RUNS) -> Ready:
-    """Lay out a batch, shape (n, 16), C-contiguous and writable, for `apply_ready`. It is not changed, nor is `known`;
-    both must be true still when it is applied. in_order: as `LogRecord.in_order`."""
-    unknown, creates, reserves, allowances, longest = scan_batch(batch)
-    return Ready(work_on(batch, known, longest, in_order), unknown, creates, reserves, allowances)
+    """Scan a batch and allocate the work arrays for `apply_staged_batch`.
+
+    `batch` has shape (n, 16) and must be C-contiguous and writable. This function changes neither `batch` nor
+    `preloaded`, and both must still be current when the batch is applied. `in_order` is `LogRecord.ordered_ranges`.
+    """
+    unknown_count, accounts_max, reservations_max, velocity_rows_max, legs_max = scan_batch(batch)
+    return Ready(
+        work_on(batch, known, legs_max, in_order), unknown_count, accounts_max, reservations_max, velocity_rows_max
+    )
 
 
 def apply_events(book: Book, batch: Words, known: Known, timestamp_ns: int, rules: int = FORMAT_VERSION) -> Applied:
-    """Apply one EVENTS record: expire what is due at its time, then judge its records in order.
+    """Apply one EVENTS record: expire the reservations that are due, then process its records in order.
 
-    `batch`, shape (n, 16), C-contiguous and writable, turns into the journal rows in place; `Applied.rows` may be a
-    view of it. `known` says what the store has of its ids; `known.ended` and `known.reversed` are written to.
-    `timestamp_ns` is the header's; what was applied is in the answer, clamped to be after the last journal row. The
-    records are valid (`engine.core.validation`). `rules`: the record's format version. Raises
-    `EngineStopped(APPLY_FAILED)` on a kind that no caller may send, and if `known` lacks what the book refers to.
+    `batch` has shape (n, 16), must be C-contiguous and writable, and must have passed `engine.core.validation`. It is
+    overwritten with the journal rows, so `BatchResult.rows` may be a view of it. `preloaded` holds the stored rows of
+    the batch's ids; its `ended` and `reversed` arrays are modified. `timestamp_ns` comes from the header and is clamped
+    to be after the last journal row. `rules` is the record's format version.
+
+    Raises `EngineStopped(APPLY_FAILED)` if a record has a kind that callers may not send, or if `preloaded` is missing
+    a row that the ledger state refers to.
     """
     return apply_ready(book, make_ready(batch, known), timestamp_ns, rules)
 
 
 def apply_ready(book: Book, ready: Ready, timestamp_ns: int, rules: int = FORMAT_VERSION) -> Applied:
-    """Apply one EVENTS record that was made ready: see `apply_events`."""
+    """Apply an EVENTS record that `stage_batch` has staged. `apply_events` describes the behavior."""
     work = ready.work
     require(ready.unknown == 0, ExitCode.APPLY_FAILED, UNKNOWN_KIND)
     time_ns = record_time(book, timestamp_ns)
-    expired = expire(book, time_ns)
+    expiry_rows = expire(book, time_ns)
     book.ensure_room(ready.creates, ready.reserves)
     if ready.allowances:
         book.ensure_allowance_room(ready.allowances)
-    begin(book, work, time_ns, len(expired), rules)
-    stored = apply_batch(book.tables, work)
+    begin(book, work, time_ns, len(expiry_rows), rules)
+    stored_count = apply_batch(book.tables, work)
     require(work.counts[INCONSISTENT] == 0, ExitCode.APPLY_FAILED, KNOWN_LACKS)
-    rows = work.batch[:stored] if not len(expired) else np.concatenate((expired, work.batch[:stored]))
+    rows = (
+        work.batch[:stored_count] if not len(expiry_rows) else np.concatenate((expiry_rows, work.batch[:stored_count]))
+    )
     advance(book, rows, time_ns, rules)
-    index, amount = asked_otherwise(work, stored, len(expired))
+    requested_index, requested_amount = asked_otherwise(work, stored_count, len(expiry_rows))
     return Applied(
-        rows, index, amount, np.frombuffer(work.results, RESULT), time_ns, origins_of(work, stored, len(expired))
+        rows,
+        requested_index,
+        requested_amount,
+        np.frombuffer(work.results, RESULT),
+        time_ns,
+        origins_of(work, stored_count, len(expiry_rows)),
     )
 
 
 def apply_settings(book: Book, settings: Settings, timestamp_ns: int) -> Applied:
-    """Apply one SETTINGS record: a single journal row marks it, and there is nobody to answer.
+    """Apply one SETTINGS record, which writes a single marker row to the journal and has no results.
 
-    Raises `EngineStopped(APPLY_FAILED)` if `settings.check_change` finds fault: check before proposing.
+    Raises `EngineStopped(APPLY_FAILED)` if `settings.check_change` rejects the settings, so check them before
+    proposing.
     """
-    fault = check_change(book.settings, settings)
-    require(fault is None, ExitCode.APPLY_FAILED, f"the logged settings cannot follow those in force: {fault}")
+    problem = check_change(book.settings, settings)
+    require(
+        problem is None,
+        ExitCode.APPLY_FAILED,
+        f"the logged settings are not a valid change of the current settings: {problem}",
+    )
     return _adopt(book, settings, record_time(book, timestamp_ns))
 
 
 def apply_change(book: Book, change: Change, timestamp_ns: int) -> Applied:
-    """Apply one CHANGE record: a journal row marks it, or none if it changes no setting."""
+    """Apply one CHANGE record. It writes a marker row to the journal only if it changes the settings."""
     time_ns = record_time(book, timestamp_ns)
     if isinstance(change, KeepPlace | ForgetPlace):
         book.places = places_behind(book.places, change)
@@ -150,94 +170,99 @@ def apply_change(book: Book, change: Change, timestamp_ns: int) -> Applied:
 
 
 def pass_time(book: Book, timestamp_ns: int) -> Applied:
-    """Apply a record that changes nothing in the book, as one of TEXTS: the group's time goes on."""
+    """Advance the group's time for a log record that changes nothing else in the ledger state, such as TEXTS."""
     time_ns = record_time(book, timestamp_ns)
     advance(book, _NO_ROWS, time_ns, FORMAT_VERSION)
     return _answering_nobody(_NO_ROWS, time_ns)
 
 
 def _adopt(book: Book, settings: Settings, time_ns: int) -> Applied:
-    """Let settings hold from the next journal row on."""
+    """Put new settings into effect, and write the SETTINGS row that marks the change in the journal."""
     rows = np.zeros((1, RECORD_WORDS), np.uint64)
     rows[0, 13], rows[0, 15] = time_ns, _SETTINGS_META
-    before = book.settings
-    book.adopt_settings(noting_change(before, settings, book.next_position))
-    if before is None or before.days.calendar != settings.days.calendar:
+    old_settings = book.settings
+    book.adopt_settings(noting_change(old_settings, settings, book.next_position))
+    if old_settings is None or old_settings.days.calendar != settings.days.calendar:
         book.follow_calendar(time_ns)
     advance(book, rows, time_ns, FORMAT_VERSION)
     return _answering_nobody(rows, time_ns)
 
 
 def _answering_nobody(rows: Words, time_ns: int) -> Applied:
+    """Build the result of a log record that has no callers to respond to."""
     return Applied(rows, *AS_ASKED, np.empty(0, RESULT), time_ns)
 
 
 def replay_rows(book: Book, rows: Words, timestamp_ns: int, origins: Words = NO_ORIGINS) -> None:
-    """Roll the book forward over consecutive journal rows, from `book.next_position` on, without judging them.
+    """Roll the ledger state forward over journal rows that start at its `next_position`, without validating them.
 
-    `timestamp_ns` is the applied time of their block, `origins` those of `Applied`.
-    For the row of a SETTINGS record, call `apply_settings` with that
-    time instead. Raises `EngineStopped(DATA_DAMAGED)` at a row that cannot follow; the book is of no use then.
+    `timestamp_ns` is the time at which their block was applied, and `origins` is the block's `BatchResult.origins`. For
+    the row of a SETTINGS record, call `apply_settings` instead. Raises `EngineStopped(DATA_DAMAGED)` if a row
+    contradicts the ledger state, which is then unusable.
     """
     writable = np.array(rows, np.uint64, order="C")
-    in_time = not len(rows) or timestamp_ns <= int(writable[0, 13])
+    is_time_valid = not len(rows) or timestamp_ns <= int(writable[0, 13])
     kinds = kinds_of(writable[:, 15])
-    made = int((kinds == Kind.CREATE_ACCOUNT).sum()) + 2 * int((kinds == Kind.BUCKET).sum())
-    book.ensure_room(made, int((kinds == Kind.RESERVE).sum()))
+    accounts_max = int((kinds == Kind.CREATE_ACCOUNT).sum()) + 2 * int((kinds == Kind.BUCKET).sum())
+    book.ensure_room(accounts_max, int((kinds == Kind.RESERVE).sum()))
     book.ensure_allowance_room(2 * len(naming_limits(writable)))
     book.set_time(timestamp_ns)
-    by_row = np.zeros(len(rows), np.uint64)
-    by_row[origins[:, 0]] = origins[:, 1]
-    fitting = replay(book.tables, writable, by_row) if in_time else 0
-    if fitting != len(rows):
+    origin_times = np.zeros(len(rows), np.uint64)
+    origin_times[origins[:, 0]] = origins[:, 1]
+    replayed_count = replay(book.tables, writable, origin_times) if is_time_valid else 0
+    if replayed_count != len(rows):
         position = book.next_position
         require(
-            False, ExitCode.DATA_DAMAGED, f"journal row {position} does not follow: restore or replace this replica"
+            False,
+            ExitCode.DATA_DAMAGED,
+            f"journal row {position} does not follow from the rows before it: restore or replace this replica",
         )
 
 
 def warm_up() -> None:
-    """Load or compile the kernel, so that the first record does not pay for it. Importing this module has done it."""
-    book = Book(0)
-    replay_rows(book, np.empty((0, RECORD_WORDS), np.uint64), 0)
+    """Run the kernel on an empty ledger state, so that the first log record does not wait for it to load."""
+    ledger_state = Book(0)
+    replay_rows(ledger_state, np.empty((0, RECORD_WORDS), np.uint64), 0)
 
 
-UNKNOWN_KIND: Final = "a log record holds kinds that this engine does not know: upgrade it"
-KNOWN_LACKS: Final = "the store does not know what the book refers to: restore or replace this replica"
+UNKNOWN_KIND: Final = "a log record contains record kinds that this engine does not know: upgrade it"
+KNOWN_LACKS: Final = "the store is missing a row that the ledger state refers to: restore or replace this replica"
 
 
 def record_time(book: Book, timestamp_ns: int) -> int:
-    """Clamp the header's time: after every journal row, whatever the leader's clock did."""
+    """Return the header's timestamp, moved forward if necessary so that it is after the last journal row."""
     time_ns = max(timestamp_ns, int(book.tables.counters[LAST_TIMESTAMP]) + 1)
-    require(time_ns < _TIMESTAMP_MAX, ExitCode.APPLY_FAILED, "the leader's clock is beyond the year 2262: set it right")
+    require(
+        time_ns < _TIMESTAMP_MAX, ExitCode.APPLY_FAILED, "the leader's clock is beyond the year 2262: correct the clock"
+    )
     return time_ns
 
 
 def expire(book: Book, time_ns: int) -> Words:
-    """Expire what is due; return the EXPIRE rows, shape (e, 16)."""
-    parts, total, tables = [], 0, book.tables
+    """Expire the reservations that are due at `time_ns`, and return the EXPIRE rows, shape (e, 16)."""
+    parts, expired_count, tables = [], 0, book.tables
     while tables.counters[DEADLINE_COUNT] and tables.deadlines[0, 0] <= time_ns:
-        room = min(_EXPIRY_ROWS, book.expiries_per_record_max - total)
+        room = min(_EXPIRY_ROWS, book.expiries_per_record_max - expired_count)
         part = np.empty((room, RECORD_WORDS), np.uint64)
-        written = expire_due(tables, part, np.uint64(time_ns), np.uint64(time_ns + total))
-        parts.append(part[:written])
-        total += written
-        if written < _EXPIRY_ROWS:
+        written_count = expire_due(tables, part, np.uint64(time_ns), np.uint64(time_ns + expired_count))
+        parts.append(part[:written_count])
+        expired_count += written_count
+        if written_count < _EXPIRY_ROWS:
             break
     return np.concatenate(parts) if parts else _NO_ROWS
 
 
 def work_on(batch: Words, known: Known, longest: int, in_order: Words = NO_RUNS) -> Work:
-    """Return the arrays of one batch whose longest chain has so many legs; `begin` tells them where they stand."""
-    records = len(batch)
-    origins = np.zeros(len(known.rows) + records, np.uint64)
+    """Allocate the kernel's work arrays for a batch. Call `start_batch` before passing them to the kernel."""
+    record_count = len(batch)
+    origins = np.zeros(len(known.rows) + record_count, np.uint64)
     if len(known.rows):
         known = _plain_known(known)
         if known.reserved_ns is not None:
             origins[: len(known.rows)] = known.reserved_ns
     return Work(
         batch,
-        np.empty((records, 3), np.uint64),
+        np.empty((record_count, 3), np.uint64),
         known.id_row,
         known.followed_row,
         known.rows,
@@ -246,14 +271,14 @@ def work_on(batch: Words, known: Known, longest: int, in_order: Words = NO_RUNS)
         known.chain_last,
         known.ended,
         known.reversed,
-        np.empty(records, np.uint64),
-        np.empty(records, np.int64),
-        np.zeros(records, np.int64),
-        np.empty(records, np.int64),
-        np.empty((records, 2), np.uint64),
-        np.zeros(records, np.uint8),
-        np.zeros((records, 2), np.uint64),
-        np.zeros(1 << (2 * records + 1).bit_length(), np.uint32),
+        np.empty(record_count, np.uint64),
+        np.empty(record_count, np.int64),
+        np.zeros(record_count, np.int64),
+        np.empty(record_count, np.int64),
+        np.empty((record_count, 2), np.uint64),
+        np.zeros(record_count, np.uint8),
+        np.zeros((record_count, 2), np.uint64),
+        np.zeros(1 << (2 * record_count + 1).bit_length(), np.uint32),
         np.empty((UNDO_PER_LEG * longest, UNDO_WORDS), np.uint64),
         np.zeros(COUNTS, np.uint64),
         known.logged,
@@ -273,8 +298,10 @@ def work_on(batch: Words, known: Known, longest: int, in_order: Words = NO_RUNS)
 
 
 def begin(book: Book, work: Work, time_ns: int, expired: int, rules: int) -> None:
-    """Tell the arrays of a batch its time, by which rules it is judged, and where its rows go: behind so many expired
-    reservations."""
+    """Write a batch's time, rules version and first journal position into its work arrays.
+
+    The batch's rows come after the `expired_count` EXPIRE rows of the same log record.
+    """
     counts = work.counts
     counts[RECORD_TIME] = time_ns
     counts[FIRST_POSITION] = int(book.tables.counters[NEXT_POSITION]) + expired
@@ -284,7 +311,7 @@ def begin(book: Book, work: Work, time_ns: int, expired: int, rules: int) -> Non
 
 
 def _plain_known(known: Known) -> Known:
-    """Return what is known as the kernel takes it; where nothing is, it is so already."""
+    """Convert the preloaded arrays to the dtypes and memory layout that the kernel was compiled for."""
     return known._replace(
         id_row=plain(known.id_row, np.int64),
         followed_row=plain(known.followed_row, np.int64),
@@ -300,16 +327,20 @@ def _plain_known(known: Known) -> Known:
 
 
 def plain(array: npt.NDArray[Scalar], dtype: type[Scalar]) -> npt.NDArray[Scalar]:
-    """Return the array as the kernel was compiled for: a read-only one is another type to it, and is copied."""
+    """Return the array as a writable, C-contiguous array of `dtype`, and copy it only if necessary.
+
+    Numba treats a read-only array as a different type, for which the kernel is not compiled.
+    """
     if array.flags.carray and array.dtype == dtype:
         return array
     return np.array(array, dtype, order="C")
 
 
 def advance(book: Book, rows: Words, time_ns: int, rules: int) -> None:
-    """Move the book's time and position behind a record's rows; `time_ns` is when it was applied.
+    """Advance the ledger state's time and journal position past the rows of a log record applied at `time_ns`.
 
-    A record without rows moves the time too (it did not by the rules of version 1): no later one is before it.
+    From format version 2 on, a record without rows also advances the time, so that no later record gets an earlier
+    time.
     """
     if len(rows):
         book.tables.counters[LAST_TIMESTAMP] = rows[-1, 13]
@@ -319,17 +350,19 @@ def advance(book: Book, rows: Words, time_ns: int, rules: int) -> None:
 
 
 def asked_otherwise(work: Work, stored: int, expired: int) -> tuple[npt.NDArray[np.uint32], Words]:
-    """Return the rows whose amount moved is not the one asked for, as `Applied` has them."""
+    """Return the indices and requested amounts of the rows that moved a different amount than was requested."""
     if not work.counts[ASKED_OTHERWISE]:
         return AS_ASKED
-    differs = np.flatnonzero((work.batch[:stored, 6:8] != work.asked[:stored]).any(axis=1))
-    return (differs + expired).astype(np.uint32), work.asked[differs]
+    differing_rows = np.flatnonzero((work.batch[:stored, 6:8] != work.asked[:stored]).any(axis=1))
+    return (differing_rows + expired).astype(np.uint32), work.asked[differing_rows]
 
 
 def origins_of(work: Work, stored: int, expired: int) -> Words:
-    """Return the reversals that gave back to allowances, as `Applied` has them."""
+    """Return `BatchResult.origins`: the reversals that refunded velocity limit usage, with their original times."""
     if not work.counts[HAS_ORIGINS]:
         return NO_ORIGINS
-    last, times = work.batch[:stored, LAST], work.origins[len(work.known_rows) :][:stored]
-    rows = np.flatnonzero((kinds_of(last) == Kind.REVERSE) & (outcomes_of(last) == Outcome.POSTED) & (times != 0))
+    last_words, times = work.batch[:stored, LAST], work.origins[len(work.known_rows) :][:stored]
+    rows = np.flatnonzero(
+        (kinds_of(last_words) == Kind.REVERSE) & (outcomes_of(last_words) == Outcome.POSTED) & (times != 0)
+    )
     return np.stack(((rows + expired).astype(np.uint64), times[rows]), axis=1)

@@ -1,6 +1,7 @@
-"""STEPS records applied to a book, and their journal blocks replayed: the fast implementation.
+"""Applies STEPS records, which carry cross-group transaction steps, and replays their journal blocks.
 
-As `engine.core.apply_batch` does for EVENTS, and under the same rules: a step cannot be refused, only ignored.
+This module is the counterpart of `engine.core.apply_batch`. A committed step is never rejected, but a step that does
+not fit its transaction's state is ignored.
 """
 
 from typing import Final, NamedTuple
@@ -51,17 +52,23 @@ _STEP_SHIFT: Final = np.uint64(61)
 
 
 class ReadySteps(NamedTuple):
-    """The steps of one record with all that judging them takes. The book knows nothing of them yet."""
+    """A STEPS record with its work arrays allocated, which has not yet been applied to the ledger state."""
 
     steps: StepRecord
     work: Work
     arrays: Steps
     payload: bytes
-    """What the journal may keep as it is, if all of them take effect as they ask; else b""."""
+    """The original payload, which the journal can reuse if every step takes effect as requested.
+
+    Empty if unavailable.
+    """
 
 
 def make_steps_ready(steps: StepRecord, known: Known, outline: Outline | None = None) -> ReadySteps:
-    """Lay steps out for `apply_ready_steps`; `known` must be true still when they are applied. See `apply_steps`."""
+    """Allocate the work arrays for `apply_staged_steps`.
+
+    `preloaded` must still be current when the steps are applied.
+    """
     payload = b"" if outline is None else outline.payload
     return ReadySteps(steps, *_arrays(steps, known, are_batched=bool(payload)), payload)
 
@@ -74,107 +81,118 @@ def apply_steps(
     outline: Outline | None = None,
     rules: int = FORMAT_VERSION,
 ) -> AppliedSteps:
-    """Apply one STEPS record: expire what is due at its time, then take its steps in order.
+    """Apply one STEPS record: expire the reservations that are due, then apply its steps in order.
 
-    `steps.rows`, shape (n, 16), C-contiguous and writable, turns into the journal rows in place. `known` says what the
-    store has of the ids of all n rows, and of what they follow; `known.ended`, `known.reversed` and `known.logged` are
-    written to. `outline`: of the payload that `steps` were decoded from, if that is at hand: then what need not be
-    written anew is not. `rules`: the record's format version. The steps are valid: the leader has seen to it. Raises
-    `EngineStopped(APPLY_FAILED)` if `known` lacks what the book refers to.
+    `steps.rows` has shape (n, 16), must be C-contiguous and writable, and is overwritten with the journal rows. The
+    leader has already validated the steps. `preloaded` holds the stored rows of all n ids and of their original
+    transfers; its `ended`, `reversed` and `transaction_state` arrays are modified. `summary` describes the payload that
+    `steps` was decoded from, and avoids encoding that payload again. `rules` is the record's format version.
+
+    Raises `EngineStopped(APPLY_FAILED)` if `preloaded` is missing a row that the ledger state refers to.
     """
     return apply_ready_steps(book, make_steps_ready(steps, known, outline), timestamp_ns, rules)
 
 
 def apply_ready_steps(book: Book, ready: ReadySteps, timestamp_ns: int, rules: int = FORMAT_VERSION) -> AppliedSteps:
-    """Apply one STEPS record that was made ready: see `apply_steps`."""
+    """Apply a STEPS record that `stage_steps` has staged. `apply_steps` describes the behavior."""
     steps, work, arrays, payload = ready
     time_ns = record_time(book, timestamp_ns)
-    expired = expire(book, time_ns)
-    begin(book, work, time_ns, len(expired), rules)
-    transits, holds, chains = scan_steps(book.tables, work, arrays)
-    book.ensure_room(transits, holds, chains)
-    stored = apply_step_batch(book.tables, work, arrays)
+    expiry_rows = expire(book, time_ns)
+    begin(book, work, time_ns, len(expiry_rows), rules)
+    transits_max, reservations_max, transactions_max = scan_steps(book.tables, work, arrays)
+    book.ensure_room(transits_max, reservations_max, transactions_max)
+    stored_count = apply_step_batch(book.tables, work, arrays)
     require(work.counts[INCONSISTENT] == 0, ExitCode.APPLY_FAILED, KNOWN_LACKS)
-    rows = steps.rows[:stored] if not len(expired) else np.concatenate((expired, steps.rows[:stored]))
+    rows = (
+        steps.rows[:stored_count] if not len(expiry_rows) else np.concatenate((expiry_rows, steps.rows[:stored_count]))
+    )
     advance(book, rows, time_ns, rules)
-    index, amount = asked_otherwise(work, stored, len(expired))
+    requested_index, requested_amount = asked_otherwise(work, stored_count, len(expiry_rows))
     amounts = np.empty(0, STEP_AMOUNT)
     if work.counts[ASKED_OTHERWISE]:
-        amounts = sparse_amounts(work.asked[:stored], work.batch[:stored, 6:8], arrays.given_back[:stored])
-    same = payload and not len(amounts) and bool(arrays.changed.all())
-    extra = payload if same else _extra(steps, work, arrays, stored, amounts)
-    answers = _answers(work, arrays, amounts)
+        amounts = sparse_amounts(
+            work.asked[:stored_count], work.batch[:stored_count, 6:8], arrays.given_back[:stored_count]
+        )
+    can_reuse_payload = payload and not len(amounts) and bool(arrays.changed.all())
+    extra = payload if can_reuse_payload else _extra(steps, work, arrays, stored_count, amounts)
+    responses = _answers(work, arrays, amounts)
     return AppliedSteps(
-        rows, index, amount, extra, answers, arrays.changed, time_ns, origins_of(work, stored, len(expired))
+        rows,
+        requested_index,
+        requested_amount,
+        extra,
+        responses,
+        arrays.changed,
+        time_ns,
+        origins_of(work, stored_count, len(expiry_rows)),
     )
 
 
 def replay_steps(
     book: Book, rows: Words, extra: bytes, timestamp_ns: int, rules: int = FORMAT_VERSION, origins: Words = NO_ORIGINS
 ) -> None:
-    """Roll the book forward over the rows of a STEPS block, as `replay_rows` does over those of other blocks.
+    """Roll the ledger state forward over the journal rows of a STEPS block, without validating them.
 
-    `extra` and `origins` are the block's (`AppliedSteps`); rules: the format version of its log record.
-    Raises `EngineStopped(DATA_DAMAGED)` at a step that cannot follow.
+    `extra` and `origins` come from the block's `StepBatchResult`, and `rules` is the format version of its log record.
+    Raises `EngineStopped(DATA_DAMAGED)` if a step contradicts the ledger state.
     """
     kinds = kinds_of(rows[:, 15])
-    expiries = int(((kinds == Kind.EXPIRE) & (rows[:, 15] >> _STEP_SHIFT == 0)).sum())
-    if expiries:
-        replay_rows(book, rows[:expiries], timestamp_ns)
+    expiry_count = int(((kinds == Kind.EXPIRE) & (rows[:, 15] >> _STEP_SHIFT == 0)).sum())
+    if expiry_count:
+        replay_rows(book, rows[:expiry_count], timestamp_ns)
     if not extra:
-        require(expiries == len(rows), ExitCode.DATA_DAMAGED, _DOES_NOT_FOLLOW.format(book.next_position))
+        require(expiry_count == len(rows), ExitCode.DATA_DAMAGED, _DOES_NOT_FOLLOW.format(book.next_position))
         return
     try:
-        steps = decode_steps(np.array(rows[expiries:], np.uint64, order="C"), extra)
-    except StepsDamaged as damage:
-        require(False, ExitCode.DATA_DAMAGED, f"{damage}: restore or replace this replica")
+        steps = decode_steps(np.array(rows[expiry_count:], np.uint64, order="C"), extra)
+    except StepsDamaged as error:
+        require(False, ExitCode.DATA_DAMAGED, f"{error}: restore or replace this replica")
         return
     work, arrays = _arrays(steps, nothing_known(len(steps.rows)))
-    begin(book, work, timestamp_ns, expiries, rules)
-    work.origins[origins[:, 0] - np.uint64(expiries)] = origins[:, 1]
-    reserves = int((kinds == Kind.RESERVE).sum())
-    book.ensure_room(2 * len(steps.rows), reserves, len(steps.steps))
+    begin(book, work, timestamp_ns, expiry_count, rules)
+    work.origins[origins[:, 0] - np.uint64(expiry_count)] = origins[:, 1]
+    reservation_count = int((kinds == Kind.RESERVE).sum())
+    book.ensure_room(2 * len(steps.rows), reservation_count, len(steps.steps))
     position = book.next_position
-    work.counts[FIRST_POSITION] = position  # behind the expiries, which are replayed
-    fitting = replay_step_rows(book.tables, work, arrays) if int(steps.rows[0, 13]) >= timestamp_ns else 0
-    require(fitting == len(steps.steps), ExitCode.DATA_DAMAGED, _DOES_NOT_FOLLOW.format(position))
+    work.counts[FIRST_POSITION] = position  # The step rows come after the expiry rows, which were replayed above.
+    replayed_count = replay_step_rows(book.tables, work, arrays) if int(steps.rows[0, 13]) >= timestamp_ns else 0
+    require(replayed_count == len(steps.steps), ExitCode.DATA_DAMAGED, _DOES_NOT_FOLLOW.format(position))
 
 
 _DOES_NOT_FOLLOW: Final = "the steps from journal row {0} on do not follow: restore or replace this replica"
 
 
 def _arrays(record: StepRecord, known: Known, *, are_batched: bool = False) -> tuple[Work, Steps]:
-    """Return what the compiled loops work on, once `begin` told it where it stands. are_batched: all steps are known to
-    be of single transfers."""
-    rows, count = record.rows, len(record.steps)
-    longest = 1 if are_batched else int(record.steps["rows"].max()) if count else 0
-    asked, given_back = pairs_at(rows, AMOUNT), np.zeros((len(rows), 2), np.uint64)
+    """Allocate the kernel's arrays for a STEPS record. Pass `are_batched` if every step is for a single transfer."""
+    rows, step_count = record.rows, len(record.steps)
+    legs_max = 1 if are_batched else int(record.steps["rows"].max()) if step_count else 0
+    requested, returned = pairs_at(rows, AMOUNT), np.zeros((len(rows), 2), np.uint64)
     if len(record.amounts):
-        moved, given_back = dense_amounts(asked, record.amounts)
+        moved, returned = dense_amounts(requested, record.amounts)
         rows[:, 6:8] = moved
-    work = work_on(rows, known, longest)._replace(
+    work = work_on(rows, known, legs_max)._replace(
         debit_rows=np.full(len(rows), UNKNOWN, np.int64),
         credit_rows=np.full(len(rows), UNKNOWN, np.int64),
-        asked=asked,
+        asked=requested,
         row_state=np.zeros(len(rows), np.uint8),
         row_step=np.zeros(len(rows), np.int64),
         sides=np.array(record.sides, np.uint16, order="C"),
     )
-    # Not `longest`: of a long chain this group may run one leg.
-    many = not are_batched and bool((record.steps["legs"] > 1).any())
+    # `legs_max` cannot be used here, because this group may own just one leg of a long transaction.
+    has_multi_leg_step = not are_batched and bool((record.steps["legs"] > 1).any())
     arrays = Steps(
         plain(step_words(record.steps), np.uint64),
-        given_back,
-        np.empty((count, _ANSWER_WORDS), np.uint64),
-        np.zeros(count, np.bool_),
-        np.empty((4 * longest if many else 0, NET_WORDS), np.uint64),
-        np.zeros(1 << (4 * longest).bit_length() if many else 1, np.uint32),
+        returned,
+        np.empty((step_count, _ANSWER_WORDS), np.uint64),
+        np.zeros(step_count, np.bool_),
+        np.empty((4 * legs_max if has_multi_leg_step else 0, NET_WORDS), np.uint64),
+        np.zeros(1 << (4 * legs_max).bit_length() if has_multi_leg_step else 1, np.uint32),
     )
     return work, arrays
 
 
 def _extra(record: StepRecord, work: Work, arrays: Steps, stored: int, amounts: npt.NDArray[np.void]) -> bytes:
-    """Return the payload of the steps that changed something."""
+    """Encode the journal payload, which contains only the steps that changed the state."""
     steps = record.steps
     if not arrays.changed.all():
         steps = steps[arrays.changed]
@@ -186,12 +204,12 @@ def _extra(record: StepRecord, work: Work, arrays: Steps, stored: int, amounts: 
 
 
 def _answers(work: Work, arrays: Steps, amounts: npt.NDArray[np.void]) -> StepAnswers:
-    """Return the answers; amounts: those of the journal rows, by row."""
-    answers = arrays.answers.reshape(-1).view(ANSWER)
+    """Build the step responses. `amounts` lists the journal rows whose amounts differ from the request."""
+    responses = arrays.answers.reshape(-1).view(ANSWER)
     if len(amounts):
-        # What an EXPIRE leaves of a state is for storage to tell; what a released chain had counted on, for nobody.
+        # Storage completes the response to an EXPIRE, and the response to a RELEASE needs no amounts.
         amounts = amounts[~np.isin(work.batch[amounts["row"], 15] >> _STEP_SHIFT, _TELLING_NO_AMOUNTS)]
         rows = amounts["row"].copy()
         amounts["row"] = (work.batch[rows, 15] >> _LEG_SHIFT) & _LEG_MASK
-        answers["amounts"] += np.bincount(work.row_step[rows], minlength=len(answers)).astype(np.uint32)
-    return StepAnswers(answers, amounts, np.empty(0, STEP_HOLD), b"")
+        responses["amounts"] += np.bincount(work.row_step[rows], minlength=len(responses)).astype(np.uint32)
+    return StepAnswers(responses, amounts, np.empty(0, STEP_HOLD), b"")

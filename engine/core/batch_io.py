@@ -1,10 +1,9 @@
-"""What passes between storage and the kernel: what is known about a batch's ids (load), and what was decided (save).
+"""The data that storage and the kernel exchange: the stored rows loaded for a batch, and the results of applying it.
 
-Rows of cross-group transactions say in the three top bits of `leg` which step stored them
-(`engine.core.cross_group.states.Step`; zero for all that is local). The first row of an id is that of a RESERVE,
-DECIDE or
-ABORT, or a local one, and it is the one that `Known` is about; rows of COMMIT, HOLD, RELEASE and EXPIRE have the id of
-a leg that is on record already.
+A row of a cross-group transaction records the step that stored it in the top three bits of `leg`
+(`engine.core.cross_group.states.Step`; zero for local rows). The first row of an id is either local or comes from a
+RESERVE, DECIDE or ABORT step, and `PreloadedRows` holds that row. Rows of COMMIT, HOLD, RELEASE and EXPIRE steps repeat
+the id of a leg that is already stored.
 """
 
 from typing import Final, NamedTuple, TypeAlias
@@ -18,59 +17,71 @@ from engine.core.records import Words
 
 I64: Final = np.int64
 LaidOut: TypeAlias = tuple[npt.NDArray[np.uint8], Words, Sides, npt.NDArray[np.uint16], Words]
-"""Five fields of `Known`, from `logged` on: how the chain is laid out that a row is of, and where it stands."""
+"""The five cross-group fields of `PreloadedRows`, from `transaction_state` to `expected_return`."""
 NO_ORIGINS: Final[Words] = np.empty((0, 2), np.uint64)
 
 
 class Known(NamedTuple):
-    """What the store knows about the ids that a batch of n records mentions; m stored rows in all. Built by storage.
+    """The m stored journal rows that a batch of n records refers to, which storage loads before the batch is applied.
 
-    Only stored transfers and UPDATE_ACCOUNTs count (outcomes, posted or refused), and, for a CREATE_ACCOUNT whose
-    account is in the `Book`, the CREATE_ACCOUNT row that made it (its position is word 15 of the account's row). EXPIRE
-    and SETTINGS rows never count. *Open* reservations are in the `Book`. Records of the same batch are not known yet:
-    the kernel finds those by itself. Each stored row is in `rows` once, however many records name it, because the
-    kernel sums up in `ended` and `reversed` as it goes.
+    The rows are transfers and UPDATE_ACCOUNT commands, whether posted or refused. For a CREATE_ACCOUNT of an existing
+    account, they also include the row that created it, whose position is word 15 of the account row. EXPIRE and
+    SETTINGS rows are never included. The kernel itself finds open reservations, and earlier records of the same batch.
+
+    Each stored row must appear only once, because the kernel updates `ended` and `reversed` in place.
     """
 
     id_row: npt.NDArray[np.int64]
-    """Shape (n,): index into `rows` of the first stored record with this record's id; -1 if the id is new."""
+    """Shape (n,): the index into `rows` of the first stored row with each record's id, or -1 if the id is new."""
     followed_row: npt.NDArray[np.int64]
-    """Shape (n,): for COMMIT, RELEASE, REVERSE: index into `rows` of the stored record with the followed id; -1 if
-    none, and for all other kinds. Filled for open reservations too."""
+    """Shape (n,): the index into `rows` of the original transfer of each COMMIT, RELEASE or REVERSE.
+
+    The value is -1 for other kinds, and if the original is not stored. Open reservations are included.
+    """
     rows: Words
-    """Shape (m, 16): journal rows as stored (outcome, leg, timestamp set; the amount is what moved)."""
+    """Shape (m, 16): the journal rows as stored, with their outcome, leg, timestamp and the amount that moved."""
     positions: npt.NDArray[np.uint64]
-    """Shape (m,): journal positions of `rows`."""
+    """Shape (m,): the journal position of each row."""
     requested: Words
-    """Shape (m, 2): the amount asked for (low, high): differs from the row's for BALANCING and COMMIT of all."""
+    """Shape (m, 2): the requested amount (low, high), which can differ from the moved amount, as in a balancing
+    transfer.
+    """
     chain_last: npt.NDArray[np.bool_]
-    """Shape (m,): this row is the last leg of its chain, or stands alone: the next row of its block is not the next leg
-    of the same step. (Not the LINKED flag: a chain that met a known id is stored without that leg.)"""
+    """Shape (m,): whether each row is a single transfer or the last stored leg of its chain.
+
+    The LINKED flag cannot be used for this, because a chain that reused an id is stored without that leg.
+    """
     ended: npt.NDArray[np.uint8]
-    """Shape (m,): for a RESERVE that took effect and is no longer open: `Ended`; 0 otherwise. In a group that does not
-    decide its chain it took effect when the state became HELD. Writable."""
+    """Shape (m,), writable: the `ReservationEnd` of each RESERVE that took effect and is no longer open, otherwise 0.
+
+    In a participant group, a RESERVE takes effect when its transaction becomes HELD.
+    """
     reversed: Words
-    """Shape (m, 2): for a POST or COMMIT that took effect: sum of what was reversed of it so far, in its coordinator's
-    log (local REVERSEs, and those of DECIDE; not those of RESERVE or COMMIT). Writable."""
+    """Shape (m, 2), writable: the total amount reversed so far of each POST or COMMIT that took effect.
+
+    Only reversals that this group decided are counted: local REVERSE rows and those of DECIDE steps.
+    """
     logged: npt.NDArray[np.uint8]
-    """Shape (m,): this group's `engine.core.cross_group.states.State` for the cross-group transaction that the row
-    is of;
-    NONE for local rows. Writable."""
+    """Shape (m,), writable: this group's `State` of each row's cross-group transaction, or NONE for a local row."""
     digest: Words
-    """Shape (m, 2): of that chain; zeros for local rows."""
+    """Shape (m, 2): the digest of each row's cross-group transaction, or zeros for a local row."""
     sides: npt.NDArray[np.uint16]
-    """Shape (m, 2): the groups of the row's debit and credit account; for local rows, this group twice."""
+    """Shape (m, 2): the groups of each row's debit and credit accounts. Both are this group for a local row."""
     decider: npt.NDArray[np.uint16]
-    """Shape (m,): of that chain; for local rows, this group."""
+    """Shape (m,): the coordinator group of each row's transaction, or this group for a local row."""
     given_back: Words
-    """Shape (m, 2): of a hold, where a step stored the row: by RESERVE, what its chain counts on."""
+    """Shape (m, 2): for a prepared leg, the amount that its transaction expects the leg to return from a
+    reservation.
+    """
     reserved_ns: npt.NDArray[np.uint64] | None = None
-    """Shape (m,): for a COMMIT that is reversed, the timestamp of the first row of its RESERVE. None, where the book
-    has no allowances."""
+    """Shape (m,): for a COMMIT that is being reversed, the timestamp of the first row of its RESERVE.
+
+    The field is None if no account of the group has velocity limits.
+    """
 
 
 class Ended:
-    """How a reservation ended (u8)."""
+    """The codes (u8) that record how a reservation ended."""
 
     OPEN: Final = 0
     COMMITTED: Final = 1
@@ -81,67 +92,83 @@ class Ended:
 RESULT: Final = np.dtype(
     [("position", "<u8"), ("timestamp", "<u8"), ("outcome", "<u2"), ("flags", "<u2"), ("group", "<u4")]
 )
-"""One answer, 24 bytes, in the order of the request; also the packed result on the wire. `position` is the journal
-position of the stored record (2^64-1, with timestamp 0, where nothing is stored: a conflict, or a refused
-CREATE_ACCOUNT)."""
+"""The 24-byte result of one record, which is also the packed wire format.
+
+`position` is the journal position of the stored row. If nothing was stored, as for an id conflict or a refused
+CREATE_ACCOUNT, `position` is `NO_POSITION` and `timestamp` is 0.
+"""
 
 NO_POSITION: Final = (1 << 64) - 1
 
 
 class Applied(NamedTuple):
-    """What one log record did: the journal block to append, and the answers."""
+    """The result of applying one log record: the rows to append to the journal, and one result per record."""
 
     rows: Words
-    """Shape (k, 16): the journal rows in order: expiries first, then every record that stored an outcome."""
+    """Shape (k, 16): the journal rows in order. Expiries come first, then every record that stored an outcome."""
     requested_index: npt.NDArray[np.uint32]
-    """Shape (r,): indices into `rows` whose requested amount differs from the amount that moved (sparse)."""
+    """Shape (r,): the indices of the rows that moved a different amount than was requested."""
     requested_amount: Words
-    """Shape (r, 2)."""
+    """Shape (r, 2): the requested amounts of the rows in `requested_index`."""
     results: npt.NDArray[np.void]
-    """Shape (n,), dtype `RESULT`: one answer per record of the batch, in its order."""
+    """Shape (n,), dtype `RESULT_DTYPE`: one result per record, in batch order."""
     timestamp_ns: int
-    """The record's time as applied: the header's, clamped to be after everything before it."""
+    """The time at which the record was applied: the header's timestamp, clamped to be after all earlier rows."""
     origins: Words = NO_ORIGINS
-    """Shape (o, 2): index into `rows` of each REVERSE that gave back to an allowance, and when what it reverses was
-    counted (ns). Rolling forward could not look that up."""
+    """Shape (o, 2): the row index of each REVERSE that refunded velocity limit usage, and when the original was counted
+    (ns).
+
+    The journal stores these times because replay cannot look up the original transfer.
+    """
 
 
 class AppliedSteps(NamedTuple):
-    """What one STEPS record did: the journal block to append, and the answers."""
+    """The result of applying one STEPS record: the rows to append to the journal, and one response per step."""
 
     rows: Words
-    """Shape (k, 16): the journal rows in order: expiries first, then those of every step that changed something."""
+    """Shape (k, 16): the journal rows in order.
+
+    Expiries come first, then the rows of each step that changed the state.
+    """
     requested_index: npt.NDArray[np.uint32]
-    """Shape (r,): indices into `rows` whose requested amount differs from the amount in the row (sparse)."""
+    """Shape (r,): the indices of the rows whose stored amount differs from the requested amount."""
     requested_amount: Words
-    """Shape (r, 2)."""
+    """Shape (r, 2): the requested amounts of the rows in `requested_index`."""
     extra: bytes
-    """For the journal block: the payload (`engine.core.cross_group.step_record`) of the steps that changed
-    something, for
-    the rows behind the expiries, with the amounts as they became. b"" if there are none."""
+    """The journal block's payload: the steps that changed the state, with their final amounts.
+
+    The encoding is that of `engine.core.cross_group.step_record`, and covers the rows after the expiries. The payload
+    is empty if no step changed the state.
+    """
     answers: StepAnswers
-    """One for each step, in its order. Those of steps that changed something are complete, but EXPIRE's. The others
-    have `ON_RECORD` set, and `position` is that of a stored row whose chain's state is the answer (`NO_POSITION`: this
-    group has none); storage completes them, and EXPIRE's, as it answers ASK."""
+    """One response per step, in order.
+
+    The response to an ignored step has `ON_RECORD` set, and its `position` points at a stored row of the transaction
+    whose state must be returned (`NO_POSITION` if this group has none). Storage completes these responses, and those to
+    EXPIRE, in the same way as for an ASK step.
+    """
     changed: npt.NDArray[np.bool_]
-    """Shape (s,): the steps that changed something."""
+    """Shape (s,): whether each step changed the state."""
     timestamp_ns: int
-    """The record's time as applied: the header's, clamped to be after everything before it."""
+    """The time at which the record was applied: the header's timestamp, clamped to be after all earlier rows."""
     origins: Words = NO_ORIGINS
-    """Shape (o, 2): index into `rows` of each REVERSE that gave back to an allowance, and when what it reverses was
-    counted (ns). Rolling forward could not look that up."""
+    """Shape (o, 2): the row index of each REVERSE that refunded velocity limit usage, and when the original was counted
+    (ns).
+
+    The journal stores these times because replay cannot look up the original transfer.
+    """
 
 
 def of_one_group(rows: int, group: int) -> LaidOut:
-    """Return the last fields of `Known` for rows that are all local."""
-    own, nothing = np.full((rows, 3), group, np.uint16), np.zeros((rows, 2), np.uint64)
-    return np.zeros(rows, np.uint8), nothing, own[:, :2].copy(), own[:, 2].copy(), nothing.copy()
+    """Build the cross-group fields of `PreloadedRows` for rows that are all local to one group."""
+    groups, zeros = np.full((rows, 3), group, np.uint16), np.zeros((rows, 2), np.uint64)
+    return np.zeros(rows, np.uint8), zeros, groups[:, :2].copy(), groups[:, 2].copy(), zeros.copy()
 
 
 def nothing_known(records: int) -> Known:
-    """Return what is known where no id was ever seen: for a first batch, and for tests."""
-    none = np.full(records, -1, np.int64)
-    return Known(none, none, *_NO_ROWS)
+    """Build the `PreloadedRows` of a batch whose ids are all new."""
+    no_rows = np.full(records, -1, np.int64)
+    return Known(no_rows, no_rows, *_NO_ROWS)
 
 
 _NO_ROWS: Final = (
@@ -153,4 +180,4 @@ _NO_ROWS: Final = (
     np.empty((0, 2), np.uint64),
     *of_one_group(0, 0),
 )
-"""The fields of `Known` but the first two, of no rows: nobody can change them, and a lone post has nothing else."""
+"""Empty values for the per-row fields of `PreloadedRows`. They can be shared, because empty arrays cannot change."""

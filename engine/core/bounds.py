@@ -1,24 +1,27 @@
-"""Every bound of the contract and of replicated state, named once, units last."""
+"""Size limits of the public API and of the replicated state."""
 
 from typing import Final
 
 BATCH_TRANSFERS_MAX: Final = 8190
-"""Transfers in one call's batch. Also the longest chain."""
+"""The maximum number of transfers in one request, which is also the maximum length of a chain."""
 BATCH_BYTES_MAX: Final = 1 << 20
-"""Bytes of one call's batch: 8190 x 128 fits."""
+"""The maximum size of one request's batch. It holds 8190 records of 128 bytes."""
 CHAIN_LEGS_MAX: Final = BATCH_TRANSFERS_MAX
 CHAIN_GROUPS_MAX: Final = 16
-"""Groups that one chain may touch, its coordinator included: each of them keeps the whole chain on record."""
+"""The maximum number of groups in one cross-group transaction, including the coordinator. Each stores all legs."""
 LOG_RECORD_BYTES_TARGET: Final = 128 << 10
-"""The batcher closes a log record at about this size; a chain is never cut, so it may reach `LOG_RECORD_BYTES_MAX`."""
+"""The size at which the batcher closes a log record. Chains are never divided, so a record can be larger."""
 LOG_RECORD_BYTES_MAX: Final = (1 << 20) + (256 << 10)
 LOG_RECORD_CALLERS_MAX: Final = 4096
 ACCOUNTS_MAX: Final = 1 << 27
 OPEN_RESERVATIONS_MAX: Final = 1 << 24
 OPEN_CHAINS_MAX: Final = 1 << 24
-"""Cross-group transactions that one group has secured and whose coordinator's decision it waits for."""
+"""The maximum number of cross-group transactions that one group has prepared and that await a decision."""
 EXPIRIES_PER_RECORD_MAX: Final = 1 << 16
-"""Reservations that one log record expires; the rest of what is due waits for the next one, and cannot be committed."""
+"""The maximum number of reservations that one log record expires.
+
+Other reservations that are due wait for the next log record, and cannot be committed in the meantime.
+"""
 LEDGERS_MAX: Final = 4096
 SLOTS: Final = 4096
 GROUPS_MAX: Final = 1024

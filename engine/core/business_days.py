@@ -1,11 +1,11 @@
-"""Business days: until when each one that is closed went, and the calendar that says when they end.
+"""The business calendar, and the business days that have been closed.
 
-A day's *cut* is its last nanosecond. What is booked at or before it belongs to the day, in every group: a transfer
-between groups is booked at one time in all of them. Groups take over a close only once their time is past the cut, so
-that none books anything into a closed day.
+A day's *cutoff* is its last nanosecond. A transfer booked at or before the cutoff belongs to that day in every group,
+because a cross-group transfer has the same booking time in all its groups. A group closes a day only after its own time
+has passed the cutoff, so that it never books into a closed day.
 
-Callers date a transfer by a time, or by a date, which is midnight UTC. A date means the business day of that name,
-wherever its zone has its midnight.
+Callers date a transfer with either a time or a date. A date is encoded as midnight UTC, and means the business day of
+that name regardless of the calendar's time zone.
 """
 
 from bisect import bisect_left, bisect_right
@@ -19,49 +19,49 @@ _EPOCH: Final = date(1970, 1, 1).toordinal()
 HOLIDAYS_MAX: Final = 2_000
 ZONE_CHARACTERS_MAX: Final = 64
 MIDNIGHT: Final = 24 * 60
-"""The end of a day, in minutes."""
+"""The end of a calendar day, in minutes after its start."""
 WEEKDAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 
 
 class Calendar(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """When business days end. Days without business belong to the next business day."""
+    """Defines when business days end. Weekends and holidays belong to the next business day."""
 
     version: int = 0
-    """How often it was changed: the greatest one holds."""
+    """The number of changes so far. The calendar with the highest version wins."""
     zone: str = "UTC"
-    """A name of the time zone database."""
+    """The name of the time zone in the IANA database."""
     ends: int = MIDNIGHT
-    """Minutes behind midnight, by the clocks of the zone."""
+    """The time at which a business day ends, in minutes after local midnight."""
     weekend: tuple[int, ...] = ()
-    """ISO weekdays without business, ascending: 6 is Saturday."""
+    """The ISO weekdays that are not business days, in ascending order. Saturday is 6."""
     holidays: tuple[int, ...] = ()
-    """Days without business, as `date.toordinal` counts them, ascending."""
+    """The holidays as `date.toordinal` numbers, in ascending order."""
 
     def has_business(self, day: int) -> bool:
-        """Whether a day, by its ordinal, is a business day."""
+        """Return whether the day with this ordinal is a business day."""
         return day not in self.holidays and (day - 1) % 7 + 1 not in self.weekend
 
 
 class ClosedDay(msgspec.Struct, frozen=True, array_like=True):
-    """A business day whose books nobody changes any more."""
+    """A business day that has been closed, with its cutoff time."""
 
     day: int
-    """As `date.toordinal` counts."""
+    """The date as a `date.toordinal` number."""
     cut_ns: int
-    """Its last nanosecond, UTC."""
+    """The day's cutoff: its last nanosecond, in UTC."""
 
     @property
     def date_ns(self) -> int:
-        """How callers write its date."""
+        """The day's date as callers encode it: midnight UTC, in nanoseconds."""
         return max(0, self.day - _EPOCH) * DAY_NS
 
     @property
     def bounds(self) -> tuple[int, int]:
-        """The latest time, and the latest date, that belong to it, in ns: as the kernel has them."""
+        """The day's cutoff and its date, both in nanoseconds, in the order of the kernel's counters."""
         return self.cut_ns, self.date_ns
 
     def has(self, effective_ns: int) -> bool:
-        """Whether a transfer of that date or time belongs to this day, or an earlier one."""
+        """Return whether a transfer with this effective date or time belongs to this day or an earlier one."""
         return effective_ns <= (self.cut_ns if effective_ns % DAY_NS else self.date_ns)
 
 
@@ -69,59 +69,67 @@ NEVER: Final = ClosedDay(0, 0)
 
 
 class Days(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The calendar and the closed days of a cluster, the same in every group's log once a change has reached all."""
+    """A cluster's business calendar and closed days. Every group logs its own copy."""
 
     calendar: Calendar = Calendar()
     closed: tuple[ClosedDay, ...] = ()
-    """Ascending."""
+    """The closed days, in ascending order."""
 
     @property
     def last(self) -> ClosedDay:
-        """The last closed day; if none was closed, one before all transfers."""
+        """The most recently closed day, or `NO_CLOSED_DAY` if no day has been closed."""
         return self.closed[-1] if self.closed else NEVER
 
 
 class CloseDay(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="close day"):
-    """Closes a business day."""
+    """A logged change that closes a business day."""
 
     closed: ClosedDay
 
 
 class SetCalendar(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set calendar"):
-    """Takes over a calendar that is newer than the group's own."""
+    """A logged change that replaces the business calendar if the new calendar has a higher version."""
 
     calendar: Calendar
 
 
 class DayEnds(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set day ends"):
-    """When the days of the calendar end, as a leader's time zone database had it: apply looks into none. Logged where
-    there are limits over time, and leaves no row. Until then days end by UTC."""
+    """The end times of a calendar's days, which the leader resolved with its time zone database.
+
+    They are logged because applying a record must not read a host's time zone database. The leader logs them only if
+    the group has velocity limits, and the change writes no journal row. Until then, days end in UTC.
+    """
 
     shifts: tuple[tuple[int, int], ...]
-    """(day, seconds), ascending: from that day on, each ends so long behind the midnight UTC that begins its date."""
+    """Ascending pairs (day, seconds). From that day on, each day ends that many seconds after 00:00 UTC of its date."""
 
 
 def periods_at(days: Days, ends: DayEnds | None, time_ns: int) -> tuple[int, int]:
-    """Return the last nanosecond of the business day that is open at a time, and of the last one of its month."""
+    """Return the last nanosecond of the business day that is open at `time_ns`, and of that month's last
+    business day.
+    """
     calendar = days.calendar
     shifts = ends.shifts if ends is not None and ends.shifts else ((0, calendar.ends * 60),)
 
     def cut_ns(day: int) -> int:
-        _, seconds = shifts[max(0, bisect_right(shifts, day, key=lambda one: one[0]) - 1)]
+        _, seconds = shifts[max(0, bisect_right(shifts, day, key=lambda shift: shift[0]) - 1)]
         return (day - _EPOCH) * DAY_NS + seconds * 10**9 - 1
 
-    day = time_ns // DAY_NS + _EPOCH - 2  # no zone is two days behind
-    if days.last.cut_ns < time_ns:  # a closed day is over, though a later calendar may say otherwise
+    day = time_ns // DAY_NS + _EPOCH - 2  # No time zone is two days behind UTC.
+    if days.last.cut_ns < time_ns:  # A closed day stays closed, even if a newer calendar would end it later.
         day = max(day, days.last.day + 1)
     while cut_ns(day) < time_ns or not calendar.has_business(day):
         day += 1
     month = date.fromordinal(day).month
-    rest = (one for one in range(day, day + 31) if date.fromordinal(one).month == month)
-    return cut_ns(day), cut_ns(max(filter(calendar.has_business, rest)))
+    remaining_days = (ordinal for ordinal in range(day, day + 31) if date.fromordinal(ordinal).month == month)
+    return cut_ns(day), cut_ns(max(filter(calendar.has_business, remaining_days)))
 
 
 def day_begins(days: Days, ends: DayEnds | None, time_ns: int) -> int:
-    """Return the first nanosecond of the business day that is open at a time; that time, until a zone's are logged."""
+    """Return the first nanosecond of the business day that is open at `time_ns`.
+
+    Returns `time_ns` itself if the calendar is not in UTC and its day ends have not been logged yet.
+    """
     if ends is None and days.calendar.zone != "UTC":
         return time_ns
     until_ns, _ = periods_at(days, ends, time_ns)
@@ -130,45 +138,54 @@ def day_begins(days: Days, ends: DayEnds | None, time_ns: int) -> int:
 
 
 def month_ends(days: Days, ends: DayEnds | None, until_ns: int) -> int:
-    """Return the last nanosecond of the month that by another calendar lasts until a time: both share its middle."""
+    """Return the end, under the current calendar, of the month that ended at `until_ns` under an earlier calendar.
+
+    The month is identified by its middle, on which both calendars agree.
+    """
     if until_ns <= days.last.cut_ns:
         return until_ns
     return periods_at(days, ends, max(0, until_ns - 15 * DAY_NS))[1]
 
 
 def days_behind(days: Days, change: CloseDay | SetCalendar, time_ns: int) -> Days:
-    """Return the days behind a change at a group's time; as they were if it is not to be, or not yet."""
+    """Return the business days after a change applied at `time_ns`. A stale or premature change has no effect."""
     replace = msgspec.structs.replace
     if isinstance(change, SetCalendar):
         return replace(days, calendar=change.calendar) if change.calendar.version > days.calendar.version else days
     day, cut_ns = change.closed.day, change.closed.cut_ns
-    follows = not days.closed or (day > days.closed[-1].day and cut_ns > days.closed[-1].cut_ns)
-    return replace(days, closed=(*days.closed, change.closed)) if follows and 0 < cut_ns < time_ns else days
+    is_after_last_closed = not days.closed or (day > days.closed[-1].day and cut_ns > days.closed[-1].cut_ns)
+    return (
+        replace(days, closed=(*days.closed, change.closed)) if is_after_last_closed and 0 < cut_ns < time_ns else days
+    )
 
 
 def encode_days(days: Days) -> bytes:
-    """Msgpack, as nodes tell them to each other and to routers; nothing where there is nothing to tell."""
+    """Encode the business days as msgpack for other nodes and routers. The default value encodes as no bytes."""
     return b"" if days == Days() else msgspec.msgpack.encode(days)
 
 
 def decode_days(data: bytes) -> Days:
-    """Inverse of `encode_days`; those who know of no days say nothing."""
+    """Decode the output of `encode_days`. Empty input, which older engines also send, gives the default value."""
     return msgspec.msgpack.decode(data, type=Days) if data else Days()
 
 
 def described_days(days: Days) -> dict[str, str]:
-    """Return the calendar and the last closed day by the name of the setting, as text; nothing where there is none."""
-    told = {}
+    """Return the calendar and the last closed day as text, keyed by setting name. Unset values are omitted."""
+    descriptions = {}
     if days.calendar.version:
-        one = days.calendar
-        free = [WEEKDAYS[weekday - 1] for weekday in one.weekend] + [day_text(day) for day in one.holidays]
-        without = f", without {', '.join(free)}" if free else ""
-        told["business days"] = f"until {one.ends // 60:02}:{one.ends % 60:02} {one.zone}{without}"
+        calendar = days.calendar
+        non_business_days = [WEEKDAYS[weekday - 1] for weekday in calendar.weekend] + [
+            day_text(day) for day in calendar.holidays
+        ]
+        exceptions_text = f", without {', '.join(non_business_days)}" if non_business_days else ""
+        descriptions["business days"] = (
+            f"until {calendar.ends // 60:02}:{calendar.ends % 60:02} {calendar.zone}{exceptions_text}"
+        )
     if days.closed:
-        told["closed through"] = day_text(days.closed[-1].day)
-    return told
+        descriptions["closed through"] = day_text(days.closed[-1].day)
+    return descriptions
 
 
 def day_text(day: int) -> str:
-    """Return a day, by its ordinal, as in 2026-12-17."""
+    """Format a day's ordinal as an ISO date, such as 2026-12-17."""
     return date.fromordinal(day).isoformat()

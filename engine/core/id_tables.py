@@ -1,4 +1,7 @@
-"""Tables of ids outside of the kernel: which are claimed for groups at this moment, and where recent ones went."""
+"""Hash tables with which a router detects that one transfer id is being sent to different groups.
+
+`ClaimedIds` tracks the ids that are in flight. `RecentIds` remembers the groups of recently posted ids.
+"""
 
 from typing import Final
 
@@ -12,9 +15,9 @@ from engine.core.records import Words
 
 PLACES_MIN: Final = 1 << 12
 PLACES_A_ROW: Final = 3
-"""At least: so nearly every id lies where it is looked for first."""
+"""The minimum number of table slots per claim, which keeps nearly every id in the first slot that is probed."""
 REFUSED: Final = np.uint64(1)
-"""Set in a hashed id that is not claimed."""
+"""The bit that marks a hashed id whose claim was refused."""
 _NOTHING: Final = np.uint64(0)
 _ONE: Final = np.uint64(1)
 _ONCE: Final = np.uint32(1)
@@ -40,57 +43,61 @@ def _claim(
     more: npt.NDArray[np.uint32],
     claimed: npt.NDArray[np.uint64],
 ) -> int:
-    """Fill `claimed` with the hashed id of each row, `REFUSED` where that is claimed for other groups; return how many
-    are. The table must have a free place left."""
-    last, refused = np.uint64(len(table) - 1), 0
-    for row in range(len(words)):
-        hashed = hash_id(words[row, 0], words[row, 1], seed) & _ID_PART
+    """Claim each row's id, write the hashed ids to `claimed`, and return the number of refused claims.
+
+    An id that is already claimed for other groups gets the `CLAIM_REFUSED` bit. The table must have a free slot.
+    """
+    slot_mask, refused_count = np.uint64(len(table) - 1), 0
+    for row_index in range(len(words)):
+        hashed = hash_id(words[row_index, 0], words[row_index, 1], seed) & _ID_PART
         if hashed == _NOTHING:
             hashed = _FIRST_ID
-        wanted = hashed | np.uint64(sides[row, 0]) << _DEBIT | np.uint64(sides[row, 1])
-        at = (hashed >> _ID) & last
-        while table[at] != _NOTHING and (table[at] ^ hashed) & _ID_PART != _NOTHING:
-            at = (at + _ONE) & last
-        claimed[row] = hashed
-        if table[at] == _NOTHING:
-            table[at] = wanted
-        elif anyway or table[at] & ~_MORE == wanted:
-            table[at] |= _MORE if table[at] & ~_MORE == wanted else _MORE | _SEVERAL
-            more[at] += _ONCE
+        new_entry = hashed | np.uint64(sides[row_index, 0]) << _DEBIT | np.uint64(sides[row_index, 1])
+        slot = (hashed >> _ID) & slot_mask
+        while table[slot] != _NOTHING and (table[slot] ^ hashed) & _ID_PART != _NOTHING:
+            slot = (slot + _ONE) & slot_mask
+        claimed[row_index] = hashed
+        if table[slot] == _NOTHING:
+            table[slot] = new_entry
+        elif anyway or table[slot] & ~_MORE == new_entry:
+            table[slot] |= _MORE if table[slot] & ~_MORE == new_entry else _MORE | _SEVERAL
+            more[slot] += _ONCE
         else:
-            claimed[row] |= REFUSED
-            refused += 1
-    return refused
+            claimed[row_index] |= REFUSED
+            refused_count += 1
+    return refused_count
 
 
 @kept("i8(u8[::1], u8[::1], u4[::1])", nogil=True)
 def _give_back(claimed: npt.NDArray[np.uint64], table: npt.NDArray[np.uint64], more: npt.NDArray[np.uint32]) -> int:
-    """Take claims out of the table, and return how many; what lies behind an id that is gone moves up, so that it is
-    found."""
-    last, count = np.uint64(len(table) - 1), 0
-    for row in range(len(claimed)):
-        hashed = claimed[row]
+    """Remove claims from the table, and return how many were removed.
+
+    Later entries shift back into a freed slot, so that linear probing still finds them.
+    """
+    slot_mask, count = np.uint64(len(table) - 1), 0
+    for row_index in range(len(claimed)):
+        hashed = claimed[row_index]
         if hashed & REFUSED != _NOTHING:
             continue
-        gap = (hashed >> _ID) & last
+        gap = (hashed >> _ID) & slot_mask
         while table[gap] != _NOTHING and (table[gap] ^ hashed) & _ID_PART != _NOTHING:
-            gap = (gap + _ONE) & last
+            gap = (gap + _ONE) & slot_mask
         if table[gap] == _NOTHING:
-            continue  # it was given back before
+            continue  # The claim was already released.
         count += 1
         if table[gap] & _MORE != _NOTHING:
             more[gap] -= _ONCE
             if more[gap] == _NOT_ONCE:
                 table[gap] &= ~_MORE
             continue
-        at = (gap + _ONE) & last
-        while table[at] != _NOTHING:
-            if (at - (table[at] >> _ID)) & last >= (at - gap) & last:
-                table[gap] = table[at]
-                if table[at] & _MORE != _NOTHING:
-                    more[gap], more[at] = more[at], _NOT_ONCE
-                gap = at
-            at = (at + _ONE) & last
+        slot = (gap + _ONE) & slot_mask
+        while table[slot] != _NOTHING:
+            if (slot - (table[slot] >> _ID)) & slot_mask >= (slot - gap) & slot_mask:
+                table[gap] = table[slot]
+                if table[slot] & _MORE != _NOTHING:
+                    more[gap], more[slot] = more[slot], _NOT_ONCE
+                gap = slot
+            slot = (slot + _ONE) & slot_mask
         table[gap] = _NOTHING
     return count
 
@@ -102,22 +109,23 @@ def _move(
     new_table: npt.NDArray[np.uint64],
     new_more: npt.NDArray[np.uint32],
 ) -> None:
-    last = np.uint64(len(new_table) - 1)
-    for old in range(len(table)):
-        if table[old] != _NOTHING:
-            at = (table[old] >> _ID) & last
-            while new_table[at] != _NOTHING:
-                at = (at + _ONE) & last
-            new_table[at], new_more[at] = table[old], more[old]
+    """Copy all claims into a larger, empty table."""
+    slot_mask = np.uint64(len(new_table) - 1)
+    for old_slot in range(len(table)):
+        if table[old_slot] != _NOTHING:
+            slot = (table[old_slot] >> _ID) & slot_mask
+            while new_table[slot] != _NOTHING:
+                slot = (slot + _ONE) & slot_mask
+            new_table[slot], new_more[slot] = table[old_slot], more[old_slot]
 
 
 class ClaimedIds:
-    """The table. Each claim is given back."""
+    """Tracks the transfer ids in flight, and the groups to which each was sent. Every claim must be released."""
 
     def __init__(self, seed: int = 0) -> None:
-        """`seed`: of 64 bits, unknown to callers, whose ids could else make one long chain."""
+        """Create an empty table. Keep the 64-bit `seed` secret, so that callers cannot craft ids that collide."""
         self.rows = 0
-        """How many claims there are."""
+        """The number of claims that are currently held."""
         self._seed = np.uint64(seed)
         self._table, self._more = np.zeros(PLACES_MIN, np.uint64), np.zeros(PLACES_MIN, np.uint32)
 
@@ -126,55 +134,56 @@ class ClaimedIds:
     ) -> tuple[npt.NDArray[np.uint64], int]:
         """Claim the ids of rows, shape (n, 16), for the groups of their accounts, shape (n, 2).
 
-        Return the hashed ids, shape (n,), to give back, with `REFUSED` where one is claimed for other groups, and how
-        many are. anyway: claims those, too.
+        Returns the hashed ids, shape (n,), to pass to `release`, and the number of refused claims. An id that is
+        already claimed for other groups has the `CLAIM_REFUSED` bit, unless `force` is set.
         """
         self._make_room(self.rows + len(words))
         claimed = np.empty(len(words), np.uint64)
-        writable = words if words.flags.writeable else words.copy()  # the compiled loop is typed for writable arrays
+        # The compiled loop accepts only writable arrays.
+        writable = words if words.flags.writeable else words.copy()
         sides = np.ascontiguousarray(sides)
-        refused = _claim(writable, sides, self._seed, anyway, self._table, self._more, claimed)
-        self.rows += len(words) - refused
-        return claimed, refused
+        refused_count = _claim(writable, sides, self._seed, anyway, self._table, self._more, claimed)
+        self.rows += len(words) - refused_count
+        return claimed, refused_count
 
     def give_back(self, claimed: npt.NDArray[np.uint64]) -> None:
-        """Give claims back, as `claim` returned them."""
+        """Release the claims that `claim` returned."""
         self.rows -= _give_back(claimed, self._table, self._more)
 
     def _make_room(self, rows: int) -> None:
-        places = len(self._table)
-        while places < PLACES_A_ROW * rows:
-            places *= 2
-        if places > len(self._table):
-            table, more = np.zeros(places, np.uint64), np.zeros(places, np.uint32)
-            _move(self._table, self._more, table, more)
-            self._table, self._more = table, more
+        slot_count = len(self._table)
+        while slot_count < PLACES_A_ROW * rows:
+            slot_count *= 2
+        if slot_count > len(self._table):
+            table, extra_claims = np.zeros(slot_count, np.uint64), np.zeros(slot_count, np.uint32)
+            _move(self._table, self._more, table, extra_claims)
+            self._table, self._more = table, extra_claims
 
 
-# Hashes of many ids at once, for tables outside of the kernel.
+# Bulk hashing of ids, for tables outside the kernel.
 
 
 @kept("u8[:](u8[:, :], u8)", nogil=True)
 def _hashes(ids: npt.NDArray[np.uint64], seed: np.uint64) -> npt.NDArray[np.uint64]:
     hashes = np.empty(len(ids), np.uint64)
-    for row in range(len(ids)):
-        hashes[row] = hash_id(ids[row, 0], ids[row, 1], seed)
+    for row_index in range(len(ids)):
+        hashes[row_index] = hash_id(ids[row_index, 0], ids[row_index, 1], seed)
     return hashes
 
 
 def hashes_of(ids: npt.NDArray[np.uint64], seed: int) -> npt.NDArray[np.uint64]:
     """Return the `hash_id` of each id, shape (n,), for ids of shape (n, 2)."""
-    writable = ids if ids.flags.writeable else ids.copy()  # the compiled loop is typed for writable arrays
-    found: npt.NDArray[np.uint64] = _hashes(writable, np.uint64(seed))
-    return found
+    writable = ids if ids.flags.writeable else ids.copy()  # The compiled loop accepts only writable arrays.
+    hashes: npt.NDArray[np.uint64] = _hashes(writable, np.uint64(seed))
+    return hashes
 
 
-# Where recent ids went: a table of fixed size in which newer ids take the place of older ones.
+# The groups of recent ids, in a fixed-size table where newer ids overwrite older ones.
 #
-# A router asks it before it posts: an id that went to other groups than those of its transfer now may be used twice.
+# A router checks the table before it posts, because an id that previously went to other groups may be a reused id.
 
 PLACES: Final = 1 << 16
-"""Half a megabyte: it stays in the processor's cache, and bulk loads are through it in a moment."""
+"""The number of slots in `RecentIds`. At 512 KiB the table stays in the CPU cache, so bulk loads are not slowed."""
 _MASK: Final = np.uint64(PLACES - 1)
 _GROUP: Final = np.uint64(0x3FF)
 _SEED: Final = np.uint64(0)
@@ -184,46 +193,54 @@ _SEED: Final = np.uint64(0)
 def _note(
     words: Words, sides: npt.NDArray[np.uint16], places: npt.NDArray[np.uint64], found: npt.NDArray[np.int64]
 ) -> int:
-    """Note where each row goes, unless its id went somewhere before; fill `found` with the rows that do not go there
-    now, and return how many."""
+    """Record the groups of each row whose id is not in the table, and return the number of suspected reuses.
+
+    A row is suspect if it does not involve the credit group recorded for its id. Its index is written to
+    `suspect_rows`.
+    """
     count = 0
-    for row in range(len(words)):
-        hashed = hash_id(words[row, 0], words[row, 1], _SEED)
-        at = np.int64(hashed & _MASK)
-        known, group = places[at], np.uint64(sides[row, 1])
-        if (known ^ hashed) & _ID_PART != _NOTHING:
-            places[at] = hashed & _ID_PART | np.uint64(sides[row, 0]) << _DEBIT | group
-        elif known & _GROUP != group and known & _GROUP != np.uint64(sides[row, 0]):
-            found[count] = row
+    for row_index in range(len(words)):
+        hashed = hash_id(words[row_index, 0], words[row_index, 1], _SEED)
+        slot = np.int64(hashed & _MASK)
+        stored_entry, credit_group = places[slot], np.uint64(sides[row_index, 1])
+        if (stored_entry ^ hashed) & _ID_PART != _NOTHING:
+            places[slot] = hashed & _ID_PART | np.uint64(sides[row_index, 0]) << _DEBIT | credit_group
+        elif stored_entry & _GROUP != credit_group and stored_entry & _GROUP != np.uint64(sides[row_index, 0]):
+            found[count] = row_index
             count += 1
     return count
 
 
 class RecentIds:
-    """The groups of recent transfers, by id."""
+    """A fixed-size cache of the groups to which recent transfer ids were sent."""
 
     def __init__(self) -> None:
-        """Nothing went anywhere yet."""
+        """Create an empty cache."""
         self._places = np.zeros(PLACES, np.uint64)
 
     def note(self, words: Words, sides: npt.NDArray[np.uint16]) -> dict[int, set[int]]:
-        """Note where rows, shape (n, 16), go; return, by row, the groups that an id went to first and does not now,
-        unless it goes to the one that decided then.
+        """Record the groups of new ids, and return the rows whose id previously went to other groups.
 
-        sides: shape (n, 2), the groups of each row's accounts.
+        `rows` has shape (n, 16), and `sides`, shape (n, 2), holds the groups of each row's accounts. The result maps a
+        row index to the earlier groups that the row does not involve now. A row that still involves the earlier
+        coordinator is omitted.
         """
-        found = np.empty(len(words), np.int64)
-        writable = words if words.flags.writeable else words.copy()  # the compiled loop is typed for writable arrays
-        count = _note(writable, np.ascontiguousarray(sides), self._places, found)
-        return {row: self._groups_of(words[row]).difference(sides[row].tolist()) for row in found[:count].tolist()}
+        suspect_rows = np.empty(len(words), np.int64)
+        # The compiled loop accepts only writable arrays.
+        writable = words if words.flags.writeable else words.copy()
+        count = _note(writable, np.ascontiguousarray(sides), self._places, suspect_rows)
+        return {
+            row_index: self._groups_of(words[row_index]).difference(sides[row_index].tolist())
+            for row_index in suspect_rows[:count].tolist()
+        }
 
     def move(self, words: Words, sides: npt.NDArray[np.uint16]) -> None:
-        """Note where rows go, wherever their ids went before."""
+        """Record the groups of these rows, replacing any earlier entries for their ids."""
         hashed = hashes_of(words[:, :2], 0)
         self._places[(hashed & _MASK).astype(np.int64)] = (
             hashed & _ID_PART | sides[:, 0].astype(np.uint64) << _DEBIT | sides[:, 1]
         )
 
     def _groups_of(self, row: npt.NDArray[np.uint64]) -> set[int]:
-        known = self._places[int(hash_id(row[0], row[1], _SEED)) & (PLACES - 1)]
-        return {int(known & _GROUP), int(known >> _DEBIT & _GROUP)}
+        stored_entry = self._places[int(hash_id(row[0], row[1], _SEED)) & (PLACES - 1)]
+        return {int(stored_entry & _GROUP), int(stored_entry >> _DEBIT & _GROUP)}

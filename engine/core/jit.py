@@ -1,9 +1,8 @@
-"""How the kernel is compiled: one decorator for its entry points, one for the helpers inside them.
+"""The Numba decorators that compile the kernel's entry points and the helpers that they call.
 
-Numba's cache looks only at the file in which a function stands, so a change in a helper's file would leave stale
-machine code behind. The cache folder is therefore named after a digest of every source that goes into the kernel. And
-Numba makes code for one model of processor, in a folder named after that of the source: `engine.core.machine_code` says
-why ours is for more of them, and can be moved.
+Numba's cache checks only the file that defines a function, so a change in a helper's file would leave stale machine
+code. The cache folder is therefore named after a digest of every source file of the kernel. By default Numba also ties
+its cache to one CPU model and one source path. `engine.core.machine_code` explains why this cache is portable instead.
 """
 
 import hashlib
@@ -25,40 +24,40 @@ from numba.extending import NativeValue, lower_getattr_generic, models, register
 
 from engine.core.machine_code import place, processor
 
-# Numba optimises each helper by itself and makes machine code of it, though it is only ever a part of entry points.
+# By default, Numba optimizes each helper and generates machine code for it, although only entry points are called.
 #
-# Here that is done once, for the whole of an entry point: half of the time to compile. It takes Numba's insides, so it
-# is for the releases that are known to have them; others compile the same code as Numba does by itself.
+# The classes below do that work once per entry point, which halves the compile time. They depend on Numba's internals,
+# so they are used only with releases known to work. Other releases compile the same source with the default pipeline.
 
 KNOWN: Final = numba.__version__.startswith("0.68.")
 
 
 class _NoEnvironment:
-    """What code that is never called from Python needs of its generator."""
+    """A stub code generator for helpers, which are never called from Python and need no environment."""
 
     def set_env(self, name: str, environment: Any) -> None:
-        """Numba would set an address in machine code that does not exist."""
+        """Do nothing, because a helper has no machine code in which Numba could set the environment's address."""
 
 
 class _Part(JITCodeLibrary):
-    """A helper's code, kept as it was written down."""
+    """A Numba code library that keeps a helper as unoptimized LLVM IR."""
 
     codegen = _NoEnvironment()
 
     def _optimize_final_module(self) -> None:
-        """Left to the entry point."""
+        """Skip optimization, because the helper is optimized as part of each entry point."""
 
     def _finalize_final_module(self) -> None:
         self._finalize_dynamic_globals()  # type: ignore[no-untyped-call]
         self._finalized = True
 
     def get_pointer_to_function(self, name: str) -> int:
-        """Return what Numba takes for a function without code of its own."""
+        """Return 0, which tells Numba that the function has no machine code of its own."""
         return 0
 
 
 class _Whole(JITCodeLibrary):
-    """An entry point's code with that of its helpers, which nobody else can call: what is not used of them goes."""
+    """A Numba code library for an entry point. Its helpers get internal linkage, so that LLVM drops unused code."""
 
     def _optimize_final_module(self) -> None:
         for function in self._final_module.functions:
@@ -68,7 +67,7 @@ class _Whole(JITCodeLibrary):
 
 
 class _Lean(_Whole):
-    """As `_Whole`, but LLVM decides what is worth to be inlined."""
+    """An entry point library in which inlining is only a hint, so that LLVM decides which helpers to inline."""
 
     def _optimize_final_module(self) -> None:
         text = str(self._final_module).replace(" alwaysinline ", " inlinehint ")
@@ -78,10 +77,12 @@ class _Lean(_Whole):
 
 
 class _Linked(Compiler):
+    """The base of Numba compiler pipelines that emit into a custom code library."""
+
     library: type[JITCodeLibrary]
 
     def define_pipelines(self) -> Any:
-        """Called by Numba."""
+        """Install the custom code library, and return the default pipelines. Numba calls this method."""
         state = self.state
         state.library = self.library(state.targetctx.codegen(), state.func_id.func_qualname)
         state.library.enable_object_caching()
@@ -89,59 +90,65 @@ class _Linked(Compiler):
 
 
 class Part(_Linked):
-    """Compiles helpers."""
+    """The Numba compiler pipeline for kernel helpers."""
 
     library = _Part
 
 
 class Whole(_Linked):
-    """Compiles entry points."""
+    """The Numba compiler pipeline for kernel entry points."""
 
     library = _Whole
 
 
 class Lean(_Linked):
-    """Compiles entry points that are large, and seldom what takes the time."""
+    """The Numba compiler pipeline for large entry points that are rarely the bottleneck. It inlines less."""
 
     library = _Lean
 
 
-# Numba hands a tuple of arrays to a helper field by field: 400 words for the book and a batch, at every call that is
-# not inlined. Here such a tuple stays where its entry point put it, and helpers get its address.
+# Numba passes a tuple of arrays field by field, which copies 400 words for the ledger state and a batch at every call
+# that is not inlined. With the type below, the tuple stays on the entry point's stack and helpers receive its address.
 
 
 class ByAddress(types.Type):
-    """The type of a named tuple of arrays that compiled code only reads fields of, and never returns."""
+    """The Numba type of a named tuple of arrays that is passed by address. Compiled code may only read its fields."""
 
     def __init__(self, fields: Sequence[types.Array], kind: type) -> None:
-        """fields: in the order of the named tuple `kind`."""
+        """Create the type. `fields` lists the array types in the field order of `tuple_class`."""
         self.whole: Any = types.NamedTuple(fields, kind)  # type: ignore[no-untyped-call]
         super().__init__(f"&{self.whole}")
 
     def can_convert_from(self, context: Any, other: Any) -> Any:
-        """Called by Numba, of what Python hands to an entry point."""
+        """Tell Numba that the plain named tuple, which Python passes to an entry point, converts safely to this
+        type.
+        """
         return Conversion.safe if other == self.whole else None
 
 
 @register_model(ByAddress)
 class _Address(models.PrimitiveModel):
+    """The Numba data model that represents a `TupleByAddress` as a pointer."""
+
     def __init__(self, manager: Any, kind: ByAddress) -> None:
         super().__init__(manager, kind, manager.lookup(kind.whole).get_value_type().as_pointer())  # type: ignore[no-untyped-call]
 
 
 @unbox(ByAddress)  # type: ignore[no-untyped-call, untyped-decorator]
 def _put_down(kind: ByAddress, given: Any, boxing: Any) -> Any:
-    whole = boxing.unbox(kind.whole, given)
-    address = cgutils.alloca_once_value(boxing.builder, whole.value)  # type: ignore[no-untyped-call]
-    return NativeValue(address, whole.is_error, whole.cleanup)  # type: ignore[no-untyped-call]
+    unboxed = boxing.unbox(kind.whole, given)
+    address = cgutils.alloca_once_value(boxing.builder, unboxed.value)  # type: ignore[no-untyped-call]
+    return NativeValue(address, unboxed.is_error, unboxed.cleanup)  # type: ignore[no-untyped-call]
 
 
 @infer_getattr
 class _Fields(AttributeTemplate):
+    """Resolves the types of a `TupleByAddress`'s fields for Numba."""
+
     key = ByAddress
 
     def generic_resolve(self, kind: ByAddress, name: str) -> Any:  # type: ignore[override]
-        """Called by Numba."""
+        """Return the type of the named field, or None if there is no such field. Numba calls this method."""
         return dict(zip(kind.whole.fields, kind.whole, strict=True)).get(name)
 
 
@@ -151,70 +158,77 @@ def _field(context: Any, builder: Any, kind: ByAddress, address: Any, name: str)
 
 
 def _constant_at(builder: Any, whole: Any, field: int) -> Any:
-    """Load a field word by word, each known not to change during the call: else every store would fetch it anew."""
+    """Emit loads for a tuple field, marked as invariant so that LLVM does not reload the field after every store."""
     address = cgutils.gep_inbounds(builder, whole, 0, field)  # type: ignore[no-untyped-call]
-    kind = address.type.pointee
-    if not isinstance(kind, ir.Aggregate):
+    field_type = address.type.pointee
+    if not isinstance(field_type, ir.Aggregate):
         word = builder.load(address)
         word.set_metadata("invariant.load", builder.module.add_metadata([]))
         return word
-    value = kind(ir.Undefined)
-    for at in range(len(kind.elements)):
-        value = builder.insert_value(value, _constant_at(builder, address, at), at)
+    value = field_type(ir.Undefined)
+    for element_index in range(len(field_type.elements)):
+        value = builder.insert_value(value, _constant_at(builder, address, element_index), element_index)
     return value
 
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 _HERE: Final = Path(__file__).parent
-_CONFIG: Any = config  # its attributes are made when it is imported
+_CONFIG: Any = config  # Typed as Any because Numba creates its attributes at import time.
 _CONFIG.CPU_NAME, _CONFIG.CPU_FEATURES = processor(), _CONFIG.CPU_FEATURES or ""
-# Nothing in the kernel makes an array, and the arrays belong to the caller for as long as the call lasts. So Numba's
-# run-time is off: it would count references, which takes nine tenths of the time.
+# Numba's runtime is disabled because its reference counting takes nine tenths of the time. This is safe because the
+# kernel allocates no arrays, and the caller owns all arrays for the duration of the call.
 _ALL: Final[dict[str, Any]] = {"error_model": "numpy", "_nrt": False}
-# Helpers are never called from Python: without wrappers for that they compile in a fraction of the time.
+# Helpers are never called from Python, and compile much faster without the wrappers for such calls.
 _INNER: Final[dict[str, Any]] = {**_ALL, "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
 _PART: Final[dict[str, Any]] = {**_INNER, "pipeline_class": Part} if KNOWN else _INNER
 _LARGE: Final = ("apply_step_batch", "replay_step_rows")
 
 
 def cache_folder(sources: Iterable[Path]) -> Path:
-    """Return where machine code made of `sources`, and of the constants compiled into it, is kept."""
+    """Return the cache folder for machine code built from `sources` and from the modules that define its constants."""
     digest = hashlib.sha256(b"\0".join(path.read_bytes() for path in [*sources, *CONSTANTS])).hexdigest()[:16]
     return place() / f"kernel-{digest}"
 
 
 class InFolder(UserProvidedCacheLocator):
-    """Numba's rule for the folder it is told, but for the path of the source in its name."""
+    """A Numba cache locator whose folder does not depend on the source's absolute path, so that the cache can
+    be moved.
+    """
 
     def __init__(self, function: Callable[..., Any], source: str) -> None:
-        """Called by Numba."""
+        """Locate the cache for a function defined in the file `source`. Numba calls this method."""
         super().__init__(function, source)  # type: ignore[no-untyped-call]
         self._cache_path = str(Path(_CONFIG.CACHE_DIR) / Path(source).parent.name)
 
     @classmethod
     def from_function(cls, function: Callable[..., Any], source: str) -> "InFolder":
-        """Called by Numba. The folder may be read-only: then everything is there."""
+        """Create a locator without checking that the folder is writable, because a read-only cache is already
+        complete.
+        """
         return cls(function, source)
 
 
 def _forbid_floats(compiled: Any) -> None:
-    """Look through freshly made code: where Numba made a float of mixed integers, money would become inexact."""
+    """Raise TypeError if newly compiled code uses floating point, which would make amounts inexact.
+
+    Numba converts to float when an expression mixes signed and unsigned 64-bit integers.
+    """
     for code in compiled.inspect_llvm().values():
         if " double " in code:
-            compiled._cache.flush()  # or the next process would load what this one rejects
+            compiled._cache.flush()  # Otherwise the next process would load the rejected code from the cache.
             raise TypeError(f"{compiled.__name__} computes with floats: wrap its constants in np.uint64")
 
 
 def entries_kept_in(folder: Path) -> Callable[[Any], Callable[[Function], Function]]:
-    """Return the decorator of entry points whose machine code is kept in `folder`."""
+    """Return a decorator for entry points whose machine code is cached in `folder`."""
 
     def entry(signature: Any) -> Callable[[Function], Function]:
         """Compile an entry point for `signature` when its module is imported, or load it from the cache."""
 
         def compile_now(function: Function) -> Function:
-            linked = {"pipeline_class": Lean if function.__name__ in _LARGE else Whole} if KNOWN else {}
-            compiled = _compile(function, signature, folder, nogil=True, **linked, **_ALL)
+            pipeline_options = {"pipeline_class": Lean if function.__name__ in _LARGE else Whole} if KNOWN else {}
+            compiled = _compile(function, signature, folder, nogil=True, **pipeline_options, **_ALL)
             if compiled.stats.cache_misses:
                 _forbid_floats(compiled)
             return cast(Function, compiled)
@@ -225,14 +239,14 @@ def entries_kept_in(folder: Path) -> Callable[[Any], Callable[[Function], Functi
 
 
 def _compile(function: Function, signature: Any, folder: Path, **options: Any) -> Any:
-    before = _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES
+    saved_config = _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES
     _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES = str(folder), f"{__name__}.{InFolder.__name__}"
     try:
         return numba.njit(signature, cache=True, **options)(function)
-    except OSError:  # nowhere to keep it
+    except OSError:  # The cache folder is not writable.
         return numba.njit(signature, **options)(function)
     finally:
-        _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES = before
+        _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES = saved_config
 
 
 _CONSTANTS: Final = (
@@ -246,7 +260,7 @@ entry: Final = entries_kept_in(cache_folder(KERNEL))
 
 
 def kept(signature: Any, **options: Any) -> Callable[[Function], Function]:
-    """Compile a function outside of the kernel, with Numba's options, when its module is imported, or load it."""
+    """Return a decorator that compiles a function outside the kernel at import time, or loads it from the cache."""
 
     def compile_now(function: Function) -> Function:
         return cast(Function, _compile(function, signature, _OUTSIDE, **options))
@@ -255,10 +269,10 @@ def kept(signature: Any, **options: Any) -> Callable[[Function], Function]:
 
 
 def helper(function: Function) -> Function:
-    """A function that only entry points call: compiled as part of them, inlined by LLVM, never loaded by itself."""
+    """Mark a kernel function that only compiled code calls. It is inlined into each entry point that uses it."""
     return cast(Function, numba.njit(forceinline=True, **_PART)(function))
 
 
 def outlined(function: Function) -> Function:
-    """As `helper`, for the rare paths: kept out of line, so that the hot loop stays small."""
+    """Mark a kernel helper on a rare path. It is not forced inline, so that the hot loop stays small."""
     return cast(Function, numba.njit(**_PART)(function))

@@ -1,31 +1,47 @@
-"""The state of one group, in arrays: accounts, open reservations, and the replicated settings.
+"""The in-memory state of one group: accounts, open reservations, open cross-group transactions and settings.
 
-`apply_events`, `apply_settings` and `replay_rows` (`engine.core.apply_batch`) change it; storage saves and restores
-it. It
-is changed by one thread at a time, and read under the same rule.
+`engine.core.apply_batch` and `engine.core.apply_steps` change the state, and storage saves and restores it. Only one
+thread at a time may change or read it, unless a method says otherwise.
 
-Open reservations are rows of sixteen words: 0,1 id; 2,3 debit account; 4,5 credit account; 6,7 what is left; 8,9 what
-was reserved; 10 deadline (ns, 0: never); 11 timestamp (ns) and 12 journal position of the RESERVE; 13 row of the debit
-account | row of the credit account << 32; 14 ledger; 15 one if the row is open, zero if it is free. The hold of a
-cross-group transaction has in word 14 also coordinator + 1 << 32 and its other group + 1 << 48, and, where its
-coordinator runs no side of it, no account rows (all ones in word 13). Where another group decides, 10 is for the
-recovery worker alone, 12 is the position of the HOLD, and 15 may be one more than an `Ended`: it is done, but a COMMIT
-decided earlier is still to come.
+Account rows have the layout `engine.core.records.ACCOUNT_DTYPE`. Transit accounts are ordinary account rows.
 
-Open chains, secured here and waiting for their coordinator's decision, are rows of sixteen words: 0,1 id; 2,3 digest;
-4,5 the amount secured, of a chain of one leg; 6 position of the first RESERVE row; 7 legs | coordinator << 16; 8 when
-the recovery worker may abort (ns, 0: never); 9 timestamp (ns) of the first RESERVE row; 10 rows of the debit and the
-credit account as in 13 above, of a chain of one leg; 11 a hash of the body and the sides of a chain that is one POST of
-a given amount, by which its COMMIT is known without a look at the journal, else zero; 15 one if the row is open.
-Transit accounts are accounts like others (`transit_id`).
+An open reservation is a row of sixteen words:
 
-What open chains have reserved on each account (`engine.core.kernel.in_doubt`) follows from these rows.
+    0,1    id
+    2,3    debit account
+    4,5    credit account
+    6,7    remaining amount
+    8,9    amount originally reserved
+    10     deadline (ns; 0 means never)
+    11     timestamp of the RESERVE (ns)
+    12     journal position of the RESERVE
+    13     debit account row | credit account row << 32; all ones in a coordinator that owns neither account
+    14     ledger; if cross-group, also (coordinator + 1) << 32 | (other group + 1) << 48
+    15     1 if the row is open, 0 if it is free
 
-Nothing else is state: `BookScalars`, the account rows and their allowances (`engine.core.velocity_limits`), the rows
-of open
-reservations and chains, and the settings are all there is to save, and `restore` builds the hash tables and the heaps
-of deadlines anew. `last_timestamp_ns` is that of the last journal row, or of a later log record that stored none: it
-changes nothing else.
+If another group coordinates the reservation, word 10 does not expire it here, and word 12 is the position of the HOLD
+step. Word 15 may then be 1 plus a `ReservationEnd`. Such a reservation has ended, but a COMMIT that was decided earlier
+has not arrived yet.
+
+An open transaction is prepared in this group and awaits its coordinator's decision. It is also a row of sixteen words:
+
+    0,1    transaction id
+    2,3    digest
+    4,5    prepared amount (single-leg transactions only)
+    6      journal position of the first RESERVE row
+    7      number of legs | coordinator << 16
+    8      time after which the recovery worker may abort (ns; 0 means never)
+    9      timestamp of the first RESERVE row (ns)
+    10     debit and credit account rows, as in word 13 above (single-leg transactions only)
+    11     for a single POST of a fixed amount, a hash of its fields and groups; otherwise zero
+    12-14  hashed ids of the reservations that the transaction commits or releases
+    15     0 if the row is free; otherwise 1, or the log record's format version from version 3 on
+
+Word 11 lets the kernel verify a COMMIT step without reading the journal.
+
+A checkpoint consists of `LedgerScalars`, the settings, and the rows of accounts, velocity limits, open reservations and
+open transactions. `LedgerState.restore` rebuilds the hash tables, the deadline heaps and the in-doubt amounts
+(`engine.core.kernel.in_doubt`) from these.
 """
 
 from collections.abc import Iterable, Iterator
@@ -79,17 +95,17 @@ from engine.core.settings_change import Awaited, KeptPlace
 from engine.core.velocity_limits import COUNTED, DAY, MONTH, SINCE, UNTIL, ZONE_FLAGS
 from engine.exit_codes import ExitCode, require
 
-# Room for rows: the empty arrays of a book, and greater ones with the same rows, indexed anew.
+# Allocating and growing the tables.
 
 CHUNK_ROWS: Final = 4096
-"""Rows of one chunk: 512 KiB, the unit in which changed rows are noted and saved."""
+"""The number of rows in one chunk (512 KiB). Changes are tracked and saved per chunk."""
 _CACHE_LINE_BYTES: Final = 64
 _STALE_DEADLINES_MIN: Final = 1024
 _Word = TypeVar("_Word", bound=np.generic)
 
 
 def empty_tables(accounts: int, reservations: int, chains: int, counters: U64Array) -> Tables:
-    """Return tables with room for so many rows, that know no ledger and serve no slot."""
+    """Allocate empty tables with the given row capacities. They have no ledgers and own no slots."""
     return Tables(
         accounts=_aligned_rows(accounts),
         account_slots=_empty_slots(accounts),
@@ -112,7 +128,7 @@ def empty_tables(accounts: int, reservations: int, chains: int, counters: U64Arr
 
 
 def with_accounts(tables: Tables, rows: int) -> Tables:
-    """Return `tables` with room for `rows` accounts and some to spare."""
+    """Return the tables with a larger account table that has capacity for more than `rows` accounts."""
     capacity = capacity_for(rows)
     grown = tables._replace(
         accounts=_grown_rows(tables.accounts, capacity),
@@ -126,25 +142,28 @@ def with_accounts(tables: Tables, rows: int) -> Tables:
 
 
 def with_reservations(tables: Tables, rows: int) -> Tables:
-    """Return `tables` with room for `rows` open reservations and some to spare."""
+    """Return the tables with a larger reservation table that has capacity for more than `rows` reservations."""
     capacity = capacity_for(rows)
-    deadlines, far = _no_deadlines(capacity), _no_deadlines(capacity)
-    deadlines[: len(tables.deadlines)], far[: len(tables.deadlines)] = tables.deadlines, tables.far_deadlines
+    deadlines, remote_deadlines = _no_deadlines(capacity), _no_deadlines(capacity)
+    deadlines[: len(tables.deadlines)], remote_deadlines[: len(tables.deadlines)] = (
+        tables.deadlines,
+        tables.far_deadlines,
+    )
     grown = tables._replace(
         reservations=_grown_rows(tables.reservations, capacity),
         reservation_slots=_empty_slots(capacity),
         free_reservations=_grown(tables.free_reservations, capacity),
         deadlines=deadlines,
-        far_deadlines=far,
+        far_deadlines=remote_deadlines,
         dirty_reservations=_grown(tables.dirty_reservations, _chunks(capacity)),
     )
-    used = int(tables.counters[RESERVATION_HIGH])
-    index_reservations(grown.reservation_slots, grown.reservations, used, _seed(tables))
+    used_rows = int(tables.counters[RESERVATION_HIGH])
+    index_reservations(grown.reservation_slots, grown.reservations, used_rows, _seed(tables))
     return grown
 
 
 def with_chains(tables: Tables, rows: int) -> Tables:
-    """Return `tables` with room for `rows` open chains and some to spare."""
+    """Return the tables with a larger table of open transactions that has capacity for more than `rows` of them."""
     capacity = capacity_for(rows)
     grown = tables._replace(
         chains=_grown_rows(tables.chains, capacity),
@@ -156,7 +175,7 @@ def with_chains(tables: Tables, rows: int) -> Tables:
 
 
 def index_all(tables: Tables) -> None:
-    """Build all hash tables anew."""
+    """Rebuild the hash tables of accounts, reservations and open transactions."""
     for slots in (tables.account_slots, tables.reservation_slots, tables.chain_slots):
         slots[:] = 0
     counters, seed = tables.counters, _seed(tables)
@@ -170,7 +189,7 @@ def _seed(tables: Tables) -> np.uint64:
 
 
 def capacity_for(rows: int) -> int:
-    """Return the capacity for so many rows: the next power of two, with some to spare."""
+    """Return the smallest power of two above `rows`, but at least `CHUNK_ROWS`."""
     return max(CHUNK_ROWS, 1 << rows.bit_length())
 
 
@@ -179,12 +198,12 @@ def _chunks(rows: int) -> int:
 
 
 def _empty_slots(rows: int) -> U64Array:
-    """Return an empty hash table that stays at most half full."""
+    """Allocate a hash table that is at most half full when it holds `rows` entries."""
     return np.zeros(1 << (2 * rows - 1).bit_length(), np.uint64)
 
 
 def _nothing_in_doubt(accounts: int) -> Words:
-    """Debits and credits, each low and high, for every account; pages that are never written take no memory."""
+    """Allocate zeroed in-doubt debits and credits, shape (accounts, 4). Pages that are never written use no memory."""
     return np.zeros((accounts, 4), np.uint64)
 
 
@@ -193,7 +212,7 @@ def _no_deadlines(reservations: int) -> U64Array:
 
 
 def _aligned_rows(rows: int) -> Words:
-    """Return zeroed rows that begin at a cache line, so that each takes two lines, not three."""
+    """Allocate zeroed rows that start on a cache line, so that each row spans two cache lines instead of three."""
     raw = np.zeros((rows * RECORD_WORDS + _CACHE_LINE_BYTES // 8,), np.uint64)
     first = (-raw.ctypes.data % _CACHE_LINE_BYTES) // 8
     return raw[first : first + rows * RECORD_WORDS].reshape(rows, RECORD_WORDS)
@@ -212,12 +231,12 @@ def _grown(words: npt.NDArray[_Word], count: int) -> npt.NDArray[_Word]:
 
 
 _NO_OTHER_GROUP: Final = np.uint64(0xFFFF_FFFF)
-"""The most that word 14 of a reservation is where no other group has a part in it."""
+"""The largest value of word 14 in a local reservation. Cross-group reservations also use the upper 32 bits."""
 _NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
 
 
 class BookScalars(NamedTuple):
-    """What there is to save beside the rows and the settings."""
+    """The counters of the ledger state that storage saves in addition to the rows and the settings."""
 
     account_count: int
     last_timestamp_ns: int
@@ -226,7 +245,7 @@ class BookScalars(NamedTuple):
 
 
 class Book:
-    """One group's accounts and open reservations. See the module's docstring."""
+    """The in-memory accounts, open reservations, open transactions and settings of one group."""
 
     def __init__(
         self,
@@ -238,33 +257,37 @@ class Book:
         expiries_per_record_max: int = EXPIRIES_PER_RECORD_MAX,
         becomes: tuple[int, ...] = (),
     ) -> None:
-        """Make an empty book of `group`, with room for so many rows; it knows no ledger until settings are applied.
+        """Create the empty state of `group`, with the given row capacities. It has no ledgers until settings are
+        applied.
 
-        becomes: groups whose book this copy of another one's is in turn, from their cuts on
-        (`engine.core.reshard_history`)."""
+        `becomes` is set while a new group copies its source group's journal. It lists the groups whose identity this
+        state takes at successive cutovers (`engine.core.reshard_history`).
+        """
         self.group, self.becomes, self._logged_by = group, becomes, group
-        self.relaid: Relaid | None = None  # how old rows are to be read, where groups have given accounts away
-        self._elsewhere: tuple[Relaid, int] | None = None  # how many accounts; for another `relaid` it says nothing
+        # Set after a cutover, to map old journal rows to the groups that own their accounts now.
+        self.relaid: Relaid | None = None
+        # The cached number of accounts that belong to other groups, valid only for the same `reshard_view`.
+        self._elsewhere: tuple[Relaid, int] | None = None
         self.settings: Settings | None = None
         self._noted: tuple[int, ...] = ()
-        """Where in the journal each cut was learned of."""
+        """The journal position at which this group logged each cutover."""
         self.places: tuple[KeptPlace, ...] = ()
-        """Of the named subscriptions, by name."""
+        """The cursors of the named subscriptions, sorted by name."""
         self.awaited: Awaited | None = None
-        """The accounts that are about to go to a new group."""
+        """The cutover that this group is waiting for, if any."""
         self.day_ends: DayEnds | None = None
         self.zones: LimitZones = ()
-        """The time zones of limits that count calendar days."""
+        """The time zones in which velocity limits count calendar days."""
         self._today = range(0)
-        """Times for which the counters say when day and month end."""
+        """The range of times for which the day and month ends in the counters are valid."""
         self.expiries_per_record_max = expiries_per_record_max
         counters = np.zeros(COUNTERS, np.uint64)
         counters[GROUP], counters[PLACEMENT_HASH] = group, FIRST_HASH
         self.tables = empty_tables(accounts, reservations, chains, counters)
 
     def has_slots_of(self, group: int) -> bool:
-        """Whether a group has accounts, by the settings."""
-        return self.settings is not None and any(one.group == group for one in self.settings.slots)
+        """Return whether the settings assign any slots to a group."""
+        return self.settings is not None and any(slot_range.group == group for slot_range in self.settings.slots)
 
     @classmethod
     def restore(
@@ -279,48 +302,59 @@ class Book:
         noted: tuple[int, ...] = (),
         allowances: Words = _NO_ROWS,
     ) -> "Book":
-        """Build a book from what was saved: account rows in chunks of any length, in row order; rows of reservations
-        and of chains, of which free ones are skipped. Nothing is dirty afterwards. Raises `EngineStopped(DATA_DAMAGED)`
-        if rows lack. noted: of the cuts in the settings (`engine.core.reshard_history.noting_cuts`)."""
-        opened, chains = reservation_rows[reservation_rows[:, 15] != 0], chain_rows[chain_rows[:, 15] != 0]
-        rooms = capacity_for(scalars.account_count), capacity_for(len(opened)), capacity_for(len(chains))
-        book = cls(group, accounts=rooms[0], reservations=rooms[1], chains=rooms[2], becomes=becomes)
-        filled = 0
+        """Rebuild the ledger state from a checkpoint. No chunk is dirty afterwards.
+
+        `account_chunks` yields the account rows in order, in chunks of any length. Free rows in `reservation_rows` and
+        `transaction_rows` are skipped. `cutover_positions` holds the journal position at which the group logged each
+        cutover. Raises `EngineStopped(DATA_DAMAGED)` if the number of account rows differs from `scalars`.
+        """
+        open_rows, transactions = reservation_rows[reservation_rows[:, 15] != 0], chain_rows[chain_rows[:, 15] != 0]
+        capacities = capacity_for(scalars.account_count), capacity_for(len(open_rows)), capacity_for(len(transactions))
+        ledger_state = cls(
+            group, accounts=capacities[0], reservations=capacities[1], chains=capacities[2], becomes=becomes
+        )
+        account_count = 0
         for chunk in account_chunks:
-            require(filled + len(chunk) <= scalars.account_count, ExitCode.DATA_DAMAGED, _ROWS_DIFFER)
-            book.tables.accounts[filled : filled + len(chunk)] = chunk
-            filled += len(chunk)
-        require(filled == scalars.account_count, ExitCode.DATA_DAMAGED, _ROWS_DIFFER)
-        book.tables.reservations[: len(opened)] = opened
-        book.tables.chains[: len(chains)] = chains
-        book.ensure_allowance_room(len(allowances))
-        book.tables.allowances[: len(allowances)] = allowances
-        book.tables.counters[ALLOWANCE_COUNT] = len(allowances)
-        counters = book.tables.counters
-        counters[ACCOUNT_COUNT], counters[RESERVATION_COUNT], counters[RESERVATION_HIGH] = filled, *(2 * [len(opened)])
-        counters[CHAIN_COUNT], counters[CHAIN_HIGH] = len(chains), len(chains)
+            require(account_count + len(chunk) <= scalars.account_count, ExitCode.DATA_DAMAGED, _ROWS_DIFFER)
+            ledger_state.tables.accounts[account_count : account_count + len(chunk)] = chunk
+            account_count += len(chunk)
+        require(account_count == scalars.account_count, ExitCode.DATA_DAMAGED, _ROWS_DIFFER)
+        ledger_state.tables.reservations[: len(open_rows)] = open_rows
+        ledger_state.tables.chains[: len(transactions)] = transactions
+        ledger_state.ensure_allowance_room(len(allowances))
+        ledger_state.tables.allowances[: len(allowances)] = allowances
+        ledger_state.tables.counters[ALLOWANCE_COUNT] = len(allowances)
+        counters = ledger_state.tables.counters
+        counters[ACCOUNT_COUNT], counters[RESERVATION_COUNT], counters[RESERVATION_HIGH] = (
+            account_count,
+            *(2 * [len(open_rows)]),
+        )
+        counters[CHAIN_COUNT], counters[CHAIN_HIGH] = len(transactions), len(transactions)
         counters[LAST_TIMESTAMP], counters[NEXT_POSITION] = scalars.last_timestamp_ns, scalars.next_position
         if settings is not None:
-            book._noted = noted
-            book.adopt_settings(settings)
-        index_all(book.tables)
-        fill_deadlines(book.tables, len(opened))
-        fill_in_doubt(book.tables)
-        return book
+            ledger_state._noted = noted
+            ledger_state.adopt_settings(settings)
+        index_all(ledger_state.tables)
+        fill_deadlines(ledger_state.tables, len(open_rows))
+        fill_in_doubt(ledger_state.tables)
+        return ledger_state
 
     @property
     def account_count(self) -> int:
-        """Accounts, which are the rows 0..account_count-1; none is ever removed."""
+        """The number of accounts. They occupy rows 0 to account_count - 1, because accounts are never removed."""
         return int(self.tables.counters[ACCOUNT_COUNT])
 
     @property
     def open_reservation_count(self) -> int:
-        """Open reservations."""
+        """The number of open reservations."""
         return int(self.tables.counters[RESERVATION_COUNT])
 
     @property
     def last_timestamp_ns(self) -> int:
-        """The group's time: the timestamp of the last journal row, or of a later log record without any; 0 at first."""
+        """The group's time: the timestamp of the last journal row, or of a later log record without rows.
+
+        Initially 0.
+        """
         return int(self.tables.counters[LAST_TIMESTAMP])
 
     @property
@@ -330,25 +364,25 @@ class Book:
 
     @property
     def hash_seed(self) -> int:
-        """The seed of every hash of ids, from the settings."""
+        """The seed for hashing ids, taken from the settings."""
         return int(self.tables.counters[HASH_SEED])
 
     @property
     def placement_hash(self) -> int:
-        """Which hash gives an account its slot, from the settings; 0 if this group has them all."""
+        """The version of the hash that assigns accounts to slots, or 0 if this group owns all slots."""
         return int(self.tables.counters[PLACEMENT_HASH])
 
     def scalars(self) -> BookScalars:
-        """Return what to save in the transaction of every applied record, and beside every checkpoint."""
+        """Return the counters that storage saves with every applied record and every checkpoint."""
         return BookScalars(self.account_count, self.last_timestamp_ns, self.next_position, self.allowance_count)
 
     @property
     def allowance_count(self) -> int:
-        """Rows of `tables.allowances`: two for each account that ever had limits over time."""
+        """The number of velocity limit rows: two for each account that has ever had a velocity limit."""
         return int(self.tables.counters[ALLOWANCE_COUNT])
 
     def allowance_rows(self) -> Words:
-        """Return a view, shape (allowance_count, 16), valid until the next record is applied."""
+        """Return a view of the velocity limit rows, shape (n, 16). It is valid until the next record is applied."""
         return self.tables.allowances[: self.allowance_count]
 
     @property
@@ -356,13 +390,16 @@ class Book:
         return Days() if self.settings is None else self.settings.days, self.day_ends
 
     def periods_at(self, time_ns: int, zone: int = 0) -> tuple[int, int]:
-        """Return the last nanosecond of the day and of the month at a time: in a zone, or by the business calendar."""
+        """Return the last nanosecond of the day and of the month that contain `time_ns`.
+
+        Zone 0 is the business calendar.
+        """
         if 0 < zone <= len(self.zones):
             return calendar_periods_at(self.zones[zone - 1], time_ns)
         return periods_at(*self._calendar, time_ns)
 
     def set_time(self, time_ns: int) -> None:
-        """Tell the kernel when it is, for allowances: one time for all rows of a record."""
+        """Set the time that the kernel uses for velocity limits. All rows of a log record share this time."""
         counters = self.tables.counters
         counters[NOW] = time_ns
         if time_ns not in self._today:
@@ -373,12 +410,16 @@ class Book:
             self._today = range(time_ns, min(day_until_ns for day_until_ns, _ in ends) + 1)
 
     def adopt_zone(self, change: LimitZone) -> None:
-        """Add or update a time zone. Days and months that have begun keep their ends."""
+        """Add or update a time zone. Days and months that have already started keep their end times."""
         self.zones, self._today = with_zone(self.zones, change), range(0)
 
     def follow_calendar(self, time_ns: int) -> None:
-        """Let days and months end by a calendar that was just changed: what counts in them stays. Each month remains
-        the month that it was, and no day outlasts it. A day that was over goes on if it began in what is today now."""
+        """Move the ends of the current velocity limit periods to match a changed business calendar, keeping their
+        usage.
+
+        Each month stays the same calendar month, and no day ends after its month. A day that had ended is reopened if
+        it started within the current business day of the new calendar.
+        """
         self._today = range(0)
         if self.allowance_count:
             accounts = self.account_rows()
@@ -386,11 +427,15 @@ class Book:
             by_business_days = np.ones(self.allowance_count, np.bool_)
             by_business_days[allowances_of(accounts[has_zone])] = False
             rows = self.allowance_rows()[by_business_days]
-            before, which = np.unique(rows[:, MONTH + UNTIL], return_inverse=True)
-            months = [month_ends(*self._calendar, until_ns) for until_ns in before.tolist()]
-            rows[:, MONTH + UNTIL] = np.array(months, np.uint64)[which]
-            today = (rows[:, DAY + UNTIL] >= time_ns) | (rows[:, DAY + SINCE] >= day_begins(*self._calendar, time_ns))
-            rows[today, DAY + UNTIL] = np.minimum(rows[today, MONTH + UNTIL], np.uint64(self.periods_at(time_ns)[0]))
+            old_month_ends, month_indices = np.unique(rows[:, MONTH + UNTIL], return_inverse=True)
+            months = [month_ends(*self._calendar, until_ns) for until_ns in old_month_ends.tolist()]
+            rows[:, MONTH + UNTIL] = np.array(months, np.uint64)[month_indices]
+            is_current_day = (rows[:, DAY + UNTIL] >= time_ns) | (
+                rows[:, DAY + SINCE] >= day_begins(*self._calendar, time_ns)
+            )
+            rows[is_current_day, DAY + UNTIL] = np.minimum(
+                rows[is_current_day, MONTH + UNTIL], np.uint64(self.periods_at(time_ns)[0])
+            )
             self.allowance_rows()[by_business_days] = rows
             self.tables.dirty_accounts[:] = 1
 
@@ -399,169 +444,202 @@ class Book:
         return self.tables.accounts[: self.account_count]
 
     def account_chunk(self, chunk: int) -> Words:
-        """Return a view of the account rows of one chunk, at most `CHUNK_ROWS`."""
+        """Return a view of the account rows in one chunk, which holds at most `CHUNK_ROWS` rows."""
         return self.account_rows()[chunk * CHUNK_ROWS : (chunk + 1) * CHUNK_ROWS]
 
     def dirty_account_chunks(self) -> list[int]:
-        """Return the chunks whose account rows changed since `clear_dirty`, ascending: none of those that have no
-        account, though one was there for a moment, or a cut has changed them all."""
+        """Return the numbers of the account chunks that changed since `clear_dirty`, in ascending order.
+
+        Chunks without accounts are omitted, although a rolled-back account or a cutover may have marked them.
+        """
         chunks = -(-self.account_count // CHUNK_ROWS)
         return [int(chunk) for chunk in np.flatnonzero(self.tables.dirty_accounts[:chunks])]
 
     def clear_dirty(self) -> None:
-        """Note that everything is saved."""
+        """Mark all chunks as saved."""
         self.tables.dirty_accounts[:] = 0
         self.tables.dirty_reservations[:] = 0
 
     def find_accounts(self, ids: Words) -> npt.NDArray[np.int64]:
-        """Return the row of each account, shape (n,), for ids of shape (n, 2); -1 where there is none."""
+        """Return the row of each account id, or -1 if it has none. `ids` has shape (n, 2), and the result (n,)."""
         return self._find(self.tables.account_slots, self.tables.accounts, ids)
 
     def place_accounts(self, ids: Words) -> npt.NDArray[np.int64]:
-        """As `find_accounts`, by the slot map: -2 where the account's slot belongs to another group."""
-        found = np.empty(len(ids), np.int64)
-        find_accounts_here(self.tables, np.array(ids, np.uint64, order="C"), found)
-        return found
+        """Return the row of each account id, -1 if the account is unknown, or -2 if it belongs to another group."""
+        rows = np.empty(len(ids), np.int64)
+        find_accounts_here(self.tables, np.array(ids, np.uint64, order="C"), rows)
+        return rows
 
     def slots_of(self, ids: Words) -> npt.NDArray[np.uint16]:
-        """Return the slots of accounts, ids of shape (n, 2)."""
-        placed_by = 0 if self.settings is None else self.settings.placement_hash
-        return slots_of(np.ascontiguousarray(ids), 0, self.hash_seed, placed_by)
+        """Return the slot of each account id. `ids` has shape (n, 2)."""
+        hash_version = 0 if self.settings is None else self.settings.placement_hash
+        return slots_of(np.ascontiguousarray(ids), 0, self.hash_seed, hash_version)
 
     def rows_here(self) -> npt.NDArray[np.int64]:
-        """Return the rows of accounts that count here: none that went to another group, or never came to a new one."""
+        """Return the rows of the accounts that this group owns, omitting those that a cutover left with another
+        group.
+        """
         rows = self.account_rows()
         if self.relaid is None:
             return np.arange(len(rows))
         return np.flatnonzero((self.place_accounts(rows[:, :2]) != ELSEWHERE) | (rows[:, 0] == ENGINES_OWN))
 
     def account(self, account_id: bytes) -> npt.NDArray[np.void] | None:
-        """Return a copy of one account as the structured dtype `ACCOUNT`, shape (1,); None if there is none."""
+        """Return a copy of one account as an `ACCOUNT_DTYPE` array of shape (1,), or None if the account is unknown."""
         row = int(self.find_accounts(np.frombuffer(account_id, "<u8").reshape(1, 2))[0])
         return None if row < 0 else self.tables.accounts[row].copy().view(ACCOUNT)
 
     def open_reservations(self) -> Words:
-        """Return a copy, shape (n, 16), of the open reservations' rows, in table order (see the module's docstring)."""
+        """Return a copy of the open reservations' rows, shape (n, 16), in table order.
+
+        The module docstring has the layout.
+        """
         rows = self.tables.reservations[: int(self.tables.counters[RESERVATION_HIGH])]
-        opened: Words = rows[rows[:, 15] != 0]
-        return opened
+        open_rows: Words = rows[rows[:, 15] != 0]
+        return open_rows
 
     def find_reservations(self, ids: Words) -> npt.NDArray[np.int64]:
-        """Return the row of each open reservation in `tables.reservations`, for ids of shape (n, 2); -1 if none."""
+        """Return the row in `tables.reservations` of each id, shape (n, 2), or -1 if it is not an open reservation."""
         return self._find(self.tables.reservation_slots, self.tables.reservations, ids)
 
     def own_holds(self, ids: Words) -> npt.NDArray[np.int64]:
-        """As `find_reservations`, but only those that are this group's alone."""
+        """Return the row of each open reservation that involves only this group, and -1 for all other ids."""
         rows = self.find_reservations(ids)
-        which = np.flatnonzero(rows >= 0)
-        rows[which[self.tables.reservations[rows[which], LEDGER] > _NO_OTHER_GROUP]] = -1
+        open_indices = np.flatnonzero(rows >= 0)
+        rows[open_indices[self.tables.reservations[rows[open_indices], LEDGER] > _NO_OTHER_GROUP]] = -1
         return rows
 
     @property
     def open_chain_count(self) -> int:
-        """Open chains: secured here, waiting for their coordinator's decision."""
+        """The number of cross-group transactions that are prepared here and await their coordinator's decision."""
         return int(self.tables.counters[CHAIN_COUNT])
 
     def open_chains(self) -> Words:
-        """Return a copy, shape (n, 16), of the open chains' rows, in table order (see the module's docstring)."""
+        """Return a copy of the open transactions' rows, shape (n, 16), in table order.
+
+        The module docstring has the layout.
+        """
         rows = self.tables.chains[: int(self.tables.counters[CHAIN_HIGH])]
-        opened: Words = rows[rows[:, 15] != 0]
-        return opened
+        open_rows: Words = rows[rows[:, 15] != 0]
+        return open_rows
 
     def find_chains(self, ids: Words) -> npt.NDArray[np.int64]:
-        """Return the row of each open chain in `tables.chains`, for chain ids of shape (n, 2); -1 if none."""
+        """Return the row in `tables.transactions` of each id, shape (n, 2), or -1 if it is not an open transaction."""
         return self._find(self.tables.chain_slots, self.tables.chains, ids)
 
     def _find(self, slots: U64Array, rows: Words, ids: Words) -> npt.NDArray[np.int64]:
-        found = np.empty(len(ids), np.int64)
-        find_rows(slots, rows, np.array(ids, np.uint64, order="C"), self.tables.counters[HASH_SEED], found)
-        return found
+        row_numbers = np.empty(len(ids), np.int64)
+        find_rows(slots, rows, np.array(ids, np.uint64, order="C"), self.tables.counters[HASH_SEED], row_numbers)
+        return row_numbers
 
     def next_deadline_ns(self) -> int | None:
-        """Return a lower bound of the next expiry, None if nothing expires: a leader without traffic waits until then,
-        and proposes an empty record once this is past."""
+        """Return a lower bound on the time of the next expiry, or None if no reservation has a deadline.
+
+        An idle leader proposes an empty log record after this time, so that the reservation expires.
+        """
         if not self.tables.counters[DEADLINE_COUNT]:
             return None
         return int(self.tables.deadlines[0, 0])
 
     def has_far_due(self, time_ns: int) -> bool:
-        """Whether a hold that another group ends may be past its deadline by then."""
+        """Return whether a reservation that another group coordinates may be past its deadline at `time_ns`."""
         return bool(self.tables.counters[FAR_DEADLINE_COUNT] and self.tables.far_deadlines[0, 0] <= time_ns)
 
     def has_many_due(self, time_ns: int) -> bool:
-        """Whether more reservations are to end by then than one record ends; those that ended early may count, too."""
-        tables = self.tables  # once: the apply thread replaces it as a whole when tables grow
+        """Return whether more reservations are due at `time_ns` than one log record can expire.
+
+        The count may include reservations that ended early.
+        """
+        tables = self.tables  # Read once, because the apply thread replaces the tuple when a table grows.
         due = tables.deadlines[: int(tables.counters[DEADLINE_COUNT]), 0] <= np.uint64(time_ns)
         return int(np.count_nonzero(due)) > self.expiries_per_record_max
 
     def adopt_settings(self, settings: Settings) -> None:
-        """Take over checked settings: ledgers, slot map, seed. (`apply_settings` is the logged way.)"""
+        """Put validated settings into effect without writing a journal row.
+
+        `apply_settings` applies logged settings.
+        """
         self._today = range(0)
         owners = np.array(group_of_slots(settings), np.int64)
         ledgers = np.array(sorted(ledger.ledger for ledger in settings.ledgers), np.uint64)
         reseeded = settings.hash_seed != self.hash_seed
-        is_cut_since = self.settings is None or self.settings.cuts != settings.cuts
+        has_new_cutover = self.settings is None or self.settings.cuts != settings.cuts
         self.settings = settings
         self._noted = noting_cuts(self._noted, settings, settings.changes[-1] if settings.changes else 0)
         self.tables = self.tables._replace(slot_is_ours=owners == self.group, ledgers=ledgers)
         self.tables.counters[HASH_SEED] = settings.hash_seed
         self.tables.counters[CLOSED_THROUGH : CLOSED_THROUGH + 2] = settings.days.last.bounds
         self.tables.counters[PLACEMENT_HASH] = 0 if (owners == self.group).all() else settings.placement_hash
-        # Behind the slots: whoever reads old rows on another thread looks afterwards whether the account is still here.
-        if is_cut_since or (self.relaid is not None and self.relaid.eras[-1].group != self.group):
+        # This must follow the update of the slots, because a thread that reads old rows checks afterwards whether the
+        # account is still in this group.
+        if has_new_cutover or (self.relaid is not None and self.relaid.eras[-1].group != self.group):
             self.relaid = Relaid(settings, self.group, self._noted) if settings.cuts else None
-        self._logged_by = self.group  # last: see `group_at`
+        self._logged_by = self.group  # This must be assigned last, because `group_at` reads it first.
         if reseeded:
             index_all(self.tables)
 
     @property
     def accounts_here(self) -> int:
-        """How many accounts count here (`rows_here`); any thread may ask."""
-        relaid, counted = self.relaid, self._elsewhere
-        if relaid is None:
+        """The number of accounts that this group owns (`local_account_rows`). Any thread may read it."""
+        reshard_view, cached = self.relaid, self._elsewhere
+        if reshard_view is None:
             return self.account_count
-        if counted is None or counted[0] is not relaid:
-            count = self.account_count  # others may be made meanwhile, which are all here
-            counted = self._elsewhere = relaid, count - int(np.searchsorted(self.rows_here(), count))
-        return self.account_count - counted[1]
+        if cached is None or cached[0] is not reshard_view:
+            count = self.account_count  # Accounts that are created during the scan all belong to this group.
+            cached = self._elsewhere = reshard_view, count - int(np.searchsorted(self.rows_here(), count))
+        return self.account_count - cached[1]
 
     @property
     def has_counted(self) -> bool:
-        """Whether `accounts_here` is known: after a cut all accounts are looked at once, for a second or more."""
+        """Whether `local_account_count` is cached.
+
+        After a cutover, the first read scans all accounts and can take seconds.
+        """
         return self.relaid is None or (self._elsewhere is not None and self._elsewhere[0] is self.relaid)
 
     @property
     def is_copied(self) -> bool:
-        """Whether this is still another group's book (`becomes`)."""
-        return bool(self.becomes) or self._logged_by != self.group  # while the cut is made: see `group_at`
+        """Whether this state is still a copy of a source group's state, because its cutover has not been applied."""
+        # The second condition holds while the cutover is being applied. See `group_at`.
+        return bool(self.becomes) or self._logged_by != self.group
 
     def tells(self, position: int) -> bool:
-        """Whether the journal row at a position is this group's own to tell of, not a copy of what another tells."""
+        """Return whether the journal row at `position` came from this group's own log, and not from its source
+        group.
+        """
         return not self.becomes and self.group_at(position) == self.group
 
     @property
     def first_own_position(self) -> int:
-        """Where in the journal the rows of this group's own begin: behind the cut that gave a new one its accounts."""
+        """The position of the first journal row from this group's own log.
+
+        For a new group, that row follows its cutover.
+        """
         return 0 if self.relaid is None or len(self.relaid.eras) == 1 else self.relaid.eras[-2].end + 1
 
     def group_at(self, position: int) -> int:
-        """Return the group from whose log the journal row at a position comes: another one before a new group's cut.
+        """Return the group whose log produced the journal row at `position`. Before a new group's cutover, that is its
+        source.
 
-        Also asked by threads that read the journal while a cut is made: the book is the new group's by then, and only
-        the settings behind it say since when.
+        Other threads may call this while a cutover is being applied. At that time `group` has already changed, but the
+        settings do not yet record the cutover's position.
         """
-        logged_by, relaid = self._logged_by, self.relaid  # in this order
-        return logged_by if relaid is None else relaid.group_at(position)
+        # The order of these reads matters, because `adopt_settings` writes them in the opposite order.
+        log_group, reshard_view = self._logged_by, self.relaid
+        return log_group if reshard_view is None else reshard_view.group_at(position)
 
     def become(self, group: int, becomes: tuple[int, ...]) -> None:
-        """Let this book be another group's, which has become no other yet."""
+        """Assign this state to another group.
+
+        `becomes` lists the groups that it will be assigned to at later cutovers.
+        """
         self.group, self.becomes = group, becomes
         self.tables.counters[GROUP] = group
         if self.settings is None:
             self._logged_by = group
 
     def add_account(self, words: npt.NDArray[np.uint64], digest: int) -> int:
-        """Append an account, shape (16,), that there is none of yet; digest: the hash of its id. Return its row."""
+        """Append the row, shape (16,), of an account that does not exist yet, and return its row number."""
         self.ensure_room(1, 0)
         row, slots = self.account_count, self.tables.account_slots
         self.tables.accounts[row] = words
@@ -573,7 +651,7 @@ class Book:
         return row
 
     def replace_reservations(self, rows: Words) -> None:
-        """Have these open reservations, shape (n, 16), no more of them than there were."""
+        """Replace all open reservations with `rows`, shape (n, 16), which must not outnumber the current ones."""
         tables, count = self.tables, len(rows)
         tables.reservations[:count] = rows
         tables.reservations[count : int(tables.counters[RESERVATION_HIGH]), 15] = 0
@@ -585,8 +663,10 @@ class Book:
         tables.dirty_reservations[:] = 1
 
     def ensure_room(self, accounts: int, reservations: int, chains: int = 0) -> None:
-        """Make room for so many more accounts, reservations and open chains; tables grow between batches, never within
-        one."""
+        """Grow the tables to fit this many more accounts, reservations and open transactions.
+
+        Call this before each batch, because the kernel cannot grow a table.
+        """
         if accounts:
             self._ensure_account_room(accounts)
         if reservations:
@@ -595,7 +675,7 @@ class Book:
             self._ensure_chain_room(chains)
 
     def ensure_allowance_room(self, allowances: int) -> None:
-        """As `ensure_room`."""
+        """Grow the velocity limit table to fit this many more rows."""
         rows = self.allowance_count + allowances
         if rows > len(self.tables.allowances):
             self.tables = self.tables._replace(allowances=_grown_rows(self.tables.allowances, capacity_for(rows)))
@@ -608,7 +688,8 @@ class Book:
 
     def _ensure_chain_room(self, chains: int) -> None:
         counters = self.tables.counters
-        if not counters[CHAIN_COUNT]:  # begin anew: who looks for what is open goes through all rows that were in use
+        # Reset the empty table, because scans for open transactions visit every row that was ever used.
+        if not counters[CHAIN_COUNT]:
             counters[CHAIN_HIGH] = counters[CHAIN_FREE_COUNT] = 0
         rows = int(counters[CHAIN_HIGH]) + max(0, chains - int(counters[CHAIN_FREE_COUNT]))
         require(rows <= OPEN_CHAINS_MAX, ExitCode.APPLY_FAILED, _TOO_MANY.format("open chains", OPEN_CHAINS_MAX))
@@ -616,28 +697,31 @@ class Book:
             self.tables = with_chains(self.tables, rows)
 
     def _ensure_reservation_room(self, reservations: int) -> None:
-        counters, most = self.tables.counters, OPEN_RESERVATIONS_MAX
+        counters, count_max = self.tables.counters, OPEN_RESERVATIONS_MAX
         rows = int(counters[RESERVATION_HIGH]) + max(0, reservations - int(counters[FREE_COUNT]))
-        require(rows <= most, ExitCode.APPLY_FAILED, _TOO_MANY.format("open reservations", most))
+        require(rows <= count_max, ExitCode.APPLY_FAILED, _TOO_MANY.format("open reservations", count_max))
         if rows > len(self.tables.reservations):
             self.tables = with_reservations(self.tables, rows)
-        most = max(int(counters[DEADLINE_COUNT]), int(counters[FAR_DEADLINE_COUNT]))
-        if most + reservations > len(self.tables.deadlines):  # anew, as what was short may have left many for one
+        count_max = max(int(counters[DEADLINE_COUNT]), int(counters[FAR_DEADLINE_COUNT]))
+        # Rebuild the heaps, because rolled-back transfers may have left many stale entries.
+        if count_max + reservations > len(self.tables.deadlines):
             fill_deadlines(self.tables, int(counters[RESERVATION_HIGH]))
 
 
-_ROWS_DIFFER: Final = "the saved accounts are not as many as the checkpoint says: restore or replace this replica"
+_ROWS_DIFFER: Final = (
+    "the number of saved accounts differs from the checkpoint's count: restore or replace this replica"
+)
 _TOO_MANY: Final = "a group holds no more than {1} {0}: spread them over more groups"
 
 
 def allowances_of(accounts: Words) -> npt.NDArray[np.int64]:
-    """Return the rows of the allowances of accounts, shape (n, 16): two for each that has any, in their order."""
-    words = accounts[:, 14]
-    pairs = (words[words & np.uint64(sum(COUNTED) << 16) != 0] >> np.uint64(32)).astype(np.int64)
+    """Return the velocity limit row numbers of accounts, shape (n, 16): two for each account that has any, in order."""
+    flag_words = accounts[:, 14]
+    pairs = (flag_words[flag_words & np.uint64(sum(COUNTED) << 16) != 0] >> np.uint64(32)).astype(np.int64)
     return np.stack((2 * pairs - 2, 2 * pairs - 1), axis=1).reshape(-1)
 
 
 def iterate_accounts(book: Book) -> Iterator[npt.NDArray[np.void]]:
-    """Yield the accounts chunk by chunk, as the structured dtype `ACCOUNT`: views, valid until the next record."""
+    """Yield the accounts in chunks, as `ACCOUNT_DTYPE` views that are valid until the next record is applied."""
     for first in range(0, book.account_count, CHUNK_ROWS):
         yield book.account_rows()[first : first + CHUNK_ROWS].reshape(-1).view(ACCOUNT)

@@ -1,4 +1,4 @@
-"""The time zones in which limits count calendar days and months.
+"""The time zones in which velocity limits count calendar days and months.
 
 Applying a log record must not depend on a host's time zone database. The leader therefore logs when a zone's days end
 (`LimitZone`) before it logs an account command that refers to the zone. A zone's number is its position in the group's
@@ -48,8 +48,10 @@ def with_zone(zones: LimitZones, change: LimitZone) -> LimitZones:
     if number > ZONES_MAX:
         return zones
     default = number if change.is_default else default_zone(zones)
-    listed = (*zones[: number - 1], change, *zones[number:])
-    return tuple(msgspec.structs.replace(zone, is_default=own == default) for own, zone in enumerate(listed, 1))
+    updated_zones = (*zones[: number - 1], change, *zones[number:])
+    return tuple(
+        msgspec.structs.replace(zone, is_default=position == default) for position, zone in enumerate(updated_zones, 1)
+    )
 
 
 def calendar_periods_at(zone: LimitZone, time_ns: int) -> tuple[int, int]:

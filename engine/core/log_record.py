@@ -1,40 +1,43 @@
-"""A log record: what Raft replicates, one batch with its header. Format version 7 (docs/internals.md has all formats).
+"""The binary format of a log record, which is the batch of rows that Raft replicates as one entry.
 
 Layout, little-endian::
 
-    header   64 bytes   see `HEADER`
-    callers  24 bytes each: who asked, for which run of rows, when first seen, which attempt, whether kept in order
-    names    the callers' identities, UTF-8, concatenated in caller order
+    header   64 bytes; see `HEADER`
+    callers  24 bytes each; see `CALLER`
+    names    the callers' identities in UTF-8, concatenated in caller order
     padding  zeros up to a multiple of 8, so that the rows are aligned
     rows     count x 128 bytes (`engine.core.records`)
-    extra    SETTINGS: msgpack of `engine.core.settings.Settings`; STEPS: what to do with the rows (`step_record`);
-             CHANGE: msgpack of a change of the settings (`engine.core.settings_change`); TEXTS: what references
-             stand for (`engine.core.texts`)
+    extra    a payload that depends on the `RecordKind`
 
-The caller table holds what the history of a transfer tells, and nothing else could: who asked, when the request was
-first seen by the leader, how often it was retried. The checksum covers everything behind it.
+The payload is msgpack for SETTINGS (`engine.core.settings`) and CHANGE (`engine.core.settings_change`).
+`engine.core.cross_group.step_record` defines it for STEPS, and `engine.core.texts` for TEXTS.
 
-The last 16 bytes of the header take along what leaves no rows: how many transfers the leader has answered from the
-record since the record before (`Duplicates`). No rule looks at them; engines that do not know them leave them zero.
+The caller table is the only source for these parts of a transfer's history: the caller, the time at which the leader
+first saw the request, and the attempt number. The checksum covers all bytes after it.
 
-The version also says by which rules the record is judged, on whatever engine and however late:
+The last 16 bytes of the header count the retries that the leader answered with a stored outcome since the previous
+record (`DuplicateCount`), because retries write no rows. No rule reads them, and older engines leave them zero.
 
-1. As of the first engines.
-2. An amount of zero passes every limit. A REVERSE takes all that is left. Groups tell the refusals that one group
-   would, and secure as much as they can of a transfer that only another one can measure. A limit that fails only for
-   what other groups may still give back is in doubt: nothing is stored (`engine.core.kernel.in_doubt`). No transit
-   account is full. A record that stores no row moves the group's time, and what another group decided to hold is booked
-   at its time.
-3. A chain between groups secures what it needs after each of its legs, not only in the end, and counts on what it frees
-   of holds (`engine.core.kernel.prepare`).
-4. As 3, of just those records in which a command names limits over time: earlier engines stop at them, and would
-   otherwise let pass what others refuse (`engine.core.velocity_limits`).
-5. Of just those records with a *measured* step: a RESERVE secures the amount beside it, also on the credit side of a
-   transfer that balances that side, and a bucket keeps what others owe (`engine.core.cross_group.step_record`).
-6. Of just those records in which a caller's run is *kept in order*: what depends on a unit in doubt before it in that
-   run is in doubt, too (`engine.core.kernel.in_doubt`).
-7. Only of records that judge a LIMIT_EXEMPT transfer, because earlier engines would check and count it. The rules need
-   not test the version, because earlier leaders refuse the flag and never log it (`engine.core.velocity_limits`).
+The format version also selects the rules, so that a record has the same outcomes on every later engine:
+
+1. The original rules.
+2. An amount of zero passes every limit. A REVERSE can reverse the whole remaining amount. A cross-group transaction
+   gets the refusal that a single group would give. A group prepares as much as it can of a transfer whose amount
+   another group determines. A limit that fails only because of undecided cross-group amounts puts the transfer in
+   doubt, and nothing is stored (`engine.core.kernel.in_doubt`). Transit accounts never overflow. A record without rows
+   advances the group's time. A reservation that another group decided is booked at that group's time.
+3. A cross-group transaction prepares each account's peak need over all legs, not only its final need. Later legs may
+   spend what earlier legs return from reservations (`engine.core.kernel.prepare`).
+4. The rules of version 3, used only for records that set velocity limits. Older engines stop at such a record, because
+   they would accept transfers that newer engines refuse (`engine.core.velocity_limits`).
+5. Used only for records with a *measured* step, whose amount the router determined. A RESERVE step prepares that
+   amount, even on the credit side of a BALANCING_CREDIT transfer. A bucket keeps enough to cover the deficits of other
+   buckets (`engine.core.cross_group.step_record`).
+6. Used only for records in which a caller's rows must stay in order. A transfer that depends on an earlier in-doubt
+   transfer of that caller is also in doubt (`engine.core.kernel.in_doubt`).
+7. Used only for records that validate a LIMIT_EXEMPT transfer, because earlier engines would check and count it. The
+   rules need not test the version, because earlier leaders refuse the flag and never log it
+   (`engine.core.velocity_limits`).
 """
 
 import struct
@@ -53,21 +56,29 @@ RULES_3: Final = 3
 RULES_5: Final = 5
 RULES_6: Final = 6
 RULES_7: Final = 7
-"""The versions from which on records are judged by other rules: see above."""
+"""The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
 READS: Final = range(1, RULES_7 + 1)
-"""Versions that this engine reads."""
+"""The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")
-"""checksum (xxh3-64 of all that follows it), format version, kind, rows, leader's timestamp ns, callers, names bytes,
-padding bytes, extra bytes, term (0 until consensus knows it), duplicates: 64 in all."""
+"""The 64-byte header of a log record.
+
+Its fields are the xxh3-64 checksum of all later bytes, the format version, the kind, the row count, the leader's
+timestamp (ns), the caller count, the sizes of names, padding and extra, the term (0 until Raft knows it) and the
+duplicate count.
+"""
 HEADER_BYTES: Final = 64
 DUPLICATES: Final = struct.Struct("<QII")
-"""since when ns, how many, 1: they are counted."""
+"""The header's duplicate field: the time of the first duplicate (ns), the count, and 1 if the leader counts them."""
 _DUPLICATES_AT: Final = HEADER_BYTES - DUPLICATES.size
 NOT_COUNTED: Final = bytes(DUPLICATES.size)
 NO_DUPLICATES: Final = DUPLICATES.pack(0, 0, 1)
 CALLER: Final = struct.Struct("<IIHHIQ")
-"""first row, rows, attempt, bytes of identity, 1: kept in order (from version 6 on), first seen (ns UTC)."""
+"""One entry of the caller table.
+
+Its fields are the first row, the row count, the attempt, the size of the identity, 1 if the rows must stay in order
+(from version 6 on), and the time at which the request was first seen (ns UTC).
+"""
 NO_RUNS: Final[Words] = np.empty((0, 2), np.uint64)
 
 if HEADER.size != HEADER_BYTES:
@@ -75,19 +86,18 @@ if HEADER.size != HEADER_BYTES:
 
 
 class RecordKind(IntEnum):
-    """Replicated format: append members, never renumber."""
+    """The type of a log record. This format is replicated: append members, and never renumber them."""
 
     EVENTS = 1
-    """Rows of transfers and account commands, in order. With no rows: a tick, so that due reservations expire."""
+    """Transfers and account commands, in order. A record without rows only expires the reservations that are due."""
     SETTINGS = 2
-    """Replaces the replicated settings; the first record of a group is one (genesis)."""
+    """Replaces the replicated settings. The first record of every group (genesis) has this kind."""
     STEPS = 3
-    """Steps of cross-group transactions; the payload of `engine.core.cross_group.step_record` is the extra."""
+    """Steps of cross-group transactions. `extra` holds the payload of `engine.core.cross_group.step_record`."""
     CHANGE = 4
-    """Changes one of the replicated settings, or nothing where it is so already or cannot be. Engines that do not know
-    it stop at it."""
+    """Changes one replicated setting. A redundant or invalid change has no effect. Older engines stop at this kind."""
     TEXTS = 5
-    """Brings texts that later rows refer to. Engines that do not know it stop at it."""
+    """Carries the descriptions and reference texts that later rows refer to. Older engines stop at this kind."""
 
 
 _KINDS: Final = {int(kind): kind for kind in RecordKind}
@@ -96,7 +106,7 @@ _UNKNOWN_KIND: Final = "log records of kind {} are unknown to this engine: upgra
 
 
 class Caller(NamedTuple):
-    """Who asked for one run of rows of a record."""
+    """The caller that submitted one contiguous range of a log record's rows."""
 
     first_row: int
     rows: int
@@ -104,46 +114,51 @@ class Caller(NamedTuple):
     first_seen_ns: int
     attempt: int = 1
     is_in_order: bool = False
-    """Whether none of them overtakes an earlier one that is in doubt."""
+    """Whether the caller's rows must not overtake an earlier row of the range that is in doubt."""
 
 
 class Duplicates(NamedTuple):
-    """Transfers that came again and were answered from the record, so that nothing moved."""
+    """The number of retried transfers that the leader answered with their stored outcome, without moving money."""
 
     since_ns: int
-    """When the first of them was answered."""
+    """The time at which the first of these retries was answered."""
     transfers: int
 
 
 class LogRecord(NamedTuple):
-    """A decoded record; `rows` is a read-only view of the bytes."""
+    """A decoded log record. `rows` is a read-only view of the encoded bytes."""
 
     kind: RecordKind
     timestamp_ns: int
     rows: Words
     extra: bytes
     preamble: bytes
-    """Header, callers and names as they stand in the bytes: the journal keeps them."""
+    """The encoded header, caller table and names, which the journal stores unchanged."""
     version: int = FORMAT_VERSION
-    """By whose rules it is judged."""
+    """The format version, which selects the rules for applying the record."""
 
     @property
     def callers(self) -> tuple[Caller, ...]:
-        """Who asked for which rows: read when somebody wants to know, not for each record that is applied."""
+        """The callers of the record's rows.
+
+        They are decoded on demand, because applying a record does not need them.
+        """
         return callers_of(self.preamble)
 
     @property
     def in_order(self) -> Words:
-        """First row and count of each run that is kept in order, shape (r, 2)."""
+        """The first row and the row count of each range whose rows must stay in order, shape (r, 2)."""
         if self.version < RULES_6:
             return NO_RUNS
-        words, count = CALLER.size // 4, HEADER.unpack_from(self.preamble)[5]
-        table = np.frombuffer(self.preamble, "<u4", count * words, HEADER_BYTES).reshape(count, words)
+        words_per_caller, caller_count = CALLER.size // 4, HEADER.unpack_from(self.preamble)[5]
+        table = np.frombuffer(self.preamble, "<u4", caller_count * words_per_caller, HEADER_BYTES).reshape(
+            caller_count, words_per_caller
+        )
         return np.ascontiguousarray(table[table[:, 3] != 0, :2], np.uint64)
 
 
 class LogRecordDamaged(ValueError):
-    """The bytes are not a log record of a known version, or were altered."""
+    """Raised if bytes are corrupt, or are not a log record of a known version."""
 
 
 def encode_log_record(
@@ -156,7 +171,7 @@ def encode_log_record(
     version: int = FORMAT_VERSION,
     duplicates: bytes = NOT_COUNTED,
 ) -> bytes:
-    """Build the bytes of one record from packed rows (n x 128 bytes). duplicates: as `DUPLICATES` packs them."""
+    """Encode a log record from packed rows (n x 128 bytes). `duplicates` is packed with `DUPLICATES`."""
     table, names = bytearray(), bytearray()
     for first_row, count, identity, first_seen_ns, attempt, is_in_order in callers:
         name = identity.encode()
@@ -178,43 +193,47 @@ def encode_log_record(
     )
     preamble = header[8:] + table + names + bytes(padding)
     checksum = xxhash.xxh3_64(preamble)
-    checksum.update(rows)  # piece by piece, because joining them first would copy the rows twice
+    # The parts are hashed separately, because joining them first would copy the rows twice.
+    checksum.update(rows)
     checksum.update(extra)
     return b"".join((checksum.intdigest().to_bytes(8, "little"), preamble, rows, extra))
 
 
 def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:
-    """Read and check one record; raise `LogRecordDamaged` with one sentence if it cannot be one."""
+    """Decode a log record and verify its checksum. Raises `LogRecordDamaged` if the bytes are invalid."""
     view = memoryview(data)
     if len(view) < HEADER_BYTES:
         raise LogRecordDamaged(f"a log record of {len(view)} bytes is shorter than its header of {HEADER_BYTES}")
-    checksum, version, kind, count, timestamp_ns, callers, names_bytes, padding, extra_bytes, *_ = HEADER.unpack_from(
-        view
+    checksum, version, kind, row_count, timestamp_ns, caller_count, names_bytes, padding, extra_bytes, *_ = (
+        HEADER.unpack_from(view)
     )
     if version not in READS:
         raise LogRecordDamaged(_UNKNOWN_VERSION.format(version))
-    names_at = HEADER_BYTES + callers * CALLER.size
-    rows_at = names_at + names_bytes + padding
-    extra_at = rows_at + count * RECORD_BYTES
-    if extra_at + extra_bytes != len(view):
-        raise LogRecordDamaged(f"a log record of {len(view)} bytes should have {extra_at + extra_bytes}")
+    names_offset = HEADER_BYTES + caller_count * CALLER.size
+    rows_offset = names_offset + names_bytes + padding
+    extra_offset = rows_offset + row_count * RECORD_BYTES
+    if extra_offset + extra_bytes != len(view):
+        raise LogRecordDamaged(f"a log record of {len(view)} bytes should have {extra_offset + extra_bytes}")
     if xxhash.xxh3_64_intdigest(view[8:]) != checksum:
-        raise LogRecordDamaged("a log record's checksum does not fit its bytes")
-    found = _KINDS.get(kind)  # quicker than to call the enum
-    if found is None:
+        raise LogRecordDamaged("a log record's checksum does not match its bytes")
+    record_kind = _KINDS.get(kind)  # A dict lookup is faster than calling the enum.
+    if record_kind is None:
         raise LogRecordDamaged(_UNKNOWN_KIND.format(kind))
     return LogRecord(
-        found,
+        record_kind,
         timestamp_ns,
-        as_words(view[rows_at:extra_at]) if count else np.empty((0, 16), np.uint64),
-        bytes(view[extra_at:]),
-        bytes(view[:rows_at]),
+        as_words(view[rows_offset:extra_offset]) if row_count else np.empty((0, 16), np.uint64),
+        bytes(view[extra_offset:]),
+        bytes(view[:rows_offset]),
         version,
     )
 
 
 def kind_of(preamble: bytes | memoryview) -> RecordKind:
-    """Return the kind of the record that a preamble was taken from; raise `LogRecordDamaged` for a later engine's."""
+    """Return the record kind in a preamble.
+
+    Raises `LogRecordDamaged` if this engine does not know the version or kind.
+    """
     _, version, kind, *_ = HEADER.unpack_from(preamble)
     if version not in READS:
         raise LogRecordDamaged(_UNKNOWN_VERSION.format(version))
@@ -224,22 +243,33 @@ def kind_of(preamble: bytes | memoryview) -> RecordKind:
 
 
 def version_of(preamble: bytes | memoryview) -> int:
-    """Return the format version of the record that a preamble was taken from."""
+    """Return the format version in a log record's preamble."""
     return int(HEADER.unpack_from(preamble)[1])
 
 
 def duplicates_of(preamble: bytes | memoryview) -> Duplicates | None:
-    """Return what the record that a preamble was taken from says of duplicates; None: its leader did not count them."""
+    """Return the duplicate count in a log record's preamble, or None if its leader did not count duplicates."""
     since_ns, count, is_counted = DUPLICATES.unpack_from(preamble, _DUPLICATES_AT)
     return Duplicates(since_ns, count) if is_counted else None
 
 
 def callers_of(preamble: bytes | memoryview) -> tuple[Caller, ...]:
-    """Return the callers of the record that a preamble was taken from, in the order of their rows."""
-    view, (_, _, _, _, _, count, *_) = memoryview(preamble), HEADER.unpack_from(preamble)
-    callers, at = [], HEADER_BYTES + count * CALLER.size
-    for number in range(count):
-        first, rows, attempt, length, in_order, seen = CALLER.unpack_from(view, HEADER_BYTES + number * CALLER.size)
-        callers.append(Caller(first, rows, bytes(view[at : at + length]).decode(), seen, attempt, bool(in_order)))
-        at += length
+    """Decode the callers in a log record's preamble, in the order of their rows."""
+    view, (_, _, _, _, _, caller_count, *_) = memoryview(preamble), HEADER.unpack_from(preamble)
+    callers, name_offset = [], HEADER_BYTES + caller_count * CALLER.size
+    for caller_index in range(caller_count):
+        first_row, row_count, attempt, name_bytes, in_order, first_seen_ns = CALLER.unpack_from(
+            view, HEADER_BYTES + caller_index * CALLER.size
+        )
+        callers.append(
+            Caller(
+                first_row,
+                row_count,
+                bytes(view[name_offset : name_offset + name_bytes]).decode(),
+                first_seen_ns,
+                attempt,
+                bool(in_order),
+            )
+        )
+        name_offset += name_bytes
     return tuple(callers)

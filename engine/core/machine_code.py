@@ -1,7 +1,8 @@
-"""Where the kernels' machine code is kept: shipped beside the package, or in the first place that can be written.
+"""Locates the cache of compiled kernels, which is either shipped with the package or in the first writable folder.
 
-It is made for a level of processors, not for one model, so that a wheel can bring it along and containers can share it.
-Knows nothing of Numba, which takes a while to import: a start asks here whether anything is left to compile.
+The code is compiled for an instruction set level instead of one CPU model, so that a wheel can ship it and containers
+can share it. This module does not import Numba, which is slow to import, because startup uses it to check whether
+compilation is needed.
 """
 
 import contextlib
@@ -18,16 +19,16 @@ from typing import Final
 
 ENGINE: Final = Path(__file__).parents[1]
 SHIPPED: Final = ENGINE / "machine_code"
-"""In a wheel only: nothing is written there later."""
+"""The folder of precompiled machine code. It exists only in a wheel, and is never written at run time."""
 SOURCES: Final = ("core", "storage", "service/hot_accounts", "service/reading")
-"""The folders of this package with compiled functions."""
+"""The folders of the `engine` package that contain compiled functions."""
 _AVX2: Final = frozenset({"abm", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe"})
-"""What Linux calls the instructions that x86-64-v3 has more than the first processors of 64 bits."""
+"""The flags in /proc/cpuinfo that a CPU must have to run x86-64-v3 code."""
 
 
 @functools.cache
 def processor() -> str:
-    """Return the level of processors to compile for, as LLVM calls it: that of `NUMBA_CPU_NAME`, if it is set."""
+    """Return the LLVM name of the CPU level to compile for. `NUMBA_CPU_NAME` overrides the detected level."""
     if os.environ.get("NUMBA_CPU_NAME"):
         return os.environ["NUMBA_CPU_NAME"]
     try:
@@ -40,32 +41,32 @@ def processor() -> str:
 
 @functools.cache
 def mark() -> str:
-    """Return the name of the file that says that a place has all the machine code that this engine needs here."""
-    made_by = f"{sys.implementation.cache_tag} {version('numba')} {platform.machine()} {processor()}"
-    digest = hashlib.sha256(made_by.encode())
-    for path in sorted(path for room in SOURCES for path in (ENGINE / room).rglob("*.py")):
+    """Return the name of the marker file that shows that a cache folder is complete for these sources and this host."""
+    toolchain = f"{sys.implementation.cache_tag} {version('numba')} {platform.machine()} {processor()}"
+    digest = hashlib.sha256(toolchain.encode())
+    for path in sorted(path for folder in SOURCES for path in (ENGINE / folder).rglob("*.py")):
         digest.update(path.read_bytes())
     return f"complete-{digest.hexdigest()[:16]}"
 
 
 @functools.cache
 def place() -> Path:
-    """Return the folder that has the machine code, or else gets it: that of `NUMBA_CACHE_DIR`, if it is set."""
-    named = os.environ.get("NUMBA_CACHE_DIR")
-    if named:
-        return Path(named)
-    places = [ENGINE / "__pycache__", *_of_the_user()]
-    complete = (folder for folder in [SHIPPED, *places] if _has_all(folder))
-    return next(complete, None) or next(filter(is_writable, places), None) or _temporary()
+    """Return the folder that holds the machine code or will receive it. `NUMBA_CACHE_DIR` overrides the choice."""
+    configured_folder = os.environ.get("NUMBA_CACHE_DIR")
+    if configured_folder:
+        return Path(configured_folder)
+    candidates = [ENGINE / "__pycache__", *_of_the_user()]
+    complete_folders = (folder for folder in [SHIPPED, *candidates] if _has_all(folder))
+    return next(complete_folders, None) or next(filter(is_writable, candidates), None) or _temporary()
 
 
 def is_complete() -> bool:
-    """Say whether nothing is left to compile."""
+    """Return whether all machine code is cached, so that nothing needs to be compiled."""
     return _has_all(place())
 
 
 def _has_all(folder: Path) -> bool:
-    """Whether a folder says so; one that this user may not look into, such as another one's home, has nothing."""
+    """Return whether a folder contains the completion marker. An unreadable folder counts as incomplete."""
     try:
         return (folder / mark()).exists()
     except OSError:
@@ -73,7 +74,7 @@ def _has_all(folder: Path) -> bool:
 
 
 def is_writable(folder: Path) -> bool:
-    """Make the folder if it lacks, and say whether files can be made there."""
+    """Create the folder if it is missing, and return whether files can be created in it."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=folder):
@@ -85,16 +86,16 @@ def is_writable(folder: Path) -> bool:
 def _of_the_user() -> list[Path]:
     try:
         return [Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "posting-engine"]
-    except RuntimeError:  # the system knows nothing of this user, as in containers
+    except RuntimeError:  # The user has no home directory, which is common in containers.
         return []
 
 
 def _temporary() -> Path:
-    """Return a folder among the temporary ones that nobody else can write to: what is read there is executed."""
+    """Return a temporary cache folder that only this user can write to, because its contents are executed."""
     folder = Path(tempfile.gettempdir()) / f"posting-engine-{os.getuid()}"
     with contextlib.suppress(OSError):
         folder.mkdir(mode=0o700, exist_ok=True)
-        found = folder.lstat()
-        if found.st_uid != os.getuid() or found.st_mode & 0o022 or not stat.S_ISDIR(found.st_mode):
+        status = folder.lstat()
+        if status.st_uid != os.getuid() or status.st_mode & 0o022 or not stat.S_ISDIR(status.st_mode):
             return Path(tempfile.mkdtemp(prefix=f"{folder.name}-"))
     return folder

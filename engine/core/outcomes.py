@@ -1,9 +1,17 @@
-"""How a request ended: the documented, append-only enum of outcomes.
+"""The outcomes of transfers and account commands, and the order in which refusal reasons are checked.
 
-The number says the class: 1-9 it took effect; 10-39 its id is already taken by another body; 40-59 refused by the
-request; 60-99 by an account; 100-129 by the reservation or transfer that it follows; 130-149 by its chain; 150-199
-account commands. Replicated state and wire format: append members, never renumber. `REPLAYED` is a flag beside the
-outcome, not an outcome: the stored answer, given again.
+An outcome's number gives its class:
+
+    1-9      took effect
+    10-39    conflict: the id is already used with different fields
+    40-59    refused because of the request
+    60-99    refused because of an account
+    100-129  refused because of the original transfer or reservation
+    130-149  refused because of the chain
+    150-199  refusals of account commands
+
+Outcomes are replicated and sent to clients, so append members and never renumber them. `REPLAYED` is not an outcome,
+but a flag that marks a stored outcome returned for a retry.
 """
 
 from enum import IntEnum, IntFlag
@@ -14,7 +22,7 @@ import numpy.typing as npt
 
 
 class Outcome(IntEnum):
-    """The deterministic, replicated, final answer for an id."""
+    """The permanent result of a transfer or account command, which is the same on every replica and every retry."""
 
     UNSPECIFIED = 0
 
@@ -22,10 +30,9 @@ class Outcome(IntEnum):
     ACCOUNT_CREATED = 2
     ACCOUNT_UPDATED = 3
     SECURED = 4
-    """In journals only, never told to a caller: a leg of a cross-group transaction is secured, and waits for its
-    coordinator."""
+    """The leg is prepared and awaits its coordinator's decision. This outcome appears only in journals."""
     BUCKET_MADE = 5
-    """The account has its bucket in this group."""
+    """This group's bucket of a split account was created or updated."""
 
     ID_REUSED_WITH_DIFFERENT_KIND = 10
     ID_REUSED_WITH_DIFFERENT_LEDGER = 11
@@ -43,7 +50,7 @@ class Outcome(IntEnum):
 
     LEDGER_UNKNOWN = 40
     ACCOUNT_IN_ANOTHER_GROUP = 41
-    """Told by a group that cannot judge an account: routers take the transfer to its group."""
+    """The account belongs to another group. Routers normally send a transfer to the group that owns its accounts."""
     DAY_CLOSED = 42
 
     DEBIT_ACCOUNT_UNKNOWN = 60
@@ -57,11 +64,11 @@ class Outcome(IntEnum):
     DEBIT_ACCOUNT_OVERFLOW = 68
     CREDIT_ACCOUNT_OVERFLOW = 69
     INSUFFICIENT_FUNDS = 70
-    """The debit account's limit: available on its debit side is below the amount."""
+    """The amount exceeds the available balance of the debit account."""
     CREDIT_LIMIT_EXCEEDED = 71
-    """The credit account's limit: its credits would exceed its debits and overdraft limit."""
+    """The credit account's credits would exceed its debits plus its overdraft limit."""
     DEBIT_PAYMENT_MAX_EXCEEDED = 72
-    """This and the next five: limits over time (`engine.core.velocity_limits`)."""
+    """The amount exceeds the debit account's limit per payment. The next five outcomes are also velocity limits."""
     DEBIT_DAY_MAX_EXCEEDED = 73
     DEBIT_MONTH_MAX_EXCEEDED = 74
     CREDIT_PAYMENT_MAX_EXCEEDED = 75
@@ -69,7 +76,7 @@ class Outcome(IntEnum):
     CREDIT_MONTH_MAX_EXCEEDED = 77
 
     FOLLOWED_MISSING = 100
-    """No reservation or transfer of that id took effect in this group."""
+    """No reservation or transfer with the `followed` id took effect in this group."""
     FOLLOWED_OF_WRONG_KIND = 101
     FOLLOWED_OF_ANOTHER_LEDGER = 102
     FOLLOWED_DEBIT_ACCOUNT_DIFFERS = 103
@@ -81,44 +88,50 @@ class Outcome(IntEnum):
     AMOUNT_EXCEEDS_ORIGINAL = 109
 
     CHAIN_FAILED = 130
-    """Another leg of the chain was refused; that leg says why."""
+    """Another leg of the chain was refused, and that leg's outcome gives the reason."""
     CHAIN_ABORTED = 131
-    """Not all of its groups could reserve for it in time, or it and another chain waited for each other's money."""
+    """A group could not prepare the cross-group transaction in time, or the transaction deadlocked with another."""
 
     ACCOUNT_UNKNOWN = 150
     ACCOUNT_VERSION_DIFFERS = 151
     ACCOUNT_CLOSED = 152
     ACCOUNT_NOT_EMPTY = 153
-    """Closing needs equal debits and credits and nothing reserved."""
+    """The account cannot be closed, because it has a balance or a reserved amount."""
     LIMIT_BELOW_USE = 154
-    """The new overdraft limit is below what is used already."""
+    """The new overdraft limit is below the overdraft that is already in use."""
     ACCOUNT_ID_RESERVED = 155
-    """Ids whose first eight bytes are all ones are the engine's own."""
+    """Account ids whose first eight bytes are 0xFF are reserved for the engine's internal accounts."""
     ACCOUNT_IS_INTERNAL = 156
-    """The engine's own accounts, for money between groups or buckets, cannot be split."""
+    """Internal accounts, such as transit and share accounts, cannot be split."""
     ACCOUNT_IS_SPLIT = 157
-    """No one log sees all that a split account pays: it cannot have limits over time."""
+    """A split account cannot have velocity limits, because no single group sees all its payments."""
     ACCOUNT_HAS_LIMITS = 158
-    """Nor can one that has them be split."""
+    """An account that has velocity limits cannot be split."""
 
 
 class ResultFlag(IntFlag):
-    """What else a result says beside its outcome."""
+    """Flags that accompany a result's outcome, or explain why the result has no outcome yet."""
 
     NONE = 0
     REPLAYED = 1
-    """The id was known with this very body: this is its stored outcome."""
+    """The id was already stored with the same fields, and the result repeats its stored outcome."""
     IN_FLIGHT = 2
     DECIDED_ELSEWHERE = 4
-    """No outcome (0), and nothing was logged: this id, or what it follows, is part of a cross-group transaction, and
-    the result's `group` decides that chain: ask there."""
+    """The id or its original transfer belongs to a cross-group transaction that the result's `group` coordinates.
+
+    The outcome is 0 and nothing was stored. Send the request to that group.
+    """
     SHORT = 8
-    """No outcome (0), and nothing was logged: this group's bucket of a split account does not suffice, others may. The
-    result's `position` is the number of the failing leg within its chain; its `timestamp` the reason to refuse it with,
-    once it is proven."""
+    """This group's bucket of a split account is underfunded, but the other buckets may cover the amount.
+
+    The outcome is 0 and nothing was stored. The result's `position` holds the failing leg's number. Its `timestamp`
+    holds the reason to refuse with if all buckets together prove insufficient.
+    """
     IN_DOUBT = 16
-    """As SHORT, but the limit of the failing leg fails only for what other groups may still give back: ask again once
-    that is known. Never told to callers: the node asks."""
+    """A limit fails only because of amounts that other groups have not decided yet.
+
+    The result is encoded as for SHORT. The node retries after the decision, so callers never see this flag.
+    """
 
 
 FIRST_CONFLICT: Final = 10
@@ -126,16 +139,16 @@ LAST_CONFLICT: Final = 39
 
 
 EFFECT_MAX: Final = 9
-"""The last of the outcomes that say that state was changed; none is 0."""
+"""The highest outcome number that means that the request took effect."""
 
 
 def took_effect(outcome: int) -> bool:
-    """Whether this outcome changed state (moved or reserved money, created or updated an account)."""
+    """Return whether an outcome changed the ledger: it moved or reserved money, or created or updated an account."""
     return 1 <= outcome <= EFFECT_MAX
 
 
 def is_conflict(outcome: int) -> bool:
-    """Whether the id belongs to another body: answered, never stored."""
+    """Return whether an outcome means that the id was reused with different fields. Such outcomes are never stored."""
     return FIRST_CONFLICT <= outcome <= LAST_CONFLICT
 
 
@@ -181,14 +194,18 @@ PRECEDENCE: Final = (
     Outcome.ACCOUNT_IS_SPLIT,
     Outcome.ACCOUNT_HAS_LIMITS,
 )
-"""The reasons to refuse a record, in the order in which they are looked for; the first that holds is told (when
-and where it is, and whether there is what it follows; what that is; in which state its accounts are; what the amount
-would do). A known id is answered before, by the fields in the order of `model.CONFLICTS`; CHAIN_FAILED goes to the legs
-that are not looked at."""
+"""The refusal reasons in the order in which they are checked. The first reason that applies is returned.
+
+A known id is handled before any of these, by comparing fields in the order of `model.CONFLICT_FIELDS`. The other legs
+of a refused chain get CHAIN_FAILED.
+"""
 
 
 def ranks() -> npt.NDArray[np.uint8]:
-    """Return, by outcome, its place in `PRECEDENCE`, from 1; 0 for what is told before all of these."""
-    found = np.zeros(256, np.uint8)
-    found[list(PRECEDENCE)] = range(1, len(PRECEDENCE) + 1)
-    return found
+    """Return an array that maps each outcome to its rank in `PRECEDENCE`, from 1.
+
+    Outcomes that are not listed get 0.
+    """
+    rank_by_outcome = np.zeros(256, np.uint8)
+    rank_by_outcome[list(PRECEDENCE)] = range(1, len(PRECEDENCE) + 1)
+    return rank_by_outcome

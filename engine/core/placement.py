@@ -1,7 +1,8 @@
-"""Placement: account id -> slot -> group, and the hash of ids that every table and filter uses.
+"""Maps account ids to slots, and provides the id hash that all tables and filters use.
 
-Slots are replicated state's: a cluster keeps the hash that its settings name, for ever as it is here. All other users
-of `hash_id` build their tables anew at each start, or keep beside what they store that it was made with this hash.
+The slot of an account is replicated state, so the hash functions here must never change. A cluster permanently uses the
+hash that its settings name. Other users of `hash_id` either rebuild their tables at each start, or record which hash
+built their stored data.
 """
 
 from typing import Any, Final, cast
@@ -32,24 +33,26 @@ if SLOTS != 1 << (64 - 52):
 @intrinsic
 def _folded_product(typing_context: Any, one: Any, other: Any) -> Any:
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        half, whole = ir.IntType(64), ir.IntType(128)
-        product = builder.mul(*(builder.zext(argument, whole) for argument in arguments))
-        high = builder.trunc(builder.lshr(product, ir.Constant(whole, 64)), half)
-        return builder.xor(builder.trunc(product, half), high)
+        int64_type, int128_type = ir.IntType(64), ir.IntType(128)
+        product = builder.mul(*(builder.zext(argument, int128_type) for argument in arguments))
+        high = builder.trunc(builder.lshr(product, ir.Constant(int128_type, 64)), int64_type)
+        return builder.xor(builder.trunc(product, int64_type), high)
 
     return types.uint64(types.uint64, types.uint64), generate
 
 
 _fold: Final = cast(Any, _folded_product)
-"""Multiply two u64 into 128 bits, and return the exclusive or of the halves: one multiplication of the processor, by
-which every bit of either moves bits above and below its own place. For compiled callers only."""
+"""Multiply two u64 values to 128 bits, and return the XOR of the two halves.
+
+One CPU multiplication thereby mixes every input bit into both higher and lower bits. Only compiled code can call this.
+"""
 
 
 @kept("u8(u8, u8, u8)", inline="always")
 def hash_id(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
-    """Hash a 16-byte id, as two little-endian u64 words, under a seed: a u64, all bits mixed, whatever ids look like.
+    """Return a well-mixed 64-bit hash of a 16-byte id, given as two little-endian u64 words.
 
-    Seeded, because with a known hash crafted ids would make one long chain in every table.
+    The hash is seeded, because otherwise a caller could craft ids that collide in every table.
     """
     hashed: np.uint64 = _fold(_fold(low ^ seed ^ _MIX_3, high ^ (seed * _MIX_1) ^ _MIX_4) ^ seed, _MIX_2)
     return hashed
@@ -57,19 +60,19 @@ def hash_id(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
 
 @kept("u8(u8, u8, u8)", inline="always")
 def first_hash(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
-    """Hash an id as the first engines did: for the slots of their clusters, and for hashes that are stored."""
-    x = (low ^ seed ^ ((high ^ (seed >> _SHIFT_32)) * _MIX_2)) * _MIX_1
-    x ^= x >> _SHIFT_32
-    x *= _MIX_2
-    x ^= x >> _SHIFT_29
-    x *= _MIX_1
-    x ^= x >> _SHIFT_32
-    return x
+    """Hash an id with the original hash function, which older clusters' slots and stored hashes depend on."""
+    hashed = (low ^ seed ^ ((high ^ (seed >> _SHIFT_32)) * _MIX_2)) * _MIX_1
+    hashed ^= hashed >> _SHIFT_32
+    hashed *= _MIX_2
+    hashed ^= hashed >> _SHIFT_29
+    hashed *= _MIX_1
+    hashed ^= hashed >> _SHIFT_32
+    return hashed
 
 
 @kept("u8(u8, u8, u8, u8, u8)", inline="always")
 def slot_in(digest: np.uint64, low: np.uint64, high: np.uint64, seed: np.uint64, version: np.uint64) -> np.uint64:
-    """Return the slot of an id whose `hash_id` is `digest`, in a cluster that places by hash `version`."""
+    """Return the slot of an id under placement hash `version`. `id_hash` must be the id's `hash_id`."""
     if version == _FIRST:
         return first_hash(low, high, seed) >> _SLOT_SHIFT
     return digest >> _SLOT_SHIFT
@@ -80,21 +83,21 @@ def _slots(
     words: npt.NDArray[np.uint64], first_word: int, seed: np.uint64, version: np.uint64
 ) -> npt.NDArray[np.uint16]:
     slots = np.empty(len(words), np.uint16)
-    for row in range(len(words)):
-        low, high = words[row, first_word], words[row, first_word + 1]
-        slots[row] = slot_in(hash_id(low, high, seed), low, high, seed, version)
+    for row_index in range(len(words)):
+        low, high = words[row_index, first_word], words[row_index, first_word + 1]
+        slots[row_index] = slot_in(hash_id(low, high, seed), low, high, seed, version)
     return slots
 
 
 def slots_of(
     words: npt.NDArray[np.uint64], first_word: int, seed: np.uint64 | int, version: int = FIRST_HASH
 ) -> npt.NDArray[np.uint16]:
-    """Return the slot, u16 in [0, 4096), of the id at words[:, first_word:first_word + 2] of each row.
+    """Return the slot (u16, below 4096) of the id that starts at word `first_word` of each row.
 
-    seed, version: `hash_seed` and `placement_hash` of the cluster's settings.
+    `seed` and `version` are `hash_seed` and `placement_hash` from the cluster's settings.
     """
-    found: npt.NDArray[np.uint16] = _slots(words, first_word, np.uint64(seed), np.uint64(version))
-    return found
+    slots: npt.NDArray[np.uint16] = _slots(words, first_word, np.uint64(seed), np.uint64(version))
+    return slots
 
 
 def slot_of(account_id: bytes, seed: int, version: int = FIRST_HASH) -> int:

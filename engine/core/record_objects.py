@@ -1,4 +1,4 @@
-"""Records as Python values, one by one: rows of the journal, and of the wire, for what reads or writes few of them."""
+"""Converts 128-byte records to and from Python objects, for code that handles only a few records at a time."""
 
 import struct
 from collections.abc import Iterator
@@ -10,11 +10,11 @@ NO_ID: Final = bytes(16)
 _LOW: Final = (1 << 64) - 1
 _STEP_IN_LEG: Final = int(STEP_SHIFT - LEG_SHIFT)
 LAYOUT: Final = struct.Struct("<16s16s16sQQ16s16sQQIIHBBHH")
-"""`records.RECORD`."""
+"""The `struct` layout of one record, equivalent to `records.RECORD_DTYPE`."""
 
 
 class Event(NamedTuple):
-    """One record, unpacked; ids are 16 bytes, amounts are ints."""
+    """One transfer or account command as Python values. Ids are 16 bytes, and amounts are ints."""
 
     id: bytes = NO_ID
     kind: int = Kind.UNSPECIFIED
@@ -34,7 +34,7 @@ class Event(NamedTuple):
 
     @property
     def is_account_command(self) -> bool:
-        """Whether flags are an account's, and no chain is possible."""
+        """Whether the record is an account command, whose flags are `AccountFlag`s and which cannot be linked."""
         return self.kind >= Kind.CREATE_ACCOUNT
 
     @property
@@ -44,32 +44,32 @@ class Event(NamedTuple):
 
     @property
     def own_flags(self) -> int:
-        """The flags without LINKED, which belongs to the chain."""
+        """The record's flags without LINKED, which describes the chain and not the transfer."""
         return self.flags if self.is_account_command else self.flags & ~Flag.LINKED
 
     @property
     def step(self) -> int:
-        """The step that stored it: see `engine.core.cross_group.states.Step`."""
+        """The cross-group `Step` that stored this row, or 0 for a local row."""
         return self.leg >> _STEP_IN_LEG
 
     @property
     def timeout_s(self) -> int:
-        """Seconds until a reservation expires; 0: never."""
+        """The seconds until a reservation expires, or 0 if it never expires."""
         return 0 if self.kind == Kind.UPDATE_ACCOUNT else self.timeout_or_version
 
     @property
     def expected_version(self) -> int:
-        """Of the account that an UPDATE_ACCOUNT changes."""
+        """The account version that an UPDATE_ACCOUNT expects, or 0 for other kinds."""
         return self.timeout_or_version if self.kind == Kind.UPDATE_ACCOUNT else 0
 
 
 def unpack(packed: bytes) -> Iterator[Event]:
-    """Read packed records one by one."""
+    """Yield an `Event` for each 128-byte record in `packed`."""
     for fields in LAYOUT.iter_unpack(packed):
-        name, debit, credit, low, high, followed, reference, effective_at, timestamp, ledger, timeout = fields[:11]
+        event_id, debit, credit, low, high, followed, reference, effective_at, timestamp, ledger, timeout = fields[:11]
         code, kind, flags, outcome, leg = fields[11:]
         yield Event(
-            name,
+            event_id,
             kind,
             debit,
             credit,
@@ -88,7 +88,7 @@ def unpack(packed: bytes) -> Iterator[Event]:
 
 
 def pack(event: Event) -> bytes:
-    """Inverse of `unpack`, for one record."""
+    """Encode one `Event` as a 128-byte record."""
     return LAYOUT.pack(
         event.id,
         event.debit,

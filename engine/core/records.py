@@ -1,29 +1,29 @@
-"""The 128-byte record: the same bytes on the wire, in the log and in the journal.
+"""The 128-byte record, which has the same layout on the wire, in the log and in the journal.
 
-A record is read in two ways without copying: as the structured dtype `RECORD` (for people and tests) and as sixteen
-little-endian u64 words (for the compiled kernel). One layout serves every kind of event, so that one log record may mix
-them and one loop may apply them:
+Records can be viewed without copying, either as `RECORD_DTYPE` or as sixteen little-endian u64 words for the kernel.
+All kinds share one layout, so that one log record can mix them and one loop can apply them.
 
 =====  ====================================================================================================
 words  field
 =====  ====================================================================================================
 0,1    id: the caller's idempotency key (CREATE_ACCOUNT: the account's id; EXPIRE: the reservation's id)
-2,3    debit account (UPDATE_ACCOUNT: the account updated; BUCKET: the account split)
+2,3    debit account (UPDATE_ACCOUNT: the account to update; BUCKET: the account to split)
 4,5    credit account
-6,7    amount, low and high (accounts: the overdraft limit). Journal: what moved if it took effect, not what was
-       asked; what was asked if it was refused (EXPIRE: what was given back; RELEASE: 0)
-8,9    followed id: the reservation committed or released, the transfer reversed
+6,7    amount, low word first (account commands: the overdraft limit)
+8,9    followed: the id of the original transfer, which this record commits, releases or reverses
 10,11  reference: the business key
-12     effective_at, nanoseconds UTC; 0 means "at `timestamp`"
-13     timestamp, nanoseconds UTC, given by apply from the leader's clock; 0 on the wire
-14     ledger (u32) | timeout_s << 32 (UPDATE_ACCOUNT: the expected version; BUCKET: the version of the home's row)
+12     effective_at, in nanoseconds UTC; 0 means the same as `timestamp`
+13     timestamp, in nanoseconds UTC, assigned from the leader's clock; 0 on the wire
+14     ledger (u32) | timeout_s << 32 (UPDATE_ACCOUNT: the expected version; BUCKET: the home group's version)
 15     code (u16) | kind << 16 (u8) | flags << 24 (u8) | outcome << 32 (u16) | leg << 48 (u16)
 =====  ====================================================================================================
 
-Account commands name limits over time in 4,5, 8,9 and 12 (`engine.core.velocity_limits`).
+In the journal, the amount is the amount that moved, or the requested amount if the transfer was refused. An EXPIRE row
+holds the returned amount, and a RELEASE row holds 0. `leg` is the record's index in its chain, and is 0 on the wire.
 
-`leg` is the number of a record within its chain (0: alone, or first); it is zero on the wire and set in the journal.
-Formats are for ever: this layout is journal and wire format version 1.
+Account commands encode velocity limits in words 4, 5, 8, 9 and 12 (`engine.core.velocity_limits`).
+
+This layout is version 1 of the journal and wire formats, and must never change.
 """
 
 from enum import IntEnum, IntFlag
@@ -57,17 +57,17 @@ RECORD: Final = np.dtype(
 )
 
 Words: TypeAlias = npt.NDArray[np.uint64]
-"""Shape (n, 16), C-contiguous: n records as little-endian u64 words."""
+"""A C-contiguous array of little-endian u64 words. Shape (n, 16) holds n records."""
 
 AMOUNT_ALL: Final = (1 << 128) - 1
-"""COMMIT of this amount means: all that is left."""
+"""The amount with which a COMMIT or REVERSE requests the whole remaining amount."""
 
 BALANCE_BITS: Final = 127
-"""posted + reserved stays below 2^127 on each side of an account, so that signed balances fit."""
+"""Posted plus reserved amounts stay below 2^127 on each side of an account, so that signed balances fit in 128 bits."""
 
 
 class Kind(IntEnum):
-    """What a record does. Replicated state: append members, never renumber."""
+    """The operation that a record performs. This format is replicated: append members, and never renumber them."""
 
     UNSPECIFIED = 0
     POST = 1
@@ -78,11 +78,14 @@ class Kind(IntEnum):
     CREATE_ACCOUNT = 64
     UPDATE_ACCOUNT = 65
     BUCKET = 66
-    """Routers' only: makes this group's bucket of an account, or brings its flags up to the home's."""
+    """Creates this group's bucket of a split account, or updates its flags from the home group.
+
+    Only routers send it.
+    """
     EXPIRE = 128
-    """Engine-made, in the journal only: a reservation met its deadline."""
+    """A journal row that the engine writes when a reservation reaches its deadline."""
     SETTINGS = 129
-    """Engine-made: marks the position of a settings change; the settings are the block's extra payload."""
+    """A journal row that marks a settings change. The block's extra payload holds the settings."""
 
 
 FOLLOWERS: Final = frozenset({Kind.COMMIT, Kind.RELEASE, Kind.REVERSE})
@@ -94,26 +97,29 @@ class Flag(IntFlag):
 
     NONE = 0
     LINKED = 1
-    """This transfer and the next are legs of one chain: all or nothing."""
+    """Links this transfer to the next one in a chain, whose legs all succeed or all fail."""
     BALANCING_DEBIT = 2
     BALANCING_CREDIT = 4
     FORCE = 8
-    """Skips limits and nothing else. POST, RESERVE, REVERSE."""
+    """Skips balance and velocity limits, but no other check. Valid for POST, RESERVE and REVERSE."""
     KEEP_REST = 16
-    """COMMIT only: what is left stays reserved and allows further commits."""
+    """Keeps the remaining amount reserved after a COMMIT, so that further commits are possible."""
     LATE = 32
-    """It may take effect in a business day that is closed."""
+    """Allows an effective date in a business day that is already closed."""
     LIMIT_EXEMPT = 64
-    """POST only: limits over time neither check nor count it. The balance is checked as usual."""
+    """Exempts a POST from being checked or counted by velocity limits. The balance is checked as usual."""
 
     __rand__ = int.__rand__  # type: ignore[assignment]
-    """`flags & Flag.FORCE` of a plain number stays one: IntFlag's own takes six times as long, a tenth of a verify."""
+    """Makes `int & Flag` return a plain int.
+
+    IntFlag's operator is six times slower, and took a tenth of a verify run.
+    """
 
 
 LINKED_BIT: Final = np.uint64(Flag.LINKED << 24)
-"""In the last word of a record."""
+"""The LINKED flag at its position in a record's last word."""
 LIMIT_EXEMPT_BIT: Final = np.uint64(Flag.LIMIT_EXEMPT << 24)
-"""In the last word of a transfer. Valid account commands never have this bit."""
+"""The LIMIT_EXEMPT flag at its position in a transfer's last word. Valid account commands never have this bit."""
 
 
 class AccountFlag(IntFlag):
@@ -125,14 +131,14 @@ class AccountFlag(IntFlag):
     FROZEN = 4
     CLOSED = 8
     TRANSIT = 16
-    """Internal: keeps the book balanced while money is on its way between two groups."""
+    """Marks an internal account that keeps the group's ledger balanced when money moves between two groups."""
     BUCKET = 32
-    """The head of this group's bucket of a split account: what callers post is booked on it."""
+    """Marks the head of this group's bucket of a split account. Callers' transfers are booked on the head."""
     SHARE = 64
-    """Internal: the bucket's share account, on which money moves from and to other buckets."""
+    """Marks a bucket's internal share account, which books the money moved to and from other buckets."""
 
     __rand__ = int.__rand__  # type: ignore[assignment]
-    """As of `Flag`."""
+    """Makes `int & AccountFlag` return a plain int, which is much faster than IntFlag's operator."""
 
 
 ACCOUNT: Final = np.dtype(
@@ -157,13 +163,20 @@ ACCOUNT: Final = np.dtype(
         ("position", "<u8"),
     ]
 )
-"""One row of the account table, 128 bytes = 16 words: 0,1 id; 2,3 debits posted; 4,5 credits posted; 6,7 debits
-reserved; 8,9 credits reserved; 10,11 overdraft limit; 12 created at (ns); 13 ledger | version << 32 (1 when created);
-14 code | flags << 16 | partner << 32 (of a bucket's head and share account, the other's row plus one; of an account
-with limits over time, see `engine.core.velocity_limits`); 15 the journal
-position of the CREATE_ACCOUNT that made it: its whole body, the reference too, is there. A share account has in 10,11
-what reservations on its head ever gave back, and in 15 the position of the BUCKET that made it; so has a head that is
-not at home."""
+"""The layout of one 128-byte row of the account table.
+
+    0,1    id
+    2-9    debits posted, credits posted, debits reserved, credits reserved
+    10,11  overdraft limit; in a share account, the total that reservations on its head have returned
+    12     creation time (ns)
+    13     ledger | version << 32; the version starts at 1
+    14     code | flags << 16 | partner << 32
+    15     journal position of the CREATE_ACCOUNT row, which holds all fields, including the reference
+
+For a bucket's head and share account, `partner` is the other account's row plus one. For an account with velocity
+limits, it locates the limit rows (`engine.core.velocity_limits`). Word 15 points at the BUCKET row for a share account,
+and for a head outside the account's home group.
+"""
 
 
 def as_words(packed: bytes | bytearray | memoryview) -> Words:
@@ -172,19 +185,22 @@ def as_words(packed: bytes | bytearray | memoryview) -> Words:
 
 
 def as_records(words: Words) -> npt.NDArray[np.void]:
-    """View words, shape (n, 16), as the structured dtype `RECORD`, shape (n,)."""
+    """View rows of words, shape (n, 16), as a `RECORD_DTYPE` array of shape (n,)."""
     return words.reshape(-1).view(RECORD)
 
 
 def pairs_at(words: Words, word: int) -> Words:
-    """Return a copy of two words of each row, shape (n, 2), in a third of the time that NumPy takes word by word."""
+    """Return a copy of two adjacent words of each row, shape (n, 2).
+
+    This is three times faster than a plain NumPy copy.
+    """
     return words[:, word : word + 2].view("V16").copy().view(np.uint64)
 
 
-# Where the fields of a record stand in its sixteen words, and in the last of them.
+# Word offsets of a record's fields, and bit offsets within its last word.
 #
-# Numbers of 128 bits take two words, the lower half first. Accounts, reservations and open transactions have words of
-# their own (`engine.core.ledger_state`).
+# A 128-bit value takes two words, low word first. Accounts, reservations and open transactions have their own layouts
+# (`engine.core.ledger_state`).
 
 ID: Final = 0
 DEBIT: Final = 2
@@ -195,9 +211,11 @@ REFERENCE: Final = 10
 EFFECTIVE_AT: Final = 12
 TIMESTAMP: Final = 13
 LEDGER: Final = 14
-"""And above it the timeout of a reservation, or the version that an account's update expects."""
+"""The word that holds the ledger, and in its upper half a reservation's timeout or an update's expected version."""
 LAST: Final = 15
-"""Code (16 bits), kind (8), flags (8), outcome (16), number of the leg (13), step that stored it (3)."""
+"""The word that holds, from the lowest bit: code (16 bits), kind (8), flags (8), outcome (16), leg (13) and
+step (3).
+"""
 
 KIND_SHIFT: Final = np.uint64(16)
 FLAGS_SHIFT: Final = np.uint64(24)
@@ -206,58 +224,60 @@ LEG_SHIFT: Final = np.uint64(48)
 STEP_SHIFT: Final = np.uint64(61)
 
 
-# The last word of a row taken apart, for whole batches (compiled: `engine.core.kernel.stored_records`).
-#
-# From the lowest bit: code (16 bits), kind (8), flags (8), outcome (16), number of the leg (13), step that stored it
-# (3).
+# Functions that extract fields from the last words of a whole batch. `engine.core.kernel.stored_records` has the
+# compiled equivalents.
 
 Column = npt.NDArray[np.uint64]
-"""Shape (n,): the last words of n rows, or what one of their fields holds."""
+"""An array of shape (n,) that holds the last words of n rows, or one field extracted from them."""
 
 _BYTE: Final = np.uint64(0xFF)
 _SIXTEEN_BITS: Final = np.uint64(0xFFFF)
 
 
 def codes_of(words: Column) -> Column:
-    """Return each row's code."""
+    """Extract the code from the last word of each row."""
     return words & _SIXTEEN_BITS
 
 
 def kinds_of(words: Column) -> Column:
-    """Return each row's `Kind`."""
+    """Extract the `Kind` from the last word of each row."""
     return (words >> KIND_SHIFT) & _BYTE
 
 
 def flags_of(words: Column) -> Column:
-    """Return each row's `Flag`s."""
+    """Extract the `Flag` bits from the last word of each row."""
     return (words >> FLAGS_SHIFT) & _BYTE
 
 
 def outcomes_of(words: Column) -> Column:
-    """Return each row's `Outcome`."""
+    """Extract the `Outcome` from the last word of each row."""
     return (words >> OUTCOME_SHIFT) & _SIXTEEN_BITS
 
 
-# Counters that turn over at 2^128, as those of transit accounts do: only differences mean anything.
+# Counters that wrap around at 2^128.
 #
-# Money that goes to and fro between two groups raises both sides of their transit accounts for ever, while no caller's
-# account need come near its bound. So these counters count modulo 2^128, and whoever reads them takes differences.
+# Money that moves back and forth between two groups raises both sides of their transit accounts without bound, even if
+# no caller's account comes near its own bound. These counters therefore wrap, and only their differences are
+# meaningful.
 
 TURN: Final = 1 << 128
 EASED_FROM: Final = 1 << 120
-"""Once both counters of a share account, which counts as callers' accounts do, have come so far, what they have in
-common is taken off both. Replicated state: for ever as it is."""
+"""The value at which a share account's posted counters are netted, so that they never overflow.
+
+After both counters reach it, the smaller is subtracted from both. It affects replicated state, and must never change.
+"""
 
 
 def signed(value: int) -> int:
-    """Return the number from -2^127 to 2^127 - 1 that is `value` modulo 2^128: a difference of such counters."""
+    """Convert a difference of wrapping counters to the equivalent number from -2^127 to 2^127 - 1."""
     return (value + TURN // 2) % TURN - TURN // 2
 
 
 def evened(debits: int, credits: int) -> tuple[int, int]:
-    """Return two sums over a book, of which one may lack more turns than the other, with these put back.
+    """Return a ledger's debit and credit totals, corrected if one has wrapped around more often than the other.
 
-    They are equal exactly if they were equal modulo 2^128; sums that lack none are returned as they are.
+    The results are equal exactly if the inputs are equal modulo 2^128. Totals that never wrapped are returned
+    unchanged.
     """
     difference = signed(credits - debits)
     return max(debits, credits - difference), max(credits, debits + difference)

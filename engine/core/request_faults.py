@@ -1,12 +1,14 @@
-"""The faults of a request: what can be seen from it alone. Nothing is logged, and no id is burned."""
+"""Faults, which are errors visible in the request alone. A faulty item is not logged, so its id stays unused."""
 
 from enum import IntEnum
 from typing import Final
 
 
 class Fault(IntEnum):
-    """Why an item is invalid. Part of the contract: append members, never renumber. Of several, the lowest is told,
-    but `LEDGER_ZERO` before those of chains."""
+    """The reason why a request item is invalid. This enum is public: append members, and never renumber them.
+
+    If an item has several faults, the lowest is reported, except that `LEDGER_ZERO` precedes the faults of chains.
+    """
 
     NONE = 0
     KIND_UNKNOWN = 1
@@ -27,7 +29,7 @@ class Fault(IntEnum):
     FOLLOWED_ITSELF = 16
     FLAG_UNKNOWN = 17
     BALANCING_BOTH = 18
-    """Told by earlier engines: both flags together now move the smaller amount."""
+    """Reported only by earlier engines. A transfer with both balancing flags now moves the smaller amount."""
     BALANCING_OF_WRONG_KIND = 19
     TIMEOUT_UNEXPECTED = 20
     ACCOUNT_LIMITED_BOTH_WAYS = 21
@@ -51,11 +53,11 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
         "kind",
         "The kind is unknown, or not for callers: send POST, RESERVE, COMMIT, RELEASE or REVERSE.",
     ),
-    Fault.TIMESTAMP_NOT_ZERO: ("timestamp", "The timestamp is the engine's to give: leave it zero."),
-    Fault.OUTCOME_NOT_ZERO: ("outcome", "The outcome is the engine's to give: leave it zero."),
-    Fault.LEG_NOT_ZERO: ("leg", "The leg is the engine's to give: leave it zero."),
-    Fault.ID_ZERO: ("id", "The id is all zeros: choose one."),
-    Fault.ID_ALL_ONES: ("id", "The id is all ones, which the engine keeps for itself: choose another."),
+    Fault.TIMESTAMP_NOT_ZERO: ("timestamp", "The timestamp is assigned by the engine: leave it zero."),
+    Fault.OUTCOME_NOT_ZERO: ("outcome", "The outcome is assigned by the engine: leave it zero."),
+    Fault.LEG_NOT_ZERO: ("leg", "The leg number is assigned by the engine: leave it zero."),
+    Fault.ID_ZERO: ("id", "The id is all zeros: choose a nonzero id."),
+    Fault.ID_ALL_ONES: ("id", "The id is all ones, which is reserved for the engine: choose another id."),
     Fault.DEBIT_ACCOUNT_ZERO: (
         "debit_account",
         "The debit account is missing: name the account that the amount leaves.",
@@ -68,21 +70,21 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     Fault.CREDIT_ACCOUNT_ALL_ONES: ("credit_account", "No account has an id of all ones."),
     Fault.ACCOUNTS_SAME: ("credit_account", "Debit and credit account are the same: name two accounts."),
     Fault.AMOUNT_ZERO: ("amount", "The amount is zero: move at least one minor unit."),
-    Fault.AMOUNT_UNEXPECTED: ("amount", "RELEASE gives back all that is left, and takes no amount: leave it zero."),
-    Fault.FOLLOWED_MISSING: ("followed", "COMMIT, RELEASE and REVERSE name the transfer that they follow."),
+    Fault.AMOUNT_UNEXPECTED: ("amount", "RELEASE returns the whole remaining amount: leave the amount zero."),
+    Fault.FOLLOWED_MISSING: ("followed", "COMMIT, RELEASE and REVERSE need the id of the original transfer."),
     Fault.FOLLOWED_UNEXPECTED: (
         "followed",
-        "Only COMMIT, RELEASE and REVERSE follow another transfer: leave it empty.",
+        "Only COMMIT, RELEASE and REVERSE refer to an original transfer: leave the field empty.",
     ),
-    Fault.FOLLOWED_ITSELF: ("followed", "A transfer cannot follow itself: give it an id of its own."),
-    Fault.FLAG_UNKNOWN: ("flags", "A flag is unknown, or means nothing for this kind."),
+    Fault.FOLLOWED_ITSELF: ("followed", "A transfer cannot be its own original: give it a new id."),
+    Fault.FLAG_UNKNOWN: ("flags", "A flag is unknown, or not valid for this kind of transfer."),
     Fault.BALANCING_BOTH: ("flags", "A transfer balances its debit or its credit account, not both."),
     Fault.BALANCING_OF_WRONG_KIND: ("flags", "Only a POST can be balancing: leave the flag out."),
     Fault.TIMEOUT_UNEXPECTED: ("timeout_s", "Only a RESERVE has a timeout: leave it zero."),
-    Fault.ACCOUNT_LIMITED_BOTH_WAYS: ("flags", "An account is limited on one side at most."),
-    Fault.ACCOUNT_FLAG_RESERVED: ("flags", "An account flag is unknown, or the engine's own."),
+    Fault.ACCOUNT_LIMITED_BOTH_WAYS: ("flags", "An account can be limited on only one side."),
+    Fault.ACCOUNT_FLAG_RESERVED: ("flags", "An account flag is unknown, or reserved for the engine."),
     Fault.ACCOUNT_CLOSED_AT_CREATION: ("closed", "An account cannot be created closed."),
-    Fault.ACCOUNT_LIMIT_IN_UPDATE: ("flags", "On which side an account is limited is settled when it is created."),
+    Fault.ACCOUNT_LIMIT_IN_UPDATE: ("flags", "The limited side of an account cannot change after it is created."),
     Fault.OVERDRAFT_TOO_LARGE: ("overdraft_limit", "The overdraft limit must be below 2^127."),
     Fault.DEBIT_ACCOUNT_UNEXPECTED: ("debit_account", "CREATE_ACCOUNT names the account by its id alone."),
     Fault.CREDIT_ACCOUNT_UNEXPECTED: ("credit_account", "Account commands have no credit account."),
@@ -92,9 +94,9 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
         "flags",
         "The last leg of the chain is LINKED, and no transfer follows it in the batch: leave its flag out.",
     ),
-    Fault.ID_TWICE_IN_CHAIN: ("id", "The id stands twice in one chain: give each leg its own."),
+    Fault.ID_TWICE_IN_CHAIN: ("id", "The id appears twice in one chain: give each leg its own id."),
     Fault.BALANCING_IN_CHAIN: ("flags", "A balancing transfer cannot be a leg of a chain: post it by itself."),
-    Fault.CHAIN_INVALID: ("", "Another leg of the chain is invalid; that leg says why."),
+    Fault.CHAIN_INVALID: ("", "Another leg of the chain is invalid: see the error of that leg."),
     Fault.LEDGER_ZERO: ("ledger", "The ledger is zero: name the ledger of the accounts."),
 }
-"""For each fault the field of the item that it is about (as in the typed messages; "": none), and one sentence."""
+"""Maps each fault to the API field that it concerns (empty for the whole item) and a one-sentence message."""

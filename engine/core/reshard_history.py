@@ -1,12 +1,16 @@
-"""A new group takes over a part of another one's accounts: where things lie since then, and lay before.
+"""Works out which group owns an account's journal rows before and after resharding.
 
-A *cut* is one record in the log of the *source*. Up to there the new group has the source's journal, row by row, and
-with it every id, hold and balance. From there on the source never books on what it gave away, and the new group books
-on nothing else. What was posted before, the source has decided, and goes on deciding: whatever follows an old transfer,
-and whoever asks for it again, is told by the source's log. But the sides of old transfers lie where their accounts are
-now. So every group reads its old rows as if the new group had existed then, and all agree on the plan of each. Old are
-those before the record by which the group itself learned of the cut: what is behind it stands as it was laid out. There
-the source may be named again for an account that went, if that was split since.
+A *cutover* is one record in the log of the *source group*, which moves some of its slots to a new group. Up to that
+record, the new group's journal is an exact copy of the source group's, so it has every id, reservation and balance.
+After it, only the new group books on the moved accounts.
+
+The source group remains the coordinator of the transfers that it decided before the cutover. Its log therefore answers
+their retries, and decides their commits, releases and reversals. The two sides of an old transfer, however, belong to
+the groups that own the accounts now. Every group reads its old rows as if the new group had always existed, so that all
+groups agree on each transfer's plan.
+
+A row is old if it precedes the record at which the group itself logged the cutover. Later rows are read as written.
+They can still name the source group for a moved account, if that account has since been split.
 """
 
 from collections.abc import Sequence
@@ -22,65 +26,69 @@ from engine.core.settings import Cut, Settings, SlotRange, group_of_slots
 
 Sides = npt.NDArray[np.uint16]
 ENGINES_OWN: Final = np.uint64((1 << 64) - 1)
-"""The first half of the ids of the engine's own accounts, which have no slot."""
+"""The first word of the id of every internal account. Internal accounts have no slot."""
 EVER: Final = 1 << 63
-"""A position behind all others."""
+"""A journal position that is greater than any real position."""
 INDEX_SHIFT: Final = 40
-"""The own log of a group that copied another one's journal begins at its number times 2^40: copies are of groups with
-lower numbers."""
+"""A group that copied another group's journal starts its own log at index `group << LOG_INDEX_SHIFT`.
+
+The copied entries have lower indexes, because a source group always has a lower number.
+"""
 
 
 class Era(NamedTuple):
-    """A stretch of a group's journal."""
+    """A range of a journal whose rows all came from one group's log."""
 
     end: int
-    """The first position behind it."""
+    """The first journal position after the era."""
     group: int
-    """Whose log its rows come from."""
+    """The group whose log produced the era's rows."""
 
 
 def eras_of(cuts: Sequence[Cut], group: int) -> list[Era]:
-    """Return whose rows a group's journal has, in order: the last era is its own."""
+    """Return the eras of a group's journal in order. The last era comes from the group's own log."""
     eras = [Era(EVER, group)]
-    for cut in reversed(cuts):
-        if cut.group == eras[0].group:
-            eras.insert(0, Era(cut.position, cut.source))
+    for cutover in reversed(cuts):
+        if cutover.group == eras[0].group:
+            eras.insert(0, Era(cutover.position, cutover.source))
     return eras
 
 
 def own_index(log_index: int, group: int, *, copies: bool) -> int:
-    """Return how far a replica's own log is applied; copies: whether it has copied another group's journal beside
-    that."""
+    """Return a log index relative to the start of the group's own log.
+
+    `copies` says whether the group began by copying another group's journal.
+    """
     return max(0, log_index - (group << INDEX_SHIFT)) if copies else log_index
 
 
 def path_to(cuts: Sequence[Cut], group: int) -> tuple[int, ...]:
-    """Return the groups with whose journals a group's begins, in order, and itself at the end."""
+    """Return the groups whose logs produced a group's journal, in order, ending with the group itself."""
     return tuple(era.group for era in eras_of(cuts, group))
 
 
 def shared_until(cuts: Sequence[Cut], group: int, other: int) -> int:
-    """Return up to which position two groups have the same journal; 0: from the first row on each has its own."""
+    """Return the position up to which two groups' journals are identical, or 0 if they share no rows."""
     end = 0
-    for one, its in zip(eras_of(cuts, group), eras_of(cuts, other), strict=False):
-        if one.group != its.group:
+    for era, other_era in zip(eras_of(cuts, group), eras_of(cuts, other), strict=False):
+        if era.group != other_era.group:
             break
-        end = min(one.end, its.end)
-        if one.end != its.end:
+        end = min(era.end, other_era.end)
+        if era.end != other_era.end:
             break
     return end
 
 
 def has_slots(cut: Cut) -> npt.NDArray[np.bool_]:
-    """Return which slots a cut moves, shape (4096,)."""
-    found = np.zeros(SLOTS, np.bool_)
+    """Return a mask, shape (4096,), of the slots that a cutover moves."""
+    is_moved = np.zeros(SLOTS, np.bool_)
     for first, last in cut.slots:
-        found[first : last + 1] = True
-    return found
+        is_moved[first : last + 1] = True
+    return is_moved
 
 
 def slots_behind(settings: Settings, cut: Cut) -> tuple[SlotRange, ...]:
-    """Return who has which slots behind a cut."""
+    """Return the slot ranges of all groups after a cutover."""
     owners = np.array(group_of_slots(settings))
     owners[has_slots(cut)] = cut.group
     starts = np.flatnonzero(np.diff(owners, prepend=-1))
@@ -91,8 +99,8 @@ def slots_behind(settings: Settings, cut: Cut) -> tuple[SlotRange, ...]:
 
 
 def problem_with(settings: Settings, cut: Cut) -> str | None:
-    """Return why a cut cannot follow the settings, or None if it can."""
-    if any(one.group == cut.group for one in settings.slots):
+    """Return why a cutover is invalid under these settings, or None if it is valid."""
+    if any(slot_range.group == cut.group for slot_range in settings.slots):
         return f"group {cut.group} has slots already"
     if not cut.slots or not (np.array(group_of_slots(settings))[has_slots(cut)] == cut.source).all():
         return f"group {cut.source} does not have all of these slots"
@@ -100,30 +108,35 @@ def problem_with(settings: Settings, cut: Cut) -> str | None:
 
 
 def noting_cuts(noted: tuple[int, ...], settings: Settings, position: int) -> tuple[int, ...]:
-    """Return where in a group's journal it learned of each cut, once settings hold from a position on; noted: what it
-    was before."""
+    """Return the journal position at which a group logged each cutover, using `position` for any new cutover."""
     return (*noted, *(position for _ in settings.cuts))[: len(settings.cuts)]
 
 
 class _Moved(NamedTuple):
+    """One cutover as it affects the rows of one group's journal."""
+
     source: int
     group: int
     slots: npt.NDArray[np.bool_]
     end: int
-    """Rows from here on were laid out with the new group."""
+    """The journal position from which rows were written with knowledge of the new group."""
     is_own: bool
-    """Whether this journal was the source's then: it gave accounts away at `end`, or got them."""
+    """Whether this journal was the source group's up to the cutover, so that the group lost or gained accounts at
+    `end`.
+    """
 
 
 class Relaid:
-    """Reads the rows of one group's journal as its cuts have left them."""
+    """Maps the rows of one group's journal to the groups that own their accounts after all cutovers."""
 
     def __init__(self, settings: Settings, group: int, noted: tuple[int, ...]) -> None:
-        """group: whose journal it is; noted: see `noting_cuts`."""
+        """Create the view of `group`'s journal. `cutover_positions` comes from `extend_cutover_positions`."""
         self._seed, self._hash = settings.hash_seed, settings.placement_hash
         self.eras = eras_of(settings.cuts, group)
         self._moved = [
-            self._moved_at(cut, position) for cut, position in zip(settings.cuts, noted, strict=True) if cut.slots
+            self._moved_at(cutover, position)
+            for cutover, position in zip(settings.cuts, noted, strict=True)
+            if cutover.slots
         ]
 
     def _moved_at(self, cut: Cut, noted: int) -> _Moved:
@@ -131,53 +144,62 @@ class Relaid:
         return _Moved(cut.source, cut.group, has_slots(cut), cut.position if is_own else noted, is_own)
 
     def group_at(self, position: int) -> int:
-        """Return the group from whose log the row at a position comes."""
+        """Return the group whose log produced the row at a journal position."""
         return next(era.group for era in self.eras if position < era.end)
 
     def groups_at(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint16]:
-        """Return the same for many, shape (m,)."""
+        """Return the group whose log produced the row at each journal position, shape (m,)."""
         ends = np.array([era.end for era in self.eras], np.uint64)
         groups = np.array([era.group for era in self.eras], np.uint16)
-        found: npt.NDArray[np.uint16] = groups[np.searchsorted(ends, positions, side="right")]
-        return found
+        row_groups: npt.NDArray[np.uint16] = groups[np.searchsorted(ends, positions, side="right")]
+        return row_groups
 
     def told_from(self, account: Words) -> int:
-        """Return the first position from which this group tells of an account here, id of shape (1, 2): the rows before
-        are told by the group that the account, or its bucket, stayed with or went to."""
+        """Return the first journal position from which this group reports the entries of an account, shape (1, 2).
+
+        Earlier entries are reported by the group that kept or received the account, or its bucket, at a cutover.
+        """
         first, slot = 0, slots_of(account, 0, self._seed, self._hash)[0]
-        for moved in self._moved:
-            if moved.is_own and (moved.group if moved.slots[slot] else moved.source) != self.group_at(moved.end):
-                first = moved.end
+        for cutover_view in self._moved:
+            if cutover_view.is_own and (
+                cutover_view.group if cutover_view.slots[slot] else cutover_view.source
+            ) != self.group_at(cutover_view.end):
+                first = cutover_view.end
         return first
 
     def has_cut_within(self, first: int, end: int) -> bool:
-        """Whether this journal has a cut behind `first`, up to `end`."""
-        return any(moved.is_own and first < moved.end <= end for moved in self._moved)
+        """Return whether this group lost or gained accounts at a position after `first`, up to and including `end`."""
+        return any(cutover_view.is_own and first < cutover_view.end <= end for cutover_view in self._moved)
 
     def sides(self, rows: Words, positions: npt.NDArray[np.uint64], sides: Sides) -> Sides:
-        """Return the groups that have the two sides of each row now, shape (m, 2); `sides`: those that it was laid out
-        over."""
-        found = sides.copy()
-        for moved in self._moved:
-            self._move(moved, rows, found, positions < np.uint64(moved.end))
-        return found
+        """Return the groups that now own the debit and credit side of each row, shape (m, 2).
+
+        `sides` holds the groups with which the rows were written.
+        """
+        current_sides = sides.copy()
+        for cutover_view in self._moved:
+            self._move(cutover_view, rows, current_sides, positions < np.uint64(cutover_view.end))
+        return current_sides
 
     def new_sides(self, rows: Words, sides: Sides) -> Sides:
-        """Return the same of rows that are not logged yet, as if they had been laid out before accounts moved between
-        other groups: where that differs, they were, or the account was split since."""
-        found, each = sides.copy(), np.ones(len(rows), np.bool_)
-        for moved in self._moved:
-            if not moved.is_own:
-                self._move(moved, rows, found, each)
-        return found
+        """Return the sides of rows that are not logged yet, after applying the cutovers between other groups.
+
+        If the result differs from `sides`, either the row was routed with an outdated slot map, or its account has
+        since been split.
+        """
+        current_sides, all_rows = sides.copy(), np.ones(len(rows), np.bool_)
+        for cutover_view in self._moved:
+            if not cutover_view.is_own:
+                self._move(cutover_view, rows, current_sides, all_rows)
+        return current_sides
 
     def _move(self, moved: _Moved, rows: Words, sides: Sides, old: npt.NDArray[np.bool_]) -> None:
-        """Let `sides` have the new group where old rows, shape (m,), name the source for what went."""
-        concerned = (sides == moved.source) & old[:, None]
-        if not concerned.any():
+        """Replace the source group with the new group in `sides`, for the old rows whose account moved."""
+        names_source = (sides == moved.source) & old[:, None]
+        if not names_source.any():
             return
         for side, word in enumerate((DEBIT, CREDIT)):
-            which = np.flatnonzero(concerned[:, side] & (rows[:, word] != ENGINES_OWN))
-            words = np.ascontiguousarray(rows[which, word : word + 2])
-            slots = slots_of(words, 0, self._seed, self._hash)
-            sides[which[moved.slots[slots]], side] = moved.group
+            row_indices = np.flatnonzero(names_source[:, side] & (rows[:, word] != ENGINES_OWN))
+            account_ids = np.ascontiguousarray(rows[row_indices, word : word + 2])
+            slots = slots_of(account_ids, 0, self._seed, self._hash)
+            sides[row_indices[moved.slots[slots]], side] = moved.group

@@ -1,4 +1,4 @@
-"""Roles: who may do what, as the log has it, by the names that callers prove."""
+"""The replicated access control state: the roles granted to each authenticated caller, and the enforcement policy."""
 
 from enum import StrEnum
 from typing import Final
@@ -6,102 +6,112 @@ from typing import Final
 import msgspec
 
 GRANTS_MAX: Final = 1000
-"""All of them travel in one log record."""
+"""The maximum number of grants, which must all fit in one log record."""
 ALL_LEDGERS: Final = 0
 
 
 class Role(StrEnum):
-    """What a caller may be allowed to do. Replicated state: add members, never rename."""
+    """A permission that can be granted to a caller. This format is replicated: add members, and never rename them."""
 
     READ = "read"
     """Read balances, statements, transfers and events."""
     POST = "post"
     """Post transfers."""
     FORCE = "force"
-    """Post transfers that skip limits; needs `post` as well."""
+    """Post transfers that skip limits. The caller also needs the `post` role."""
     ACCOUNTS = "accounts"
     """Open accounts, and change, freeze and close them."""
     OPERATE = "operate"
     """Split accounts, move leadership, add ledgers."""
     AUDIT = "audit"
-    """Read what is about all accounts: audits, what is open, the settings and their history."""
+    """Read data that spans all accounts: audits, open reservations and transactions, the settings and their history."""
     ADMIN = "admin"
     """Grant and revoke roles."""
 
 
 PER_LEDGER: Final = frozenset(role for role in Role if role is not Role.ADMIN)
-"""Whoever grants roles does so for the whole cluster."""
+"""The roles that can be limited to one ledger. The admin role always applies to the whole cluster."""
 
 
 class Policy(StrEnum):
-    """What becomes of a call whose caller lacks the role. Replicated state: add members, never rename."""
+    """How a request is handled if its caller is missing the required role.
+
+    This format is replicated: add members, and never rename them.
+    """
 
     OFF = "off"
-    """Nobody asks for roles."""
+    """Roles are not checked."""
     TRIAL = "trial"
-    """It is served; that it would be denied is logged and counted."""
+    """The request is served, but is logged and counted as one that enforcement would deny."""
     ENFORCED = "enforced"
-    """It is denied."""
+    """The request is denied."""
 
 
 class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, order=True):
-    """One role of one caller."""
+    """One role granted to one caller, for one ledger or for all ledgers."""
 
     name: str
-    """As its certificate or token has it."""
+    """The caller's identity, as it appears in the certificate or token."""
     role: Role
     ledger: int = ALL_LEDGERS
 
 
 class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """All roles of a cluster, the same in every group's log once a change has reached all."""
+    """A cluster's grants and enforcement policy. Every group logs its own copy."""
 
     version: int = 0
-    """How often they were changed: the greatest one holds."""
+    """The number of changes so far. The roles with the highest version win."""
     policy: Policy = Policy.OFF
     grants: tuple[Grant, ...] = ()
-    """Ascending, each once."""
+    """The grants in ascending order, without duplicates."""
 
     def administrators(self) -> set[str]:
-        """Return who may grant roles."""
-        return {one.name for one in self.grants if one.role is Role.ADMIN}
+        """Return the identities of the callers that have the admin role."""
+        return {grant.name for grant in self.grants if grant.role is Role.ADMIN}
 
 
 def encode_roles(roles: Roles) -> bytes:
-    """Msgpack, as nodes tell them to each other and to routers."""
+    """Encode the roles as msgpack for other nodes and routers."""
     return msgspec.msgpack.encode(roles)
 
 
 def decode_roles(data: bytes) -> Roles:
-    """Inverse of `encode_roles`; those who know of no roles say nothing."""
+    """Decode the output of `encode_roles`. Empty input, which older engines send, gives the default roles."""
     return msgspec.msgpack.decode(data, type=Roles) if data else Roles()
 
 
 def roles_in(roles: Roles, before: str, after: str) -> Roles:
-    """Return the roles of a cluster's callers for those of another one that takes its place: the names in certificates
-    have the id of their cluster."""
+    """Return the roles with the cluster id in each identity replaced, for a cluster restored under a new id.
+
+    This is necessary because the identity in a certificate contains the cluster id.
+    """
     replace = msgspec.structs.replace
-    grants = (replace(one, name=one.name.replace(f"//{before}/", f"//{after}/", 1)) for one in roles.grants)
+    grants = (replace(grant, name=grant.name.replace(f"//{before}/", f"//{after}/", 1)) for grant in roles.grants)
     return replace(roles, grants=tuple(sorted(grants)))
 
 
 def problem_with(roles: Roles) -> str | None:
-    """Return why no cluster can have these roles; None if it can."""
+    """Return why these roles are invalid, or None if they are valid."""
     if len(roles.grants) > GRANTS_MAX:
         return f"more than {GRANTS_MAX} roles are granted"
     if roles.policy is not Policy.OFF and not roles.administrators():
-        return "nobody could grant a role any more"
-    if any(one.ledger != ALL_LEDGERS and one.role not in PER_LEDGER for one in roles.grants):
-        return "somebody administers one ledger only"
+        return "no caller would have the admin role, so roles could no longer be granted"
+    if any(grant.ledger != ALL_LEDGERS and grant.role not in PER_LEDGER for grant in roles.grants):
+        return "the admin role cannot be limited to one ledger"
     return None
 
 
 def described_roles(roles: Roles) -> dict[str, str]:
-    """Return the policy and each caller's roles by the name of the setting, as text; nothing where none was granted."""
+    """Return the policy and each caller's roles as text, keyed by setting name. Empty if roles were never set."""
     if not roles.version:
         return {}
-    told: dict[str, list[str]] = {}
-    for one in roles.grants:
-        whole = one.ledger == ALL_LEDGERS
-        told.setdefault(one.name, []).append(one.role if whole else f"{one.role} in ledger {one.ledger}")
-    return {"roles": str(roles.policy), **{f"roles of {name}": ", ".join(held) for name, held in told.items()}}
+    roles_by_caller: dict[str, list[str]] = {}
+    for grant in roles.grants:
+        is_for_all_ledgers = grant.ledger == ALL_LEDGERS
+        roles_by_caller.setdefault(grant.name, []).append(
+            grant.role if is_for_all_ledgers else f"{grant.role} in ledger {grant.ledger}"
+        )
+    return {
+        "roles": str(roles.policy),
+        **{f"roles of {name}": ", ".join(role_texts) for name, role_texts in roles_by_caller.items()},
+    }

@@ -1,13 +1,12 @@
-"""Changes of the settings while a cluster runs: what a CHANGE record of the log does, and how settings came about.
+"""The changes that a CHANGE log record can make to a running cluster, and their effect on the settings.
 
-A new ledger takes two changes in each group. The first one announces it: the group knows the ledger from there on. The
-second one opens it: only then does the group make accounts in it. Whoever adds a ledger opens it in no group before it
-is announced in all of them (`engine.settings.ledgers`), for which reason
+Adding a ledger takes two changes in each group. `AnnounceLedger` makes the ledger known to the group, and `OpenLedger`
+then allows accounts in it. `engine.settings.ledgers` opens a ledger only after every group has announced it. This gives
+two guarantees:
 
-- a transfer in the ledger that one group books is refused as being in an unknown ledger by none: it needs an account in
-  the ledger, so some group had opened it, so every group's log had it announced, before whatever it logs of this
-  transfer;
-- a ledger that some group does not know yet holds no money anywhere.
+- No group refuses with LEDGER_UNKNOWN a transfer that another group books. The transfer needs an account in the ledger,
+  so some group had opened the ledger, so every group had already logged the announcement.
+- A ledger that some group does not know yet holds no money anywhere.
 """
 
 from typing import Final, TypeAlias
@@ -21,33 +20,33 @@ from engine.core.roles import Roles, described_roles, roles_in
 from engine.core.settings import Cut, Ledger, Settings, check_change
 from engine.exit_codes import EngineStopped, ExitCode
 
-# Named subscriptions: where each of them goes on in a group's events.
+# The cursors of named subscriptions.
 #
-# Logged state like the settings, but changed every second: so a change leaves no row in the journal, and nobody is told
-# of it. A replica has it from the last checkpoint and the journal's blocks behind that.
+# Cursors are replicated like the settings, but change every second. A change therefore writes no journal row and
+# publishes no event. A replica restores the cursors from the last checkpoint and the journal blocks after it.
 
 SUBSCRIPTIONS_MAX: Final = 100
 NAME_CHARACTERS_MAX: Final = 64
 
 
 class KeptPlace(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where one subscription goes on."""
+    """The position in one group's journal at which a named subscription resumes."""
 
     subscription: str
     position: int
-    """Of the next event."""
+    """The journal position of the next event to deliver."""
     before_ns: int
-    """When what stands before it was booked: by it a journal is known again."""
+    """The booking time of the row before `position`, which verifies that the cursor belongs to this journal."""
 
 
 class KeepPlace(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="keep place"):
-    """Moves a subscription on, or makes it."""
+    """A logged change that creates a named subscription or moves its cursor."""
 
     place: KeptPlace
 
 
 class ForgetPlace(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="forget place"):
-    """Ends a subscription."""
+    """A logged change that deletes a named subscription."""
 
     subscription: str
 
@@ -56,22 +55,22 @@ PlaceChange: TypeAlias = KeepPlace | ForgetPlace
 
 
 def places_behind(places: tuple[KeptPlace, ...], change: PlaceChange) -> tuple[KeptPlace, ...]:
-    """Return the places behind a change, by name; as they were if there is no room for one more."""
+    """Return the cursors after a change, sorted by name. A new subscription is ignored if the list is full."""
     name = change.subscription if isinstance(change, ForgetPlace) else change.place.subscription
-    others = [one for one in places if one.subscription != name]
+    other_cursors = [cursor for cursor in places if cursor.subscription != name]
     if isinstance(change, ForgetPlace):
-        return tuple(others)
-    if len(others) >= SUBSCRIPTIONS_MAX:
+        return tuple(other_cursors)
+    if len(other_cursors) >= SUBSCRIPTIONS_MAX:
         return places
-    return tuple(sorted([*others, change.place], key=lambda one: one.subscription))
+    return tuple(sorted([*other_cursors, change.place], key=lambda cursor: cursor.subscription))
 
 
 TIME_MAX: Final = (1 << 64) - 1
-"""Later than any group's time."""
+"""A timestamp that is later than any group's time."""
 
 
 class AnnounceLedger(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="announce ledger"):
-    """Makes a ledger known to the group."""
+    """A logged change that makes a ledger known to the group, without yet allowing accounts in it."""
 
     ledger: int
     code: str
@@ -79,67 +78,77 @@ class AnnounceLedger(msgspec.Struct, frozen=True, forbid_unknown_fields=True, ta
 
 
 class OpenLedger(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="open ledger"):
-    """Lets the group make accounts in a ledger that was announced."""
+    """A logged change that allows accounts in a ledger that was announced earlier."""
 
     ledger: int
 
 
 class RenameLedger(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="rename ledger"):
-    """Gives a ledger another code: nothing that is booked refers to it."""
+    """A logged change of a ledger's code. Bookings are unaffected, because they refer to the ledger's number."""
 
     ledger: int
     code: str
 
 
 class SetRoles(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set roles"):
-    """Takes over roles that are newer than the group's own. Whoever changes them counts on from what the first group
-    has, so that of two who do so at a time one comes too late, and looks again."""
+    """A logged change that replaces the roles if the new roles have a higher version.
+
+    Writers take the next version from the first group. If two writers race, the later change is ignored there, and its
+    writer must read the roles again.
+    """
 
     roles: Roles
 
 
 class BecomeCluster(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="become cluster"):
-    """Makes what was restored from an archive a cluster of its own. No running cluster is asked for this: whoever
-    restores writes it behind the last record restored."""
+    """A logged change that gives a cluster restored from an archive its own cluster id.
+
+    The restore command writes it after the last restored record. It is never sent to a running cluster.
+    """
 
     cluster_id: str
 
 
 class CutSlots(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="cut slots"):
-    """Lets a new group take slots over from another one, with the accounts on them (`engine.core.reshard_history`)."""
+    """A logged change that moves slots and their accounts to a new group (`engine.core.reshard_history`)."""
 
     cut: Cut
 
 
 class AwaitCut(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="await cut"):
-    """Has a group begin nothing with the one that is to give accounts away, whoever leads it, until these have gone, or
-    that one says that they do not go."""
+    """A logged change that stops a group from starting transactions with the source group of a coming cutover.
+
+    The pause survives leader changes. It ends when the cutover is applied, or when the source group cancels it.
+    """
 
     group: int
-    """The new one."""
+    """The new group that will receive the accounts."""
     is_over: bool = False
-    """They do not go: the source decides that."""
+    """Whether the source group has cancelled the cutover."""
     source: int | None = None
-    """Whose they are. Engines that do not know the field stop at it; those before sent none, and logged nothing."""
+    """The source group.
+
+    Older engines neither set this field nor logged this change, and they stop if they meet the field.
+    """
 
 
 class Awaited(msgspec.Struct, frozen=True):
-    """The accounts that a group waits for to go. Like places of subscriptions it is logged, and leaves no row."""
+    """A cutover that a group is waiting for. It is replicated, but writes no journal row."""
 
     group: int
-    """To which new one,"""
+    """The new group that will receive the accounts."""
     source: int
-    """and from which."""
+    """The source group that will give up the accounts."""
     since_ns: int
-    """The time of the record that says so: the name of this attempt, if the group is the source."""
+    """The time of the log record that started the wait. In the source group, it identifies the cutover attempt."""
 
 
 def awaited_behind(
     awaited: Awaited | None, change: AwaitCut | CutSlots | BecomeCluster, time_ns: int
 ) -> Awaited | None:
-    """Return what is waited for behind a change that took effect."""
+    """Return the pending cutover after a change has taken effect, or None if no cutover is pending."""
     if isinstance(change, BecomeCluster):
-        return None  # its new group does not come here
+        return None  # The new group will never join a restored cluster.
     if isinstance(change, AwaitCut) and not change.is_over and change.source is not None:
         return Awaited(change.group, change.source, time_ns)
     group = change.group if isinstance(change, AwaitCut) else change.cut.group
@@ -165,30 +174,33 @@ Change: TypeAlias = (
 
 
 def encode_change(change: Change) -> bytes:
-    """Msgpack: the `extra` of a CHANGE record."""
+    """Encode a change as msgpack, for the `extra` of a CHANGE record."""
     return msgspec.msgpack.encode(change)
 
 
 def decode_change(data: bytes) -> Change:
-    """Inverse of `encode_change`; raises `EngineStopped(DATA_DAMAGED)` on what only a later engine knows."""
+    """Decode the output of `encode_change`. Raises `EngineStopped(DATA_DAMAGED)` for a change from a newer engine."""
     try:
         change: Change = msgspec.msgpack.decode(data, type=Change)
     except msgspec.MsgspecError as error:
-        words = f"a log record changes the settings in a way that this engine does not know ({error}): upgrade it"
-        raise EngineStopped(ExitCode.DATA_DAMAGED, words) from error
+        message = f"a log record changes the settings in a way that this engine does not know ({error}): upgrade it"
+        raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error
     return change
 
 
 def changed(settings: Settings, change: Change, time_ns: int = TIME_MAX) -> Settings | None:
-    """Return the settings behind a change at a group's time; None if it changes nothing: they are so already, or cannot
-    be so."""
+    """Return the settings after a change applied at `time_ns`, or None if the change is redundant or invalid.
+
+    Changes to state outside the settings, such as subscription cursors, also return None.
+    """
     if isinstance(change, KeepPlace | ForgetPlace | AwaitCut | SetBeside | DayEnds | LimitZone):
-        return None  # the book has that apart, and the store what stands beside accounts
+        # The ledger state keeps these values outside the settings, and the store keeps account metadata.
+        return None
     if isinstance(change, BecomeCluster):
         roles = roles_in(settings.roles, settings.cluster_id, change.cluster_id)
         return msgspec.structs.replace(settings, cluster_id=change.cluster_id, roles=roles)
     if isinstance(change, CutSlots):
-        # Imported here: with it come the compiled kernels.
+        # Imported here because the module loads compiled code.
         from engine.core.reshard_history import problem_with as problem_with_cut  # noqa: PLC0415
 
         return None if problem_with_cut(settings, change.cut) else _behind(settings, change.cut)
@@ -200,8 +212,9 @@ def changed(settings: Settings, change: Change, time_ns: int = TIME_MAX) -> Sett
 
 
 def noting_change(before: Settings | None, after: Settings, position: int) -> Settings:
-    """Return the settings that hold from a journal row on, with the positions of all their changes."""
-    if after.cuts and not after.cuts[-1].position:  # the source's own log says where
+    """Return the new settings with `position`, the journal row at which they take effect, added to their history."""
+    # The source group's own log determines the cutover's position.
+    if after.cuts and not after.cuts[-1].position:
         after = msgspec.structs.replace(
             after, cuts=(*after.cuts[:-1], msgspec.structs.replace(after.cuts[-1], position=position))
         )
@@ -209,6 +222,7 @@ def noting_change(before: Settings | None, after: Settings, position: int) -> Se
 
 
 def _behind(settings: Settings, cut: Cut) -> Settings:
+    """Return the settings after a valid cutover."""
     from engine.core.reshard_history import slots_behind  # noqa: PLC0415 - as above
 
     return msgspec.structs.replace(
@@ -220,39 +234,42 @@ def _behind(settings: Settings, cut: Cut) -> Settings:
 
 
 def _after(settings: Settings, change: AnnounceLedger | OpenLedger | RenameLedger | SetRoles) -> Settings:
-    known, replace = settings.ledgers, msgspec.structs.replace
+    """Return the settings after a change of ledgers or roles. A redundant change leaves them as they are."""
+    ledgers, replace = settings.ledgers, msgspec.structs.replace
     if isinstance(change, SetRoles):
         return replace(settings, roles=change.roles) if change.roles.version > settings.roles.version else settings
     if isinstance(change, OpenLedger):
-        left = tuple(one for one in settings.announced if one != change.ledger)
-        return replace(settings, announced=left)
-    if any(one.code == change.code for one in known):
+        still_announced = tuple(ledger_number for ledger_number in settings.announced if ledger_number != change.ledger)
+        return replace(settings, announced=still_announced)
+    if any(ledger.code == change.code for ledger in ledgers):
         return settings
     if isinstance(change, RenameLedger):
-        renamed = tuple(replace(one, code=change.code) if one.ledger == change.ledger else one for one in known)
+        renamed = tuple(
+            replace(ledger, code=change.code) if ledger.ledger == change.ledger else ledger for ledger in ledgers
+        )
         return replace(settings, ledgers=renamed)
-    if any(one.ledger == change.ledger for one in known):
+    if any(ledger.ledger == change.ledger for ledger in ledgers):
         return settings
-    new = Ledger(change.ledger, change.code, change.scale)
+    new_ledger = Ledger(change.ledger, change.code, change.scale)
     return replace(
         settings,
-        ledgers=tuple(sorted((*known, new), key=lambda one: one.ledger)),
-        announced=tuple(sorted((*settings.announced, new.ledger))),
+        ledgers=tuple(sorted((*ledgers, new_ledger), key=lambda ledger: ledger.ledger)),
+        announced=tuple(sorted((*settings.announced, new_ledger.ledger))),
     )
 
 
 def described(settings: Settings) -> dict[str, str]:
-    """Return each setting by its name, as text; what two settings differ in is what changed between them."""
+    """Return each setting as text, keyed by name. Comparing two such dicts shows what changed."""
     slots: dict[int, list[str]] = {}
-    for part in settings.slots:
-        slots.setdefault(part.group, []).append(f"{part.first}-{part.last}")
+    for slot_range in settings.slots:
+        slots.setdefault(slot_range.group, []).append(f"{slot_range.first}-{slot_range.last}")
     return {
         "cluster_id": settings.cluster_id,
         "hash_seed": str(settings.hash_seed),
         "placement_hash": str(settings.placement_hash),
         "placement_epoch": str(settings.placement_epoch),
         **{f"slots of group {group}": ", ".join(ranges) for group, ranges in sorted(slots.items())},
-        **{f"ledger {one.ledger}": _ledger_text(one, settings) for one in settings.ledgers},
+        **{f"ledger {ledger.ledger}": _ledger_text(ledger, settings) for ledger in settings.ledgers},
         **described_roles(settings.roles),
         **described_days(settings.days),
     }

@@ -1,18 +1,20 @@
-"""Texts that go with transfers and accounts, and how rows refer to them.
+"""Encodes the descriptions and reference texts of transfers and accounts.
 
-A row has 16 bytes for a reference, and no room for text. So a text is kept beside the rows, once, and what stands in
-them is made from it: whatever compares two rows compares their texts, and a row without any is as it ever was.
+A row has 16 bytes for a reference, and no room for text. Each text is therefore stored once, outside the rows, under a
+16-byte key derived from it. The row holds that key, so comparing two rows also compares their texts. Rows without texts
+are unaffected.
 
-There are two sorts. The text of a reference is found by 16 bytes of its own, which do what a caller's 16 bytes do. A
-description is found by 16 bytes made from it and from the reference that was given beside it, which stand in the row in
-its place. `postingengine.texts` makes both: UUIDs of version 8, so that nobody looks for the texts of what is none.
+The key of a reference text acts like a 16-byte reference chosen by the caller. The key of a description is derived from
+the description and the transfer's reference, and replaces the reference in the row. `postingengine.texts` generates
+both as version 8 UUIDs, so that readers can skip the lookup for all other references.
 
-What a log record and a journal block keep of each text, one after the other, little-endian::
+Log records and journal blocks store texts one after another, little-endian::
 
-    0   16  what it is found by
-    16  2   bytes that follow
-    18  1   which sort: see `Sort`
-    19      of a description with a reference: that, 16 bytes; then the text, UTF-8
+    offset  size  field
+    0       16    key
+    16      2     number of bytes that follow
+    18      1     `TextKind`
+    19            for DESCRIPTION_WITH_REFERENCE, the 16-byte reference; then the text in UTF-8
 """
 
 import struct
@@ -36,7 +38,7 @@ _VARIANT_RFC: Final = np.uint64(0x80)
 
 
 class Sort(IntEnum):
-    """What a text is. Replicated format: append members, never renumber."""
+    """The type of a stored text. This format is replicated: append members, and never renumber them."""
 
     REFERENCE = 1
     DESCRIPTION = 2
@@ -44,85 +46,85 @@ class Sort(IntEnum):
 
 
 class Said(NamedTuple):
-    """All that the 16 bytes of a row's reference stand for."""
+    """The reference, reference text and description that a row's 16-byte reference field stands for."""
 
     reference: bytes
-    """As it was given; of a text what it is found by; zeros if there was none."""
+    """The caller's 16-byte reference, the key of the reference text, or zeros if the transfer has no reference."""
     reference_text: str
     description: str
 
 
 class TextsDamaged(ValueError):
-    """The bytes are no texts."""
+    """Raised if a payload is not a valid encoding of texts."""
 
 
 def reference_value(text: str) -> bytes:
-    """Return what is kept of the text of a reference."""
+    """Encode a reference text as a stored value."""
     return bytes((Sort.REFERENCE,)) + text.encode()
 
 
 def description_value(reference: bytes, text: str) -> bytes:
-    """Return what is kept of a description that was given beside a reference; zeros: beside none."""
+    """Encode a description and its transfer's reference as a stored value. A reference of zeros is omitted."""
     if reference == NO_ID:
         return bytes((Sort.DESCRIPTION,)) + text.encode()
     return bytes((Sort.DESCRIPTION_WITH_REFERENCE,)) + reference + text.encode()
 
 
 def encode_texts(texts: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """Return texts, each as what it is found by and what is kept of it, as a log record has them."""
-    return b"".join(piece for name, value in texts for piece in (_HEAD.pack(name, len(value)), value))
+    """Encode pairs of key and stored value as the payload of a TEXTS record."""
+    return b"".join(piece for key, value in texts for piece in (_HEAD.pack(key, len(value)), value))
 
 
 def decode_texts(payload: bytes) -> list[tuple[bytes, bytes]]:
-    """Inverse of `encode_texts`; raises `TextsDamaged`."""
-    found, at, end = [], 0, len(payload)
-    while at < end:
-        if at + _HEAD.size >= end:
-            raise TextsDamaged("the texts of a log record end within one of them")
-        name, size = _HEAD.unpack_from(payload, at)
-        at += _HEAD.size
-        value = payload[at : at + size]
+    """Decode a TEXTS payload into pairs of key and stored value. Raises `TextsDamaged` if the payload is invalid."""
+    texts, offset, end = [], 0, len(payload)
+    while offset < end:
+        if offset + _HEAD.size >= end:
+            raise TextsDamaged("the texts of a log record are truncated")
+        key, size = _HEAD.unpack_from(payload, offset)
+        offset += _HEAD.size
+        value = payload[offset : offset + size]
         if len(value) < size or not value or value[0] not in Sort._value2member_map_:
-            raise TextsDamaged("the texts of a log record hold one that this engine does not know: upgrade it")
-        found.append((name, value))
-        at += size
-    return found
+            raise TextsDamaged("a log record contains a type of text that this engine does not know: upgrade it")
+        texts.append((key, value))
+        offset += size
+    return texts
 
 
 def may_have_texts(references: Words) -> npt.NDArray[np.bool_]:
-    """Tell which references, shape (n, 2), may stand for texts: those that are UUIDs of version 8."""
+    """Return a mask of the references, shape (n, 2), that are version 8 UUIDs and so may be keys of texts."""
     version, variant = references[:, 0] & _VERSION, references[:, 1] & _VARIANT
-    found: npt.NDArray[np.bool_] = (version == _VERSION_8) & (variant == _VARIANT_RFC)
-    return found
+    is_text_key: npt.NDArray[np.bool_] = (version == _VERSION_8) & (variant == _VARIANT_RFC)
+    return is_text_key
 
 
 def may_have_text(reference: bytes) -> bool:
-    """Tell the same of one, of 16 bytes."""
+    """Return whether a 16-byte reference is a version 8 UUID, and so may be the key of a text."""
     return reference[6] >> 4 == 8 and reference[8] >> 6 == 2
 
 
 def names_in(rows: Words) -> list[bytes]:
-    """Return the references in rows, shape (n, 16), that may stand for texts, each once."""
+    """Return the distinct references in rows, shape (n, 16), that may be keys of texts."""
     references = rows[:, REFERENCE : REFERENCE + 2]
-    chosen = may_have_texts(references)
-    if not chosen.any():
+    is_text_key = may_have_texts(references)
+    if not is_text_key.any():
         return []
-    packed = np.ascontiguousarray(references[chosen]).tobytes()
-    return list(dict.fromkeys(packed[at : at + ID_BYTES] for at in range(0, len(packed), ID_BYTES)))
+    packed = np.ascontiguousarray(references[is_text_key]).tobytes()
+    return list(dict.fromkeys(packed[offset : offset + ID_BYTES] for offset in range(0, len(packed), ID_BYTES)))
 
 
 def beside(value: bytes) -> bytes:
-    """Return the reference that goes with what is kept of a description; zeros where there is none."""
+    """Return the reference inside a description's stored value, or zeros if it has none."""
     return value[1 : 1 + ID_BYTES] if value[0] == Sort.DESCRIPTION_WITH_REFERENCE else NO_ID
 
 
 def text_of(value: bytes) -> str:
-    """Return the text in what is kept of it."""
+    """Return the text inside a stored value."""
     return value[1 + ID_BYTES if value[0] == Sort.DESCRIPTION_WITH_REFERENCE else 1 :].decode()
 
 
 def said_by(name: bytes, values: Mapping[bytes, bytes]) -> Said:
-    """Spell a reference out by what is kept of it, and of the one that it goes with."""
+    """Resolve a row's reference field to its reference and texts, using stored values by key."""
     value, description = values[name], ""
     if value[0] != Sort.REFERENCE:
         name, description = beside(value), text_of(value)

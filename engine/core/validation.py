@@ -1,4 +1,4 @@
-"""Request-only validation: the fault of each record of a batch, before anything is logged."""
+"""Validates the records of a request before they are logged, without reading the ledger state."""
 
 from typing import NamedTuple
 
@@ -13,25 +13,26 @@ __all__ = ["Fault", "FaultText", "fault_text", "faults_of"]
 
 
 class FaultText(NamedTuple):
-    """How a fault is told."""
+    """The description of a fault that is returned to the caller."""
 
     reason: str
-    """Its name: `ErrorInfo.reason`."""
+    """The fault's name, which is sent as `ErrorInfo.reason`."""
     field: str
-    """The field of the item, as in the typed messages; "" for the whole item."""
+    """The API field that is invalid, or an empty string if the fault concerns the whole item."""
     message: str
-    """One sentence."""
+    """A one-sentence explanation for the caller."""
 
 
 def faults_of(batch: Words, hash_seed: int = 0) -> npt.NDArray[np.uint16]:
-    """Return the `Fault` of each record, shape (n,): 0 for the valid ones, which can be logged without the others.
+    """Return the `Fault` of each record, shape (n,). Valid records get 0, and can be logged without the others.
 
-    `batch`, shape (n, 16), is C-contiguous, and may be read-only. A fault spreads over its whole chain: the faulty leg
-    keeps its reason, the others get CHAIN_INVALID. `hash_seed` keeps crafted ids from making one slow chain.
+    `batch` has shape (n, 16), is C-contiguous, and may be read-only. A fault invalidates its whole chain: the faulty
+    leg keeps its reason, and the other legs get CHAIN_INVALID. `hash_seed` prevents crafted ids from colliding in the
+    duplicate check.
     """
-    rows = len(batch)
-    faults = np.empty(rows, np.uint16)
-    slots = np.zeros(1 << (2 * rows + 1).bit_length(), np.uint32)
+    row_count = len(batch)
+    faults = np.empty(row_count, np.uint16)
+    slots = np.zeros(1 << (2 * row_count + 1).bit_length(), np.uint32)
     find_faults(batch, slots, np.uint64(hash_seed), faults)
     return faults
 

@@ -1,26 +1,34 @@
-"""Limits over time: the most that one payment may be, and that may move in a business day and in a month.
+"""Velocity limits: the maximum amount per payment, per day and per month on each side of an account.
 
-A side of an account that ever had one of them has an *allowance*: a row of its own in the book, with its limits and
-what has moved since. Other accounts cost nothing. The rules:
+Each account side that has ever had such a limit gets a row in the ledger state, which holds its limits and its usage.
+Other accounts cost nothing. The rules are:
 
 - A POST or RESERVE counts on the debit side of one account and the credit side of the other, at the time of its first
-  journal row in their group. What is not posted of it in the end, or is reversed, counts no more in that day and month.
-- They are judged by what they ask for; on a side that they balance, by no more than is available there. So no group's
-  judgment depends on an amount that another one finds.
-- FORCE is not judged, and counts. Whatever follows a transfer is neither.
-- A LIMIT_EXEMPT transfer, such as the bank's own fee, is neither judged nor counted. Reversing it frees nothing.
-- Days and months are those of the business calendar, or the calendar days and months of the account's time zone
-  (`engine.core.limit_zones`). A change of zone keeps the sums, and moves the end of the current day and month.
+  journal row in their group. Any part that is not posted in the end, or is reversed, is refunded to that day and month.
+- A transfer is checked with its requested amount. On a side that it balances, that amount is capped at the available
+  balance. No group's check therefore depends on an amount that another group determines.
+- A FORCE transfer is counted but not checked. COMMIT, RELEASE and REVERSE are neither checked nor counted.
+- A LIMIT_EXEMPT transfer, such as the bank's own fee, is neither checked nor counted. Reversing it refunds nothing.
+- Days and months follow the business calendar, or the calendar of the account's time zone (`engine.core.limit_zones`).
+  A change of zone keeps the usage, and moves the end of the current day and month.
 
-An allowance, sixteen words: 0,1 the most of a payment, 2,3 of a day, 4,5 of a month (all ones: none); 6,7 what counts
-in the day; 8 since when, and 9 until when, both included (ns); 10-13 the same of the month; 14,15 what of the month's
-waits for another group's decision. An account names its two, debits first, in `partner`: so it cannot be split.
+A velocity limit row has sixteen words:
 
-CREATE_ACCOUNT and UPDATE_ACCOUNT name limits in the five words that they had to spare, with the flag `NAMES_LIMITS`: so
-these take effect with the rest of the command, or not at all, and belong to its body. Each limit has 53 bits, the first
-five at the bottom of a word, the last in the 11 bits above each: 47 bits of digits, and below them 5 that are 0 (as it
-was), 31 (none), or one more than the number of zeros behind the digits. The top bits of the six limits together hold
-the number of the account's time zone, lowest bit first. Earlier engines left them zero, because 14 digits fit 47 bits.
+    0-5    the limits per payment, per day and per month; all ones means no limit
+    6,7    the day's usage
+    8,9    the first and last nanosecond of the day
+    10-13  the usage, first and last nanosecond of the month
+    14,15  the part of the month's usage that awaits another group's decision
+
+An account's `partner` field locates its two rows, debits first. A bucket needs the same field, so such an account
+cannot be split.
+
+CREATE_ACCOUNT and UPDATE_ACCOUNT carry limits in their five spare words, marked by `SETS_LIMITS_FLAG`. The limits
+therefore apply atomically with the command, and are compared on a retry. Each limit takes 53 bits. The first five use
+the low bits of one word each, and the sixth is spread over the top 11 bits of these words. The low 5 bits of a limit
+are 0 for "unchanged", 31 for "no limit", or the number of trailing decimal zeros plus one. The next 47 bits hold the
+significant digits. The top bits of the six limits together hold the number of the time zone, lowest bit first. Earlier
+engines left them zero, because 14 digits fit in 47 bits.
 """
 
 from collections.abc import Sequence
@@ -48,16 +56,16 @@ from engine.core.records import (
 
 NO_LIMIT: Final = AMOUNT_ALL
 DIGITS_MAX: Final = 14
-"""Of a limit, without the zeros at its end."""
+"""The maximum number of digits in a limit, not counting trailing zeros."""
 NAMES_LIMITS: Final = 128
-"""Among the flags of an account command; never one of the account."""
+"""The flag that marks an account command as carrying velocity limits. It is never stored on the account."""
 COUNTED: Final = (256, 512)
-"""Among the flags of an account in the book alone: its debits, its credits have an allowance."""
+"""The account flags that mark the debit side and the credit side as having a velocity limit row. They are internal."""
 ZONE_SHIFT: Final = 10
 ZONE_FLAGS: Final = (ZONE_NUMBERS - 1) << ZONE_SHIFT
-"""The flag bits that hold the number of an account's time zone, in the book alone."""
+"""The internal account flag bits that hold the number of the account's time zone."""
 
-# Words of an allowance; a period has its sum, then `SINCE` and `UNTIL` words further.
+# Word offsets in a velocity limit row. `PERIOD_START` and `PERIOD_END` are relative to a period's usage word.
 PAYMENT_MAX: Final = 0
 DAY_MAX: Final = 2
 MONTH_MAX: Final = 4
@@ -78,36 +86,39 @@ _EXEMPT: Final = int(LIMIT_EXEMPT_BIT)
 
 
 class Period(NamedTuple):
-    """What counts in a day, or a month."""
+    """The amount counted against a velocity limit in one day or month, with the period's start and end."""
 
     spent: int = 0
     since_ns: int = 0
     until_ns: int = 0
 
     def spent_at(self, time_ns: int) -> int:
-        """Return what counts at a time: nothing once it is over."""
+        """Return the amount counted at `time_ns`, which is 0 after the period has ended."""
         return self.spent if time_ns <= self.until_ns else 0
 
 
 class Allowance(NamedTuple):
-    """Of one side of an account."""
+    """The velocity limits of one side of an account, with the usage of the current day and month."""
 
     limits: tuple[int, ...]
-    """Of a payment, a day, a month."""
+    """The limits per payment, per day and per month, in that order."""
     day: Period
     month: Period
     undecided: int = 0
 
     def words(self) -> list[int]:
-        """Return its row."""
-        periods = [word for one in (self.day, self.month) for word in (*_halves(one.spent), *one[1:])]
+        """Encode the limits and their usage as the sixteen words of a row."""
+        periods = [word for period in (self.day, self.month) for word in (*_halves(period.spent), *period[1:])]
         return [*(word for limit in self.limits for word in _halves(limit)), *periods, *_halves(self.undecided)]
 
 
 def allowance_in(words: Sequence[int]) -> Allowance:
-    """Inverse of `Allowance.words`."""
-    day, month = (Period(_whole(words, at), words[at + SINCE], words[at + UNTIL]) for at in (DAY, MONTH))
-    limits = tuple(_whole(words, at) for at in (PAYMENT_MAX, DAY_MAX, MONTH_MAX))
+    """Decode a velocity limit row of sixteen words."""
+    day, month = (
+        Period(_whole(words, word_offset), words[word_offset + SINCE], words[word_offset + UNTIL])
+        for word_offset in (DAY, MONTH)
+    )
+    limits = tuple(_whole(words, word_offset) for word_offset in (PAYMENT_MAX, DAY_MAX, MONTH_MAX))
     return Allowance(limits, day, month, _whole(words, UNDECIDED))
 
 
@@ -120,7 +131,7 @@ def _whole(words: Sequence[int], at: int) -> int:
 
 
 def is_payment(event: Event) -> bool:
-    """Return whether limits over time check and count a transfer."""
+    """Return whether velocity limits check and count a transfer."""
     return event.kind in (Kind.POST, Kind.RESERVE) and not event.flags & Flag.LIMIT_EXEMPT
 
 
@@ -137,18 +148,26 @@ def has_exempt_row(rows: Words) -> bool:
 
 
 def is_limit(amount: int) -> bool:
-    """Whether a command can name this."""
+    """Return whether an amount can be encoded as a velocity limit in an account command."""
     return amount == NO_LIMIT or (amount < TURN // 2 and len(str(amount).rstrip("0")) <= DIGITS_MAX)
 
 
 def with_limits(command: Event, limits: Sequence[int | None], zone: int = 0) -> Event:
-    """Return a command that names six limits, those of debits first, and a zone's number. None and 0 change nothing."""
-    *first, last = fields = [_field(limit) | (zone >> bit & 1) << ZONE_BIT for bit, limit in enumerate(limits)]
+    """Return an account command that also sets six limits, debits first, and a time zone number.
+
+    A limit of None and a zone of 0 leave the current values unchanged.
+    """
+    *first_fields, last_field = fields = [
+        _field(limit) | (zone >> bit & 1) << ZONE_BIT for bit, limit in enumerate(limits)
+    ]
     if not any(fields):
         return command
-    rest = (1 << REST_BITS) - 1
-    words = [field | (last >> REST_BITS * at & rest) << LIMIT_BITS for at, field in enumerate(first)]
-    credit, followed = (_whole(words, at).to_bytes(16, "little") for at in (0, 2))
+    spill_mask = (1 << REST_BITS) - 1
+    words = [
+        field | (last_field >> REST_BITS * word_index & spill_mask) << LIMIT_BITS
+        for word_index, field in enumerate(first_fields)
+    ]
+    credit, followed = (_whole(words, word_index).to_bytes(16, "little") for word_index in (0, 2))
     flags = command.flags | NAMES_LIMITS
     return command._replace(credit=credit, followed=followed, effective_at=words[-1], flags=flags)
 
@@ -162,18 +181,21 @@ def _field(limit: int | None) -> int:
 
 def _fields_in(command: Event) -> list[int]:
     packed = int.from_bytes(command.credit + command.followed, "little") | command.effective_at << 256
-    words = [packed >> 64 * at & _LOW if command.flags & NAMES_LIMITS else 0 for at in range(len(LIMIT_WORDS))]
-    last = sum(word >> LIMIT_BITS << REST_BITS * at for at, word in enumerate(words))
-    return [word & (1 << LIMIT_BITS) - 1 for word in (*words, last)]
+    words = [
+        packed >> 64 * word_index & _LOW if command.flags & NAMES_LIMITS else 0
+        for word_index in range(len(LIMIT_WORDS))
+    ]
+    last_field = sum(word >> LIMIT_BITS << REST_BITS * word_index for word_index, word in enumerate(words))
+    return [word & (1 << LIMIT_BITS) - 1 for word in (*words, last_field)]
 
 
 def zone_in(command: Event) -> int:
-    """Return the zone's number that `with_limits` put into a command."""
+    """Return the time zone number that `with_limits` encoded in an account command."""
     return sum(field >> ZONE_BIT << bit for bit, field in enumerate(_fields_in(command)))
 
 
 def limits_in(command: Event) -> list[int | None]:
-    """Return the limits that `with_limits` put into a command."""
+    """Return the six limits that `with_limits` encoded in an account command. None means unchanged."""
     fields = [divmod(field & (1 << ZONE_BIT) - 1, 1 << ZEROS_BITS) for field in _fields_in(command)]
     return [
         None if not zeros else NO_LIMIT if zeros == NONE else digits * 10 ** (zeros - 1) % TURN
@@ -182,17 +204,19 @@ def limits_in(command: Event) -> list[int | None]:
 
 
 def naming_limits(rows: Words) -> npt.NDArray[np.int64]:
-    """Return which rows, shape (n, 16), are commands that name limits."""
-    last = rows[:, LAST]
-    flagged = np.flatnonzero(flags_of(last) >= NAMES_LIMITS)
-    return flagged[kinds_of(last[flagged]) >= Kind.CREATE_ACCOUNT]
+    """Return the indices of the rows, shape (n, 16), that are account commands with velocity limits."""
+    last_words = rows[:, LAST]
+    flagged = np.flatnonzero(flags_of(last_words) >= NAMES_LIMITS)
+    return flagged[kinds_of(last_words[flagged]) >= Kind.CREATE_ACCOUNT]
 
 
 def without_limits(rows: Words) -> Words:
-    """Return rows, shape (n, 16), for those who would take limits for an account, a followed id and a date."""
-    naming = naming_limits(rows)
-    if len(naming):
+    """Return rows, shape (n, 16), with encoded limits cleared, so that readers do not mistake them for ids or a
+    date.
+    """
+    command_rows = naming_limits(rows)
+    if len(command_rows):
         rows = rows.copy()
-        rows[naming[:, None], list(LIMIT_WORDS)] = 0
-        rows[naming, LAST] ^= np.uint64(NAMES_LIMITS << 24)
+        rows[command_rows[:, None], list(LIMIT_WORDS)] = 0
+        rows[command_rows, LAST] ^= np.uint64(NAMES_LIMITS << 24)
     return rows

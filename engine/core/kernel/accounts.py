@@ -1,7 +1,7 @@
-"""Account rows in the compiled kernel: their counters, what a limit leaves, their allowances, and the account
-commands.
+"""Kernel functions for account rows: counters, balance limits, account commands and velocity limits.
 
-A side of an account is named by the words of its counters: posted, reserved, and the other side's posted.
+Functions that work on either side of an account take word offsets. `posted` and `reserved` are that side's counters,
+`opposite` is the other side's posted counter, and `limited` is the flag that limits the side.
 """
 
 from typing import Final
@@ -87,32 +87,32 @@ _SHIFT_24: Final = np.uint64(24)
 SHIFT_32: Final = np.uint64(32)
 _EASED_HIGH: Final = np.uint64(EASED_FROM >> 64)
 CHUNK_SHIFT: Final = 12
-"""4096 rows of 128 bytes: the 512 KiB chunk in which the store saves."""
+"""The shift from a row number to its chunk number. A chunk is 4096 rows (512 KiB), and is saved as a unit."""
 
 ACCEPTED: Final = np.uint64(0)
 
 
 @helper
 def raise_counter(accounts: Words, row: I64, word: I64, low: U64, high: U64) -> None:
-    """Add to one of the four counters."""
+    """Add an amount to the 128-bit counter that starts at `word` of a row."""
     accounts[row, word], accounts[row, word + 1] = add(accounts[row, word], accounts[row, word + 1], low, high)
 
 
 @helper
 def lower_counter(accounts: Words, row: I64, word: I64, low: U64, high: U64) -> None:
-    """Subtract from one of the four counters, which holds as much."""
+    """Subtract an amount from the 128-bit counter that starts at `word` of a row."""
     accounts[row, word], accounts[row, word + 1] = subtract(accounts[row, word], accounts[row, word + 1], low, high)
 
 
 @helper
 def touch_account(tables: Tables, row: I64) -> None:
-    """Mark the chunk of this row as changed since the last checkpoint."""
+    """Mark the chunk that holds this account as changed since the last checkpoint."""
     tables.dirty_accounts[row >> CHUNK_SHIFT] = 1
 
 
 @helper
 def move(tables: Tables, debited: I64, credited: I64, low: U64, high: U64) -> None:
-    """Post an amount: the one step that moves money."""
+    """Post an amount as a debit on one account and a credit on another."""
     raise_counter(tables.accounts, debited, DEBITS_POSTED, low, high)
     raise_counter(tables.accounts, credited, CREDITS_POSTED, low, high)
     touch_account(tables, debited)
@@ -121,8 +121,11 @@ def move(tables: Tables, debited: I64, credited: I64, low: U64, high: U64) -> No
 
 @helper
 def move_between_groups(tables: Tables, debited: I64, credited: I64, low: U64, high: U64) -> None:
-    """As `move`, where one of the two accounts is transit's. The other may be a share account, of which callers see the
-    balance alone: what money that went to and fro has added to both its counters is taken off, or they would fill."""
+    """Post an amount between a local account and a transit account.
+
+    If the local account is a share account, its counters are netted before they can overflow. This is safe because
+    callers see only its balance.
+    """
     move(tables, debited, credited, low, high)
     _ease(tables.accounts, debited)
     _ease(tables.accounts, credited)
@@ -136,6 +139,7 @@ def _ease(accounts: Words, row: I64) -> None:
 
 @outlined
 def _ease_share(accounts: Words, row: I64) -> None:
+    """Subtract the smaller of a share account's two posted counters from both."""
     if accounts[row, FLAGS_WORD] & SHARE == ZERO:
         return
     low, high = accounts[row, DEBITS_POSTED], accounts[row, DEBITS_POSTED + 1]
@@ -147,14 +151,16 @@ def _ease_share(accounts: Words, row: I64) -> None:
 
 @helper
 def used(accounts: Words, row: I64, posted: I64, reserved: I64) -> tuple[U64, U64]:
-    """Return posted + reserved of one side."""
+    """Return the posted plus the reserved amount on one side of an account."""
     return add(accounts[row, posted], accounts[row, posted + 1], accounts[row, reserved], accounts[row, reserved + 1])
 
 
 @helper
 def overflows(accounts: Words, row: I64, posted: I64, reserved: I64, low: U64, high: U64, rules: U64) -> bool:
-    """Whether the amount would lift this side to 2^127 or more. Transit accounts have no such bound by the `rules` of
-    `RULES_2` on: they count modulo 2^128, and only differences of their counters mean anything."""
+    """Return whether adding an amount would raise an account side to 2^127 or more.
+
+    From format version 2 on, transit accounts never overflow, because their counters wrap around.
+    """
     used_low, used_high = used(accounts, row, posted, reserved)
     _, sum_high = add(used_low, used_high, low, high)
     if high < TOP_BIT and sum_high < TOP_BIT:
@@ -164,7 +170,7 @@ def overflows(accounts: Words, row: I64, posted: I64, reserved: I64, low: U64, h
 
 @helper
 def backing(accounts: Words, row: I64, opposite: I64, limited: U64) -> tuple[U64, U64]:
-    """Return what this side may use up: the other side's posted, and the overdraft limit if this side is limited."""
+    """Return the total that a side may use: the other side's posted amount, plus the overdraft limit if limited."""
     low, high = accounts[row, opposite], accounts[row, opposite + 1]
     if accounts[row, FLAGS_WORD] & limited != ZERO:
         low, high = add(low, high, accounts[row, OVERDRAFT], accounts[row, OVERDRAFT + 1])
@@ -173,7 +179,7 @@ def backing(accounts: Words, row: I64, opposite: I64, limited: U64) -> tuple[U64
 
 @helper
 def available(accounts: Words, row: I64, posted: I64, reserved: I64, opposite: I64, limited: U64) -> tuple[U64, U64]:
-    """Return what is available on this side, or 0 if it is overdrawn."""
+    """Return the available amount on one side of an account, or 0 if the side is overdrawn."""
     if accounts[row, FLAGS_WORD] & _POOLED != ZERO:
         _, low, high = _pool(accounts, row, posted, reserved, opposite, limited)
         return low, high
@@ -188,7 +194,10 @@ def available(accounts: Words, row: I64, posted: I64, reserved: I64, opposite: I
 def exceeds_limit(
     accounts: Words, row: I64, posted: I64, reserved: I64, opposite: I64, limited: U64, low: U64, high: U64
 ) -> bool:
-    """Whether this side is limited and available is below the amount; sums are below 2^127 as `overflows` said no."""
+    """Return whether a side is limited and its available amount is below the given amount.
+
+    Call `overflows` first, because this function assumes that the sums stay below 2^127.
+    """
     flags = accounts[row, FLAGS_WORD]
     if flags & limited == ZERO:
         return False
@@ -202,32 +211,36 @@ def exceeds_limit(
 
 @outlined
 def _pool(accounts: Words, row: I64, posted: I64, reserved: I64, opposite: I64, limited: U64) -> tuple[bool, U64, U64]:
-    """Return what head and share account of a bucket have together on this side: (whether below zero, how much if not).
+    """Return the combined available amount of a bucket's head and share account, as (is negative, low, high).
 
-    Each by itself may be below zero, and what money moved to and fro adds up on both sides: only differences are added.
+    The amount is 0 if it is negative. Each account's balance is computed first and may itself be negative, because
+    adding the raw counters could overflow.
     """
     head, share = row, np.int64(accounts[row, FLAGS_WORD] >> SHIFT_32) - 1
     if accounts[row, FLAGS_WORD] & SHARE != ZERO:
         head, share = share, head
     low, high = backing(accounts, head, opposite, limited)
     used_low, used_high = used(accounts, head, posted, reserved)
-    lent_low, lent_high = accounts[share, opposite], accounts[share, opposite + 1]
+    share_low, share_high = accounts[share, opposite], accounts[share, opposite + 1]
     spent_low, spent_high = used(accounts, share, posted, reserved)
-    head_lacks, share_lacks = less(low, high, used_low, used_high), less(lent_low, lent_high, spent_low, spent_high)
-    if head_lacks:
+    is_head_negative, is_share_negative = (
+        less(low, high, used_low, used_high),
+        less(share_low, share_high, spent_low, spent_high),
+    )
+    if is_head_negative:
         low, high = subtract(used_low, used_high, low, high)
     else:
         low, high = subtract(low, high, used_low, used_high)
-    if share_lacks:
-        lent_low, lent_high = subtract(spent_low, spent_high, lent_low, lent_high)
+    if is_share_negative:
+        share_low, share_high = subtract(spent_low, spent_high, share_low, share_high)
     else:
-        lent_low, lent_high = subtract(lent_low, lent_high, spent_low, spent_high)
-    return _sum(head_lacks, low, high, share_lacks, lent_low, lent_high)
+        share_low, share_high = subtract(share_low, share_high, spent_low, spent_high)
+    return _sum(is_head_negative, low, high, is_share_negative, share_low, share_high)
 
 
 @outlined
 def _sum(a_lacks: bool, a_low: U64, a_high: U64, b_lacks: bool, b_low: U64, b_high: U64) -> tuple[bool, U64, U64]:
-    """Add two signed amounts: (whether the sum is below zero, the sum if not; at most 2^128 - 1)."""
+    """Add two amounts given as sign and magnitude. Returns (is negative, low, high), clamped to 0..2^128 - 1."""
     if a_lacks == b_lacks:
         low, high = add(a_low, a_high, b_low, b_high)
         if less(low, high, a_low, a_high):
@@ -245,8 +258,8 @@ def _sum(a_lacks: bool, a_low: U64, a_high: U64, b_lacks: bool, b_low: U64, b_hi
 def _exceeds_pool(
     accounts: Words, row: I64, posted: I64, reserved: I64, opposite: I64, limited: U64, low: U64, high: U64
 ) -> bool:
-    below, most_low, most_high = _pool(accounts, row, posted, reserved, opposite, limited)
-    return bool(below or less(most_low, most_high, low, high))
+    is_negative, available_low, available_high = _pool(accounts, row, posted, reserved, opposite, limited)
+    return bool(is_negative or less(available_low, available_high, low, high))
 
 
 @outlined
@@ -257,7 +270,7 @@ def _count(accounts: Words, head: I64, low: U64, high: U64) -> None:
 
 @helper
 def count_given_back(tables: Tables, row: I64, low: U64, high: U64) -> None:
-    """Count, of a bucket, what was reserved on its head and is not posted; it only grows."""
+    """If the account is a bucket's head, add to its running total of amounts that were reserved and then returned."""
     if tables.accounts[row, FLAGS_WORD] & BUCKET != ZERO:
         _count(tables.accounts, row, low, high)
         touch_account(tables, np.int64(tables.accounts[row, FLAGS_WORD] >> SHIFT_32) - 1)
@@ -265,7 +278,7 @@ def count_given_back(tables: Tables, row: I64, low: U64, high: U64) -> None:
 
 @outlined
 def ledger_known(tables: Tables, ledger: U64) -> bool:
-    """Whether the settings list this ledger."""
+    """Return whether the settings list this ledger."""
     low, high = 0, len(tables.ledgers)
     while low < high:
         middle = (low + high) // 2
@@ -278,7 +291,7 @@ def ledger_known(tables: Tables, ledger: U64) -> bool:
 
 @outlined
 def refuse_create(tables: Tables, work: Work, at: I64, place: I64) -> U64:
-    """Return the first reason to refuse a CREATE_ACCOUNT whose account does not exist, or `ACCEPTED`."""
+    """Return the first reason to refuse a CREATE_ACCOUNT for an account that does not exist yet, or `ACCEPTED`."""
     if not ledger_known(tables, work.batch[at, LEDGER] & M32):
         return OUTCOME_LEDGER_UNKNOWN
     if place == ELSEWHERE:
@@ -288,10 +301,10 @@ def refuse_create(tables: Tables, work: Work, at: I64, place: I64) -> U64:
 
 @outlined
 def create_account(tables: Tables, rows: Words, at: I64, position: U64) -> None:
-    """Append the account that the stored CREATE_ACCOUNT row `at` describes."""
-    row = np.int64(tables.counters[ACCOUNT_COUNT])
+    """Append the account that the stored CREATE_ACCOUNT row describes to the account table."""
+    account_row = np.int64(tables.counters[ACCOUNT_COUNT])
     tables.counters[ACCOUNT_COUNT] += ONE
-    account = tables.accounts[row]
+    account = tables.accounts[account_row]
     account[:] = ZERO
     account[0], account[1] = rows[at, ID], rows[at, ID + 1]
     account[OVERDRAFT], account[OVERDRAFT + 1] = rows[at, AMOUNT], rows[at, AMOUNT + 1]
@@ -299,19 +312,19 @@ def create_account(tables: Tables, rows: Words, at: I64, position: U64) -> None:
     account[LEDGER_WORD] = (rows[at, LEDGER] & M32) | (ONE << SHIFT_32)
     account[FLAGS_WORD] = (rows[at, LAST] & M16) | (((rows[at, LAST] >> FLAGS_SHIFT) & _OWN_FLAGS) << _SHIFT_16)
     account[15] = position
-    insert(tables.account_slots, hash_id(account[0], account[1], tables.counters[HASH_SEED]), row)
-    _set_limits(tables, rows, at, row)
-    touch_account(tables, row)
+    insert(tables.account_slots, hash_id(account[0], account[1], tables.counters[HASH_SEED]), account_row)
+    _set_limits(tables, rows, at, account_row)
+    touch_account(tables, account_row)
 
 
 @outlined
 def refuse_update(tables: Tables, work: Work, i: I64, row: I64) -> U64:
-    """Return the first reason to refuse an UPDATE_ACCOUNT of the account at `row`, or `ACCEPTED`."""
+    """Return the first reason to refuse an UPDATE_ACCOUNT, or `ACCEPTED`."""
     ledger = work.batch[i, LEDGER] & M32
     if not ledger_known(tables, ledger):
         return OUTCOME_LEDGER_UNKNOWN
     if row == ELSEWHERE or (row >= 0 and not is_ours(tables, work.batch[i, DEBIT], work.batch[i, DEBIT + 1])):
-        return OUTCOME_ACCOUNT_IN_ANOTHER_GROUP  # a bucket is no account of its own
+        return OUTCOME_ACCOUNT_IN_ANOTHER_GROUP  # Only the home group updates a split account.
     if row == UNKNOWN:
         return OUTCOME_ACCOUNT_ID_RESERVED if work.batch[i, DEBIT] == FULL else OUTCOME_ACCOUNT_UNKNOWN
     accounts, low, high = tables.accounts, work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
@@ -323,21 +336,21 @@ def refuse_update(tables: Tables, work: Work, i: I64, row: I64) -> U64:
         return OUTCOME_ACCOUNT_CLOSED
     if (work.batch[i, LAST] >> _SHIFT_8) & CLOSED != ZERO and _holds_something(accounts, row):
         return OUTCOME_ACCOUNT_NOT_EMPTY
-    lowered = less(low, high, accounts[row, OVERDRAFT], accounts[row, OVERDRAFT + 1])
-    if lowered and _limit_below_use(accounts, row, low, high):
+    is_lowered = less(low, high, accounts[row, OVERDRAFT], accounts[row, OVERDRAFT + 1])
+    if is_lowered and _limit_below_use(accounts, row, low, high):
         return OUTCOME_LIMIT_BELOW_USE
-    limits = _names_limit(work.batch, i, np.int64(0)) or _names_limit(work.batch, i, np.int64(1))
-    return OUTCOME_ACCOUNT_IS_SPLIT if limits and accounts[row, FLAGS_WORD] & BUCKET != ZERO else ACCEPTED
+    sets_limits = _names_limit(work.batch, i, np.int64(0)) or _names_limit(work.batch, i, np.int64(1))
+    return OUTCOME_ACCOUNT_IS_SPLIT if sets_limits and accounts[row, FLAGS_WORD] & BUCKET != ZERO else ACCEPTED
 
 
 @outlined
 def _pool_holds_something(accounts: Words, head: I64) -> bool:
-    """Whether a bucket has anything reserved, or a balance on its two accounts together."""
+    """Return whether a bucket's head and share account together have a balance or a reserved amount."""
     share = np.int64(accounts[head, FLAGS_WORD] >> SHIFT_32) - 1
     reserved = ZERO
     for word in range(DEBITS_RESERVED, OVERDRAFT):
         reserved |= accounts[head, word] | accounts[share, word]
-    # Modulo 2^128 both ways: what is equal stays equal.
+    # Both sums wrap modulo 2^128, which preserves equality.
     debit_low, debit_high = add(accounts[head, 2], accounts[head, 3], accounts[share, 2], accounts[share, 3])
     credit_low, credit_high = add(accounts[head, 4], accounts[head, 5], accounts[share, 4], accounts[share, 5])
     return bool(reserved | (debit_low ^ credit_low) | (debit_high ^ credit_high) != ZERO)
@@ -354,7 +367,7 @@ def _holds_something(accounts: Words, row: I64) -> bool:
 
 @outlined
 def _limit_below_use(accounts: Words, row: I64, low: U64, high: U64) -> bool:
-    """Whether the limited side uses more than the other side's posted and this overdraft limit."""
+    """Return whether an account's limited side would be overdrawn under the given, lower overdraft limit."""
     flags, limited = accounts[row, FLAGS_WORD], DEBIT_LIMITED
     if flags & (DEBIT_LIMITED | CREDIT_LIMITED) == ZERO:
         return False
@@ -367,7 +380,7 @@ def _limit_below_use(accounts: Words, row: I64, low: U64, high: U64) -> bool:
 
 @outlined
 def update_account(tables: Tables, rows: Words, at: I64, row: I64) -> None:
-    """Let the accepted UPDATE_ACCOUNT row `at` take effect on the account at `row`."""
+    """Apply an accepted UPDATE_ACCOUNT row to its account."""
     account = tables.accounts[row]
     account[OVERDRAFT], account[OVERDRAFT + 1] = rows[at, AMOUNT], rows[at, AMOUNT + 1]
     account[LEDGER_WORD] += ONE << SHIFT_32
@@ -376,12 +389,12 @@ def update_account(tables: Tables, rows: Words, at: I64, row: I64) -> None:
     touch_account(tables, row)
 
 
-# Allowances (`engine.core.velocity_limits`). They change with their account's row, and are saved with it.
+# Velocity limits (`engine.core.velocity_limits`). Their rows change and are saved together with their account's row.
 
 DEBITS_COUNTED: Final = np.uint64(COUNTED[0] << 16)
 CREDITS_COUNTED: Final = np.uint64(COUNTED[1] << 16)
 NAMING_LIMITS: Final = np.uint64(NAMES_LIMITS << 24)
-"""In the last word of a command."""
+"""`SETS_LIMITS_FLAG` at its position in the last word of an account command."""
 _LIMIT_BITS: Final = np.uint64(LIMIT_BITS)
 _LIMIT_MASK: Final = np.uint64((1 << LIMIT_BITS) - 1)
 _ZEROS_BITS: Final = np.uint64(ZEROS_BITS)
@@ -395,14 +408,14 @@ _SELECT_BUSINESS_DAYS: Final = np.uint64(SELECT_BUSINESS_DAYS)
 
 @helper
 def is_counted(accounts: Words, debit: I64, credit: I64) -> bool:
-    """Whether a payment between two accounts counts in any allowance."""
+    """Return whether the debit account's debits or the credit account's credits have a velocity limit row."""
     counted = (accounts[debit, FLAGS_WORD] & DEBITS_COUNTED) | (accounts[credit, FLAGS_WORD] & CREDITS_COUNTED)
     return bool(counted != ZERO)
 
 
 @helper
 def allowance_of(accounts: Words, row: I64, side: I64) -> I64:
-    """Return the row of the allowance of an account's debits (side 0) or credits (1); -1 if they have none."""
+    """Return the velocity limit row of an account's debit side (0) or credit side (1), or -1 if it has none."""
     flags = accounts[row, FLAGS_WORD]
     if flags & (DEBITS_COUNTED << np.uint64(side)) == ZERO:
         return np.int64(-1)
@@ -411,34 +424,34 @@ def allowance_of(accounts: Words, row: I64, side: I64) -> I64:
 
 @helper
 def count(tables: Tables, debit: I64, credit: I64, low: U64, high: U64, undecided: bool) -> None:
-    """Count a payment on its accounts, in a new day and month if the last ones are over."""
+    """Count a payment against its accounts' velocity limits, starting a new day or month if the last has ended."""
     _count_in(tables, debit, np.int64(0), low, high, undecided)
     _count_in(tables, credit, np.int64(1), low, high, undecided)
 
 
 @helper
 def _zone_offset(accounts: Words, row: I64) -> I64:
-    """Return how far after `DAY_UNTIL` and `MONTH_UNTIL` the counters of an account's time zone are."""
+    """Return the offset of an account's time zone from the `DAY_END_NS` and `MONTH_END_NS` counters."""
     return 2 * np.int64((accounts[row, FLAGS_WORD] & _ZONE_FLAGS) >> _ZONE_SHIFT)
 
 
 @helper
 def _count_in(tables: Tables, row: I64, side: I64, low: U64, high: U64, undecided: bool) -> None:
-    at = allowance_of(tables.accounts, row, side)
-    if at < 0:
+    velocity_row = allowance_of(tables.accounts, row, side)
+    if velocity_row < 0:
         return
-    allowances = tables.allowances
-    if tables.counters[NOW] > allowances[at, DAY + UNTIL]:
-        _begin_day(allowances, at, tables.counters, _zone_offset(tables.accounts, row))
-    raise_counter(allowances, at, DAY, low, high)
-    raise_counter(allowances, at, MONTH, low, high)
+    velocity_rows = tables.allowances
+    if tables.counters[NOW] > velocity_rows[velocity_row, DAY + UNTIL]:
+        _begin_day(velocity_rows, velocity_row, tables.counters, _zone_offset(tables.accounts, row))
+    raise_counter(velocity_rows, velocity_row, DAY, low, high)
+    raise_counter(velocity_rows, velocity_row, MONTH, low, high)
     if undecided:
-        raise_counter(allowances, at, UNDECIDED, low, high)
+        raise_counter(velocity_rows, velocity_row, UNDECIDED, low, high)
 
 
 @outlined
 def _begin_day(allowances: Words, at: I64, counters: U64Array, zone_offset: I64) -> None:
-    """And a month, if that is over too: none ends within a day."""
+    """Start a new day in a velocity limit row, and also a new month if the month has ended."""
     _begin_period(allowances, at, DAY, counters[NOW], counters[DAY_UNTIL + zone_offset])
     if counters[NOW] > allowances[at, MONTH + UNTIL]:
         _begin_period(allowances, at, MONTH, counters[NOW], counters[MONTH_UNTIL + zone_offset])
@@ -453,7 +466,7 @@ def _begin_period(allowances: Words, at: I64, period: I64, since_ns: U64, until_
 
 @helper
 def uncount(tables: Tables, debit: I64, credit: I64, time_ns: U64, low: U64, high: U64) -> None:
-    """Give some of a payment that was counted at a time back to its day and month, if these are still the accounts'."""
+    """Refund part of a payment counted at `time_ns` to its day and month, if those periods are still current."""
     if is_counted(tables.accounts, debit, credit):
         settle_counted(tables, debit, credit, time_ns, low, high, ZERO, ZERO)
 
@@ -462,52 +475,55 @@ def uncount(tables: Tables, debit: I64, credit: I64, time_ns: U64, low: U64, hig
 def settle_counted(
     tables: Tables, debit: I64, credit: I64, time_ns: U64, low: U64, high: U64, decided_low: U64, decided_high: U64
 ) -> None:
-    """As `uncount`; the second amount is undecided no more."""
-    allowances = tables.allowances
+    """Refund the first amount as `refund_velocity_usage` does, and remove the second from the undecided usage."""
+    velocity_rows = tables.allowances
     for side in range(2):
-        at = allowance_of(tables.accounts, credit if side else debit, side)
-        if at >= 0 and time_ns >= allowances[at, DAY + SINCE]:
-            lower_counter(allowances, at, DAY, low, high)
-        if at >= 0 and time_ns >= allowances[at, MONTH + SINCE]:
-            lower_counter(allowances, at, MONTH, low, high)
-            lower_counter(allowances, at, UNDECIDED, decided_low, decided_high)
+        velocity_row = allowance_of(tables.accounts, credit if side else debit, side)
+        if velocity_row >= 0 and time_ns >= velocity_rows[velocity_row, DAY + SINCE]:
+            lower_counter(velocity_rows, velocity_row, DAY, low, high)
+        if velocity_row >= 0 and time_ns >= velocity_rows[velocity_row, MONTH + SINCE]:
+            lower_counter(velocity_rows, velocity_row, MONTH, low, high)
+            lower_counter(velocity_rows, velocity_row, UNDECIDED, decided_low, decided_high)
 
 
 @outlined
 def has_new_day(tables: Tables, debit: I64, credit: I64, time_ns: U64) -> bool:
-    """Whether the day that a time counts in is over, for either account."""
-    allowances = tables.allowances
+    """Return whether the velocity limit day that contains `time_ns` has ended for either account."""
+    velocity_rows = tables.allowances
     for side in range(2):
-        at = allowance_of(tables.accounts, credit if side else debit, side)
-        if at >= 0 and (time_ns < allowances[at, DAY + SINCE] or tables.counters[NOW] > allowances[at, DAY + UNTIL]):
+        velocity_row = allowance_of(tables.accounts, credit if side else debit, side)
+        if velocity_row >= 0 and (
+            time_ns < velocity_rows[velocity_row, DAY + SINCE]
+            or tables.counters[NOW] > velocity_rows[velocity_row, DAY + UNTIL]
+        ):
             return True
     return False
 
 
 @outlined
 def has_limits(tables: Tables, row: I64) -> bool:
-    """Whether an account has any limit over time."""
+    """Return whether any velocity limit is currently set on an account."""
     for side in range(2):
-        at = allowance_of(tables.accounts, row, side)
+        velocity_row = allowance_of(tables.accounts, row, side)
         for word in range(DAY):
-            if at >= 0 and tables.allowances[at, word] != FULL:
+            if velocity_row >= 0 and tables.allowances[velocity_row, word] != FULL:
                 return True
     return False
 
 
 @outlined
 def drop_allowances(tables: Tables, row: I64) -> None:
-    """Let an account count no more: its `partner` is needed otherwise."""
+    """Detach an account's velocity limit rows, because a bucket needs the `partner` field that locates them."""
     for side in range(2):
-        at = allowance_of(tables.accounts, row, side)
-        if at >= 0:
-            tables.allowances[at, :] = ZERO
+        velocity_row = allowance_of(tables.accounts, row, side)
+        if velocity_row >= 0:
+            tables.allowances[velocity_row, :] = ZERO
     tables.accounts[row, FLAGS_WORD] &= M32 ^ DEBITS_COUNTED ^ CREDITS_COUNTED ^ _ZONE_FLAGS
 
 
 @outlined
 def _named(rows: Words, at: I64, number: I64) -> U64:
-    """Return the bits of one of the six limits of a command."""
+    """Return the encoded bits of one of the six limits in an account command."""
     if rows[at, LAST] & NAMING_LIMITS == ZERO:
         return ZERO
     if number < len(LIMIT_WORDS):
@@ -520,17 +536,17 @@ def _named(rows: Words, at: I64, number: I64) -> U64:
 
 @outlined
 def _names_limit(rows: Words, at: I64, side: I64) -> bool:
-    """Whether a command gives one side a limit."""
-    found = False
-    for number in range(3 * side, 3 * side + 3):
-        found |= ZERO < _named(rows, at, number) & _NONE < _NONE
-    return found
+    """Return whether an account command sets at least one finite limit on the given side."""
+    sets_limit = False
+    for limit_index in range(3 * side, 3 * side + 3):
+        sets_limit |= ZERO < _named(rows, at, limit_index) & _NONE < _NONE
+    return sets_limit
 
 
 @outlined
 def _set_zone(tables: Tables, rows: Words, at: I64, row: I64) -> None:
-    """Apply the time zone that the stored command `at` names, or the default zone with an account's first limit."""
-    accounts, allowances, counters = tables.accounts, tables.allowances, tables.counters
+    """Apply the time zone that a stored account command names, or the default zone with an account's first limit."""
+    accounts, velocity_rows, counters = tables.accounts, tables.allowances, tables.counters
     zone = ZERO
     for bit in range(ZONE_BITS):
         zone |= (_named(rows, at, np.int64(bit)) >> _ZONE_BIT) << np.uint64(bit)
@@ -547,17 +563,20 @@ def _set_zone(tables: Tables, rows: Words, at: I64, row: I64) -> None:
     accounts[row, FLAGS_WORD] = (accounts[row, FLAGS_WORD] & ~_ZONE_FLAGS) | zone_flags
     zone_offset = _zone_offset(accounts, row)
     for side in range(2):
-        allowance = allowance_of(accounts, row, side)
-        if allowance >= 0 and counters[NOW] <= allowances[allowance, DAY + UNTIL]:
-            allowances[allowance, DAY + UNTIL] = counters[DAY_UNTIL + zone_offset]
-        if allowance >= 0 and counters[NOW] <= allowances[allowance, MONTH + UNTIL]:
-            allowances[allowance, MONTH + UNTIL] = counters[MONTH_UNTIL + zone_offset]
+        velocity_row = allowance_of(accounts, row, side)
+        if velocity_row >= 0 and counters[NOW] <= velocity_rows[velocity_row, DAY + UNTIL]:
+            velocity_rows[velocity_row, DAY + UNTIL] = counters[DAY_UNTIL + zone_offset]
+        if velocity_row >= 0 and counters[NOW] <= velocity_rows[velocity_row, MONTH + UNTIL]:
+            velocity_rows[velocity_row, MONTH + UNTIL] = counters[MONTH_UNTIL + zone_offset]
 
 
 @outlined
 def _set_limits(tables: Tables, rows: Words, at: I64, row: I64) -> None:
-    """Take over the limits that the stored command `at` names. A side counts from its first one on."""
-    accounts, allowances, counters = tables.accounts, tables.allowances, tables.counters
+    """Apply the velocity limits in a stored account command.
+
+    After its first limit, a side's usage is always counted.
+    """
+    accounts, velocity_rows, counters = tables.accounts, tables.allowances, tables.counters
     if rows[at, LAST] & NAMING_LIMITS == ZERO:
         return
     _set_zone(tables, rows, at, row)
@@ -570,20 +589,21 @@ def _set_limits(tables: Tables, rows: Words, at: I64, row: I64) -> None:
                 counters[ALLOWANCE_COUNT] += ONE + ONE
                 accounts[row, FLAGS_WORD] |= (counters[ALLOWANCE_COUNT] >> ONE) << SHIFT_32
             accounts[row, FLAGS_WORD] |= DEBITS_COUNTED << np.uint64(side)
-            new = allowance_of(accounts, row, side)
+            new_row = allowance_of(accounts, row, side)
             for word in range(DAY):
-                allowances[new, word] = FULL
-            _begin_period(allowances, new, DAY, rows[at, TIMESTAMP], counters[DAY_UNTIL + zone_offset])
-            _begin_period(allowances, new, MONTH, rows[at, TIMESTAMP], counters[MONTH_UNTIL + zone_offset])
-        allowance = allowances[allowance_of(accounts, row, side)]
+                velocity_rows[new_row, word] = FULL
+            _begin_period(velocity_rows, new_row, DAY, rows[at, TIMESTAMP], counters[DAY_UNTIL + zone_offset])
+            _begin_period(velocity_rows, new_row, MONTH, rows[at, TIMESTAMP], counters[MONTH_UNTIL + zone_offset])
+        velocity_row = velocity_rows[allowance_of(accounts, row, side)]
         for limit in range(3):
             bits = _named(rows, at, 3 * side + limit)
             if bits & _NONE != ZERO:
-                allowance[2 * limit], allowance[2 * limit + 1] = _limit_in(bits)
+                velocity_row[2 * limit], velocity_row[2 * limit + 1] = _limit_in(bits)
 
 
 @helper
 def _limit_in(bits: U64) -> tuple[U64, U64]:
+    """Decode the bits of a limit into its 128-bit amount."""
     if bits & _NONE == _NONE:
         return FULL, FULL
     low, high = (bits & _BELOW_ZONE_BIT) >> _ZEROS_BITS, ZERO

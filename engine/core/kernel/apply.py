@@ -1,4 +1,4 @@
-"""The compiled loop over one batch: look up its accounts, then judge, store and execute its records in order."""
+"""The kernel's main loop, which validates, stores and executes the records of one EVENTS batch in order."""
 
 from typing import Final
 
@@ -55,78 +55,87 @@ from engine.core.records import CREDIT, DEBIT, FOLLOWED, ID, LAST, Words
 
 _POSITION_WORD: Final = 15
 _BLOCK: Final = 128
-"""Records whose accounts and holds are looked up together, before they are judged: the look-ups wait for memory side by
-side, and what they fetch is still in the cache when it is needed."""
+"""The number of records whose accounts and reservations are looked up together before they are validated.
+
+Their cache misses overlap, and the block is small enough that the fetched rows are still cached when they are used.
+"""
 
 
 @entry((WORDS_TYPE,))
 def scan_batch(batch: Words) -> tuple[I64, I64, I64, I64, I64]:
-    """Return (records of unknown kind, accounts made at most, RESERVEs, allowances made at most, legs of the longest
-    chain) of a batch."""
-    unknown = creates = reserves = allowances = longest = legs = 0
-    for i in range(len(batch)):
-        meta = batch[i, LAST]
-        kind = kind_of(meta)
-        creates += kind == KIND_CREATE_ACCOUNT
-        creates += 2 * (kind == KIND_BUCKET)
-        reserves += kind == KIND_RESERVE
-        allowances += 2 * (meta & NAMING_LIMITS != ZERO)
-        unknown += not (KIND_POST <= kind <= KIND_REVERSE or KIND_CREATE_ACCOUNT <= kind <= KIND_BUCKET)
-        legs = legs + 1
-        longest = max(longest, legs)
-        if flags_of(meta) & FLAG_LINKED == ZERO or kind > KIND_REVERSE:
-            legs = 0
-    return unknown, creates, reserves, allowances, longest
+    """Scan a batch for the sizes that the tables and work arrays need.
+
+    Returns the number of records of an unknown kind, upper bounds on the new accounts, reservations and velocity limit
+    rows, and the length of the longest chain.
+    """
+    unknown_count = accounts_max = reservations_max = velocity_rows_max = legs_max = leg_count = 0
+    for record_index in range(len(batch)):
+        last_word = batch[record_index, LAST]
+        kind = kind_of(last_word)
+        accounts_max += kind == KIND_CREATE_ACCOUNT
+        accounts_max += 2 * (kind == KIND_BUCKET)
+        reservations_max += kind == KIND_RESERVE
+        velocity_rows_max += 2 * (last_word & NAMING_LIMITS != ZERO)
+        unknown_count += not (KIND_POST <= kind <= KIND_REVERSE or KIND_CREATE_ACCOUNT <= kind <= KIND_BUCKET)
+        leg_count = leg_count + 1
+        legs_max = max(legs_max, leg_count)
+        if flags_of(last_word) & FLAG_LINKED == ZERO or kind > KIND_REVERSE:
+            leg_count = 0
+    return unknown_count, accounts_max, reservations_max, velocity_rows_max, legs_max
 
 
 @helper
 def _want_slots(tables: Tables, work: Work, start: I64, end: I64) -> None:
-    """Hash the ids of records start..end-1, and fetch the slots in which they, and what they name, are looked for."""
-    for i in range(start, end):
-        work.hashes[i] = hash_at(tables, work.batch, i, ID)
-        want_slot(work.id_slots, work.hashes[i])
-        want_slot(tables.account_slots, hash_at(tables, work.batch, i, DEBIT))
-        want_slot(tables.account_slots, hash_at(tables, work.batch, i, CREDIT))
-        kind = kind_of(work.batch[i, LAST])
+    """Hash the ids of records start..end-1, and prefetch the hash table slots of their ids, accounts and
+    reservations.
+    """
+    for record_index in range(start, end):
+        work.hashes[record_index] = hash_at(tables, work.batch, record_index, ID)
+        want_slot(work.id_slots, work.hashes[record_index])
+        want_slot(tables.account_slots, hash_at(tables, work.batch, record_index, DEBIT))
+        want_slot(tables.account_slots, hash_at(tables, work.batch, record_index, CREDIT))
+        kind = kind_of(work.batch[record_index, LAST])
         if kind == KIND_RESERVE:
-            want_slot(tables.reservation_slots, work.hashes[i])
+            want_slot(tables.reservation_slots, work.hashes[record_index])
         elif KIND_COMMIT <= kind <= KIND_RELEASE:
-            want_slot(tables.reservation_slots, hash_at(tables, work.batch, i, FOLLOWED))
+            want_slot(tables.reservation_slots, hash_at(tables, work.batch, record_index, FOLLOWED))
 
 
 @helper
 def _want_rows(tables: Tables, work: Work, start: I64, end: I64) -> None:
-    """Fetch the accounts and holds that these slots lead to."""
-    for i in range(start, end):
-        want_row(tables.account_slots, tables.accounts, hash_at(tables, work.batch, i, DEBIT))
-        want_row(tables.account_slots, tables.accounts, hash_at(tables, work.batch, i, CREDIT))
-        if KIND_COMMIT <= kind_of(work.batch[i, LAST]) <= KIND_RELEASE:
-            hold = hash_at(tables, work.batch, i, FOLLOWED)
-            want_row(tables.reservation_slots, tables.reservations, hold)
-            want_neighbour(tables.reservation_slots, tables.reservations, hold)
+    """Prefetch the account and reservation rows of records start..end-1, after their slots were prefetched."""
+    for record_index in range(start, end):
+        want_row(tables.account_slots, tables.accounts, hash_at(tables, work.batch, record_index, DEBIT))
+        want_row(tables.account_slots, tables.accounts, hash_at(tables, work.batch, record_index, CREDIT))
+        if KIND_COMMIT <= kind_of(work.batch[record_index, LAST]) <= KIND_RELEASE:
+            original_hash = hash_at(tables, work.batch, record_index, FOLLOWED)
+            want_row(tables.reservation_slots, tables.reservations, original_hash)
+            want_neighbour(tables.reservation_slots, tables.reservations, original_hash)
 
 
 @outlined
 def _look_up(tables: Tables, work: Work, start: I64, end: I64) -> None:
-    """Find the accounts of records start..end-1, and hash their ids."""
+    """Find the account rows of records start..end-1, and hash their ids."""
     _want_slots(tables, work, start, end)
     _want_rows(tables, work, start, end)
     batch = work.batch
-    for i in range(start, end):
-        kind = kind_of(batch[i, LAST])
+    for record_index in range(start, end):
+        kind = kind_of(batch[record_index, LAST])
         if kind == KIND_CREATE_ACCOUNT:
-            work.debit_rows[i] = find_home(tables, batch[i, ID], batch[i, ID + 1])
+            work.debit_rows[record_index] = find_home(tables, batch[record_index, ID], batch[record_index, ID + 1])
             continue
-        work.debit_rows[i] = find_account(tables, batch[i, DEBIT], batch[i, DEBIT + 1])
+        work.debit_rows[record_index] = find_account(tables, batch[record_index, DEBIT], batch[record_index, DEBIT + 1])
         if kind < KIND_CREATE_ACCOUNT:
-            work.credit_rows[i] = find_account(tables, batch[i, CREDIT], batch[i, CREDIT + 1])
+            work.credit_rows[record_index] = find_account(
+                tables, batch[record_index, CREDIT], batch[record_index, CREDIT + 1]
+            )
 
 
 @outlined
 def _want_allowances(tables: Tables, work: Work, start: I64, end: I64) -> None:
-    """Fetch the allowances of the accounts that were looked up."""
-    for i in range(start, end):
-        debit, credit = work.debit_rows[i], work.credit_rows[i]
+    """Prefetch the velocity limit rows of the accounts of records start..end-1."""
+    for record_index in range(start, end):
+        debit, credit = work.debit_rows[record_index], work.credit_rows[record_index]
         if debit | credit >= 0:
             _want_whole(tables.allowances, allowance_of(tables.accounts, debit, np.int64(0)))
             _want_whole(tables.allowances, allowance_of(tables.accounts, credit, np.int64(1)))
@@ -140,42 +149,46 @@ def _want_whole(rows: Words, row: I64) -> None:
 
 @outlined
 def _look_up_new(tables: Tables, work: Work, start: I64, end: I64) -> None:
-    """Look again for accounts that were not there yet when their block was looked up."""
+    """Repeat the account lookups of records start..end-1, because this batch has created accounts since."""
     batch = work.batch
-    for i in range(start, end):
-        kind = kind_of(batch[i, LAST])
+    for record_index in range(start, end):
+        kind = kind_of(batch[record_index, LAST])
         if kind == KIND_CREATE_ACCOUNT:
-            work.debit_rows[i] = find_home(tables, batch[i, ID], batch[i, ID + 1])
-        elif work.debit_rows[i] < 0:
-            work.debit_rows[i] = find_account(tables, batch[i, DEBIT], batch[i, DEBIT + 1])
-        if kind < KIND_CREATE_ACCOUNT and work.credit_rows[i] < 0:
-            work.credit_rows[i] = find_account(tables, batch[i, CREDIT], batch[i, CREDIT + 1])
+            work.debit_rows[record_index] = find_home(tables, batch[record_index, ID], batch[record_index, ID + 1])
+        elif work.debit_rows[record_index] < 0:
+            work.debit_rows[record_index] = find_account(
+                tables, batch[record_index, DEBIT], batch[record_index, DEBIT + 1]
+            )
+        if kind < KIND_CREATE_ACCOUNT and work.credit_rows[record_index] < 0:
+            work.credit_rows[record_index] = find_account(
+                tables, batch[record_index, CREDIT], batch[record_index, CREDIT + 1]
+            )
 
 
 @outlined
 def _apply_create(tables: Tables, work: Work, i: I64, at: I64) -> I64:
-    """Create one account, or answer for the one of that id; return the next row. A refusal stores nothing."""
-    group, account = tables.counters[GROUP], work.debit_rows[i]
-    if account < 0:
-        refusal = refuse_create(tables, work, i, account)
+    """Apply a CREATE_ACCOUNT, or respond to its retry, and return the next row index. A refusal stores nothing."""
+    group, account_row = tables.counters[GROUP], work.debit_rows[i]
+    if account_row < 0:
+        refusal = refuse_create(tables, work, i, account_row)
         if refusal != ACCEPTED:
             answer_unstored(work, i, refusal, group)
             return at
         store_row(tables, work, i, at, OUTCOME_ACCOUNT_CREATED, ZERO, group)
         create_account(tables, work.batch, at, work.counts[FIRST_POSITION] + np.uint64(at))
         return at + 1
-    stored = _stored_create(tables, work, i, account)
-    different = conflict(work, i, stored)
-    if different != ZERO:
-        answer_unstored(work, i, different, group)
+    stored_index = _stored_create(tables, work, i, account_row)
+    conflict_outcome = conflict(work, i, stored_index)
+    if conflict_outcome != ZERO:
+        answer_unstored(work, i, conflict_outcome, group)
     else:
-        answer_replayed(work, i, stored, group)
+        answer_replayed(work, i, stored_index, group)
     return at
 
 
 @helper
 def _stored_create(tables: Tables, work: Work, i: I64, account: I64) -> I64:
-    """Return the stored CREATE_ACCOUNT that made the account at this row."""
+    """Return the stored index of the CREATE_ACCOUNT that created an existing account."""
     position = tables.accounts[account, _POSITION_WORD]
     if position >= work.counts[FIRST_POSITION]:
         return np.int64(position - work.counts[FIRST_POSITION]) + len(work.known_rows)
@@ -187,32 +200,32 @@ def _stored_create(tables: Tables, work: Work, i: I64, account: I64) -> I64:
 
 @entry((TABLES_TYPE, WORK_TYPE))
 def apply_batch(tables: Tables, work: Work) -> I64:
-    """Apply the batch in place; return how many rows of it are journal rows now, the first ones."""
-    # Not plain zeros: each helper would be compiled once more for the literal 0.
-    i = at = looked_up = np.int64(0)
-    records = np.int64(len(work.batch))
+    """Apply a batch in place, and return the number of its leading rows that are now journal rows."""
+    # A literal 0 would make Numba compile each helper a second time.
+    record_index = row_index = lookup_end = np.int64(0)
+    record_count = np.int64(len(work.batch))
     accounts_before = tables.counters[ACCOUNT_COUNT]
-    while i < records and work.counts[INCONSISTENT] == ZERO:
-        end = unit_end(work, i)
-        if end > looked_up:
-            before, looked_up = looked_up, min(max(end, looked_up + _BLOCK), records)
-            _look_up(tables, work, before, looked_up)
+    while record_index < record_count and work.counts[INCONSISTENT] == ZERO:
+        end = unit_end(work, record_index)
+        if end > lookup_end:
+            lookup_start, lookup_end = lookup_end, min(max(end, lookup_end + _BLOCK), record_count)
+            _look_up(tables, work, lookup_start, lookup_end)
             if tables.counters[ALLOWANCE_COUNT] != ZERO:
-                _want_allowances(tables, work, before, looked_up)
+                _want_allowances(tables, work, lookup_start, lookup_end)
         if tables.counters[ACCOUNT_COUNT] != accounts_before:
-            _look_up_new(tables, work, i, end)
-        if kind_of(work.batch[i, LAST]) == KIND_CREATE_ACCOUNT:
-            at = _apply_create(tables, work, i, at)
-        elif kind_of(work.batch[i, LAST]) == KIND_BUCKET:
-            at = apply_bucket(tables, work, i, at)
+            _look_up_new(tables, work, record_index, end)
+        if kind_of(work.batch[record_index, LAST]) == KIND_CREATE_ACCOUNT:
+            row_index = _apply_create(tables, work, record_index, row_index)
+        elif kind_of(work.batch[record_index, LAST]) == KIND_BUCKET:
+            row_index = apply_bucket(tables, work, record_index, row_index)
         else:
-            known = look_for_ids(work, i, end)
-            decider = decider_elsewhere(tables, work, i, end, known)
-            if decider >= 0:
-                answer_unit_elsewhere(work, i, end, decider)
-            elif known:
-                at = answer_known(tables, work, i, end, at)
-            elif np.uint64(i) >= work.counts[LINE_END] or not waits_in_line(tables, work, i, end):
-                at = apply_new(tables, work, i, end, at)
-        i = end
-    return at
+            has_known_id = look_for_ids(work, record_index, end)
+            coordinator = decider_elsewhere(tables, work, record_index, end, has_known_id)
+            if coordinator >= 0:
+                answer_unit_elsewhere(work, record_index, end, coordinator)
+            elif has_known_id:
+                row_index = answer_known(tables, work, record_index, end, row_index)
+            elif np.uint64(record_index) >= work.counts[LINE_END] or not waits_in_line(tables, work, record_index, end):
+                row_index = apply_new(tables, work, record_index, end, row_index)
+        record_index = end
+    return row_index

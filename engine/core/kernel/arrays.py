@@ -1,4 +1,7 @@
-"""What the compiled kernel works on: the book's arrays (`Tables`) and one batch's arrays (`Work`), with their types."""
+"""The arrays that the kernel works on, and their Numba types.
+
+`LedgerTables` holds the ledger state. `WorkArrays` and `StepArrays` hold the data of one log record.
+"""
 
 from typing import Final, NamedTuple
 
@@ -13,56 +16,56 @@ from engine.core.records import Words
 
 U64Array = npt.NDArray[np.uint64]
 
-# Words of `Tables.counters`.
+# Indices into `LedgerTables.counters`.
 ACCOUNT_COUNT: Final = 0
 RESERVATION_COUNT: Final = 1
-"""Open reservations."""
+"""The index of the counter of open reservations."""
 RESERVATION_HIGH: Final = 2
-"""Rows of the reservation table in use or free: all below this number."""
+"""The index of the reservation table's high-water mark. Every row below the mark is either open or on the free list."""
 FREE_COUNT: Final = 3
 DEADLINE_COUNT: Final = 4
 LAST_TIMESTAMP: Final = 5
-"""Of the last journal row."""
+"""The index of the group's time, which is at least the timestamp of the last journal row."""
 NEXT_POSITION: Final = 6
 HASH_SEED: Final = 7
 GROUP: Final = 8
 CHAIN_COUNT: Final = 9
-"""Open chains: secured here, waiting for their coordinator's decision."""
+"""The index of the counter of cross-group transactions that are prepared here and await a decision."""
 CHAIN_HIGH: Final = 10
 CHAIN_FREE_COUNT: Final = 11
 FAR_DEADLINE_COUNT: Final = 12
 PLACEMENT_HASH: Final = 13
-"""By which hash the cluster places accounts on slots; 0 if all slots are this group's, so that none needs to be."""
+"""The index of the placement hash version. The value is 0 if this group owns all slots, which skips the slot check."""
 CLOSED_THROUGH: Final = 14
-"""The last nanosecond of the last business day that is closed; 0: none is."""
+"""The index of the last closed business day's cutoff time (ns). The value is 0 if no day is closed."""
 CLOSED_DATE: Final = 15
-"""Its date, as midnight UTC."""
+"""The index of the last closed business day's date, as midnight UTC (ns)."""
 ALLOWANCE_COUNT: Final = 16
 NOW: Final = 17
-"""The time of the record that is applied, or rolled forward."""
+"""The index of the time of the log record that is being applied or replayed."""
 DAY_UNTIL: Final = 18
-"""The last nanosecond of its business day,"""
+"""The index of the last nanosecond of the current business day."""
 MONTH_UNTIL: Final = 19
-"""and of that one's month. A pair like this follows for the calendar day and month of each time zone, by number."""
+"""The index of the last nanosecond of the current business month. A day and month pair per time zone follows it."""
 DEFAULT_ZONE: Final = DAY_UNTIL + 2 * ZONE_NUMBERS
 COUNTERS: Final = DEFAULT_ZONE + 1
 
-# Words of `Work.counts`.
+# Indices into `WorkArrays.counts`.
 RECORD_TIME: Final = 0
 FIRST_POSITION: Final = 1
-"""Journal position of the batch's row 0: behind the expiries."""
+"""The index of the journal position of the batch's first row, which comes after any expiry rows."""
 FIRST_TIMESTAMP: Final = 2
 UNDO_COUNT: Final = 3
 INCONSISTENT: Final = 4
-"""Set where `Known` and the book contradict each other; apply then ends the process."""
+"""The index of a flag that is set if the preloaded rows contradict the ledger state. The replica then stops."""
 ASKED_OTHERWISE: Final = 5
-"""Rows whose amount moved differs from the one asked for (a hint: never too low)."""
+"""The index of a flag that is set if any row may have moved a different amount than was requested."""
 RULES: Final = 6
-"""Version of the log record: by which rules it is judged (`engine.core.log_record`)."""
+"""The index of the log record's format version, which selects the rules (`engine.core.log_record`)."""
 HAS_ORIGINS: Final = 7
-"""Set where a REVERSE may have given back to an allowance."""
+"""The index of a flag that is set if a REVERSE may have refunded velocity limit usage."""
 LINE_END: Final = 8
-"""The end of the last of `Work.in_order` that has a unit in doubt; 0: none has."""
+"""The index of the end of the latest ordered range that has a record in doubt. The value is 0 if there is none."""
 COUNTS: Final = 9
 
 RULES_2: Final = np.uint64(log_record.RULES_2)
@@ -71,7 +74,7 @@ RULES_5: Final = np.uint64(log_record.RULES_5)
 
 
 class Tables(NamedTuple):
-    """The book's arrays; the layouts are in `engine.core.ledger_state`."""
+    """The arrays that hold one group's ledger state. `engine.core.ledger_state` describes the row layouts."""
 
     accounts: Words
     account_slots: U64Array
@@ -93,16 +96,18 @@ class Tables(NamedTuple):
 
 
 class Work(NamedTuple):
-    """One batch of n records: what is known about it, and what becomes of it.
+    """The input, scratch and output arrays for applying one batch of n records, with m preloaded rows.
 
-    A *stored* record is named by one i64: below m, a row of `known_rows`; from m on, m + the row of `batch` that it
-    became. Row `at` of `batch` is the journal row; as every record becomes at most one row, `at` never passes the
-    record that is being read, and the batch turns into the journal block in place.
+    A *stored index* identifies a stored record with one i64. A value below m is an index into `preloaded_rows`. A
+    higher value is m plus the index of a journal row that this batch has written.
+
+    `batch` is overwritten with the journal rows in place. This is safe because a record becomes at most one row, so the
+    row being written never overtakes the record being read.
     """
 
     batch: Words
     results: U64Array
-    """Shape (n, 3): `known.RESULT` as words."""
+    """Shape (n, 3): the result of each record, as the words of `batch_io.RESULT_DTYPE`."""
     id_row: npt.NDArray[np.int64]
     followed_row: npt.NDArray[np.int64]
     known_rows: Words
@@ -112,20 +117,23 @@ class Work(NamedTuple):
     known_ended: npt.NDArray[np.uint8]
     known_reversed: U64Array
     hashes: U64Array
-    """Shape (n,): of the records' ids."""
+    """Shape (n,): the hash of each record's id."""
     debit_rows: npt.NDArray[np.int64]
-    """Shape (n,): row of the debit account (CREATE_ACCOUNT: of the account), or `UNKNOWN`, or `ELSEWHERE`."""
+    """Shape (n,): the row of each record's debit account, or `ACCOUNT_NOT_FOUND`, `ACCOUNT_REMOTE` or `LEG_REMOTE`.
+
+    For CREATE_ACCOUNT, it is the row of the account to create.
+    """
     credit_rows: npt.NDArray[np.int64]
     stored: npt.NDArray[np.int64]
-    """Shape (n,): the stored record with this id, or -1."""
+    """Shape (n,): the stored index of the record that already has each id, or -1."""
     asked: U64Array
-    """Shape (n, 2), by row: the amount asked for."""
+    """Shape (n, 2): the requested amount of each journal row."""
     ended: npt.NDArray[np.uint8]
-    """Shape (n,), by row: `Ended` of the RESERVEs among them."""
+    """Shape (n,): the `ReservationEnd` of each journal row that is a RESERVE."""
     reversed: U64Array
-    """Shape (n, 2), by row: sum of what was reversed of it."""
+    """Shape (n, 2): the total amount reversed of each journal row."""
     id_slots: npt.NDArray[np.uint32]
-    """Hash table of the ids stored by this batch: row + 1, or 0."""
+    """A hash table of the ids that this batch has stored. An entry is the row index plus one, or 0 if empty."""
     undo: U64Array
     counts: U64Array
     known_state: npt.NDArray[np.uint8]
@@ -134,46 +142,51 @@ class Work(NamedTuple):
     known_decider: npt.NDArray[np.uint16]
     known_given_back: U64Array
     row_state: npt.NDArray[np.uint8]
-    """Shape (n,), by row: `states.State` of the cross-group transaction that it is of. Of EVENTS: empty, as all is
-    local."""
+    """Shape (n,): the `State` of each journal row's cross-group transaction. Empty for EVENTS records."""
     row_step: npt.NDArray[np.int64]
-    """Shape (n,), by row: the number of the step that stored it. Of EVENTS: empty."""
+    """Shape (n,): the index of the step that stored each journal row. Empty for EVENTS records."""
     sides: npt.NDArray[np.uint16]
-    """Shape (n, 2), by record, then by row. Of EVENTS: empty."""
+    """Shape (n, 2): the debit and credit group of each record, moved along with its row. Empty for EVENTS records."""
     origins: U64Array
-    """Shape (m + n,), by stored record, where there are allowances: when the payment was counted that a COMMIT posts,
-    that a REVERSE gives back, or that a HOLD holds."""
+    """Shape (m + n,), by stored index: the time at which velocity limits counted the underlying payment.
+
+    It is set for COMMIT and REVERSE transfers, and for the legs of a HOLD step.
+    """
     in_order: U64Array
-    """Shape (r, 2), ascending: first record and count of each run in which nothing overtakes what is in doubt."""
+    """Shape (r, 2), ascending: the first record and the length of each range whose records must stay in order."""
     line: U64Array
-    """Scratch, shape (2^k, 3), over four rows for each record of such a run: hash table of the ids and accounts that
-    wait (`engine.core.kernel.in_doubt`)."""
+    """Shape (2^k, 3): a hash table of the ids and accounts of waiting records (`engine.core.kernel.in_doubt`).
+
+    It has more than four entries per record of the longest ordered range.
+    """
 
 
 class Steps(NamedTuple):
-    """What the steps of one STEPS record are, and what becomes of them; s steps of n rows."""
+    """The additional input, scratch and output arrays for a STEPS record with s steps and n rows."""
 
     steps: U64Array
-    """Shape (s, 8): `step_record.STEP` as words."""
+    """Shape (s, 8): the steps, as the words of the step dtype in `cross_group.step_record`."""
     given_back: U64Array
-    """Shape (n, 2), by record, then by row: of RESERVE and RELEASE, what its chain counts on."""
+    """Shape (n, 2): the amount that each leg returns from its reservation.
+
+    For RESERVE and RELEASE steps, it is the amount that the transaction expected when it was prepared.
+    """
     answers: U64Array
-    """Shape (s, 6): `step_answers.ANSWER` as words."""
+    """Shape (s, 6): the response to each step, as the words of the dtype in `cross_group.step_responses`."""
     changed: npt.NDArray[np.bool_]
-    """Shape (s,)."""
+    """Shape (s,): whether each step changed the state."""
     nets: U64Array
-    """Scratch: per account of one chain, its row and what it takes and brings; then per ledger
-    (`engine.core.kernel.prepare`)."""
+    """Scratch space for one transaction's running totals per account and per ledger (`engine.core.kernel.prepare`)."""
     net_slots: npt.NDArray[np.uint32]
-    """Scratch: hash table of the accounts' rows; zeros between chains."""
+    """A scratch hash table from account row to entry of `nets`. It is all zeros between transactions."""
 
 
 UNKNOWN: Final = np.int64(-1)
-"""An account that this group should have, and has not."""
+"""The lookup result for an account that belongs to this group but does not exist."""
 ELSEWHERE: Final = np.int64(-2)
-"""An account whose slot belongs to another group."""
+"""The lookup result for an account whose slot belongs to another group."""
 NOT_RUN: Final = np.int64(-3)
-"""A side of a leg that this group does not run at all."""
+"""The account row of both sides of a leg that involves only other groups."""
 
 _U64_1: Final = types.Array(types.uint64, 1, "C")
 _U64_2: Final = types.Array(types.uint64, 2, "C")

@@ -1,5 +1,7 @@
-"""Judging how much a transfer moves in the compiled kernel: by limits, by what accounts hold at all, and, of one that
-balances or reverses all that is left, by what there is."""
+"""Checks a transfer's amount against balance limits, counter overflow and velocity limits.
+
+This module also determines the amount of a balancing transfer and of a full reversal.
+"""
 
 from typing import Final
 
@@ -44,14 +46,14 @@ from engine.core.velocity_limits import DAY, DAY_MAX, MONTH, MONTH_MAX, PAYMENT_
 
 BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 SHORT: Final = np.uint64(1 << 16)
-"""Set beside a reason that only this group's bucket has: others may suffice."""
+"""The bit added to a refusal reason if this group's bucket is underfunded, but other buckets may cover the amount."""
 _SECURED_MAX_HIGH: Final = np.uint64(1 << 46)
-"""2^110, its upper word: secured on an account without a limit, where more is asked for than an account can hold."""
+"""The high word of 2^110, the amount prepared on an account without a limit if the request would overflow it."""
 
 
 @helper
 def reverses_rest(work: Work, i: I64) -> bool:
-    """Whether record `i`, a REVERSE, gives back all that is left."""
+    """Return whether a REVERSE record requests the whole remaining amount of its original."""
     if work.counts[RULES] < RULES_2:
         return False
     low, high = _asked(work, i)
@@ -60,7 +62,7 @@ def reverses_rest(work: Work, i: I64) -> bool:
 
 @helper
 def _asked(work: Work, i: I64) -> tuple[U64, U64]:
-    """Return the amount that record `i` asks for; that in the batch may be what another group has secured of it."""
+    """Return the amount that the caller requested. In a step, the batch may hold a prepared amount instead."""
     if len(work.sides) == 0:
         return work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
     return work.asked[i, 0], work.asked[i, 1]
@@ -68,63 +70,73 @@ def _asked(work: Work, i: I64) -> tuple[U64, U64]:
 
 @outlined
 def judge_open_amount(tables: Tables, work: Work, i: I64, decides: bool, low: U64, high: U64) -> tuple[U64, U64, U64]:
-    """Judge what moves as much as it can: a balancing transfer, or a REVERSE of all that is left (low, high).
+    """Validate a balancing transfer or a full reversal of at most (low, high), and return (refusal, low, high).
 
-    Over two groups, only one of them can say how much that is. The other one secures as much as it can, which must then
-    suffice. Returns (refusal, amount).
+    If the transfer spans two groups, only one of them can determine the amount. The other group prepares as much as it
+    can, and the transfer is refused if that is not enough.
     """
-    meta, debit, credit = work.batch[i, LAST], work.debit_rows[i], work.credit_rows[i]
-    told_low, told_high = work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
-    reverses, runs = kind_of(meta) == REVERSE, debit != NOT_RUN
-    far_debit = runs and tables.accounts[debit, FLAGS_WORD] & TRANSIT != ZERO
-    far_credit = runs and tables.accounts[credit, FLAGS_WORD] & TRANSIT != ZERO
-    by_credit = flags_of(meta) & BALANCING == FLAG_BALANCING_CREDIT and work.counts[RULES] >= RULES_2
-    if runs and not decides and (reverses or (by_credit and far_credit)):
+    last_word, debit, credit = work.batch[i, LAST], work.debit_rows[i], work.credit_rows[i]
+    prepared_low, prepared_high = work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
+    is_reversal, has_local_side = kind_of(last_word) == REVERSE, debit != NOT_RUN
+    is_debit_remote = has_local_side and tables.accounts[debit, FLAGS_WORD] & TRANSIT != ZERO
+    is_credit_remote = has_local_side and tables.accounts[credit, FLAGS_WORD] & TRANSIT != ZERO
+    by_credit = flags_of(last_word) & BALANCING == FLAG_BALANCING_CREDIT and work.counts[RULES] >= RULES_2
+    if has_local_side and not decides and (is_reversal or (by_credit and is_credit_remote)):
         refusal = _doubt_securing(tables, work, i, low, high)
         low, high = _securable(tables, work, i, low, high)
         return refusal, low, high
-    measures = by_credit and far_debit and (decides or work.counts[RULES] < RULES_5)
-    finds = (reverses and decides) or measures
-    if measures:
+    caps_by_credit = by_credit and is_debit_remote and (decides or work.counts[RULES] < RULES_5)
+    determines_amount = (is_reversal and decides) or caps_by_credit
+    if caps_by_credit:
         low, high = _asked(work, i)
     refusal = ACCEPTED
-    if runs and not reverses:
+    if has_local_side and not is_reversal:
         refusal, low, high = _balanced(tables, work, i, low, high)
-    if runs and refusal == ACCEPTED and (low | high != ZERO or work.counts[RULES] < RULES_2):
+    if has_local_side and refusal == ACCEPTED and (low | high != ZERO or work.counts[RULES] < RULES_2):
         refusal = refuse_amount(tables, work, i, low, high)
     if (
-        finds
-        and less(told_low, told_high, low, high)
+        determines_amount
+        and less(prepared_low, prepared_high, low, high)
         and (refusal == ACCEPTED or refusal == OUTCOME_CREDIT_LIMIT_EXCEEDED)
     ):
-        debited_here = runs and not (far_credit if reverses else far_debit)
+        debited_here = has_local_side and not (is_credit_remote if is_reversal else is_debit_remote)
         refusal = OUTCOME_CREDIT_LIMIT_EXCEEDED if debited_here else OUTCOME_INSUFFICIENT_FUNDS
     return refusal, low, high
 
 
 @outlined
 def _balanced(tables: Tables, work: Work, i: I64, low: U64, high: U64) -> tuple[U64, U64, U64]:
-    """Cut the amount of a balancing transfer down to what is available: (refusal, amount).
+    """Cap a balancing transfer's amount at the available balance, and return (refusal, low, high).
 
-    A transit account is balanced by nothing: that account's own group does it. A bucket that covers a part is short:
-    other groups may have the rest.
+    A remote side is skipped, because its own group checks it. A bucket that covers only part of the amount is reported
+    as underfunded, because other buckets may have the remainder.
     """
     flags, accounts, reason = flags_of(work.batch[i, LAST]), tables.accounts, ACCEPTED
     debit, credit = work.debit_rows[i], work.credit_rows[i]
-    least = debit
+    tightest_row = debit
     by_debit = flags & FLAG_BALANCING_DEBIT != ZERO and accounts[debit, FLAGS_WORD] & TRANSIT == ZERO
     by_credit = flags & FLAG_BALANCING_CREDIT != ZERO and accounts[credit, FLAGS_WORD] & TRANSIT == ZERO
     if by_debit:
-        most = available(accounts, debit, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED)
-        if less(most[0], most[1], low, high):
-            low, high, least, reason = most[0], most[1], debit, OUTCOME_INSUFFICIENT_FUNDS
+        available_amount = available(accounts, debit, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED)
+        if less(available_amount[0], available_amount[1], low, high):
+            low, high, tightest_row, reason = (
+                available_amount[0],
+                available_amount[1],
+                debit,
+                OUTCOME_INSUFFICIENT_FUNDS,
+            )
     if by_credit:
-        most = available(accounts, credit, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED)
-        if less(most[0], most[1], low, high):
-            low, high, least, reason = most[0], most[1], credit, OUTCOME_CREDIT_LIMIT_EXCEEDED
-    if reason != ACCEPTED and accounts[least, FLAGS_WORD] & BUCKET != ZERO:
+        available_amount = available(accounts, credit, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED)
+        if less(available_amount[0], available_amount[1], low, high):
+            low, high, tightest_row, reason = (
+                available_amount[0],
+                available_amount[1],
+                credit,
+                OUTCOME_CREDIT_LIMIT_EXCEEDED,
+            )
+    if reason != ACCEPTED and accounts[tightest_row, FLAGS_WORD] & BUCKET != ZERO:
         return reason | SHORT, low, high
-    if reason != ACCEPTED and has_open(tables, work, least):
+    if reason != ACCEPTED and has_open(tables, work, tightest_row):
         return reason | IN_DOUBT, low, high
     if work.counts[RULES] >= RULES_2:
         if by_debit:
@@ -136,19 +148,21 @@ def _balanced(tables: Tables, work: Work, i: I64, low: U64, high: U64) -> tuple[
 
 @outlined
 def judge_left(tables: Tables, work: Work, i: I64, reason: U64, low: U64, high: U64) -> U64:
-    """Judge a measured transfer by the bucket that `reason` names: it must have so much, for what moves and for what
-    other buckets owe."""
+    """Check that a bucket covers a measured transfer's amount plus the deficits of the account's other buckets.
+
+    `reason` selects the debit or the credit side, and (low, high) is the total to cover.
+    """
     accounts, by_credit = tables.accounts, reason == OUTCOME_CREDIT_LIMIT_EXCEEDED
-    row = work.credit_rows[i] if by_credit else work.debit_rows[i]
-    if work.counts[RULES] < RULES_5 or row < 0 or accounts[row, FLAGS_WORD] & BUCKET == ZERO:
+    account_row = work.credit_rows[i] if by_credit else work.debit_rows[i]
+    if work.counts[RULES] < RULES_5 or account_row < 0 or accounts[account_row, FLAGS_WORD] & BUCKET == ZERO:
         return ACCEPTED
-    most_low, most_high = _at_most_available(accounts, row, np.int64(by_credit), low, high)
-    return reason | SHORT if less(most_low, most_high, low, high) else ACCEPTED
+    available_low, available_high = _at_most_available(accounts, account_row, np.int64(by_credit), low, high)
+    return reason | SHORT if less(available_low, available_high, low, high) else ACCEPTED
 
 
 @helper
 def _fitting(accounts: Words, row: I64, posted: I64, reserved: I64, low: U64, high: U64) -> tuple[U64, U64]:
-    """Cut an amount down to what this side can hold at all."""
+    """Cap an amount at the largest value that does not overflow this side of the account."""
     used_low, used_high = used(accounts, row, posted, reserved)
     room_low, room_high = subtract(FULL, TOP_BIT - ONE, used_low, used_high)
     return (room_low, room_high) if less(room_low, room_high, low, high) else (low, high)
@@ -156,26 +170,28 @@ def _fitting(accounts: Words, row: I64, posted: I64, reserved: I64, low: U64, hi
 
 @outlined
 def _doubt_securing(tables: Tables, work: Work, i: I64, low: U64, high: U64) -> U64:
-    """Return why it is in doubt how much this group can secure; `ACCEPTED` if it is certain."""
+    """Return an in-doubt refusal if undecided amounts could change how much this group can prepare, or `ACCEPTED`."""
     accounts, debited, credited = tables.accounts, work.debit_rows[i], work.credit_rows[i]
     if flags_of(work.batch[i, LAST]) & FLAG_FORCE != ZERO:
         return ACCEPTED
     if kind_of(work.batch[i, LAST]) == REVERSE:
         debited, credited = credited, debited
     if accounts[debited, FLAGS_WORD] & DEBIT_LIMITED != ZERO and has_open(tables, work, debited):
-        most = available(accounts, debited, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED)
-        if less(most[0], most[1], low, high):
+        available_amount = available(accounts, debited, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED)
+        if less(available_amount[0], available_amount[1], low, high):
             return OUTCOME_INSUFFICIENT_FUNDS | IN_DOUBT
     if accounts[credited, FLAGS_WORD] & CREDIT_LIMITED != ZERO and has_open(tables, work, credited):
-        most = available(accounts, credited, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED)
-        if less(most[0], most[1], low, high):
+        available_amount = available(
+            accounts, credited, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED
+        )
+        if less(available_amount[0], available_amount[1], low, high):
             return OUTCOME_CREDIT_LIMIT_EXCEEDED | IN_DOUBT
     return ACCEPTED
 
 
 @outlined
 def _securable(tables: Tables, work: Work, i: I64, low: U64, high: U64) -> tuple[U64, U64]:
-    """Return how much of an amount this group can secure: a limit is no reason to refuse what may move less."""
+    """Return how much of an amount this group can prepare. A limit caps the amount instead of refusing the leg."""
     accounts, debited, credited = tables.accounts, work.debit_rows[i], work.credit_rows[i]
     forced = flags_of(work.batch[i, LAST]) & FLAG_FORCE != ZERO
     if kind_of(work.batch[i, LAST]) == REVERSE:
@@ -204,14 +220,14 @@ def _securable_on(
     if flags & TRANSIT != ZERO:
         return low, high
     if flags & limited != ZERO and not forced:
-        most = available(accounts, row, posted, reserved, opposite, limited)
-        if less(most[0], most[1], low, high):
-            low, high = most
+        available_amount = available(accounts, row, posted, reserved, opposite, limited)
+        if less(available_amount[0], available_amount[1], low, high):
+            low, high = available_amount
         return _fitting(accounts, row, posted, reserved, low, high)
-    fits_low, fits_high = _fitting(accounts, row, posted, reserved, low, high)
-    if (fits_low != low or fits_high != high) and fits_high >= _SECURED_MAX_HIGH:
-        return ZERO, _SECURED_MAX_HIGH  # so that many of these can be under way on one account
-    return fits_low, fits_high
+    capped_low, capped_high = _fitting(accounts, row, posted, reserved, low, high)
+    if (capped_low != low or capped_high != high) and capped_high >= _SECURED_MAX_HIGH:
+        return ZERO, _SECURED_MAX_HIGH  # This leaves room for many such transactions on one account.
+    return capped_low, capped_high
 
 
 @helper
@@ -226,7 +242,7 @@ def _credit_overflows(accounts: Words, row: I64, low: U64, high: U64, rules: U64
 
 @helper
 def refuse_amount(tables: Tables, work: Work, i: I64, low: U64, high: U64) -> U64:
-    """Judge bounds and limits. A REVERSE debits its credit account, and credits its debit account."""
+    """Check an amount against counter overflow and both accounts' balance limits. A REVERSE swaps the accounts."""
     accounts, rules = tables.accounts, work.counts[RULES]
     if kind_of(work.batch[i, LAST]) != REVERSE:
         debited, credited = work.debit_rows[i], work.credit_rows[i]
@@ -266,23 +282,25 @@ def _short_if_bucket(accounts: Words, row: I64, reason: U64) -> U64:
     return reason | SHORT if accounts[row, FLAGS_WORD] & BUCKET != ZERO else reason
 
 
-# Limits over time (`engine.core.velocity_limits`).
+# Velocity limits (`engine.core.velocity_limits`).
 
 
 @helper
 def refuse_allowances(tables: Tables, work: Work, i: I64) -> U64:
-    """Judge a POST or RESERVE by the allowances of its accounts."""
+    """Check a POST or RESERVE against the velocity limits of both accounts."""
     low, high = _asked(work, i)
-    debits = allowance_of(tables.accounts, work.debit_rows[i], np.int64(0))
-    credits = allowance_of(tables.accounts, work.credit_rows[i], np.int64(1))
-    if _has_room(tables.allowances, debits, low, high) and _has_room(tables.allowances, credits, low, high):
+    debit_velocity_row = allowance_of(tables.accounts, work.debit_rows[i], np.int64(0))
+    credit_velocity_row = allowance_of(tables.accounts, work.credit_rows[i], np.int64(1))
+    if _has_room(tables.allowances, debit_velocity_row, low, high) and _has_room(
+        tables.allowances, credit_velocity_row, low, high
+    ):
         return ACCEPTED
     return _refuse_by_allowances(tables, work, i)
 
 
 @helper
 def _has_room(allowances: Words, at: I64, low: U64, high: U64) -> bool:
-    """Whether an amount passes for certain, as most do: even if what counts is of a day that is over."""
+    """Return whether an amount certainly passes a row's velocity limits. This fast path ignores the ends of periods."""
     if at < 0:
         return True
     day_low, day_high = add(allowances[at, DAY], allowances[at, DAY + 1], low, high)
@@ -297,57 +315,62 @@ def _has_room(allowances: Words, at: I64, low: U64, high: U64) -> bool:
 
 @outlined
 def _refuse_by_allowances(tables: Tables, work: Work, i: I64) -> U64:
-    """The month is told before the day."""
-    flags, accounts, allowances = flags_of(work.batch[i, LAST]), tables.accounts, tables.allowances
+    """Run the full velocity limit check. The monthly limit is reported before the daily limit."""
+    flags, accounts, velocity_rows = flags_of(work.batch[i, LAST]), tables.accounts, tables.allowances
     if flags & FLAG_FORCE != ZERO:
         return ACCEPTED
     for side in range(2):
-        row = work.credit_rows[i] if side else work.debit_rows[i]
-        at = allowance_of(accounts, row, side)
-        if at < 0:
+        account_row = work.credit_rows[i] if side else work.debit_rows[i]
+        velocity_row = allowance_of(accounts, account_row, side)
+        if velocity_row < 0:
             continue
         low, high = _asked(work, i)
         if flags & (FLAG_BALANCING_CREDIT if side else FLAG_BALANCING_DEBIT) != ZERO:
-            low, high = _at_most_available(accounts, row, side, low, high)
-        # The outcomes of a side follow each other as its limits do.
+            low, high = _at_most_available(accounts, account_row, side, low, high)
+        # A side's outcomes are numbered consecutively: payment, day, month.
         reason = OUTCOME_CREDIT_PAYMENT_MAX_EXCEEDED if side else OUTCOME_DEBIT_PAYMENT_MAX_EXCEEDED
-        if less(allowances[at, PAYMENT_MAX], allowances[at, PAYMENT_MAX + 1], low, high):
+        if less(velocity_rows[velocity_row, PAYMENT_MAX], velocity_rows[velocity_row, PAYMENT_MAX + 1], low, high):
             return reason
-        if _exceeds(tables, at, MONTH_MAX, MONTH, low, high, ZERO, ZERO):
-            return (reason + ONE + ONE) | _doubt(tables, row, side, MONTH_MAX, MONTH, low, high)
-        if _exceeds(tables, at, DAY_MAX, DAY, low, high, ZERO, ZERO):
-            return (reason + ONE) | _doubt(tables, row, side, DAY_MAX, DAY, low, high)
+        if _exceeds(tables, velocity_row, MONTH_MAX, MONTH, low, high, ZERO, ZERO):
+            return (reason + ONE + ONE) | _doubt(tables, account_row, side, MONTH_MAX, MONTH, low, high)
+        if _exceeds(tables, velocity_row, DAY_MAX, DAY, low, high, ZERO, ZERO):
+            return (reason + ONE) | _doubt(tables, account_row, side, DAY_MAX, DAY, low, high)
     return ACCEPTED
 
 
 @outlined
 def _at_most_available(accounts: Words, row: I64, side: I64, low: U64, high: U64) -> tuple[U64, U64]:
     if side:
-        most = available(accounts, row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED)
+        available_amount = available(accounts, row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED)
     else:
-        most = available(accounts, row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED)
-    return most if less(most[0], most[1], low, high) else (low, high)
+        available_amount = available(accounts, row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED)
+    return available_amount if less(available_amount[0], available_amount[1], low, high) else (low, high)
 
 
 @helper
 def _exceeds(
     tables: Tables, at: I64, limit: I64, period: I64, low: U64, high: U64, back_low: U64, back_high: U64
 ) -> bool:
-    """Whether the first amount is more than a period has left, were the second one given back."""
-    allowances = tables.allowances
-    most_low, most_high = allowances[at, limit], allowances[at, limit + 1]
-    if most_low & most_high != FULL and tables.counters[NOW] <= allowances[at, period + UNTIL]:
-        spent_low, spent_high = left_of(allowances[at, period], allowances[at, period + 1], back_low, back_high)
-        most_low, most_high = left_of(most_low, most_high, spent_low, spent_high)
-    return less(most_low, most_high, low, high)
+    """Return whether an amount exceeds a period's remaining limit, after the given refund is taken off its usage."""
+    velocity_rows = tables.allowances
+    available_low, available_high = velocity_rows[at, limit], velocity_rows[at, limit + 1]
+    if available_low & available_high != FULL and tables.counters[NOW] <= velocity_rows[at, period + UNTIL]:
+        spent_low, spent_high = left_of(velocity_rows[at, period], velocity_rows[at, period + 1], back_low, back_high)
+        available_low, available_high = left_of(available_low, available_high, spent_low, spent_high)
+    return less(available_low, available_high, low, high)
 
 
 @outlined
 def _doubt(tables: Tables, row: I64, side: I64, limit: I64, period: I64, low: U64, high: U64) -> U64:
-    """Return `IN_DOUBT` if a period would have enough left, should other groups give back all that they may."""
-    at = allowance_of(tables.accounts, row, side)
-    back_low, back_high = overdue(tables, tables.counters[NOW], row, SHIFT_32 if side else ZERO)
-    back_low, back_high = add(
-        back_low, back_high, tables.allowances[at, UNDECIDED], tables.allowances[at, UNDECIDED + 1]
+    """Return `IN_DOUBT_BIT` if the amount would fit a period's limit after all undecided amounts were refunded,
+    or 0.
+    """
+    velocity_row = allowance_of(tables.accounts, row, side)
+    refund_low, refund_high = overdue(tables, tables.counters[NOW], row, SHIFT_32 if side else ZERO)
+    refund_low, refund_high = add(
+        refund_low,
+        refund_high,
+        tables.allowances[velocity_row, UNDECIDED],
+        tables.allowances[velocity_row, UNDECIDED + 1],
     )
-    return ZERO if _exceeds(tables, at, limit, period, low, high, back_low, back_high) else IN_DOUBT
+    return ZERO if _exceeds(tables, velocity_row, limit, period, low, high, refund_low, refund_high) else IN_DOUBT

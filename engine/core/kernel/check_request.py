@@ -1,4 +1,4 @@
-"""The faults of a request's records, compiled (`engine.core.validation` is the way in)."""
+"""The compiled checks that find the faults of a request's records. Call them through `engine.core.validation`."""
 
 from typing import Final
 
@@ -116,7 +116,7 @@ def _is_all_ones(row: U64Array, word: I64) -> bool:
 
 @helper
 def _frame_fault(row: U64Array) -> I64:
-    """Faults of the fields that all kinds share."""
+    """Return the first fault in the fields that all kinds share: kind, timestamp, outcome, leg and id."""
     kind = _kind(row)
     if not (KIND_POST <= kind <= KIND_REVERSE or kind == KIND_CREATE_ACCOUNT or kind == KIND_UPDATE_ACCOUNT):
         return FAULT_KIND_UNKNOWN
@@ -163,14 +163,14 @@ def _followed_fault(row: U64Array) -> I64:
 @helper
 def _flags_fault(row: U64Array) -> I64:
     kind, flags = _kind(row), _flags(row)
-    known = _OTHER_FLAGS
+    allowed_flags = _OTHER_FLAGS
     if kind == KIND_POST:
-        known = _POST_FLAGS
+        allowed_flags = _POST_FLAGS
     elif kind == KIND_COMMIT:
-        known = _COMMIT_FLAGS
+        allowed_flags = _COMMIT_FLAGS
     elif kind == KIND_RELEASE:
-        known = _RELEASE_FLAGS
-    if flags & ~(known | _BALANCING) != ZERO:
+        allowed_flags = _RELEASE_FLAGS
+    if flags & ~(allowed_flags | _BALANCING) != ZERO:
         return FAULT_FLAG_UNKNOWN
     if flags & _BALANCING != ZERO and kind != KIND_POST:
         return FAULT_BALANCING_OF_WRONG_KIND
@@ -189,7 +189,7 @@ def _transfer_fault(row: U64Array) -> I64:
 
 @helper
 def _has_limits(row: U64Array) -> bool:
-    """Whether a command has limits over time in the words that others leave empty."""
+    """Return whether an account command carries velocity limits in its spare words."""
     is_empty = _is_zero(row, 4) and _is_zero(row, 8) and row[EFFECTIVE_AT] == ZERO
     return bool(_flags(row) & _NAMES_LIMITS != ZERO and not is_empty)
 
@@ -234,6 +234,7 @@ def _account_fault(row: U64Array) -> I64:
 
 @helper
 def _own_fault(row: U64Array) -> I64:
+    """Return the first fault of a record, without considering its chain."""
     fault = _frame_fault(row)
     if fault != FAULT_NONE:
         return fault
@@ -243,12 +244,15 @@ def _own_fault(row: U64Array) -> I64:
 
 @helper
 def _is_repeated(batch: Words, start: I64, i: I64, slots: npt.NDArray[np.uint32], seed: U64) -> bool:
-    """List the id of leg `i`; return whether its chain had it already. Slots of earlier chains count as empty."""
+    """Add a leg's id to the hash table, and return whether its chain already had that id.
+
+    Entries of earlier chains count as empty, so the table never needs to be cleared.
+    """
     mask = np.uint64(len(slots) - 1)
     slot = hash_id(batch[i, ID], batch[i, ID + 1], seed) & mask
     while np.int64(slots[slot]) > start:
-        other = np.int64(slots[slot]) - 1
-        if batch[other, ID] == batch[i, ID] and batch[other, ID + 1] == batch[i, ID + 1]:
+        other_index = np.int64(slots[slot]) - 1
+        if batch[other_index, ID] == batch[i, ID] and batch[other_index, ID + 1] == batch[i, ID + 1]:
             return True
         slot = (slot + ONE) & mask
     slots[slot] = np.uint32(i + 1)
@@ -259,20 +263,22 @@ def _is_repeated(batch: Words, start: I64, i: I64, slots: npt.NDArray[np.uint32]
 def _judge_chain(
     batch: Words, start: I64, end: I64, slots: npt.NDArray[np.uint32], seed: U64, faults: npt.NDArray[np.uint16]
 ) -> None:
-    """Add the faults of a chain as such, and spread whatever fault it has over all its legs."""
-    last, faulty = batch[end - 1], False
-    for i in range(start, end):
-        if faults[i] == FAULT_NONE and i == end - 1 and _flags(last) & FLAG_LINKED != ZERO:
-            faults[i] = FAULT_CHAIN_OPEN
-        repeated = _is_repeated(batch, start, i, slots, seed)
-        if faults[i] == FAULT_NONE and repeated:
-            faults[i] = FAULT_ID_TWICE_IN_CHAIN
-        if faults[i] == FAULT_NONE and _flags(batch[i]) & _BALANCING != ZERO:
-            faults[i] = FAULT_BALANCING_IN_CHAIN
-        faulty |= faults[i] != FAULT_NONE or (i == end - 1 and _flags(last) & FLAG_LINKED != ZERO)
-    for i in range(start, end):
-        if faulty and faults[i] == FAULT_NONE:
-            faults[i] = FAULT_CHAIN_INVALID
+    """Check the rules that apply to a whole chain. If any leg is faulty, mark the other legs as CHAIN_INVALID."""
+    last_leg, has_fault = batch[end - 1], False
+    for record_index in range(start, end):
+        if faults[record_index] == FAULT_NONE and record_index == end - 1 and _flags(last_leg) & FLAG_LINKED != ZERO:
+            faults[record_index] = FAULT_CHAIN_OPEN
+        is_duplicate = _is_repeated(batch, start, record_index, slots, seed)
+        if faults[record_index] == FAULT_NONE and is_duplicate:
+            faults[record_index] = FAULT_ID_TWICE_IN_CHAIN
+        if faults[record_index] == FAULT_NONE and _flags(batch[record_index]) & _BALANCING != ZERO:
+            faults[record_index] = FAULT_BALANCING_IN_CHAIN
+        has_fault |= faults[record_index] != FAULT_NONE or (
+            record_index == end - 1 and _flags(last_leg) & FLAG_LINKED != ZERO
+        )
+    for record_index in range(start, end):
+        if has_fault and faults[record_index] == FAULT_NONE:
+            faults[record_index] = FAULT_CHAIN_INVALID
 
 
 _READ_ONLY_WORDS: Final = types.Array(types.uint64, 2, "C", readonly=True)
@@ -282,15 +288,18 @@ _FAULTS: Final = types.Array(types.uint16, 1, "C")
 
 @entry([(words, _SLOTS, U64_NUMBER, _FAULTS) for words in (WORDS_TYPE, _READ_ONLY_WORDS)])
 def find_faults(batch: Words, slots: npt.NDArray[np.uint32], seed: U64, faults: npt.NDArray[np.uint16]) -> None:
-    """Fill `faults`, shape (n,). `slots`: zeros, a power of two above 2n. Legs are transfers, by kind below 64."""
+    """Write each record's fault to `faults`, shape (n,).
+
+    `slots` must be zeroed, with a power-of-two length above 2n.
+    """
     start = np.int64(0)
-    for i in range(len(batch)):
-        row = batch[i]
-        faults[i] = _own_fault(row)
+    for record_index in range(len(batch)):
+        row = batch[record_index]
+        faults[record_index] = _own_fault(row)
         is_transfer = _kind(row) < KIND_CREATE_ACCOUNT
-        goes_on = is_transfer and _flags(row) & FLAG_LINKED != ZERO
-        followed = i + 1 < len(batch) and _kind(batch[i + 1]) < KIND_CREATE_ACCOUNT
-        if not (goes_on and followed):
-            if goes_on or i > start:
-                _judge_chain(batch, start, i + 1, slots, seed, faults)
-            start = np.int64(i + 1)
+        is_linked = is_transfer and _flags(row) & FLAG_LINKED != ZERO
+        has_next_transfer = record_index + 1 < len(batch) and _kind(batch[record_index + 1]) < KIND_CREATE_ACCOUNT
+        if not (is_linked and has_next_transfer):
+            if is_linked or record_index > start:
+                _judge_chain(batch, start, record_index + 1, slots, seed, faults)
+            start = np.int64(record_index + 1)

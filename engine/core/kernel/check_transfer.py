@@ -1,7 +1,7 @@
-"""Judging one transfer in the compiled kernel: the first reason to refuse it, by `outcomes.PRECEDENCE`.
+"""Validates one transfer against the ledger state, and finds its first refusal reason in `outcomes.PRECEDENCE`.
 
-Judging changes nothing. The day comes first, then the places (ledger, group, accounts), then what is followed, then the
-accounts' state.
+Validation changes no state. It checks the business day, the ledger and accounts, the original transfer, the accounts'
+status, the velocity limits and finally the amount.
 """
 
 from typing import Final
@@ -100,42 +100,45 @@ from engine.core.records import AMOUNT, CREDIT, DEBIT, EFFECTIVE_AT, FOLLOWED, L
 _LAST_EFFECTIVE: Final = np.uint64(9)
 
 _DAY_NS: Final = np.uint64(86_400 * 10**9)
-"""Dates are midnights (`engine.core.business_days`)."""
+"""The nanoseconds in a day. An effective time that is a multiple of this is a date (`engine.core.business_days`)."""
 
 
 @helper
 def judge(tables: Tables, work: Work, i: I64, decides: bool) -> tuple[U64, U64, U64, I64]:
-    """Judge record `i`: (refusal, perhaps with `SHORT`, or `ACCEPTED`; amount to move low, high; target).
+    """Validate one record, and return (refusal, low, high, target).
 
-    The target of a COMMIT or RELEASE is its reservation's row; of a REVERSE, the stored original. decides: the group's
-    log has the last word on it; always, but for cross-group transactions. Of those, a leg that this group does not run
-    has no account rows (`NOT_RUN`): only its coordinator judges it, by what it follows.
+    `refusal` is `ACCEPTED` or an outcome, which may carry `UNDERFUNDED_BIT` or `IN_DOUBT_BIT`. (low, high) is the
+    amount to move. `target` is the reservation's row for a COMMIT or RELEASE, and the original's stored index for a
+    REVERSE.
+
+    `is_coordinator` is true for every local transfer. A cross-group leg with no account in this group (`LEG_REMOTE`) is
+    checked against its original only by the coordinator.
     """
     kind, target = kind_of(work.batch[i, LAST]), np.int64(-1)
     low, high = work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
     if kind == UPDATE_ACCOUNT:
-        account = work.debit_rows[i]
-        return doubt_update(tables, work, account, refuse_update(tables, work, i, account)), low, high, target
-    refusal, runs = _refuse_day(tables, work, i), work.debit_rows[i] != NOT_RUN
-    if refusal == ACCEPTED and runs:
+        account_row = work.debit_rows[i]
+        return doubt_update(tables, work, account_row, refuse_update(tables, work, i, account_row)), low, high, target
+    refusal, has_local_side = _refuse_day(tables, work, i), work.debit_rows[i] != NOT_RUN
+    if refusal == ACCEPTED and has_local_side:
         refusal = _refuse_places(tables, work, i, decides)
-    if refusal == ACCEPTED and kind > RESERVE and (runs or decides):
+    if refusal == ACCEPTED and kind > RESERVE and (has_local_side or decides):
         refusal, low, high, target = _judge_followed(tables, work, i, decides)
-    if refusal == ACCEPTED and kind != RELEASE and runs:
+    if refusal == ACCEPTED and kind != RELEASE and has_local_side:
         refusal = _refuse_state(tables, work, i)
         if refusal == ACCEPTED and is_counted(tables.accounts, work.debit_rows[i], work.credit_rows[i]):
             refusal = refuse_allowances(tables, work, i) if is_payment(work.batch[i, LAST]) else ACCEPTED
     if refusal == ACCEPTED and kind != COMMIT and kind != RELEASE:
         if flags_of(work.batch[i, LAST]) & BALANCING != ZERO or (kind == REVERSE and reverses_rest(work, i)):
             refusal, low, high = judge_open_amount(tables, work, i, decides, low, high)
-        elif runs:
+        elif has_local_side:
             refusal = refuse_amount(tables, work, i, low, high)
     return refusal, low, high, target
 
 
 @helper
 def _refuse_day(tables: Tables, work: Work, i: I64) -> U64:
-    """Refuse what is to take effect in a closed day."""
+    """Return DAY_CLOSED if a transfer is dated in a closed business day and does not have the LATE flag."""
     if tables.counters[CLOSED_THROUGH] == ZERO or work.batch[i, EFFECTIVE_AT] == ZERO:
         return ACCEPTED
     return _refuse_closed(tables, work, i)
@@ -143,45 +146,48 @@ def _refuse_day(tables: Tables, work: Work, i: I64) -> U64:
 
 @outlined
 def _refuse_closed(tables: Tables, work: Work, i: I64) -> U64:
-    effective_at, last = work.batch[i, EFFECTIVE_AT], tables.counters[CLOSED_THROUGH]
+    effective_at, closed_through = work.batch[i, EFFECTIVE_AT], tables.counters[CLOSED_THROUGH]
     if effective_at % _DAY_NS == ZERO:
-        last = tables.counters[CLOSED_DATE]
+        closed_through = tables.counters[CLOSED_DATE]
     is_late = flags_of(work.batch[i, LAST]) & FLAG_LATE != ZERO
-    return ACCEPTED if effective_at > last or is_late else OUTCOME_DAY_CLOSED
+    return ACCEPTED if effective_at > closed_through or is_late else OUTCOME_DAY_CLOSED
 
 
 @helper
 def _refuse_places(tables: Tables, work: Work, i: I64, decides: bool) -> U64:
+    """Check that both accounts of a transfer exist in this group and belong to its ledger."""
     debit, credit, ledger = work.debit_rows[i], work.credit_rows[i], work.batch[i, LEDGER] & M32
     if debit >= 0 and credit >= 0:
         differs = (tables.accounts[debit, LEDGER_WORD] ^ ledger) | (tables.accounts[credit, LEDGER_WORD] ^ ledger)
         if differs & M32 == ZERO:
-            return ACCEPTED  # the ledger is known: accounts are made in known ledgers, and no ledger is ever removed
+            # The ledger must exist, because accounts are created only in known ledgers and no ledger is ever removed.
+            return ACCEPTED
     return _refuse_bad_places(tables, work, i, decides)
 
 
 @outlined
 def _refuse_bad_places(tables: Tables, work: Work, i: I64, decides: bool) -> U64:
-    """Say what is wrong with the places.
+    """Return the refusal reason for a transfer whose accounts failed the fast check.
 
-    That a follower's original is missing comes first, but only its coordinator is sure of it: another group tells what
-    it knows of the accounts, if that is a reason too.
+    A missing original transfer takes precedence, but only the coordinator can be sure that it is missing. A participant
+    therefore reports a problem with its accounts first.
     """
     debit, credit, ledger = work.debit_rows[i], work.credit_rows[i], work.batch[i, LEDGER] & M32
     if not ledger_known(tables, ledger):
         return OUTCOME_LEDGER_UNKNOWN
-    misses = kind_of(work.batch[i, LAST]) > RESERVE and _is_missing(tables, work, i)
-    if misses and (decides or work.counts[RULES] < RULES_2):
-        return OUTCOME_FOLLOWED_MISSING  # before the map is asked: a follower goes where its original is
+    is_original_missing = kind_of(work.batch[i, LAST]) > RESERVE and _is_missing(tables, work, i)
+    if is_original_missing and (decides or work.counts[RULES] < RULES_2):
+        # This precedes the slot map check, because a dependent transfer is routed by its original.
+        return OUTCOME_FOLLOWED_MISSING
     if (debit == UNKNOWN and work.batch[i, DEBIT] == FULL) or (credit == UNKNOWN and work.batch[i, CREDIT] == FULL):
         return OUTCOME_ACCOUNT_ID_RESERVED
-    strays = debit == ELSEWHERE or credit == ELSEWHERE
-    if strays and (kind_of(work.batch[i, LAST]) <= RESERVE or work.counts[RULES] < RULES_2):
+    has_foreign_account = debit == ELSEWHERE or credit == ELSEWHERE
+    if has_foreign_account and (kind_of(work.batch[i, LAST]) <= RESERVE or work.counts[RULES] < RULES_2):
         return OUTCOME_ACCOUNT_IN_ANOTHER_GROUP
     refusal = _refuse_unknown(tables, debit, credit, ledger)
-    if misses and refusal == ACCEPTED:
+    if is_original_missing and refusal == ACCEPTED:
         return OUTCOME_FOLLOWED_MISSING
-    if refusal != ACCEPTED or not strays:
+    if refusal != ACCEPTED or not has_foreign_account:
         return refusal
     refusal = _refuse_stray(tables, work, i)
     return refusal if refusal != ACCEPTED else OUTCOME_ACCOUNT_IN_ANOTHER_GROUP
@@ -189,7 +195,7 @@ def _refuse_bad_places(tables: Tables, work: Work, i: I64, decides: bool) -> U64
 
 @outlined
 def _refuse_unknown(tables: Tables, debit: I64, credit: I64, ledger: U64) -> U64:
-    """Judge whether the accounts in these rows, if they are at home here, are there and of this ledger."""
+    """Check that the accounts that belong to this group exist and are in the ledger."""
     if debit == UNKNOWN:
         return OUTCOME_DEBIT_ACCOUNT_UNKNOWN
     if credit == UNKNOWN:
@@ -203,39 +209,41 @@ def _refuse_unknown(tables: Tables, debit: I64, credit: I64, ledger: U64) -> U64
 
 @outlined
 def _refuse_stray(tables: Tables, work: Work, i: I64) -> U64:
-    """Judge a follower with an account that is not where its original went: so it differs from the original's."""
-    stored = find_followed(tables, work, i)
-    if stored < 0:
+    """Return how a dependent transfer differs from its original, given that one of its accounts is in another group."""
+    stored_index = find_followed(tables, work, i)
+    if stored_index < 0:
         return ACCEPTED
-    followed, is_reversal = kind_of(stored_meta(work, stored)), kind_of(work.batch[i, LAST]) == REVERSE
-    fits = (followed == POST or followed == COMMIT) if is_reversal else followed == RESERVE
-    return _known_here_first(tables, work, i, stored, _refuse_original(work, i, stored, fits))
+    original_kind, is_reversal = kind_of(stored_meta(work, stored_index)), kind_of(work.batch[i, LAST]) == REVERSE
+    is_kind_allowed = (original_kind == POST or original_kind == COMMIT) if is_reversal else original_kind == RESERVE
+    return _known_here_first(tables, work, i, stored_index, _refuse_original(work, i, stored_index, is_kind_allowed))
 
 
 @outlined
 def _known_here_first(tables: Tables, work: Work, i: I64, stored: I64, refusal: U64) -> U64:
-    """Return why a follower is unlike its original; but first what this group knows of an account that differs, though
-    another group may run that side."""
+    """Return the final reason for a dependent transfer that does not match its original.
+
+    If a differing account is unknown here or in another ledger, that reason takes precedence, even for a remote side.
+    """
     if (
         work.counts[RULES] < RULES_2
         or refusal < OUTCOME_FOLLOWED_OF_WRONG_KIND
         or refusal > OUTCOME_FOLLOWED_CREDIT_ACCOUNT_DIFFERS
     ):
         return refusal
-    follower, known = work.batch[i], len(work.known_rows)
-    original = work.known_rows[stored] if stored < known else work.batch[stored - known]
+    dependent, preloaded_count = work.batch[i], len(work.known_rows)
+    original = work.known_rows[stored] if stored < preloaded_count else work.batch[stored - preloaded_count]
     debit = credit = ELSEWHERE
-    if not _names(original, follower[DEBIT], follower[DEBIT + 1]):
-        debit = find_account(tables, follower[DEBIT], follower[DEBIT + 1])
-    if not _names(original, follower[CREDIT], follower[CREDIT + 1]):
-        credit = find_account(tables, follower[CREDIT], follower[CREDIT + 1])
-    unknown = _refuse_unknown(tables, debit, credit, follower[LEDGER] & M32)
-    return unknown if unknown != ACCEPTED else refusal
+    if not _names(original, dependent[DEBIT], dependent[DEBIT + 1]):
+        debit = find_account(tables, dependent[DEBIT], dependent[DEBIT + 1])
+    if not _names(original, dependent[CREDIT], dependent[CREDIT + 1]):
+        credit = find_account(tables, dependent[CREDIT], dependent[CREDIT + 1])
+    account_refusal = _refuse_unknown(tables, debit, credit, dependent[LEDGER] & M32)
+    return account_refusal if account_refusal != ACCEPTED else refusal
 
 
 @helper
 def _names(record: U64Array, low: U64, high: U64) -> bool:
-    """Whether an account is one of the two of this record, or the engine's own."""
+    """Return whether an account id is the record's debit or credit account, or is an internal account."""
     return bool(
         low == FULL
         or (record[DEBIT] == low and record[DEBIT + 1] == high)
@@ -255,6 +263,7 @@ def _is_missing(tables: Tables, work: Work, i: I64) -> bool:
 
 @outlined
 def _judge_followed(tables: Tables, work: Work, i: I64, decides: bool) -> tuple[U64, U64, U64, I64]:
+    """Check a COMMIT, RELEASE or REVERSE against its original, and return (refusal, low, high, target)."""
     if kind_of(work.batch[i, LAST]) == REVERSE:
         refusal, low, high, target = _judge_reversed(tables, work, i, decides)
     else:
@@ -270,23 +279,26 @@ def _judge_followed(tables: Tables, work: Work, i: I64, decides: bool) -> tuple[
 
 @helper
 def _judge_open(tables: Tables, work: Work, i: I64, row: I64) -> tuple[U64, U64, U64]:
-    """Judge by what is left here. Where another group decides it has at most as much left, and knows all that is known
-    here before it decides this: what is refused here would be refused there."""
-    reservation, follower = tables.reservations[row], work.batch[i]
-    low, high, refusal = follower[AMOUNT], follower[AMOUNT + 1], ACCEPTED
-    here = decided_here(tables, row)
-    if (reservation[LEDGER] ^ follower[LEDGER]) & M32 != ZERO:
+    """Check a COMMIT or RELEASE against its open reservation, and return (refusal, low, high).
+
+    A participant can refuse safely, because the coordinator never has more of the reservation remaining than it does.
+    """
+    reservation, dependent = tables.reservations[row], work.batch[i]
+    low, high, refusal = dependent[AMOUNT], dependent[AMOUNT + 1], ACCEPTED
+    is_coordinated_locally = decided_here(tables, row)
+    if (reservation[LEDGER] ^ dependent[LEDGER]) & M32 != ZERO:
         refusal = OUTCOME_FOLLOWED_OF_ANOTHER_LEDGER
-    elif reservation[DEBIT] != follower[DEBIT] or reservation[DEBIT + 1] != follower[DEBIT + 1]:
+    elif reservation[DEBIT] != dependent[DEBIT] or reservation[DEBIT + 1] != dependent[DEBIT + 1]:
         refusal = OUTCOME_FOLLOWED_DEBIT_ACCOUNT_DIFFERS
-    elif reservation[CREDIT] != follower[CREDIT] or reservation[CREDIT + 1] != follower[CREDIT + 1]:
+    elif reservation[CREDIT] != dependent[CREDIT] or reservation[CREDIT + 1] != dependent[CREDIT + 1]:
         refusal = OUTCOME_FOLLOWED_CREDIT_ACCOUNT_DIFFERS
     elif reservation[OPEN] != ONE:
         refusal = _why_ended(np.uint8(reservation[OPEN] - ONE))
-    elif here and reservation[DEADLINE] != ZERO and reservation[DEADLINE] <= work.counts[RECORD_TIME]:
-        refusal = OUTCOME_RESERVATION_EXPIRED  # due, but beyond what one record expires
+    elif is_coordinated_locally and reservation[DEADLINE] != ZERO and reservation[DEADLINE] <= work.counts[RECORD_TIME]:
+        # It is due, but the log record reached its maximum number of expiries.
+        refusal = OUTCOME_RESERVATION_EXPIRED
     elif low & high == FULL:
-        if here:
+        if is_coordinated_locally:
             low, high = reservation[REMAINING], reservation[REMAINING + 1]
     elif less(reservation[REMAINING], reservation[REMAINING + 1], low, high):
         refusal = OUTCOME_AMOUNT_EXCEEDS_RESERVATION
@@ -295,7 +307,7 @@ def _judge_open(tables: Tables, work: Work, i: I64, row: I64) -> tuple[U64, U64,
 
 @helper
 def find_followed(tables: Tables, work: Work, i: I64) -> I64:
-    """Return the stored record that record `i` follows, or -1."""
+    """Return the stored index of a record's original transfer, or -1 if it is not stored."""
     if work.followed_row[i] >= 0:
         return work.followed_row[i]
     low, high = work.batch[i, FOLLOWED], work.batch[i, FOLLOWED + 1]
@@ -304,87 +316,96 @@ def find_followed(tables: Tables, work: Work, i: I64) -> I64:
 
 @outlined
 def _refuse_original(work: Work, i: I64, stored: I64, kinds_fit: bool) -> U64:
-    """Whether the original's ledger and accounts are the follower's."""
+    """Check that a dependent transfer matches its original's kind, ledger and accounts."""
     if not kinds_fit:
         return OUTCOME_FOLLOWED_OF_WRONG_KIND
-    follower, known = work.batch[i], len(work.known_rows)
-    original = work.known_rows[stored] if stored < known else work.batch[stored - known]
-    if (original[LEDGER] ^ follower[LEDGER]) & M32 != ZERO:
+    dependent, preloaded_count = work.batch[i], len(work.known_rows)
+    original = work.known_rows[stored] if stored < preloaded_count else work.batch[stored - preloaded_count]
+    if (original[LEDGER] ^ dependent[LEDGER]) & M32 != ZERO:
         return OUTCOME_FOLLOWED_OF_ANOTHER_LEDGER
-    if original[DEBIT] != follower[DEBIT] or original[DEBIT + 1] != follower[DEBIT + 1]:
+    if original[DEBIT] != dependent[DEBIT] or original[DEBIT + 1] != dependent[DEBIT + 1]:
         return OUTCOME_FOLLOWED_DEBIT_ACCOUNT_DIFFERS
-    if original[CREDIT] != follower[CREDIT] or original[CREDIT + 1] != follower[CREDIT + 1]:
+    if original[CREDIT] != dependent[CREDIT] or original[CREDIT + 1] != dependent[CREDIT + 1]:
         return OUTCOME_FOLLOWED_CREDIT_ACCOUNT_DIFFERS
     return ACCEPTED
 
 
 @helper
 def _took_effect(work: Work, i: I64, stored: I64) -> bool:
-    """Whether record `i` can follow the stored one; a hold of a cross-group transaction, once its coordinator's
-    decision is known."""
+    """Return whether a stored transfer took effect, so that this record can commit, release or reverse it.
+
+    A cross-group leg that is only prepared can be reversed, but not committed or released.
+    """
     if stored < 0 or outcome_of(stored_meta(work, stored)) > _LAST_EFFECTIVE:
         return False
-    word = stored_state(work, stored)
-    return bool(word != STATE_RELEASED and (word != STATE_RESERVED or kind_of(work.batch[i, LAST]) == REVERSE))
+    state = stored_state(work, stored)
+    return bool(state != STATE_RELEASED and (state != STATE_RESERVED or kind_of(work.batch[i, LAST]) == REVERSE))
 
 
 @helper
 def _why_ended(ended: U8) -> U64:
     if ended == COMMITTED:
         return OUTCOME_RESERVATION_ALREADY_COMMITTED
-    # Not ended when its batch was loaded, and gone now: it expired at this record's time.
+    # A reservation that was open when the batch was loaded, and is gone now, expired at this record's time.
     return OUTCOME_RESERVATION_ALREADY_RELEASED if ended == RELEASED else OUTCOME_RESERVATION_EXPIRED
 
 
 @outlined
 def _refuse_ended(tables: Tables, work: Work, i: I64) -> U64:
-    """Say why there is no open reservation of the followed id."""
-    stored = find_followed(tables, work, i)
-    if not _took_effect(work, i, stored):
+    """Return the refusal reason for a COMMIT or RELEASE whose original is not an open reservation."""
+    stored_index = find_followed(tables, work, i)
+    if not _took_effect(work, i, stored_index):
         return OUTCOME_FOLLOWED_MISSING
-    refusal = _refuse_original(work, i, stored, kind_of(stored_meta(work, stored)) == RESERVE)
+    refusal = _refuse_original(work, i, stored_index, kind_of(stored_meta(work, stored_index)) == RESERVE)
     if refusal != ACCEPTED:
         return refusal
-    known = len(work.known_rows)
-    return _why_ended(work.known_ended[stored] if stored < known else work.ended[stored - known])
+    preloaded_count = len(work.known_rows)
+    return _why_ended(
+        work.known_ended[stored_index] if stored_index < preloaded_count else work.ended[stored_index - preloaded_count]
+    )
 
 
 @outlined
 def _judge_reversed(tables: Tables, work: Work, i: I64, decides: bool) -> tuple[U64, U64, U64, I64]:
+    """Check a REVERSE against its original, and return (refusal, low, high, the original's stored index)."""
     low, high = work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
-    stored = find_followed(tables, work, i)
-    if not _took_effect(work, i, stored):
-        return OUTCOME_FOLLOWED_MISSING, low, high, stored
-    kind = kind_of(stored_meta(work, stored))
-    refusal = _refuse_original(work, i, stored, kind == POST or kind == COMMIT)
+    stored_index = find_followed(tables, work, i)
+    if not _took_effect(work, i, stored_index):
+        return OUTCOME_FOLLOWED_MISSING, low, high, stored_index
+    kind = kind_of(stored_meta(work, stored_index))
+    refusal = _refuse_original(work, i, stored_index, kind == POST or kind == COMMIT)
     if refusal != ACCEPTED:
-        return refusal, low, high, stored
-    left_low, left_high = _left_to_reverse(work, stored, decides)
+        return refusal, low, high, stored_index
+    remaining_low, remaining_high = _left_to_reverse(work, stored_index, decides)
     if reverses_rest(work, i):
         return (
-            OUTCOME_AMOUNT_EXCEEDS_ORIGINAL if left_low | left_high == ZERO else ACCEPTED,
-            left_low,
-            left_high,
-            stored,
+            OUTCOME_AMOUNT_EXCEEDS_ORIGINAL if remaining_low | remaining_high == ZERO else ACCEPTED,
+            remaining_low,
+            remaining_high,
+            stored_index,
         )
-    exceeds = decides and less(left_low, left_high, low, high)
-    return OUTCOME_AMOUNT_EXCEEDS_ORIGINAL if exceeds else ACCEPTED, low, high, stored
+    exceeds = decides and less(remaining_low, remaining_high, low, high)
+    return OUTCOME_AMOUNT_EXCEEDS_ORIGINAL if exceeds else ACCEPTED, low, high, stored_index
 
 
 @helper
 def _left_to_reverse(work: Work, stored: I64, decides: bool) -> tuple[U64, U64]:
-    """Return what is left of a transfer; of that, its coordinator alone knows what was reversed."""
-    known = len(work.known_rows)
-    rows, sums, at = work.known_rows, work.known_reversed, stored
-    if stored >= known:
-        rows, sums, at = work.batch, work.reversed, stored - known
+    """Return how much of a transfer can still be reversed.
+
+    A participant gets the full amount, because only the coordinator tracks reversals.
+    """
+    preloaded_count = len(work.known_rows)
+    rows, sums, row_index = work.known_rows, work.known_reversed, stored
+    if stored >= preloaded_count:
+        rows, sums, row_index = work.batch, work.reversed, stored - preloaded_count
     if not decides:
-        return rows[at, AMOUNT], rows[at, AMOUNT + 1]
-    return subtract(rows[at, AMOUNT], rows[at, AMOUNT + 1], sums[at, 0], sums[at, 1])
+        return rows[row_index, AMOUNT], rows[row_index, AMOUNT + 1]
+    return subtract(rows[row_index, AMOUNT], rows[row_index, AMOUNT + 1], sums[row_index, 0], sums[row_index, 1])
 
 
 @helper
 def _refuse_state(tables: Tables, work: Work, i: I64) -> U64:
+    """Check that neither account is closed or frozen."""
     debit = tables.accounts[work.debit_rows[i], FLAGS_WORD]
     credit = tables.accounts[work.credit_rows[i], FLAGS_WORD]
     if (debit | credit) & (CLOSED | FROZEN) == ZERO:

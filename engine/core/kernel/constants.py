@@ -1,4 +1,4 @@
-"""What enums of the core are called in the compiled kernel: each member once, with the type that the arrays have."""
+"""The members of the core enums as constants for the kernel, each with the integer type of the array that holds it."""
 
 from typing import Final
 

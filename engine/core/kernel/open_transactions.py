@@ -1,5 +1,7 @@
-"""Open chains in the compiled kernel: secured by this group, waiting for their coordinator's decision
-(`engine.core.ledger_state`)."""
+"""The table of cross-group transactions that this group has prepared and that await their coordinator's decision.
+
+`engine.core.ledger_state` describes the row layout. This module also reads the fields of encoded steps.
+"""
 
 from typing import Final
 
@@ -36,12 +38,12 @@ SECURED_AT: Final = 9
 ACCOUNTS: Final = 10
 BODY: Final = 11
 _FOLLOWS: Final = 12
-"""And two more: the holds that it commits or releases."""
+"""The first of three words that hold the hashed ids of the reservations that the transaction commits or releases."""
 _OPEN: Final = 15
 _ALL: Final = FULL
-"""In place of the last hold, if there are more."""
+"""The value of the last reservation word if the transaction has more than three. It matches every reservation."""
 
-# Words of `step_record.STEP`.
+# Word offsets in an encoded step (`cross_group.step_record`).
 STEP_DIGEST: Final = 2
 STEP_TIME: Final = 4
 STEP_ROWS: Final = 5
@@ -52,104 +54,109 @@ _SHIFT_48: Final = np.uint64(48)
 _LEG: Final = np.uint64(0x1FFF << 48)
 _BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _AHEAD: Final = 16
-"""Steps between fetching a slot and its chain, and between that and its turn."""
+"""The number of steps between prefetching a slot, prefetching its transaction's row, and using that row."""
 
 
 @helper
 def first_row_of(steps: Words, number: I64) -> I64:
-    """Return the first row of a step."""
+    """Return the index of a step's first record in the batch."""
     return np.int64(steps[number, STEP_ROWS] & np.uint64(0xFFFFFFFF))
 
 
 @helper
 def row_count_of(steps: Words, number: I64) -> I64:
-    """Return how many rows a step carries."""
+    """Return the number of records that a step carries."""
     return np.int64((steps[number, STEP_ROWS] >> SHIFT_32) & _M16)
 
 
 @helper
 def decider_of(steps: Words, number: I64) -> U64:
-    """Return the group that decides a step's chain."""
+    """Return the coordinator group of a step's transaction."""
     return steps[number, STEP_ROWS] >> _SHIFT_48
 
 
 @helper
 def reason_of(steps: Words, number: I64) -> U64:
-    """Return the reason of an ABORT."""
+    """Return the refusal reason in an ABORT step or a measured step, or 0 if the step has none."""
     return steps[number, STEP_META] & _M16
 
 
 @helper
 def step_leg_of(steps: Words, number: I64) -> I64:
-    """Return the leg that an ABORT or EXPIRE is about."""
+    """Return the number of the leg that an ABORT or EXPIRE step refers to."""
     return np.int64((steps[number, STEP_META] >> _SHIFT_16) & _M16)
 
 
 @helper
 def legs_of(steps: Words, number: I64) -> U64:
-    """Return how many legs a step's whole chain has."""
+    """Return the number of legs in a step's whole transaction, including those of other groups."""
     return (steps[number, STEP_META] >> SHIFT_32) & _M16
 
 
 @helper
 def step_of(steps: Words, number: I64) -> U64:
-    """Return the `Step`."""
+    """Return the `Step` code of an encoded step."""
     return (steps[number, STEP_META] >> _SHIFT_48) & np.uint64(0xFF)
 
 
 @helper
 def find_chain(tables: Tables, low: U64, high: U64) -> I64:
-    """Return the row of the open chain with this id; -1 if there is none."""
-    digest = hash_id(low, high, tables.counters[HASH_SEED])
-    return find_hashed(tables.chain_slots, tables.chains, digest, low, high)
+    """Return the row of the open transaction with this id, or -1 if there is none."""
+    id_hash = hash_id(low, high, tables.counters[HASH_SEED])
+    return find_hashed(tables.chain_slots, tables.chains, id_hash, low, high)
 
 
 @helper
 def is_chain(tables: Tables, row: I64, steps: Words, number: I64) -> bool:
-    """Whether an open chain stands in this row, and has the id of a step's."""
-    chain = tables.chains[row]
-    differs = (chain[0] ^ steps[number, 0]) | (chain[1] ^ steps[number, 1])
-    return bool(differs == ZERO and chain[_OPEN] != ZERO)
+    """Return whether a row holds an open transaction with the same id as a step's transaction."""
+    transaction = tables.chains[row]
+    differs = (transaction[0] ^ steps[number, 0]) | (transaction[1] ^ steps[number, 1])
+    return bool(differs == ZERO and transaction[_OPEN] != ZERO)
 
 
 @helper
 def is_of_digest(tables: Tables, row: I64, steps: Words, number: I64) -> bool:
-    """Whether an open chain is just the one that a step is for."""
-    chain = tables.chains[row]
-    differs = (chain[DIGEST] ^ steps[number, STEP_DIGEST]) | (chain[DIGEST + 1] ^ steps[number, STEP_DIGEST + 1])
+    """Return whether an open transaction has the same digest as a step's transaction."""
+    transaction = tables.chains[row]
+    differs = (transaction[DIGEST] ^ steps[number, STEP_DIGEST]) | (
+        transaction[DIGEST + 1] ^ steps[number, STEP_DIGEST + 1]
+    )
     return bool(differs == ZERO)
 
 
 @helper
 def _fold(hashed: U64, low: U64, high: U64) -> U64:
-    return first_hash(low, high, hashed)  # saved in checkpoints: for ever this one
+    return first_hash(low, high, hashed)  # This hash must never change, because checkpoints store its results.
 
 
 @helper
 def body_of(tables: Tables, work: Work, i: I64) -> U64:
-    """Return a hash, never zero, of a POST as it was sent, with its sides and the number of its leg: of all that must
-    be the same in each step of a chain of one leg."""
-    row = work.batch[i]
-    hashed = _fold(tables.counters[HASH_SEED], row[ID], row[ID + 1])
-    hashed = _fold(hashed, row[DEBIT], row[DEBIT + 1])
-    hashed = _fold(hashed, row[CREDIT], row[CREDIT + 1])
+    """Return a nonzero hash of a POST's requested fields, groups and leg number.
+
+    These values must be the same in every step of a single-leg transaction.
+    """
+    record = work.batch[i]
+    hashed = _fold(tables.counters[HASH_SEED], record[ID], record[ID + 1])
+    hashed = _fold(hashed, record[DEBIT], record[DEBIT + 1])
+    hashed = _fold(hashed, record[CREDIT], record[CREDIT + 1])
     hashed = _fold(hashed, work.asked[i, 0], work.asked[i, 1])
-    hashed = _fold(hashed, row[FOLLOWED], row[FOLLOWED + 1])
-    hashed = _fold(hashed, row[REFERENCE], row[REFERENCE + 1])
-    hashed = _fold(hashed, row[EFFECTIVE_AT], row[LEDGER])
+    hashed = _fold(hashed, record[FOLLOWED], record[FOLLOWED + 1])
+    hashed = _fold(hashed, record[REFERENCE], record[REFERENCE + 1])
+    hashed = _fold(hashed, record[EFFECTIVE_AT], record[LEDGER])
     sides = np.uint64(work.sides[i, 0]) | (np.uint64(work.sides[i, 1]) << _SHIFT_16)
-    hashed = _fold(hashed, row[LAST] & (M32 | _LEG), sides)
+    hashed = _fold(hashed, record[LAST] & (M32 | _LEG), sides)
     return hashed if hashed != ZERO else ONE
 
 
 @helper
 def body_kept(tables: Tables, work: Work, i: I64) -> U64:
-    """Return what an open chain keeps of its only leg, to know it again: zero of any but POSTs of a given amount.
+    """Return the field hash that an open transaction keeps of its only leg, or 0 unless that is a non-balancing POST.
 
-    Rolled forward from a journal row, which has the amount that moved, it must be the same.
+    Other legs are excluded because replay must compute the same hash from the journal row, which holds the moved
+    amount.
     """
-    meta = work.batch[i, LAST]
-    if kind_of(meta) != KIND_POST or flags_of(meta) & _BALANCING != ZERO:
+    last_word = work.batch[i, LAST]
+    if kind_of(last_word) != KIND_POST or flags_of(last_word) & _BALANCING != ZERO:
         return ZERO
     return body_of(tables, work, i)
 
@@ -167,50 +174,56 @@ def open_chain(
     position: U64,
     rules: U64,
 ) -> I64:
-    """Add the chain that a RESERVE secured, and return its row; low, high, accounts, body: of a chain of one leg, what
-    and whose; rules: of the log record."""
+    """Add the transaction that a RESERVE step prepared to the table, and return its row.
+
+    (low, high), `packed_accounts` and `field_hash` are set only for a single-leg transaction. `rules` is the log
+    record's format version.
+    """
     counters = tables.counters
     if counters[CHAIN_FREE_COUNT] != ZERO:
         counters[CHAIN_FREE_COUNT] -= ONE
-        row = np.int64(tables.free_chains[counters[CHAIN_FREE_COUNT]])
+        transaction_row = np.int64(tables.free_chains[counters[CHAIN_FREE_COUNT]])
     else:
-        row = np.int64(counters[CHAIN_HIGH])
+        transaction_row = np.int64(counters[CHAIN_HIGH])
         counters[CHAIN_HIGH] += ONE
-    chain = tables.chains[row]
+    transaction = tables.chains[transaction_row]
     for word in range(4):
-        chain[word] = steps[number, word]
-    chain[SECURED], chain[SECURED + 1], chain[POSITION] = low, high, position
-    chain[_PLAN] = legs_of(steps, number) | (decider_of(steps, number) << _SHIFT_16)
-    chain[_DEADLINE], chain[SECURED_AT], chain[ACCOUNTS] = steps[number, STEP_TIME], timestamp_ns, accounts
-    chain[BODY] = body
+        transaction[word] = steps[number, word]
+    transaction[SECURED], transaction[SECURED + 1], transaction[POSITION] = low, high, position
+    transaction[_PLAN] = legs_of(steps, number) | (decider_of(steps, number) << _SHIFT_16)
+    transaction[_DEADLINE], transaction[SECURED_AT], transaction[ACCOUNTS] = (
+        steps[number, STEP_TIME],
+        timestamp_ns,
+        accounts,
+    )
+    transaction[BODY] = body
     for word in range(BODY + 1, _OPEN):
-        chain[word] = ZERO
-    chain[_OPEN] = rules if rules >= RULES_3 else ONE
-    insert(tables.chain_slots, hash_id(chain[0], chain[1], counters[HASH_SEED]), row)
+        transaction[word] = ZERO
+    transaction[_OPEN] = rules if rules >= RULES_3 else ONE
+    insert(tables.chain_slots, hash_id(transaction[0], transaction[1], counters[HASH_SEED]), transaction_row)
     counters[CHAIN_COUNT] += ONE
-    return row
+    return transaction_row
 
 
 @helper
 def is_by_need(tables: Tables, row: I64) -> bool:
-    """Whether an open chain has secured what it needs after each of its legs (`engine.core.kernel.prepare`)."""
+    """Return whether an open transaction prepared its peak need per account (`engine.core.kernel.prepare`)."""
     return bool(tables.chains[row, _OPEN] >= RULES_3)
 
 
 @outlined
 def note_holds(tables: Tables, work: Work, chain: I64, first: I64, at: I64, count: I64) -> None:
-    """Note which holds an open chain commits or releases, by its journal rows from `at` on, made of records from
-    `first` on."""
-    noted = _FOLLOWS
+    """Save in an open transaction's row the reservations that its legs in this group commit or release."""
+    next_word = _FOLLOWS
     for leg in range(count):
         kind = kind_of(work.batch[at + leg, LAST])
         if work.debit_rows[first + leg] < 0 or (kind != COMMIT and kind != RELEASE):
             continue
-        if noted == _OPEN:
+        if next_word == _OPEN:
             tables.chains[chain, _OPEN - 1] = _ALL
             return
-        tables.chains[chain, noted] = _hold_of(tables, work, at + leg)
-        noted += 1
+        tables.chains[chain, next_word] = _hold_of(tables, work, at + leg)
+        next_word += 1
 
 
 @helper
@@ -221,15 +234,15 @@ def _hold_of(tables: Tables, work: Work, i: I64) -> U64:
 
 @outlined
 def is_followed(tables: Tables, work: Work, i: I64) -> bool:
-    """Whether an open chain may take something of the hold that record `i` follows."""
-    hold = _hold_of(tables, work, i)
-    for row in range(np.int64(tables.counters[CHAIN_HIGH])):
-        chain = tables.chains[row]
-        if chain[_OPEN] != ZERO and (
-            chain[_FOLLOWS] == hold
-            or chain[_FOLLOWS + 1] == hold
-            or chain[_OPEN - 1] == hold
-            or chain[_OPEN - 1] == _ALL
+    """Return whether any open transaction may commit or release the reservation that this record refers to."""
+    reservation_hash = _hold_of(tables, work, i)
+    for transaction_row in range(np.int64(tables.counters[CHAIN_HIGH])):
+        transaction = tables.chains[transaction_row]
+        if transaction[_OPEN] != ZERO and (
+            transaction[_FOLLOWS] == reservation_hash
+            or transaction[_FOLLOWS + 1] == reservation_hash
+            or transaction[_OPEN - 1] == reservation_hash
+            or transaction[_OPEN - 1] == _ALL
         ):
             return True
     return False
@@ -237,7 +250,7 @@ def is_followed(tables: Tables, work: Work, i: I64) -> bool:
 
 @outlined
 def close_chain(tables: Tables, row: I64) -> None:
-    """Remove a chain whose coordinator's decision is obeyed."""
+    """Remove a transaction from the table after its coordinator's decision has been applied."""
     delete(tables.chain_slots, tables.chains, row, tables.counters[HASH_SEED])
     tables.chains[row, _OPEN] = ZERO
     tables.free_chains[tables.counters[CHAIN_FREE_COUNT]] = np.uint64(row)
@@ -247,21 +260,33 @@ def close_chain(tables: Tables, row: I64) -> None:
 
 @helper
 def pack_rows(debit: I64, credit: I64) -> U64:
-    """Return two account rows as one word; all ones if this group runs neither side."""
+    """Pack the debit and credit account rows into one word, which is all ones if both sides are remote."""
     return np.uint64(debit) | (np.uint64(credit) << SHIFT_32) if debit >= 0 else FULL
 
 
 @entry((TABLES_TYPE, WORDS_TYPE, WORDS_TYPE, types.Array(types.boolean, 1, "C")))
 def know_bodies(tables: Tables, steps: Words, rows: Words, known: npt.NDArray[np.bool_]) -> None:
-    """Set `known`, shape (n,), for the rows of COMMITs and RELEASEs of which their open chain keeps the body: whether
-    it is theirs, the book alone says. steps: shape (s, 8); rows: shape (n, 16)."""
-    for number in range(np.int64(len(steps))):
-        if number + 2 * _AHEAD < len(steps):
-            want_slot(tables.chain_slots, hash_at(tables, steps, number + 2 * _AHEAD, ID))
-            want_row(tables.chain_slots, tables.chains, hash_at(tables, steps, number + _AHEAD, ID))
-        step = step_of(steps, number)
-        if (step == STEP_COMMIT or step == STEP_RELEASE) and legs_of(steps, number) == ONE:
-            chain, first = find_chain(tables, steps[number, 0], steps[number, 1]), first_row_of(steps, number)
-            if chain >= 0 and is_of_digest(tables, chain, steps, number) and tables.chains[chain, BODY] != ZERO:
-                same = (rows[first, ID] ^ steps[number, 0]) | (rows[first, ID + 1] ^ steps[number, 1]) == ZERO
-                known[first] = same and kind_of(rows[first, LAST]) == KIND_POST
+    """Mark the COMMIT and RELEASE rows that can be verified against their open transaction's field hash.
+
+    Storage does not need to load the journal rows of these ids. `steps` has shape (s, 8), `rows` (n, 16) and
+    `is_verifiable` (n,).
+    """
+    for step_index in range(np.int64(len(steps))):
+        if step_index + 2 * _AHEAD < len(steps):
+            want_slot(tables.chain_slots, hash_at(tables, steps, step_index + 2 * _AHEAD, ID))
+            want_row(tables.chain_slots, tables.chains, hash_at(tables, steps, step_index + _AHEAD, ID))
+        step = step_of(steps, step_index)
+        if (step == STEP_COMMIT or step == STEP_RELEASE) and legs_of(steps, step_index) == ONE:
+            transaction_row, first_record = (
+                find_chain(tables, steps[step_index, 0], steps[step_index, 1]),
+                first_row_of(steps, step_index),
+            )
+            if (
+                transaction_row >= 0
+                and is_of_digest(tables, transaction_row, steps, step_index)
+                and tables.chains[transaction_row, BODY] != ZERO
+            ):
+                has_same_id = (rows[first_record, ID] ^ steps[step_index, 0]) | (
+                    rows[first_record, ID + 1] ^ steps[step_index, 1]
+                ) == ZERO
+                known[first_record] = has_same_id and kind_of(rows[first_record, LAST]) == KIND_POST

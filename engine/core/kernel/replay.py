@@ -1,4 +1,4 @@
-"""Rolling a book forward over journal rows, compiled: what took effect is done again, nothing is judged."""
+"""Rolls the ledger state forward over journal rows, executing each row that took effect without validating it."""
 
 from typing import Final
 
@@ -39,19 +39,26 @@ _LAST_EFFECTIVE: Final = np.uint64(9)
 
 @outlined
 def _find_account(tables: Tables, low: U64, high: U64) -> I64:
-    """Find the row whatever the slot map says now: it was right when the row was judged."""
+    """Find an account's row without consulting the slot map, which may have changed since the row was written."""
     return find_account_anywhere(tables, low, high)
 
 
 @outlined
 def _redo_followed(tables: Tables, rows: Words, at: I64, kind: U64) -> bool:
-    row = find_reservation(tables, rows[at, FOLLOWED], rows[at, FOLLOWED + 1])
-    if row < 0:
+    """Replay a COMMIT, RELEASE or EXPIRE row, and return False if its reservation is not open."""
+    reservation_row = find_reservation(tables, rows[at, FOLLOWED], rows[at, FOLLOWED + 1])
+    if reservation_row < 0:
         return False
     if kind == COMMIT:
-        commit(tables, row, rows[at, AMOUNT], rows[at, AMOUNT + 1], flags_of(rows[at, LAST]) & FLAG_KEEP_REST != ZERO)
+        commit(
+            tables,
+            reservation_row,
+            rows[at, AMOUNT],
+            rows[at, AMOUNT + 1],
+            flags_of(rows[at, LAST]) & FLAG_KEEP_REST != ZERO,
+        )
     elif kind == RELEASE or kind == KIND_EXPIRE:
-        release(tables, row)
+        release(tables, reservation_row)
     else:
         return False
     return True
@@ -59,6 +66,7 @@ def _redo_followed(tables: Tables, rows: Words, at: I64, kind: U64) -> bool:
 
 @outlined
 def _redo(tables: Tables, rows: Words, at: I64, origin_ns: U64) -> bool:
+    """Execute one journal row that took effect, and return False if it contradicts the ledger state."""
     kind = kind_of(rows[at, LAST])
     if kind == KIND_SETTINGS:
         return True
@@ -71,7 +79,7 @@ def _redo(tables: Tables, rows: Words, at: I64, origin_ns: U64) -> bool:
         make_bucket(tables, rows, at, tables.counters[NEXT_POSITION])
         return True
     if kind == KIND_EXPIRE:
-        return _redo_followed(tables, rows, at, kind)  # its accounts may be other groups'
+        return _redo_followed(tables, rows, at, kind)  # The reservation's accounts may belong to other groups.
     debit = _find_account(tables, rows[at, DEBIT], rows[at, DEBIT + 1])
     if kind == UPDATE_ACCOUNT:
         if debit >= 0:
@@ -96,16 +104,18 @@ def _redo(tables: Tables, rows: Words, at: I64, origin_ns: U64) -> bool:
 
 @entry((TABLES_TYPE, WORDS_TYPE, U64_TYPE))
 def replay(tables: Tables, rows: Words, origins: U64Array) -> I64:
-    """Roll forward over `rows`; return how many fitted: fewer than all if one does not, which damage alone explains.
+    """Replay journal rows, and return how many succeeded. A count below `len(rows)` means that the data is damaged.
 
-    origins, shape (n,): of a REVERSE, when what it reverses was counted.
+    `origins`, shape (n,), holds for each REVERSE the time at which velocity limits counted its original.
     """
     counters = tables.counters
-    for at in range(len(rows)):
-        if rows[at, TIMESTAMP] <= counters[LAST_TIMESTAMP]:
-            return at
-        if outcome_of(rows[at, LAST]) <= _LAST_EFFECTIVE and not _redo(tables, rows, at, origins[at]):
-            return at
-        counters[LAST_TIMESTAMP] = rows[at, TIMESTAMP]
+    for row_index in range(len(rows)):
+        if rows[row_index, TIMESTAMP] <= counters[LAST_TIMESTAMP]:
+            return row_index
+        if outcome_of(rows[row_index, LAST]) <= _LAST_EFFECTIVE and not _redo(
+            tables, rows, row_index, origins[row_index]
+        ):
+            return row_index
+        counters[LAST_TIMESTAMP] = rows[row_index, TIMESTAMP]
         counters[NEXT_POSITION] += ONE
     return len(rows)

@@ -1,4 +1,4 @@
-"""Open reservations in the compiled kernel: opening, committing, giving back, expiry."""
+"""Kernel functions that open, commit, release and expire reservations."""
 
 from typing import Final
 
@@ -43,13 +43,13 @@ from engine.core.outcomes import Outcome
 from engine.core.placement import hash_id
 from engine.core.records import AMOUNT, EFFECTIVE_AT, FOLLOWED, LAST, LEDGER, REFERENCE, TIMESTAMP, Kind, Words
 
-# Binary heaps of (deadline, position, reservation row): what expires next, in one order for all replicas.
+# Binary min-heaps of (deadline, position, reservation row), which give all replicas the same expiry order.
 #
-# One heap has what this group ends at its deadline. The other has what another group ends: past its deadline nobody
-# here knows what is left of it, until that group says so.
+# `deadlines` holds the reservations that this group expires. `remote_deadlines` holds those that another group expires,
+# whose remaining amount is in doubt from the deadline until that group reports it.
 #
-# Entries of reservations that ended early stay until they are met, or the heaps are made anew: a stale one names a row
-# that is free, or that holds a reservation made at another journal position.
+# An entry stays in its heap after its reservation ends early, until it reaches the top or the heaps are rebuilt. Such a
+# stale entry points at a row that is free or holds a different reservation.
 
 _POSITION_WORD: Final = 12
 _DEADLINE_WORD: Final = 10
@@ -67,9 +67,9 @@ def _before(heap: U64Array, a: I64, b: I64) -> bool:
 @helper
 def _swap(heap: U64Array, a: I64, b: I64) -> None:
     for word in range(3):
-        kept = heap[a, word]
+        saved_word = heap[a, word]
         heap[a, word] = heap[b, word]
-        heap[b, word] = kept
+        heap[b, word] = saved_word
 
 
 @outlined
@@ -88,18 +88,18 @@ def _sink(heap: U64Array, at: I64, count: I64) -> None:
 
 @outlined
 def push_deadline(tables: Tables, heap: U64Array, counter: I64, deadline: U64, position: U64, row: I64) -> None:
-    """Add one entry to a heap whose length stands in `counter`; room for it was made before the batch."""
-    at = np.int64(tables.counters[counter])
+    """Push an entry onto a deadline heap whose size is at index `counter`. The caller has ensured its capacity."""
+    heap_index = np.int64(tables.counters[counter])
     tables.counters[counter] += ONE
-    heap[at, 0], heap[at, 1], heap[at, 2] = deadline, position, np.uint64(row)
-    while at > 0 and _before(heap, at, (at - 1) // 2):
-        _swap(heap, at, (at - 1) // 2)
-        at = (at - 1) // 2
+    heap[heap_index, 0], heap[heap_index, 1], heap[heap_index, 2] = deadline, position, np.uint64(row)
+    while heap_index > 0 and _before(heap, heap_index, (heap_index - 1) // 2):
+        _swap(heap, heap_index, (heap_index - 1) // 2)
+        heap_index = (heap_index - 1) // 2
 
 
 @outlined
 def pop_deadline(tables: Tables, heap: U64Array, counter: I64) -> None:
-    """Remove the first entry."""
+    """Remove the entry with the earliest deadline from a heap."""
     tables.counters[counter] -= ONE
     last = np.int64(tables.counters[counter])
     _swap(heap, np.int64(0), last)
@@ -108,24 +108,24 @@ def pop_deadline(tables: Tables, heap: U64Array, counter: I64) -> None:
 
 @helper
 def is_stale(tables: Tables, heap: U64Array, at: I64) -> bool:
-    """Whether the entry's reservation has ended."""
-    row = heap[at, 2]
+    """Return whether a heap entry's reservation has already ended."""
+    reservation_row = heap[at, 2]
     return bool(
-        tables.reservations[row, _OPEN_WORD] == ZERO
-        or tables.reservations[row, _POSITION_WORD] != heap[at, 1]
-        # What was short gave its position back: another reservation may stand at it, in the same row.
-        or tables.reservations[row, _DEADLINE_WORD] != heap[at, 0]
+        tables.reservations[reservation_row, _OPEN_WORD] == ZERO
+        or tables.reservations[reservation_row, _POSITION_WORD] != heap[at, 1]
+        # A rolled-back transfer frees its position, so a new reservation can have the same row and position.
+        or tables.reservations[reservation_row, _DEADLINE_WORD] != heap[at, 0]
     )
 
 
 @outlined
 def note_deadline(tables: Tables, row: I64, decided_here: bool) -> None:
-    """Add a reservation that has a deadline to the heap of the group that ends it."""
+    """Add a reservation's deadline to the local or the remote heap, depending on which group expires it."""
     deadline, position = tables.reservations[row, _DEADLINE_WORD], tables.reservations[row, _POSITION_WORD]
     if decided_here:
         push_deadline(tables, tables.deadlines, np.int64(DEADLINE_COUNT), deadline, position, row)
         return
-    # Nothing here pops what others end: let the heap get rid of those that have ended as new ones come.
+    # Expiry never pops the remote heap, so its stale entries are dropped here.
     while tables.counters[FAR_DEADLINE_COUNT] != ZERO and is_stale(tables, tables.far_deadlines, np.int64(0)):
         pop_deadline(tables, tables.far_deadlines, np.int64(FAR_DEADLINE_COUNT))
     push_deadline(tables, tables.far_deadlines, np.int64(FAR_DEADLINE_COUNT), deadline, position, row)
@@ -133,12 +133,19 @@ def note_deadline(tables: Tables, row: I64, decided_here: bool) -> None:
 
 @entry((TABLES_TYPE, I64_NUMBER))
 def fill_deadlines(tables: Tables, count: I64) -> None:
-    """Make the heaps from the open ones among the first `count` reservation rows."""
+    """Rebuild both deadline heaps from the open reservations among the first `row_count` rows."""
     tables.counters[DEADLINE_COUNT] = tables.counters[FAR_DEADLINE_COUNT] = ZERO
-    for row in range(count):
-        if tables.reservations[row, _OPEN_WORD] != ZERO and tables.reservations[row, _DEADLINE_WORD] != ZERO:
-            decider = (tables.reservations[row, _GROUPS_WORD] >> _SHIFT_32) & _M16
-            note_deadline(tables, np.int64(row), decider == ZERO or decider == tables.counters[GROUP] + ONE)
+    for reservation_row in range(count):
+        if (
+            tables.reservations[reservation_row, _OPEN_WORD] != ZERO
+            and tables.reservations[reservation_row, _DEADLINE_WORD] != ZERO
+        ):
+            coordinator_plus_one = (tables.reservations[reservation_row, _GROUPS_WORD] >> _SHIFT_32) & _M16
+            note_deadline(
+                tables,
+                np.int64(reservation_row),
+                coordinator_plus_one == ZERO or coordinator_plus_one == tables.counters[GROUP] + ONE,
+            )
 
 
 REMAINING: Final = 6
@@ -152,39 +159,39 @@ OPEN: Final = 15
 COMMITTED: Final = np.uint8(Ended.COMMITTED)
 RELEASED: Final = np.uint8(Ended.RELEASED)
 _FREE_AHEAD: Final = np.uint64(8)
-"""So many holds before a free row is taken, it is fetched."""
+"""How many allocations ahead a free reservation row is prefetched."""
 _NS_PER_S: Final = np.uint64(1_000_000_000)
 _EXPIRED_META: Final = np.uint64((Outcome.POSTED << 32) | (Kind.EXPIRE << 16))
 
 
 @helper
 def debit_row_of(tables: Tables, row: I64) -> I64:
-    """Return the account row of a reservation's debit side."""
+    """Return the row of a reservation's debit account."""
     return np.int64(tables.reservations[row, ROWS] & M32)
 
 
 @helper
 def credit_row_of(tables: Tables, row: I64) -> I64:
-    """Return the account row of a reservation's credit side."""
+    """Return the row of a reservation's credit account."""
     return np.int64(tables.reservations[row, ROWS] >> SHIFT_32)
 
 
 @helper
 def touch_reservation(tables: Tables, row: I64) -> None:
-    """Mark the chunk of this row as changed since the last checkpoint."""
+    """Mark the chunk that holds this reservation as changed since the last checkpoint."""
     tables.dirty_reservations[row >> CHUNK_SHIFT] = 1
 
 
 @helper
 def decided_here(tables: Tables, row: I64) -> bool:
-    """Whether this group's log orders the reservation's life: it is local, or the hold of a chain that it decides."""
-    decider = (tables.reservations[row, LEDGER] >> SHIFT_32) & M16
-    return bool(decider == ZERO or decider == tables.counters[GROUP] + ONE)
+    """Return whether this group decides a reservation's outcome, because it is local or this group coordinates it."""
+    coordinator_plus_one = (tables.reservations[row, LEDGER] >> SHIFT_32) & M16
+    return bool(coordinator_plus_one == ZERO or coordinator_plus_one == tables.counters[GROUP] + ONE)
 
 
 @outlined
 def settle(tables: Tables, row: I64, low: U64, high: U64, back_low: U64, back_high: U64) -> None:
-    """Post the first amount of a reservation, and give back the second one."""
+    """Post the amount (low, high) from a reservation, and return (returned_low, returned_high) to its accounts."""
     reservation, accounts = tables.reservations[row], tables.accounts
     taken_low, taken_high = add(low, high, back_low, back_high)
     reservation[REMAINING], reservation[REMAINING + 1] = subtract(
@@ -208,37 +215,38 @@ def settle(tables: Tables, row: I64, low: U64, high: U64, back_low: U64, back_hi
 
 @helper
 def is_empty(tables: Tables, row: I64) -> bool:
-    """Whether nothing is reserved any more."""
+    """Return whether a reservation's remaining amount is zero."""
     return bool(tables.reservations[row, REMAINING] | tables.reservations[row, REMAINING + 1] == ZERO)
 
 
 @helper
 def _take_row(tables: Tables) -> I64:
+    """Take a row from the free list, or else the first row above the high-water mark."""
     counters = tables.counters
     if counters[FREE_COUNT] != ZERO:
         counters[FREE_COUNT] -= ONE
         if counters[FREE_COUNT] >= _FREE_AHEAD:
             prefetch_row(tables.reservations, np.int64(tables.free_reservations[counters[FREE_COUNT] - _FREE_AHEAD]))
         return np.int64(tables.free_reservations[counters[FREE_COUNT]])
-    row = np.int64(counters[RESERVATION_HIGH])
+    reservation_row = np.int64(counters[RESERVATION_HIGH])
     counters[RESERVATION_HIGH] += ONE
-    return row
+    return reservation_row
 
 
 @outlined
 def list_reservation(tables: Tables, row: I64) -> None:
-    """Make the filled row an open reservation."""
+    """Mark a filled reservation row as open, and add it to the hash table."""
     reservation = tables.reservations[row]
     reservation[OPEN] = ONE
-    digest = hash_id(reservation[0], reservation[1], tables.counters[HASH_SEED])
-    insert(tables.reservation_slots, digest, row)
+    id_hash = hash_id(reservation[0], reservation[1], tables.counters[HASH_SEED])
+    insert(tables.reservation_slots, id_hash, row)
     tables.counters[RESERVATION_COUNT] += ONE
     touch_reservation(tables, row)
 
 
 @outlined
 def unlist_reservation(tables: Tables, row: I64) -> None:
-    """End the reservation; its row is free, and keeps its words until it is taken again."""
+    """Remove a reservation from the hash table and free its row. The row keeps its contents until it is reused."""
     delete(tables.reservation_slots, tables.reservations, row, tables.counters[HASH_SEED])
     tables.reservations[row, OPEN] = ZERO
     tables.free_reservations[tables.counters[FREE_COUNT]] = np.uint64(row)
@@ -249,7 +257,7 @@ def unlist_reservation(tables: Tables, row: I64) -> None:
 
 @outlined
 def relist_reservation(tables: Tables, row: I64) -> None:
-    """Undo the latest `unlist_reservation`."""
+    """Undo the most recent `unlist_reservation`."""
     tables.counters[FREE_COUNT] -= ONE
     list_reservation(tables, row)
 
@@ -258,13 +266,13 @@ def relist_reservation(tables: Tables, row: I64) -> None:
 def open_reservation(
     tables: Tables, rows: Words, at: I64, debit: I64, credit: I64, position: U64, since_ns: U64, groups: U64
 ) -> I64:
-    """As `reserve`, but for a moment: nothing will expire it.
+    """Open a reservation without scheduling its expiry, and return its row.
 
-    debit, credit: account rows, both negative if this group runs neither. since_ns: from when its timeout counts.
-    groups: of a cross-group hold, what stands above the ledger in word 14; 0 for local ones.
+    `debit` and `credit` are account rows, and are both negative if both sides are remote. The timeout counts from
+    `since_ns`. `groups` is the upper half of word 14 for a cross-group reservation, and 0 for a local one.
     """
-    row = _take_row(tables)
-    reservation = tables.reservations[row]
+    reservation_row = _take_row(tables)
+    reservation = tables.reservations[reservation_row]
     for word in range(6):
         reservation[word] = rows[at, word]
     reservation[REMAINING], reservation[REMAINING + 1] = rows[at, AMOUNT], rows[at, AMOUNT + 1]
@@ -275,29 +283,29 @@ def open_reservation(
     reservation[POSITION] = position
     reservation[ROWS] = np.uint64(debit) | (np.uint64(credit) << SHIFT_32) if debit >= 0 else FULL
     reservation[LEDGER] = (rows[at, LEDGER] & M32) | (groups << SHIFT_32)
-    list_reservation(tables, row)
+    list_reservation(tables, reservation_row)
     if debit >= 0:
         raise_counter(tables.accounts, debit, DEBITS_RESERVED, rows[at, AMOUNT], rows[at, AMOUNT + 1])
         raise_counter(tables.accounts, credit, CREDITS_RESERVED, rows[at, AMOUNT], rows[at, AMOUNT + 1])
         touch_account(tables, debit)
         touch_account(tables, credit)
-    return row
+    return reservation_row
 
 
 @outlined
 def reserve(
     tables: Tables, rows: Words, at: I64, debit: I64, credit: I64, position: U64, since_ns: U64, groups: U64
 ) -> I64:
-    """Open the reservation that the stored RESERVE row `at` describes; return its row."""
-    row = open_reservation(tables, rows, at, debit, credit, position, since_ns, groups)
-    if tables.reservations[row, DEADLINE] != ZERO:
-        note_deadline(tables, row, decided_here(tables, row))
-    return row
+    """Open the reservation that a stored RESERVE row describes, schedule its expiry, and return its row."""
+    reservation_row = open_reservation(tables, rows, at, debit, credit, position, since_ns, groups)
+    if tables.reservations[reservation_row, DEADLINE] != ZERO:
+        note_deadline(tables, reservation_row, decided_here(tables, reservation_row))
+    return reservation_row
 
 
 @helper
 def rest_after(tables: Tables, row: I64, low: U64, high: U64, keep_rest: bool) -> tuple[U64, U64]:
-    """Return what a COMMIT of this amount gives back where it is decided."""
+    """Return the amount that a COMMIT of (low, high) returns from a reservation, which is 0 with KEEP_REST."""
     if keep_rest:
         return ZERO, ZERO
     return subtract(tables.reservations[row, REMAINING], tables.reservations[row, REMAINING + 1], low, high)
@@ -305,9 +313,9 @@ def rest_after(tables: Tables, row: I64, low: U64, high: U64, keep_rest: bool) -
 
 @outlined
 def commit(tables: Tables, row: I64, low: U64, high: U64, keep_rest: bool) -> bool:
-    """Post up to what is left of a reservation; return whether that ended it."""
-    back_low, back_high = rest_after(tables, row, low, high, keep_rest)
-    settle(tables, row, low, high, back_low, back_high)
+    """Post an amount from a reservation, and return whether the reservation ended."""
+    returned_low, returned_high = rest_after(tables, row, low, high, keep_rest)
+    settle(tables, row, low, high, returned_low, returned_high)
     if not is_empty(tables, row):
         return False
     unlist_reservation(tables, row)
@@ -316,7 +324,7 @@ def commit(tables: Tables, row: I64, low: U64, high: U64, keep_rest: bool) -> bo
 
 @outlined
 def release(tables: Tables, row: I64) -> None:
-    """Give back what is left of a reservation, and end it."""
+    """End a reservation, and return its remaining amount to its accounts."""
     settle(tables, row, ZERO, ZERO, tables.reservations[row, REMAINING], tables.reservations[row, REMAINING + 1])
     unlist_reservation(tables, row)
 
@@ -325,9 +333,9 @@ def release(tables: Tables, row: I64) -> None:
 def obey(
     tables: Tables, row: I64, low: U64, high: U64, back_low: U64, back_high: U64, how: U64, keep_rest: bool
 ) -> bool:
-    """Let a reservation that another group decides follow that group's decision; return whether that ended it.
+    """Apply another group's decision to a reservation that it coordinates, and return whether the reservation ended.
 
-    Such decisions may come in any order, so that it may be done and still have something reserved for an earlier one.
+    Decisions can arrive in any order. An ended reservation therefore keeps its row until its remaining amount is zero.
     """
     settle(tables, row, low, high, back_low, back_high)
     empty = is_empty(tables, row)
@@ -353,28 +361,28 @@ def _write_expiry(tables: Tables, rows: Words, at: I64, row: I64, timestamp_ns: 
 
 @entry((TABLES_TYPE, WORDS_TYPE, U64_NUMBER, U64_NUMBER))
 def expire_due(tables: Tables, rows: Words, record_time_ns: U64, first_timestamp_ns: U64) -> I64:
-    """Expire what is due at the record's time, in order of deadline, then position; return the EXPIRE rows written.
+    """Expire the reservations that are due, by deadline and then by position. Return the number of EXPIRE rows written.
 
-    At most as many as `rows` has room for; the first gets `first_timestamp_ns`, each later one a nanosecond more.
+    At most `len(rows)` are expired. The first row gets `first_timestamp_ns`, and each later row one nanosecond more.
     """
-    written = 0
-    while written < len(rows) and tables.counters[DEADLINE_COUNT] != ZERO:
+    written_count = 0
+    while written_count < len(rows) and tables.counters[DEADLINE_COUNT] != ZERO:
         if not is_stale(tables, tables.deadlines, np.int64(0)):
             if tables.deadlines[0, 0] > record_time_ns:
                 break
-            row = np.int64(tables.deadlines[0, 2])
-            _write_expiry(tables, rows, written, row, first_timestamp_ns + np.uint64(written))
-            release(tables, row)
-            written += 1
+            reservation_row = np.int64(tables.deadlines[0, 2])
+            _write_expiry(tables, rows, written_count, reservation_row, first_timestamp_ns + np.uint64(written_count))
+            release(tables, reservation_row)
+            written_count += 1
         pop_deadline(tables, tables.deadlines, np.int64(DEADLINE_COUNT))
-    return written
+    return written_count
 
 
 @helper
 def mark_ended(work: Work, stored: I64, how: np.uint8) -> None:
-    """Note, beside the stored RESERVE, how its reservation ended."""
-    known = len(work.known_rows)
-    if stored < known:
+    """Record on a stored RESERVE how its reservation ended."""
+    preloaded_count = len(work.known_rows)
+    if stored < preloaded_count:
         work.known_ended[stored] = how
     else:
-        work.ended[stored - known] = how
+        work.ended[stored - preloaded_count] = how

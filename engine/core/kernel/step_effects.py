@@ -1,8 +1,8 @@
-"""What steps do to accounts, in the compiled kernel: which accounts a leg has here, and running decided legs. (What is
-secured until then: `engine.core.kernel.prepare`.)
+"""Finds the accounts of cross-group legs, and executes legs after they are decided.
 
-The accounts of a leg are this group's rows, the far side being the transit account; a leg that this group does not run
-has none (`NOT_RUN`). Applying and rolling forward both come here, so that they cannot differ.
+A leg's remote side is booked on a transit account. A leg with two remote sides has no accounts here (`LEG_REMOTE`).
+Applying and replaying steps both use this module, so that they cannot diverge. `engine.core.kernel.prepare` handles the
+time before the decision.
 """
 
 from typing import Final
@@ -46,31 +46,32 @@ from engine.core.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, LAST, LEDGER, S
 _SHIFT_16: Final = np.uint64(16)
 _SHARE_KIND: Final = np.uint64(2)
 
-# ---- accounts of legs ----
+# ---- Finding a leg's accounts ----
 
 
 @helper
 def lacks_transit(tables: Tables, work: Work, i: I64) -> bool:
-    """Whether a far side of record `i` has no transit account yet."""
+    """Return whether the transit account for a record's remote side has not been found."""
     group = tables.counters[GROUP]
-    lacks_debit = work.debit_rows[i] == UNKNOWN and work.sides[i, 0] != group
-    return bool(lacks_debit or (work.credit_rows[i] == UNKNOWN and work.sides[i, 1] != group))
+    is_debit_missing = work.debit_rows[i] == UNKNOWN and work.sides[i, 0] != group
+    return bool(is_debit_missing or (work.credit_rows[i] == UNKNOWN and work.sides[i, 1] != group))
 
 
 @helper
 def place_leg(tables: Tables, work: Work, i: I64, judged: bool) -> bool:
-    """Find the accounts of record `i`; return whether a transit account is missing.
+    """Find both account rows of a leg, and return whether a transit account is missing.
 
-    judged: by today's map; what is decided runs where it was secured, whatever the map says now.
+    Set `use_slot_map` only to validate a new leg. A decided leg must use the accounts that it was prepared on, even if
+    the slot map has changed.
     """
-    lacks = place_far(tables, work, i)
+    is_missing = place_far(tables, work, i)
     place_near(tables, work, i, judged)
-    return lacks
+    return is_missing
 
 
 @helper
 def place_far(tables: Tables, work: Work, i: I64) -> bool:
-    """Find the transit accounts of record `i`, which stand for its far sides; return whether one is missing."""
+    """Find the transit account for a leg's remote side, and return whether it is missing."""
     group = tables.counters[GROUP]
     debit_here, credit_here = work.sides[i, 0] == group, work.sides[i, 1] == group
     if not debit_here and not credit_here:
@@ -85,7 +86,7 @@ def place_far(tables: Tables, work: Work, i: I64) -> bool:
 
 @helper
 def place_near(tables: Tables, work: Work, i: I64, judged: bool) -> None:
-    """Find the accounts of record `i` that are this group's own."""
+    """Find the account rows of the sides of a leg that belong to this group."""
     group = tables.counters[GROUP]
     if work.sides[i, 0] == group:
         work.debit_rows[i] = _place_side(tables, work, i, 2, judged)
@@ -103,29 +104,29 @@ def _place_side(tables: Tables, work: Work, i: I64, word: I64, judged: bool) -> 
 
 @outlined
 def is_move(work: Work, i: I64) -> bool:
-    """Whether money goes from share account to share account, each in the group that its id names."""
+    """Return whether a transfer is between the share accounts of two groups, each on the side that its id names."""
     debit, credit = work.batch[i, DEBIT + 1] & M32, work.batch[i, CREDIT + 1] & M32
-    debit_named = debit == _SHARE_KIND | (np.uint64(work.sides[i, 0]) << _SHIFT_16)
-    credit_named = credit == _SHARE_KIND | (np.uint64(work.sides[i, 1]) << _SHIFT_16)
+    is_debit_share = debit == _SHARE_KIND | (np.uint64(work.sides[i, 0]) << _SHIFT_16)
+    is_credit_share = credit == _SHARE_KIND | (np.uint64(work.sides[i, 1]) << _SHIFT_16)
     return bool(
-        work.batch[i, DEBIT] & work.batch[i, CREDIT] == FULL and debit_named and credit_named and debit != credit
+        work.batch[i, DEBIT] & work.batch[i, CREDIT] == FULL and is_debit_share and is_credit_share and debit != credit
     )
 
 
 @helper
 def _find_far(tables: Tables, work: Work, i: I64, side: I64) -> I64:
-    """Find the transit account of a leg's far side; mostly it is that of the record before."""
-    other, ledger = np.uint64(work.sides[i, side]), work.batch[i, LEDGER]
+    """Find the transit account for a remote side, reusing the previous record's if it has the same group and ledger."""
+    other_group, ledger = np.uint64(work.sides[i, side]), work.batch[i, LEDGER]
     if i > 0 and work.sides[i - 1, side] == work.sides[i, side] and (work.batch[i - 1, LEDGER] ^ ledger) & M32 == ZERO:
-        row = work.debit_rows[i - 1] if side == 0 else work.credit_rows[i - 1]
-        if row >= 0:
-            return row
-    return find_transit(tables, other, ledger)
+        transit_row = work.debit_rows[i - 1] if side == 0 else work.credit_rows[i - 1]
+        if transit_row >= 0:
+            return transit_row
+    return find_transit(tables, other_group, ledger)
 
 
 @outlined
 def make_transits(tables: Tables, work: Work, i: I64, row: I64) -> None:
-    """Make the transit account that record `i`, which becomes journal row `row`, names as the first."""
+    """Create the transit account for a leg's remote side, with the time and position of journal row `row_index`."""
     group, ledger = tables.counters[GROUP], work.batch[i, LEDGER]
     timestamp_ns = work.counts[FIRST_TIMESTAMP] + np.uint64(row)
     position = work.counts[FIRST_POSITION] + np.uint64(row)
@@ -137,32 +138,40 @@ def make_transits(tables: Tables, work: Work, i: I64, row: I64) -> None:
 
 @outlined
 def take_back_transits(tables: Tables, work: Work, first: I64, count: I64, kept: I64) -> None:
-    """Take back the transit accounts made last, down to `kept` accounts, as nothing is stored that could make them
-    again; records first..first+count-1, for which they were made, forget them."""
+    """Remove the transit accounts that were created for a step, and reset its records' references to them.
+
+    `account_count` is the number of accounts before the step. The accounts must go because replay would not create
+    them.
+    """
     drop_accounts(tables, kept)
-    for i in range(first, first + count):
-        if work.debit_rows[i] >= kept:
-            work.debit_rows[i] = UNKNOWN
-        if work.credit_rows[i] >= kept:
-            work.credit_rows[i] = UNKNOWN
+    for record_index in range(first, first + count):
+        if work.debit_rows[record_index] >= kept:
+            work.debit_rows[record_index] = UNKNOWN
+        if work.credit_rows[record_index] >= kept:
+            work.credit_rows[record_index] = UNKNOWN
 
 
-# ---- allowances: a payment counts from when it is secured ----
+# ---- Velocity limits, which count a payment from the time that it is prepared ----
 
 
 @helper
 def count_secured(tables: Tables, work: Work, first: I64, at: I64, count: I64) -> None:
-    """Count the payments in the journal rows from `at` on, made of the records from `first` on, as undecided."""
+    """Count a prepared transaction's payments against velocity limits, as undecided usage."""
     if tables.counters[ALLOWANCE_COUNT] != ZERO:
         for leg in range(count):
-            debit, credit, row = work.debit_rows[first + leg], work.credit_rows[first + leg], at + leg
-            if debit >= 0 and is_payment(work.batch[row, LAST]):
-                count_payment(tables, debit, credit, work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1], True)
+            debit, credit, row_index = work.debit_rows[first + leg], work.credit_rows[first + leg], at + leg
+            if debit >= 0 and is_payment(work.batch[row_index, LAST]):
+                count_payment(
+                    tables, debit, credit, work.batch[row_index, AMOUNT], work.batch[row_index, AMOUNT + 1], True
+                )
 
 
 @helper
 def count_decided(tables: Tables, work: Work, first: I64, at: I64, count: I64, chain: I64, one_leg: bool) -> None:
-    """Give back what the payments of an open chain do not come to, before its decided legs are run."""
+    """Settle a transaction's undecided velocity limit usage, refunding any amount that will not move.
+
+    Call this before executing the decided legs.
+    """
     if tables.counters[ALLOWANCE_COUNT] != ZERO:
         for leg in range(count):
             _count_decided(tables, work, first + leg, at + leg, chain, one_leg)
@@ -170,38 +179,38 @@ def count_decided(tables: Tables, work: Work, first: I64, at: I64, count: I64, c
 
 @outlined
 def _count_decided(tables: Tables, work: Work, i: I64, row: I64, chain: I64, one_leg: bool) -> None:
-    debit, credit, meta = work.debit_rows[i], work.credit_rows[i], work.batch[row, LAST]
-    if debit < 0 or credit < 0 or not is_payment(meta):
+    debit, credit, last_word = work.debit_rows[i], work.credit_rows[i], work.batch[row, LAST]
+    if debit < 0 or credit < 0 or not is_payment(last_word):
         return
     low, high = work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1]
-    secured = (tables.chains[chain, SECURED], tables.chains[chain, SECURED + 1]) if one_leg else (low, high)
-    low, high = secured if meta >> STEP_SHIFT == STEP_RELEASE else subtract(secured[0], secured[1], low, high)
-    time_ns = work.origins[len(work.known_rows) + row] = tables.chains[chain, SECURED_AT] + leg_of(meta)
-    settle_counted(tables, debit, credit, time_ns, low, high, secured[0], secured[1])
+    prepared = (tables.chains[chain, SECURED], tables.chains[chain, SECURED + 1]) if one_leg else (low, high)
+    low, high = prepared if last_word >> STEP_SHIFT == STEP_RELEASE else subtract(prepared[0], prepared[1], low, high)
+    time_ns = work.origins[len(work.known_rows) + row] = tables.chains[chain, SECURED_AT] + leg_of(last_word)
+    settle_counted(tables, debit, credit, time_ns, low, high, prepared[0], prepared[1])
 
 
-# ---- running decided legs ----
+# ---- Executing decided legs ----
 
 
 @helper
 def groups_of(tables: Tables, work: Work, i: I64, row: I64, decider: U64) -> U64:
-    """Return what a hold keeps above its ledger: its coordinator and its other group, plus one each."""
-    other = work.sides[row, 1] if work.sides[row, 0] == tables.counters[GROUP] else work.sides[row, 0]
-    return (decider + ONE) | ((np.uint64(other) + ONE) << _SHIFT_16)
+    """Pack a cross-group reservation's coordinator and other group, each plus one, for the upper half of word 14."""
+    other_group = work.sides[row, 1] if work.sides[row, 0] == tables.counters[GROUP] else work.sides[row, 0]
+    return (decider + ONE) | ((np.uint64(other_group) + ONE) << _SHIFT_16)
 
 
 @helper
 def run_leg(
     tables: Tables, work: Work, steps: Steps, i: I64, row: I64, decider: U64, since_ns: U64
 ) -> tuple[bool, np.uint8]:
-    """Let the decided leg in journal row `row`, made of record `i`, take effect.
+    """Execute a decided leg, and return whether it ended its original reservation and with which `ReservationEnd`.
 
-    Returns whether that ended the hold that it follows, and how. Where this group decides, `given_back` is filled in.
+    In the coordinator, this also writes the amount returned from that reservation to `steps.returned`.
     """
     kind, debit, credit = kind_of(work.batch[row, LAST]), work.debit_rows[i], work.credit_rows[i]
     low, high = work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1]
-    decides = decider == tables.counters[GROUP]
-    if decides and debit >= 0 and is_payment(work.batch[row, LAST]):
+    is_coordinator = decider == tables.counters[GROUP]
+    if is_coordinator and debit >= 0 and is_payment(work.batch[row, LAST]):
         count_payment(tables, debit, credit, low, high, False)
     if kind == POST:
         if debit >= 0:
@@ -211,33 +220,46 @@ def run_leg(
             move_between_groups(tables, credit, debit, low, high)
             uncount(tables, debit, credit, work.origins[len(work.known_rows) + row], low, high)
     elif kind == RESERVE:
-        if debit >= 0 or decides:
+        if debit >= 0 or is_coordinator:
             position, groups = work.counts[FIRST_POSITION] + np.uint64(row), groups_of(tables, work, i, row, decider)
-            held = reserve(tables, work.batch, row, debit, credit, position, since_ns, groups)
-            if not decides and is_counted(tables.accounts, debit, credit):
-                secured_ns = work.origins[len(work.known_rows) + row]
-                if has_new_day(tables, debit, credit, secured_ns):  # it is of the day before, and gives back to that
-                    tables.reservations[held, RESERVED_AT] = secured_ns
-    elif debit >= 0 or decides:
-        return _end_followed(tables, work, steps, row, decides)
+            reservation_row = reserve(tables, work.batch, row, debit, credit, position, since_ns, groups)
+            if not is_coordinator and is_counted(tables.accounts, debit, credit):
+                prepared_ns = work.origins[len(work.known_rows) + row]
+                # It was counted on an earlier day, so any refund belongs to that day.
+                if has_new_day(tables, debit, credit, prepared_ns):
+                    tables.reservations[reservation_row, RESERVED_AT] = prepared_ns
+    elif debit >= 0 or is_coordinator:
+        return _end_followed(tables, work, steps, row, is_coordinator)
     return False, COMMITTED
 
 
 @outlined
 def _end_followed(tables: Tables, work: Work, steps: Steps, row: I64, decides: bool) -> tuple[bool, np.uint8]:
-    target = find_reservation(tables, work.batch[row, FOLLOWED], work.batch[row, FOLLOWED + 1])
-    if target < 0:
+    """Commit or release a leg's original reservation, and return whether it ended and how."""
+    reservation_row = find_reservation(tables, work.batch[row, FOLLOWED], work.batch[row, FOLLOWED + 1])
+    if reservation_row < 0:
         return False, COMMITTED
-    meta, low, high = work.batch[row, LAST], work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1]
-    commits, keeps = kind_of(meta) == COMMIT, flags_of(meta) & FLAG_KEEP_REST != ZERO
-    how = COMMITTED if commits else RELEASED
+    last_word, low, high = work.batch[row, LAST], work.batch[row, AMOUNT], work.batch[row, AMOUNT + 1]
+    is_commit, keeps_remaining = kind_of(last_word) == COMMIT, flags_of(last_word) & FLAG_KEEP_REST != ZERO
+    end_code = COMMITTED if is_commit else RELEASED
     if not decides:
-        back_low, back_high = steps.given_back[row, 0], steps.given_back[row, 1]
-        return obey(tables, target, low, high, back_low, back_high, np.uint64(how), keeps and commits), how
-    if commits:
-        steps.given_back[row, 0], steps.given_back[row, 1] = rest_after(tables, target, low, high, keeps)
-        return commit(tables, target, low, high, keeps), how
-    rest = tables.reservations[target]
-    steps.given_back[row, 0], steps.given_back[row, 1] = rest[REMAINING], rest[REMAINING + 1]
-    release(tables, target)
-    return True, how
+        returned_low, returned_high = steps.given_back[row, 0], steps.given_back[row, 1]
+        return obey(
+            tables,
+            reservation_row,
+            low,
+            high,
+            returned_low,
+            returned_high,
+            np.uint64(end_code),
+            keeps_remaining and is_commit,
+        ), end_code
+    if is_commit:
+        steps.given_back[row, 0], steps.given_back[row, 1] = rest_after(
+            tables, reservation_row, low, high, keeps_remaining
+        )
+        return commit(tables, reservation_row, low, high, keeps_remaining), end_code
+    reservation = tables.reservations[reservation_row]
+    steps.given_back[row, 0], steps.given_back[row, 1] = reservation[REMAINING], reservation[REMAINING + 1]
+    release(tables, reservation_row)
+    return True, end_code

@@ -1,5 +1,7 @@
-"""Batched steps in and out of their payload's runs, and what a leader checks of them, each in one pass
-(`engine.core.cross_group.step_record`)."""
+"""Encodes, decodes and checks the compact payload of single-transfer steps (`engine.core.cross_group.step_record`).
+
+The payload stores consecutive steps that share their kind, groups and time pattern as one *run*.
+"""
 
 from typing import Final
 
@@ -16,15 +18,19 @@ from engine.core.kernel.u128 import I64, ONE, U64, ZERO
 from engine.core.records import FLAGS_SHIFT, ID, LAST, Words
 
 RUN_WORDS: Final = 3
-"""Of a run: steps u32, step u8, zero u8, coordinator u16; debit group, credit group, reason, apart, u16 each; time."""
+"""The number of words in an encoded run.
+
+Word 0 holds the step count (u32), the `Step` (u8), a zero byte and the coordinator (u16). Word 1 holds the debit group,
+the credit group, the reason and the time increment (u16 each). Word 2 holds the first step's time.
+"""
 APART_SHIFT: Final = 48
-"""Of a run's second word: by how much each step's time is later than that of the step before, ns: 0 or 1."""
+"""The bit offset, in a run's second word, of the time increment between its steps, which is 0 or 1 ns."""
 
 _READ_ONLY: Final = types.Array(types.uint64, 2, "C", readonly=True)
 _SIDES: Final = types.Array(types.uint16, 2, "C")
 _SIDES_READ_ONLY: Final = types.Array(types.uint16, 2, "C", readonly=True)
 
-# Words of `step_record.STEP`.
+# Word offsets in an encoded step (`cross_group.step_record`).
 _TIME: Final = 4
 _ROWS: Final = 5
 _META: Final = 6
@@ -40,25 +46,24 @@ _SHIFT_48: Final = np.uint64(48)
 _BELOW_APART: Final = np.uint64((1 << APART_SHIFT) - 1)
 _ONE_LEG: Final = np.uint64(1 << 32)
 _ONE_LEG_MASK: Final = np.uint64(0xFF00_FFFF_FFFF_0000)
-"""Of `_META`: zero, how many legs, which leg."""
+"""The bits of a step's `_META` word that hold the reserved byte, the leg count and the leg number."""
 _GROUPS: Final = np.uint64(GROUPS_MAX)
 _LAST_STEP: Final = np.uint64(max(Step))
 
 
 @helper
 def _is_plain(steps: Words, rows: Words, number: I64) -> bool:
-    """Whether a step is of a chain of one leg, named after it, and its row the one of its number."""
-    row_state = steps[number, _ROWS]
-    here = row_state & _M32 == np.uint64(number) and (row_state >> _SHIFT_32) & _M16 == ONE
-    one_leg = steps[number, _META] & _ONE_LEG_MASK == _ONE_LEG and steps[number, _RESERVED] == ZERO
-    named = (steps[number, 0] ^ rows[number, ID]) | (steps[number, 1] ^ rows[number, ID + 1]) == ZERO
-    return bool(here and one_leg and named)
+    """Return whether a step is for a single-leg transaction with the id of the row at the step's own index."""
+    rows_word = steps[number, _ROWS]
+    has_own_row = rows_word & _M32 == np.uint64(number) and (rows_word >> _SHIFT_32) & _M16 == ONE
+    is_single_leg = steps[number, _META] & _ONE_LEG_MASK == _ONE_LEG and steps[number, _RESERVED] == ZERO
+    has_row_id = (steps[number, 0] ^ rows[number, ID]) | (steps[number, 1] ^ rows[number, ID + 1]) == ZERO
+    return bool(has_own_row and is_single_leg and has_row_id)
 
 
 @helper
 def _goes_on(run: npt.NDArray[np.uint64], first: U64, second: U64, time_ns: U64) -> bool:
-    """Whether one more step fits a run: all its times are the same, or each is a nanosecond later, as its second step
-    has it."""
+    """Return whether a step can extend a run. A run's second step sets its time increment, which must be 0 or 1 ns."""
     if run[0] & ~_M32 != first or run[1] & _BELOW_APART != second:
         return False
     if run[0] & _M32 == ONE and time_ns - run[2] <= ONE:
@@ -68,75 +73,81 @@ def _goes_on(run: npt.NDArray[np.uint64], first: U64, second: U64, time_ns: U64)
 
 @entry((_READ_ONLY, _READ_ONLY, _SIDES_READ_ONLY, WORDS_TYPE, WORDS_TYPE))
 def fill_runs(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], runs: Words, digests: Words) -> I64:
-    """Write batched steps, shape (n, 8), as runs, shape (n, 3) at most, and their digests, shape (n, 2); return how
-    many runs there are, or -1 if not all steps are batched."""
-    count = np.int64(0)
-    for number in range(np.int64(len(steps))):
-        if not _is_plain(steps, rows, number):
+    """Encode steps, shape (n, 8), as up to n runs of three words, and copy their digests, shape (n, 2).
+
+    Returns the number of runs, or -1 if any step is not for a single transfer.
+    """
+    run_count = np.int64(0)
+    for step_index in range(np.int64(len(steps))):
+        if not _is_plain(steps, rows, step_index):
             return np.int64(-1)
-        meta, time_ns = steps[number, _META], steps[number, _TIME]
-        step, decider = (meta >> _SHIFT_48) & _M8, steps[number, _ROWS] >> _SHIFT_48
-        first = (step << _SHIFT_32) | (decider << _SHIFT_48)
-        groups = np.uint64(sides[number, 0]) | (np.uint64(sides[number, 1]) << _SHIFT_16)
-        second = groups | ((meta & _M16) << _SHIFT_32)
-        if count > 0 and _goes_on(runs[count - 1], first, second, time_ns):
-            runs[count - 1, 0] += ONE
+        meta_word, time_ns = steps[step_index, _META], steps[step_index, _TIME]
+        step, coordinator = (meta_word >> _SHIFT_48) & _M8, steps[step_index, _ROWS] >> _SHIFT_48
+        first_word = (step << _SHIFT_32) | (coordinator << _SHIFT_48)
+        groups = np.uint64(sides[step_index, 0]) | (np.uint64(sides[step_index, 1]) << _SHIFT_16)
+        second_word = groups | ((meta_word & _M16) << _SHIFT_32)
+        if run_count > 0 and _goes_on(runs[run_count - 1], first_word, second_word, time_ns):
+            runs[run_count - 1, 0] += ONE
         else:
-            runs[count, 0], runs[count, 1], runs[count, 2] = first | ONE, second, time_ns
-            count += 1
-        digests[number, 0], digests[number, 1] = steps[number, 2], steps[number, 3]
-    return count
+            runs[run_count, 0], runs[run_count, 1], runs[run_count, 2] = first_word | ONE, second_word, time_ns
+            run_count += 1
+        digests[step_index, 0], digests[step_index, 1] = steps[step_index, 2], steps[step_index, 3]
+    return run_count
 
 
 @entry((_READ_ONLY, _READ_ONLY, _READ_ONLY, WORDS_TYPE, _SIDES))
 def fill_steps(runs: Words, rows: Words, digests: Words, steps: Words, sides: npt.NDArray[np.uint16]) -> bool:
-    """Inverse of `fill_runs`: fill all steps, shape (n, 8), and sides, shape (n, 2); return whether the runs, none of
-    them empty, have just so many steps."""
-    number, count = np.int64(0), np.int64(len(steps))
-    for at in range(np.int64(len(runs))):
-        first, second = runs[at, 0], runs[at, 1]
-        length = np.int64(first & _M32)
-        if length == 0 or length > count - number:
+    """Expand runs into steps, shape (n, 8), and sides, shape (n, 2).
+
+    Returns False if a run is empty, or if the runs do not hold exactly n steps.
+    """
+    step_index, step_count = np.int64(0), np.int64(len(steps))
+    for run_index in range(np.int64(len(runs))):
+        first_word, second_word = runs[run_index, 0], runs[run_index, 1]
+        length = np.int64(first_word & _M32)
+        if length == 0 or length > step_count - step_index:
             return False
-        rows_word = (ONE << _SHIFT_32) | (first & (_M16 << _SHIFT_48))
-        meta = ((second >> _SHIFT_32) & _M16) | _ONE_LEG | (((first >> _SHIFT_32) & _M8) << _SHIFT_48)
-        apart = second >> _SHIFT_48
-        for later in range(length):
-            steps[number, 0], steps[number, 1] = rows[number, ID], rows[number, ID + 1]
-            steps[number, 2], steps[number, 3] = digests[number, 0], digests[number, 1]
-            steps[number, _TIME] = runs[at, 2] + np.uint64(later) * apart
-            steps[number, _ROWS] = rows_word | np.uint64(number)
-            steps[number, _META], steps[number, _RESERVED] = meta, ZERO
-            sides[number, 0] = np.uint16(second & _M16)
-            sides[number, 1] = np.uint16((second >> _SHIFT_16) & _M16)
-            number += 1
-    return bool(number == count)
+        rows_word = (ONE << _SHIFT_32) | (first_word & (_M16 << _SHIFT_48))
+        meta_word = ((second_word >> _SHIFT_32) & _M16) | _ONE_LEG | (((first_word >> _SHIFT_32) & _M8) << _SHIFT_48)
+        increment_ns = second_word >> _SHIFT_48
+        for run_offset in range(length):
+            steps[step_index, 0], steps[step_index, 1] = rows[step_index, ID], rows[step_index, ID + 1]
+            steps[step_index, 2], steps[step_index, 3] = digests[step_index, 0], digests[step_index, 1]
+            steps[step_index, _TIME] = runs[run_index, 2] + np.uint64(run_offset) * increment_ns
+            steps[step_index, _ROWS] = rows_word | np.uint64(step_index)
+            steps[step_index, _META], steps[step_index, _RESERVED] = meta_word, ZERO
+            sides[step_index, 0] = np.uint16(second_word & _M16)
+            sides[step_index, 1] = np.uint16((second_word >> _SHIFT_16) & _M16)
+            step_index += 1
+    return bool(step_index == step_count)
 
 
 @helper
 def _is_placed(steps: Words, sides: npt.NDArray[np.uint16], number: I64, step: U64, group: U64) -> bool:
-    """Whether the group has a part in the plan, and the step is for that part."""
+    """Return whether a step is valid for this group's role, as coordinator or participant, in the transaction."""
     debit, credit = np.uint64(sides[number, 0]), np.uint64(sides[number, 1])
-    decider = steps[number, _ROWS] >> _SHIFT_48
-    if debit >= _GROUPS or credit >= _GROUPS or decider >= _GROUPS:
+    coordinator = steps[number, _ROWS] >> _SHIFT_48
+    if debit >= _GROUPS or credit >= _GROUPS or coordinator >= _GROUPS:
         return False
-    if decider == group:
+    if coordinator == group:
         return bool(step == STEP_DECIDE or step == STEP_ABORT or step == STEP_ASK)
     return bool(step != STEP_DECIDE and step != STEP_ABORT and (debit == group or credit == group))
 
 
 @entry((_READ_ONLY, _READ_ONLY, _SIDES_READ_ONLY, U64_NUMBER))
 def are_batched(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], group: U64) -> bool:
-    """Whether all steps, shape (n, 8), are batched, of known kinds, and meant for the group; their bodies and digests
-    are not looked at, but for the flag that would make them legs of longer chains."""
-    for number in range(np.int64(len(steps))):
-        meta = steps[number, _META]
-        step = (meta >> _SHIFT_48) & _M8
-        if step == ZERO or step > _LAST_STEP or not _is_plain(steps, rows, number):
+    """Return whether all steps, shape (n, 8), are single-transfer steps of known kinds that are meant for this group.
+
+    Transfer fields and digests are not checked, except for the LINKED flag.
+    """
+    for step_index in range(np.int64(len(steps))):
+        meta_word = steps[step_index, _META]
+        step = (meta_word >> _SHIFT_48) & _M8
+        if step == ZERO or step > _LAST_STEP or not _is_plain(steps, rows, step_index):
             return False
-        if (meta & _M16 != ZERO) != (step == STEP_ABORT) or not _is_placed(steps, sides, number, step, group):
+        if (meta_word & _M16 != ZERO) != (step == STEP_ABORT) or not _is_placed(steps, sides, step_index, step, group):
             return False
-        whole = step == STEP_RESERVE or step == STEP_DECIDE or step == STEP_ABORT or step == STEP_ASK
-        if whole and (rows[number, LAST] >> FLAGS_SHIFT) & FLAG_LINKED != ZERO:
+        carries_all_legs = step == STEP_RESERVE or step == STEP_DECIDE or step == STEP_ABORT or step == STEP_ASK
+        if carries_all_legs and (rows[step_index, LAST] >> FLAGS_SHIFT) & FLAG_LINKED != ZERO:
             return False
     return True

@@ -1,4 +1,6 @@
-"""Rolling a book forward over the rows of a STEPS block, compiled: what was secured or decided is done again."""
+"""Rolls the ledger state forward over a STEPS journal block, repeating its prepares and decisions without
+validation.
+"""
 
 from typing import Final
 
@@ -67,15 +69,16 @@ _EXPIRED: Final = np.uint64(Ended.EXPIRED)
 
 @outlined
 def _redo_step(tables: Tables, work: Work, steps: Steps, number: I64, first: I64, count: I64) -> bool:
+    """Replay one stored step, and return False if it contradicts the ledger state."""
     step, outcome = step_of(steps.steps, number), outcome_of(work.batch[first, LAST])
     if step == STEP_ABORT:
         return True
     if step == STEP_EXPIRE:
         return _redo_expiry(tables, work, steps, first)
-    for i in range(first, first + count):
-        place_leg(tables, work, i, False)
-        if (step == STEP_RESERVE or step == STEP_DECIDE) and lacks_transit(tables, work, i):
-            make_transits(tables, work, i, first)
+    for record_index in range(first, first + count):
+        place_leg(tables, work, record_index, False)
+        if (step == STEP_RESERVE or step == STEP_DECIDE) and lacks_transit(tables, work, record_index):
+            make_transits(tables, work, record_index, first)
     if step == STEP_RESERVE:
         if outcome == OUTCOME_SECURED:
             _redo_secure(tables, work, steps, number, first, count)
@@ -89,75 +92,92 @@ def _redo_step(tables: Tables, work: Work, steps: Steps, number: I64, first: I64
 
 @helper
 def _redo_secure(tables: Tables, work: Work, steps: Steps, number: I64, first: I64, count: I64) -> None:
-    low, high, accounts, body = work.batch[first, AMOUNT], work.batch[first, AMOUNT + 1], ZERO, ZERO
+    """Replay an accepted RESERVE step: reserve its funds, and open its transaction."""
+    low, high, packed_accounts, field_hash = work.batch[first, AMOUNT], work.batch[first, AMOUNT + 1], ZERO, ZERO
     if count == 1:
         debit, credit = work.debit_rows[first], work.credit_rows[first]
         secure_one(tables, kind_of(work.batch[first, LAST]), debit, credit, low, high, True)
-        accounts, body = pack_rows(debit, credit), body_kept(tables, work, first)
+        packed_accounts, field_hash = pack_rows(debit, credit), body_kept(tables, work, first)
     else:
         low = high = ZERO
-        by_need = work.counts[RULES] >= RULES_3
-        secure_needs(tables, work, steps, first, first, count, decider_of(steps.steps, number), True, by_need)
+        uses_peak_need = work.counts[RULES] >= RULES_3
+        secure_needs(tables, work, steps, first, first, count, decider_of(steps.steps, number), True, uses_peak_need)
     count_secured(tables, work, first, first, count)
     position, rules = work.counts[FIRST_POSITION] + np.uint64(first), work.counts[RULES]
-    chain = open_chain(
-        tables, steps.steps, number, low, high, accounts, body, work.batch[first, TIMESTAMP], position, rules
+    transaction_row = open_chain(
+        tables,
+        steps.steps,
+        number,
+        low,
+        high,
+        packed_accounts,
+        field_hash,
+        work.batch[first, TIMESTAMP],
+        position,
+        rules,
     )
-    if body == ZERO and rules >= RULES_3:
-        note_holds(tables, work, chain, first, first, count)
+    if field_hash == ZERO and rules >= RULES_3:
+        note_holds(tables, work, transaction_row, first, first, count)
 
 
 @outlined
 def _redo_run(tables: Tables, work: Work, steps: Steps, number: I64, first: I64, count: I64, since_ns: U64) -> bool:
-    for i in range(first, first + count):
-        if work.debit_rows[i] == -1 or work.credit_rows[i] == -1:
+    for record_index in range(first, first + count):
+        if work.debit_rows[record_index] == -1 or work.credit_rows[record_index] == -1:
             return False
-        run_leg(tables, work, steps, i, i, decider_of(steps.steps, number), since_ns)
+        run_leg(tables, work, steps, record_index, record_index, decider_of(steps.steps, number), since_ns)
     return True
 
 
 @helper
 def _redo_end(tables: Tables, work: Work, steps: Steps, number: I64, first: I64, count: I64) -> bool:
-    chain, step = find_chain(tables, steps.steps[number, 0], steps.steps[number, 1]), step_of(steps.steps, number)
-    ends = step == STEP_COMMIT or step == STEP_HOLD or step == STEP_RELEASE
-    if not ends or chain < 0 or not is_of_digest(tables, chain, steps.steps, number):
+    """Replay a COMMIT, HOLD or RELEASE step, and return False if it does not match an open transaction."""
+    transaction_row, step = (
+        find_chain(tables, steps.steps[number, 0], steps.steps[number, 1]),
+        step_of(steps.steps, number),
+    )
+    is_decision = step == STEP_COMMIT or step == STEP_HOLD or step == STEP_RELEASE
+    if not is_decision or transaction_row < 0 or not is_of_digest(tables, transaction_row, steps.steps, number):
         return False
     if legs_of(steps.steps, number) == 1:
-        low, high = tables.chains[chain, SECURED], tables.chains[chain, SECURED + 1]
+        low, high = tables.chains[transaction_row, SECURED], tables.chains[transaction_row, SECURED + 1]
         debit, credit = work.debit_rows[first], work.credit_rows[first]
-        if pack_rows(debit, credit) != tables.chains[chain, ACCOUNTS]:
+        if pack_rows(debit, credit) != tables.chains[transaction_row, ACCOUNTS]:
             return False
         secure_one(tables, kind_of(work.batch[first, LAST]), debit, credit, low, high, False)
         count_freed(tables, work, first, debit, credit, low, high)
     else:
-        by_need = is_by_need(tables, chain)
-        secure_needs(tables, work, steps, first, first, count, decider_of(steps.steps, number), False, by_need)
-    count_decided(tables, work, first, first, count, chain, legs_of(steps.steps, number) == 1)
-    close_chain(tables, chain)
+        uses_peak_need = is_by_need(tables, transaction_row)
+        secure_needs(tables, work, steps, first, first, count, decider_of(steps.steps, number), False, uses_peak_need)
+    count_decided(tables, work, first, first, count, transaction_row, legs_of(steps.steps, number) == 1)
+    close_chain(tables, transaction_row)
     return step == STEP_RELEASE or _redo_run(tables, work, steps, number, first, count, steps.steps[number, 4])
 
 
 @outlined
 def _redo_expiry(tables: Tables, work: Work, steps: Steps, at: I64) -> bool:
-    row = find_reservation(tables, work.batch[at, ID], work.batch[at, ID + 1])
-    if row < 0 or tables.reservations[row, OPEN] != ONE:
+    reservation_row = find_reservation(tables, work.batch[at, ID], work.batch[at, ID + 1])
+    if reservation_row < 0 or tables.reservations[reservation_row, OPEN] != ONE:
         return False
-    obey(tables, row, ZERO, ZERO, work.batch[at, AMOUNT], work.batch[at, AMOUNT + 1], _EXPIRED, False)
+    obey(tables, reservation_row, ZERO, ZERO, work.batch[at, AMOUNT], work.batch[at, AMOUNT + 1], _EXPIRED, False)
     return True
 
 
 @entry((TABLES_TYPE, WORK_TYPE, STEPS_TYPE))
 def replay_step_rows(tables: Tables, work: Work, steps: Steps) -> I64:
-    """Roll forward; return how many steps fitted: fewer than all if one does not, which damage alone explains."""
-    for number in range(np.int64(len(steps.steps))):
-        first, count = first_row_of(steps.steps, number), row_count_of(steps.steps, number)
-        for at in range(first, first + count):
-            if work.batch[at, TIMESTAMP] <= tables.counters[LAST_TIMESTAMP]:
-                return np.int64(number)
-            if work.batch[at, LAST] >> STEP_SHIFT != step_of(steps.steps, number):
-                return np.int64(number)
-            tables.counters[LAST_TIMESTAMP] = work.batch[at, TIMESTAMP]
+    """Replay the steps of a journal block, and return how many succeeded.
+
+    A lower count means that the data is damaged.
+    """
+    for step_index in range(np.int64(len(steps.steps))):
+        first_record, leg_count = first_row_of(steps.steps, step_index), row_count_of(steps.steps, step_index)
+        for row_index in range(first_record, first_record + leg_count):
+            if work.batch[row_index, TIMESTAMP] <= tables.counters[LAST_TIMESTAMP]:
+                return np.int64(step_index)
+            if work.batch[row_index, LAST] >> STEP_SHIFT != step_of(steps.steps, step_index):
+                return np.int64(step_index)
+            tables.counters[LAST_TIMESTAMP] = work.batch[row_index, TIMESTAMP]
             tables.counters[NEXT_POSITION] += ONE
-        if not _redo_step(tables, work, steps, number, first, count):
-            return np.int64(number)
+        if not _redo_step(tables, work, steps, step_index, first_record, leg_count):
+            return np.int64(step_index)
     return np.int64(len(steps.steps))

@@ -1,4 +1,4 @@
-"""Judging a chain of several legs in order, each upon what the earlier ones would leave; all of it is taken back."""
+"""Validates the legs of a cross-group transaction in order, by executing them tentatively and then rolling back."""
 
 import numpy as np
 
@@ -58,68 +58,71 @@ from engine.core.records import AMOUNT, LAST
 
 @outlined
 def judge_on_scratch(tables: Tables, work: Work, steps: Steps, number: I64, decides: bool) -> tuple[U64, I64]:
-    """Judge a step's records, legs of one chain whose id is new: (refusal or `ACCEPTED`, the leg refused).
+    """Validate the legs of a new transaction, and return (the refusal or `ACCEPTED`, the refused leg's number).
 
-    The amounts of the accepted ones are set to what they move.
+    Each accepted record's amount is replaced with the amount that it will move.
     """
-    first, count = first_row_of(steps.steps, number), row_count_of(steps.steps, number)
-    decider, can_follow = decider_of(steps.steps, number), work.counts[RULES] >= RULES_2
-    by_need = work.counts[RULES] >= RULES_3
+    first_record, leg_count = first_row_of(steps.steps, number), row_count_of(steps.steps, number)
+    coordinator, can_be_original = decider_of(steps.steps, number), work.counts[RULES] >= RULES_2
+    uses_peak_need = work.counts[RULES] >= RULES_3
     work.counts[UNDO_COUNT] = ZERO
-    refusal, failed, listed = ACCEPTED, np.int64(0), first
-    for leg in range(count):
-        i = first + leg
-        failed = np.int64(leg)
-        if leg > 0 and stored_of_id(work, i) >= 0:
+    refusal, failed_leg, listed_end = ACCEPTED, np.int64(0), first_record
+    for leg in range(leg_count):
+        record_index = first_record + leg
+        failed_leg = np.int64(leg)
+        if leg > 0 and stored_of_id(work, record_index) >= 0:
             refusal = OUTCOME_ID_REUSED_WITH_DIFFERENT_CHAIN
             break
-        refusal, low, high, target = judge(tables, work, i, decides)
-        if refusal == ACCEPTED and by_need:
-            refusal = _count_on(tables, work, steps, i, target, low, high, decides)
+        refusal, low, high, target = judge(tables, work, record_index, decides)
+        if refusal == ACCEPTED and uses_peak_need:
+            refusal = _count_on(tables, work, steps, record_index, target, low, high, decides)
         if refusal != ACCEPTED:
             break
-        if kind_of(work.batch[i, LAST]) != RELEASE:
-            work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1] = low, high
-        _try(tables, work, i, target, decider, can_follow)
-        if can_follow:
-            list_in_batch(work, work.hashes[i], i)
-            listed = i + 1
-    while listed > first:
-        listed -= 1
-        unlist_in_batch(work, work.hashes[listed], listed)
+        if kind_of(work.batch[record_index, LAST]) != RELEASE:
+            work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1] = low, high
+        _try(tables, work, record_index, target, coordinator, can_be_original)
+        if can_be_original:
+            list_in_batch(work, work.hashes[record_index], record_index)
+            listed_end = record_index + 1
+    while listed_end > first_record:
+        listed_end -= 1
+        unlist_in_batch(work, work.hashes[listed_end], listed_end)
     roll_back(tables, work)
-    return refusal, failed if refusal != ACCEPTED else np.int64(0)
+    return refusal, failed_leg if refusal != ACCEPTED else np.int64(0)
 
 
 @outlined
 def _count_on(tables: Tables, work: Work, steps: Steps, i: I64, target: I64, low: U64, high: U64, decides: bool) -> U64:
-    """Judge what record `i` frees of the hold at `target`, as later legs may spend it: `ACCEPTED`, or why it is not
-    certain.
+    """Check the amount that a leg returns from the reservation in row `target`, because later legs may spend it.
 
-    Another group than the coordinator notes how much that is, and first waits for whatever else is under way to the
-    same hold. The coordinator refuses a chain that counts on more than there is: a part was committed meanwhile.
+    A participant records the amount, but reports the leg as in doubt while another open transaction uses the
+    reservation. The coordinator aborts the transaction if less remains than the participant expected, which happens if
+    part of the reservation was committed in the meantime.
     """
-    told_low, told_high = steps.given_back[i, 0], steps.given_back[i, 1]
+    expected_low, expected_high = steps.given_back[i, 0], steps.given_back[i, 1]
     steps.given_back[i, 0] = steps.given_back[i, 1] = ZERO
-    kind, back_low, back_high = kind_of(work.batch[i, LAST]), ZERO, ZERO
+    kind, returned_low, returned_high = kind_of(work.batch[i, LAST]), ZERO, ZERO
     if (kind == COMMIT or kind == RELEASE) and target >= 0:
         if kind == RELEASE:
             low = high = ZERO
-        keeps = kind == COMMIT and flags_of(work.batch[i, LAST]) & FLAG_KEEP_REST != ZERO
-        back_low, back_high = rest_after(tables, target, low, high, keeps)
+        keeps_remaining = kind == COMMIT and flags_of(work.batch[i, LAST]) & FLAG_KEEP_REST != ZERO
+        returned_low, returned_high = rest_after(tables, target, low, high, keeps_remaining)
     if decides:
-        return OUTCOME_CHAIN_ABORTED if less(back_low, back_high, told_low, told_high) else ACCEPTED
-    if back_low | back_high == ZERO:
+        return OUTCOME_CHAIN_ABORTED if less(returned_low, returned_high, expected_low, expected_high) else ACCEPTED
+    if returned_low | returned_high == ZERO:
         return ACCEPTED
     if is_followed(tables, work, i):
         return OUTCOME_AMOUNT_EXCEEDS_RESERVATION | IN_DOUBT
-    steps.given_back[i, 0], steps.given_back[i, 1] = back_low, back_high
+    steps.given_back[i, 0], steps.given_back[i, 1] = returned_low, returned_high
     return ACCEPTED
 
 
 @helper
 def _try(tables: Tables, work: Work, i: I64, target: I64, decider: U64, can_follow: bool) -> None:
-    """Let a leg take effect as far as later legs can see it. can_follow: they can follow it, too."""
+    """Execute a leg with undo logging, so that later legs are validated against its effects.
+
+    If `can_be_original` is set, later legs can also commit or release the reservation that this leg opens.
+    """
     kind, debit, credit = kind_of(work.batch[i, LAST]), work.debit_rows[i], work.credit_rows[i]
     low, high = work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
     if debit >= 0:
@@ -132,37 +135,39 @@ def _try(tables: Tables, work: Work, i: I64, target: I64, decider: U64, can_foll
     elif kind == RESERVE and can_follow:
         if debit >= 0 or decider == tables.counters[GROUP]:
             groups = groups_of(tables, work, i, i, decider)
-            opened = open_reservation(tables, work.batch, i, debit, credit, ZERO, work.counts[RECORD_TIME], groups)
-            tables.reservations[opened, RESERVED_AT] = work.counts[RECORD_TIME]
-            note_listed(work, opened)
+            reservation_row = open_reservation(
+                tables, work.batch, i, debit, credit, ZERO, work.counts[RECORD_TIME], groups
+            )
+            tables.reservations[reservation_row, RESERVED_AT] = work.counts[RECORD_TIME]
+            note_listed(work, reservation_row)
     elif kind == RESERVE and debit >= 0:
         raise_counter(tables.accounts, debit, DEBITS_RESERVED, low, high)
         raise_counter(tables.accounts, credit, CREDITS_RESERVED, low, high)
     elif kind == REVERSE:
-        stored = find_followed(tables, work, i)
+        stored_index = find_followed(tables, work, i)
         if debit >= 0:
             move(tables, credit, debit, low, high)
-            uncount(tables, debit, credit, note_origin(tables, work, i, i, stored), low, high)
-        if stored >= 0:
-            add_reversed(work, stored, low, high, True)
+            uncount(tables, debit, credit, note_origin(tables, work, i, i, stored_index), low, high)
+        if stored_index >= 0:
+            add_reversed(work, stored_index, low, high, True)
     elif target >= 0:
         _try_ending(tables, work, i, target)
 
 
 @outlined
 def _try_ending(tables: Tables, work: Work, i: I64, target: I64) -> None:
-    """Commit or release the open reservation at `target`; where another group decides, as that would."""
-    original, meta, how = find_followed(tables, work, i), work.batch[i, LAST], RELEASED
+    """Tentatively commit or release the reservation in row `target`, as its coordinator would."""
+    original, last_word, end_code = find_followed(tables, work, i), work.batch[i, LAST], RELEASED
     if original < 0:
         work.counts[INCONSISTENT] = ONE
         return
     low, high = work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
     note_remaining(tables, work, target)
-    if kind_of(meta) == COMMIT and low & high != FULL:
-        how = COMMITTED
-        if not commit(tables, target, low, high, flags_of(meta) & FLAG_KEEP_REST != ZERO):
+    if kind_of(last_word) == COMMIT and low & high != FULL:
+        end_code = COMMITTED
+        if not commit(tables, target, low, high, flags_of(last_word) & FLAG_KEEP_REST != ZERO):
             return
     else:
         release(tables, target)
-    mark_ended(work, original, how)
+    mark_ended(work, original, end_code)
     note_unlisted(tables, work, target, original)

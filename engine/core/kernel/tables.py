@@ -1,7 +1,7 @@
-"""Hash tables from a 16-byte id to a row: open addressing, linear probing, seeded.
+"""Seeded hash tables that map a 16-byte id to a row, using open addressing with linear probing.
 
-An entry is one u64: the upper half of the id's hash, then row + 1 in the lower half; 0 is empty. The fingerprint spares
-a look at the row for all but one in 2^32 of the neighbours that a probe passes.
+An entry is one u64. Its upper half is a fingerprint from the id's hash, its lower half is the row plus one, and 0 means
+empty. The fingerprint lets a probe skip other ids without reading their rows, except once in 2^32 cases.
 """
 
 from collections.abc import Callable
@@ -34,9 +34,9 @@ from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO
 from engine.core.placement import hash_id, slot_in
 from engine.core.records import ID, AccountFlag, Words
 
-# What a loop will want soon, fetched while it works on something else.
+# Prefetching.
 #
-# Accounts, holds and slots of hash tables lie anywhere in memory: a loop that asks one by one waits for each.
+# Accounts, reservations and hash table slots are scattered in memory. Prefetching lets their cache misses overlap.
 
 _TO_WRITE: Final = 1
 _KEEP: Final = 3
@@ -46,27 +46,31 @@ _DATA: Final = 1
 @intrinsic
 def _prefetch(typing_context: Any, array: Any, row: Any, word: Any) -> Any:
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        kind, (words, *place) = signature.args[0], arguments
-        found = make_array(kind)(context, builder, words)  # type: ignore[no-untyped-call]
-        place = place[: kind.ndim]
-        pointer = cgutils.get_item_pointer(context, builder, kind, found, place)  # type: ignore[no-untyped-call]
-        byte, number = ir.IntType(8).as_pointer(), ir.IntType(32)
-        wanted = ir.FunctionType(ir.VoidType(), [byte, number, number, number])
-        fetch = cgutils.get_or_insert_function(builder.module, wanted, "llvm.prefetch.p0")  # type: ignore[no-untyped-call]
-        builder.call(fetch, [builder.bitcast(pointer, byte), number(_TO_WRITE), number(_KEEP), number(_DATA)])
+        array_type, (array_value, *indices) = signature.args[0], arguments
+        array_struct = make_array(array_type)(context, builder, array_value)  # type: ignore[no-untyped-call]
+        indices = indices[: array_type.ndim]
+        pointer = cgutils.get_item_pointer(context, builder, array_type, array_struct, indices)  # type: ignore[no-untyped-call]
+        byte_pointer, int32 = ir.IntType(8).as_pointer(), ir.IntType(32)
+        function_type = ir.FunctionType(ir.VoidType(), [byte_pointer, int32, int32, int32])
+        prefetch_function = cgutils.get_or_insert_function(builder.module, function_type, "llvm.prefetch.p0")  # type: ignore[no-untyped-call]
+        builder.call(
+            prefetch_function, [builder.bitcast(pointer, byte_pointer), int32(_TO_WRITE), int32(_KEEP), int32(_DATA)]
+        )
         return context.get_dummy_value()
 
     return types.void(array, types.int64, types.int64), generate
 
 
 prefetch: Final[Callable[[Any, I64, I64], None]] = cast(Any, _prefetch)
-"""Fetch the cache line of an array's element, by row and word; of an array with one dimension, by row. Changes nothing.
-The row must be one of the array. For compiled callers only."""
+"""Prefetch the cache line of `array[row, word]`, or of `array[row]` for a one-dimensional array.
+
+The row must be within the array. Only compiled code can call this.
+"""
 
 
 @helper
 def prefetch_row(rows: Words, row: I64) -> None:
-    """Fetch both lines of a row of sixteen words."""
+    """Prefetch both cache lines of a row of sixteen words."""
     prefetch(rows, row, 0)
     prefetch(rows, row, 8)
 
@@ -74,7 +78,7 @@ def prefetch_row(rows: Words, row: I64) -> None:
 _ROW_MASK: Final = np.uint64(0xFFFFFFFF)
 _FINGERPRINT_MASK: Final = np.uint64(0xFFFFFFFF00000000)
 _AHEAD: Final = 32
-"""Ids looked up together: what the cache lacks for them is on its way for all at once."""
+"""The number of ids that are looked up together, so that their cache misses overlap."""
 _OPEN_WORD: Final = 15
 _FLAGS_WORD: Final = 14
 _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
@@ -82,13 +86,16 @@ _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
 
 @helper
 def want_slot(slots: npt.NDArray[Any], digest: U64) -> None:
-    """Fetch the slot at which a look-up begins."""
+    """Prefetch the hash table slot at which the lookup of a hash begins."""
     prefetch(slots, np.int64(digest & np.uint64(len(slots) - 1)), 0)
 
 
 @helper
 def want_id(slots: U64Array, rows: Words, digest: U64) -> I64:
-    """Fetch the id that a look-up will most likely find, some time after `want_slot`; return its row, or -1."""
+    """Prefetch the id of the first row whose fingerprint matches a hash, and return that row, or -1 if there is none.
+
+    Call this some time after `prefetch_slot`.
+    """
     mask = np.uint64(len(slots) - 1)
     slot = digest & mask
     while slots[slot] != ZERO:
@@ -102,7 +109,7 @@ def want_id(slots: U64Array, rows: Words, digest: U64) -> I64:
 
 @helper
 def want_row(slots: U64Array, rows: Words, digest: U64) -> I64:
-    """As `want_id`, with the other half of the row."""
+    """Prefetch the whole first row whose fingerprint matches a hash, and return that row, or -1 if there is none."""
     row = want_id(slots, rows, digest)
     if row >= 0:
         prefetch(rows, row, 8)
@@ -111,7 +118,7 @@ def want_row(slots: U64Array, rows: Words, digest: U64) -> I64:
 
 @helper
 def want_neighbour(slots: U64Array, rows: Words, digest: U64) -> None:
-    """Fetch the id that `delete` will look at first."""
+    """Prefetch the id in the slot after a hash's first slot, which `delete_entry` reads first."""
     entry = slots[(digest + ONE) & np.uint64(len(slots) - 1)]
     if entry != ZERO:
         prefetch(rows, np.int64((entry & _ROW_MASK) - ONE), 0)
@@ -119,14 +126,14 @@ def want_neighbour(slots: U64Array, rows: Words, digest: U64) -> None:
 
 @helper
 def hash_at(tables: Tables, rows: Words, row: I64, word: int) -> U64:
-    """Return the hash of the id that begins at a word of a row."""
+    """Return the hash of the id that starts at `word` of a row."""
     words = rows[row]
     return hash_id(words[word], words[word + 1], tables.counters[HASH_SEED])
 
 
 @helper
 def find_hashed(slots: U64Array, rows: Words, digest: U64, low: U64, high: U64) -> I64:
-    """Return the row whose first two words are the id; -1 if there is none."""
+    """Return the row that has the id (low, high), or -1 if there is none. `id_hash` is the id's hash."""
     mask = np.uint64(len(slots) - 1)
     slot = digest & mask
     while slots[slot] != ZERO:
@@ -140,7 +147,7 @@ def find_hashed(slots: U64Array, rows: Words, digest: U64, low: U64, high: U64) 
 
 @helper
 def insert(slots: U64Array, digest: U64, row: I64) -> None:
-    """Add a row whose id is not in the table yet."""
+    """Add a row to a hash table that does not contain its id yet."""
     mask = np.uint64(len(slots) - 1)
     slot = digest & mask
     while slots[slot] != ZERO:
@@ -150,7 +157,10 @@ def insert(slots: U64Array, digest: U64, row: I64) -> None:
 
 @outlined
 def delete(slots: U64Array, rows: Words, row: I64, seed: U64) -> None:
-    """Remove `row`, whose id words still stand, and close the gap: no tombstones, so that probes stay short."""
+    """Remove a row from a hash table. The row must still contain its id.
+
+    Later entries shift back into the gap, so that probes stay short without tombstones.
+    """
     mask = np.uint64(len(slots) - 1)
     slot = hash_id(rows[row, ID], rows[row, ID + 1], seed) & mask
     while slots[slot] & _ROW_MASK != np.uint64(row) + ONE:
@@ -160,9 +170,9 @@ def delete(slots: U64Array, rows: Words, row: I64, seed: U64) -> None:
         slot = (slot + ONE) & mask
         if slots[slot] == ZERO:
             break
-        other = np.int64((slots[slot] & _ROW_MASK) - ONE)
-        home = hash_id(rows[other, ID], rows[other, ID + 1], seed) & mask
-        if (slot - home) & mask >= (slot - gap) & mask:
+        other_row = np.int64((slots[slot] & _ROW_MASK) - ONE)
+        first_slot = hash_id(rows[other_row, ID], rows[other_row, ID + 1], seed) & mask
+        if (slot - first_slot) & mask >= (slot - gap) & mask:
             slots[gap] = slots[slot]
             gap = slot
     slots[gap] = ZERO
@@ -170,24 +180,24 @@ def delete(slots: U64Array, rows: Words, row: I64, seed: U64) -> None:
 
 @helper
 def _is_placed_here(tables: Tables, digest: U64, low: U64, high: U64) -> bool:
-    """As `is_ours`, of an id that is hashed already."""
+    """Return whether the slot map assigns an account to this group, given the hash of its id."""
     seed, version = tables.counters[HASH_SEED], tables.counters[PLACEMENT_HASH]
     return bool(version == ZERO or tables.slot_is_ours[slot_in(digest, low, high, seed, version)])
 
 
 @helper
 def find_account(tables: Tables, low: U64, high: U64) -> I64:
-    """Return the account's row, `UNKNOWN`, or `ELSEWHERE`: the slot map decides, even if the row is still here, but for
-    buckets of split accounts, which every group has.
+    """Return the row of an account that a caller names, or `ACCOUNT_NOT_FOUND` or `ACCOUNT_REMOTE`.
 
-    The engine's own accounts are unknown to callers.
+    The slot map decides whether an account is remote, even if its row is still here. Buckets are the exception, because
+    every group has one. Internal accounts are never found.
     """
-    digest = hash_id(low, high, tables.counters[HASH_SEED])
+    id_hash = hash_id(low, high, tables.counters[HASH_SEED])
     if low == FULL:
         return UNKNOWN
-    if not _is_placed_here(tables, digest, low, high):
-        return _find_bucket(tables, digest, low, high)
-    row = find_hashed(tables.account_slots, tables.accounts, digest, low, high)
+    if not _is_placed_here(tables, id_hash, low, high):
+        return _find_bucket(tables, id_hash, low, high)
+    row = find_hashed(tables.account_slots, tables.accounts, id_hash, low, high)
     return row if row >= 0 else UNKNOWN
 
 
@@ -199,41 +209,41 @@ def _find_bucket(tables: Tables, digest: U64, low: U64, high: U64) -> I64:
 
 @helper
 def is_ours(tables: Tables, low: U64, high: U64) -> bool:
-    """Whether the slot map gives an account to this group."""
+    """Return whether the slot map assigns an account to this group."""
     return _is_placed_here(tables, hash_id(low, high, tables.counters[HASH_SEED]), low, high)
 
 
 @helper
 def find_home(tables: Tables, low: U64, high: U64) -> I64:
-    """As `find_account`, for commands about the account itself, which go to its home alone."""
+    """Look up an account as `find_account` does, but treat a bucket outside its home group as `ACCOUNT_REMOTE`."""
     row = find_account(tables, low, high)
     return row if row < 0 or is_ours(tables, low, high) else ELSEWHERE
 
 
 @helper
 def find_account_anywhere(tables: Tables, low: U64, high: U64) -> I64:
-    """Return the account's row whatever the slot map says now, or `UNKNOWN`."""
-    digest = hash_id(low, high, tables.counters[HASH_SEED])
-    return find_hashed(tables.account_slots, tables.accounts, digest, low, high)
+    """Return an account's row regardless of the slot map, or `ACCOUNT_NOT_FOUND`. Internal accounts are included."""
+    id_hash = hash_id(low, high, tables.counters[HASH_SEED])
+    return find_hashed(tables.account_slots, tables.accounts, id_hash, low, high)
 
 
 @helper
 def find_reservation(tables: Tables, low: U64, high: U64) -> I64:
-    """Return the row of the open reservation with this id; -1 if there is none."""
-    digest = hash_id(low, high, tables.counters[HASH_SEED])
-    return find_hashed(tables.reservation_slots, tables.reservations, digest, low, high)
+    """Return the row of the open reservation with this id, or -1 if there is none."""
+    id_hash = hash_id(low, high, tables.counters[HASH_SEED])
+    return find_hashed(tables.reservation_slots, tables.reservations, id_hash, low, high)
 
 
 @entry((U64_TYPE, WORDS_TYPE, I64_NUMBER, U64_NUMBER))
 def index_accounts(slots: U64Array, rows: Words, count: I64, seed: U64) -> None:
-    """Fill an empty table with the first `count` account rows."""
+    """Add the first `row_count` account rows to an empty hash table."""
     for row in range(count):
         insert(slots, hash_id(rows[row, ID], rows[row, ID + 1], seed), np.int64(row))
 
 
 @entry((U64_TYPE, WORDS_TYPE, I64_NUMBER, U64_NUMBER))
 def index_reservations(slots: U64Array, rows: Words, count: I64, seed: U64) -> None:
-    """Fill an empty table with the open ones among the first `count` reservation rows."""
+    """Add the open rows among the first `row_count` reservation or transaction rows to an empty hash table."""
     for row in range(count):
         if rows[row, _OPEN_WORD] != ZERO:
             insert(slots, hash_id(rows[row, ID], rows[row, ID + 1], seed), np.int64(row))
@@ -241,20 +251,20 @@ def index_reservations(slots: U64Array, rows: Words, count: I64, seed: U64) -> N
 
 @entry((U64_TYPE, WORDS_TYPE, WORDS_TYPE, U64_NUMBER, I64_TYPE))
 def find_rows(slots: U64Array, rows: Words, ids: Words, seed: U64, found: npt.NDArray[np.int64]) -> None:
-    """Fill `found`, shape (n,), with the row of each id, -1 where there is none; `ids` has shape (n, 2)."""
+    """Write the row of each id, shape (n, 2), to `found_rows`, shape (n,). An unknown id gets -1."""
     for start in range(0, len(ids), _AHEAD):
         end = min(start + _AHEAD, len(ids))
-        for number in range(start, end):
-            want_slot(slots, hash_id(ids[number, 0], ids[number, 1], seed))
-        for number in range(start, end):
-            want_row(slots, rows, hash_id(ids[number, 0], ids[number, 1], seed))
-        for number in range(start, end):
-            low, high = ids[number, 0], ids[number, 1]
-            found[number] = find_hashed(slots, rows, hash_id(low, high, seed), low, high)
+        for id_index in range(start, end):
+            want_slot(slots, hash_id(ids[id_index, 0], ids[id_index, 1], seed))
+        for id_index in range(start, end):
+            want_row(slots, rows, hash_id(ids[id_index, 0], ids[id_index, 1], seed))
+        for id_index in range(start, end):
+            low, high = ids[id_index, 0], ids[id_index, 1]
+            found[id_index] = find_hashed(slots, rows, hash_id(low, high, seed), low, high)
 
 
 @entry((TABLES_TYPE, WORDS_TYPE, I64_TYPE))
 def find_accounts_here(tables: Tables, ids: Words, found: npt.NDArray[np.int64]) -> None:
-    """As `find_rows`, for accounts, by the slot map: -1 for those that should be here, -2 for those elsewhere."""
-    for number in range(len(ids)):
-        found[number] = find_account(tables, ids[number, 0], ids[number, 1])
+    """Write the result of `find_account` for each id, shape (n, 2), to `found_rows`, shape (n,)."""
+    for id_index in range(len(ids)):
+        found[id_index] = find_account(tables, ids[id_index, 0], ids[id_index, 1])

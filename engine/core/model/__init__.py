@@ -1,1 +1,5 @@
-"""The plain model: the rules of the ledger in plain Python, which the kernel is held equal to."""
+"""The reference model: the ledger rules in plain Python. Tests and `verify` require the kernel to agree with it.
+
+Each module builds on the one before: `state` holds the data, `rules` handles one record, `model` handles a log record,
+`legs` and `steps` handle cross-group transactions, and `apply_cutover` handles resharding.
+"""

@@ -1,5 +1,8 @@
-"""A cut in plain Python: what `engine.core.apply_cutover` does to a book, and how old rows are read since
-(`engine.core.reshard_history`)."""
+"""The reference model of a resharding cutover.
+
+It specifies both the change of balances (`engine.core.apply_cutover`) and the way that old rows are read afterwards
+(`engine.core.reshard_history`).
+"""
 
 from engine.core.cross_group.plan import Plan, Side, chain_of
 from engine.core.cross_group.states import ChainState, State
@@ -15,92 +18,121 @@ from engine.core.settings import Cut
 
 
 class CutModel(StepModel):
-    """One group's state by the rules, cuts included."""
+    """The complete reference model of one group, which also applies resharding cutovers."""
 
     def __init__(self, group: int, *, becomes: tuple[int, ...] = (), **bounds: int) -> None:
-        """becomes: as of `engine.core.ledger_state.Book`."""
+        """Create an empty group.
+
+        `becomes` lists the groups whose identity it takes at later cutovers, as in `LedgerState`.
+        """
         super().__init__(group, **bounds)
         self.becomes, self._local = becomes, group
 
     def may_cut(self, cut: Cut) -> bool:
-        """Whether nothing is open between groups, and nothing that would go is split."""
-        if any(logged.state is State.RESERVED for logged in self.states.values()):
+        """Return whether no cross-group transaction is open, and no account that would move is split."""
+        if any(transaction_state.state is State.RESERVED for transaction_state in self.states.values()):
             return False
         return self.group != cut.source or not any(
-            account.is_head and self._goes(name, cut) for name, account in self.accounts.items()
+            account.is_head and self._goes(account_id, cut) for account_id, account in self.accounts.items()
         )
 
     def make_cut(self, cut: Cut) -> None:
-        """Let accounts go, or note that they went; or become the group that has them."""
+        """Apply a cutover as the source group, as the new group or as an uninvolved group."""
         self._local = cut.source if self.group == cut.source else self.group
-        moved = {name for name in self.accounts if self._goes(name, cut)}
-        held = [one for one in self.history.values() if one.event.kind == Kind.RESERVE and one.is_open]
-        for one in held:
-            self._count(one, -1)
-        is_source, ledgers = self.group == cut.source, {self.accounts[name].ledger for name in moved}
+        moved = {account_id for account_id in self.accounts if self._goes(account_id, cut)}
+        reservations = [
+            reservation
+            for reservation in self.history.values()
+            if reservation.event.kind == Kind.RESERVE and reservation.is_open
+        ]
+        for reservation in reservations:
+            self._count(reservation, -1)
+        is_source, ledgers = self.group == cut.source, {self.accounts[account_id].ledger for account_id in moved}
         if not is_source:
-            ledgers = {one.event.ledger for one in held if one.accounts and self._is_concerned(one, cut)}
-        becomes = is_source and self.becomes[:1] == (cut.group,)
-        other = cut.source if becomes else cut.group
-        transits = {ledger: self.make_transit(other, ledger, self.next_position) for ledger in sorted(ledgers)}
-        if becomes:
+            ledgers = {
+                reservation.event.ledger
+                for reservation in reservations
+                if reservation.accounts and self._is_concerned(reservation, cut)
+            }
+        is_new_group = is_source and self.becomes[:1] == (cut.group,)
+        other_group = cut.source if is_new_group else cut.group
+        transits = {ledger: self.make_transit(other_group, ledger, self.next_position) for ledger in sorted(ledgers)}
+        if is_new_group:
             self.group, self.becomes = cut.group, self.becomes[1:]
         self._lay_out_anew(cut)
         if is_source:
-            self._move(transits, moved, becomes)
-        for one in held:
-            if one.accounts is None and one.place is not None and one.place.decider != self.group:
-                one.held = None
-            self._count(one, +1)
-        if becomes:
+            self._move(transits, moved, is_new_group)
+        for reservation in reservations:
+            if (
+                reservation.accounts is None
+                and reservation.place is not None
+                and reservation.place.decider != self.group
+            ):
+                reservation.held = None
+            self._count(reservation, +1)
+        if is_new_group:
             self._own_shares()
-            self.deadlines, self.ended_elsewhere = [], [one for one in held if one.is_open and one.deadline is not None]
+            self.deadlines, self.ended_elsewhere = (
+                [],
+                [
+                    reservation
+                    for reservation in reservations
+                    if reservation.is_open and reservation.deadline is not None
+                ],
+            )
 
     def _goes(self, name: bytes, cut: Cut) -> bool:
+        """Return whether an account is on a slot that the cutover moves."""
         if self.settings is None or is_own_account(name):
             return False
         slot = slot_of(name, self.settings.hash_seed, self.settings.placement_hash)
         return any(first <= slot <= last for first, last in cut.slots)
 
     def _count(self, hold: Stored, sign: int) -> None:
-        """Count what is left of a reservation as reserved on its accounts, or count it no more."""
+        """Add (`sign` +1) or subtract (-1) a reservation's remaining amount on its accounts' reserved counters."""
         if hold.accounts is not None and hold.is_open:
-            debit, credit = (self.accounts[name] for name in hold.accounts)
+            debit, credit = (self.accounts[account_id] for account_id in hold.accounts)
             debit.debits.reserved += sign * hold.remaining
             credit.credits.reserved += sign * hold.remaining
 
     def _move(self, transits: dict[int, bytes], moved: set[bytes], becomes: bool) -> None:
-        """Let what leaves this book, or never came into it, stand on the transit accounts."""
+        """Book the balances that this group does not keep on the transit accounts, and zero their accounts."""
         for ledger, transit in transits.items():
-            gone = [self.accounts[name] for name in moved if self.accounts[name].ledger == ledger]
-            debits, credits = sum(one.debits.posted for one in gone), sum(one.credits.posted for one in gone)
+            moved_accounts = [
+                self.accounts[account_id] for account_id in moved if self.accounts[account_id].ledger == ledger
+            ]
+            debits, credits = (
+                sum(moved_account.debits.posted for moved_account in moved_accounts),
+                sum(moved_account.credits.posted for moved_account in moved_accounts),
+            )
             account = self.accounts[transit]
             if becomes:
                 account.debits.posted, account.credits.posted = credits, debits
             else:
                 account.debits.posted += debits
                 account.credits.posted += credits
-        kept = moved | set(transits.values()) if becomes else self.accounts.keys() - moved
-        for name, account in self.accounts.items():
-            if name not in kept:
+        kept_ids = moved | set(transits.values()) if becomes else self.accounts.keys() - moved
+        for account_id, account in self.accounts.items():
+            if account_id not in kept_ids:
                 account.debits, account.credits = Counters(), Counters()
-                if not (account.is_head or is_own_account(name)):
-                    account.overdraft, account.version = 0, 0  # whoever makes a bucket of it knows better
+                if not (account.is_head or is_own_account(account_id)):
+                    # Reset, so that a later BUCKET command counts as newer.
+                    account.overdraft, account.version = 0, 0
 
     def _own_shares(self) -> None:
-        """Give each bucket a share account of this group's: their ids name their group."""
+        """Create a new share account for each bucket, because a share account's id contains its group's number."""
         for account in self.accounts.values():
             if account.flags & AccountFlag.SHARE:
                 account.given_back = 0
-        for name, head in [one for one in self.accounts.items() if one[1].is_head]:
-            head.overdraft = 0  # that is the home's
+        for account_id, head in [item for item in self.accounts.items() if item[1].is_head]:
+            head.overdraft = 0  # Only an account's home group keeps its overdraft limit.
             share = share_id(self.group, len(self.accounts))
-            made = Stored(Event(id=share), Outcome.BUCKET_MADE, self.next_position, self.time, Chain(), 0)
+            created = Stored(Event(id=share), Outcome.BUCKET_MADE, self.next_position, self.time, Chain(), 0)
             flags = head.flags & LIMIT_FLAGS | AccountFlag.SHARE
-            self.accounts[share] = Account(head.ledger, head.code, flags, 0, made, partner=name)
+            self.accounts[share] = Account(head.ledger, head.code, flags, 0, created, partner=account_id)
             head.partner = share
 
-    # Old transfers ----------------------------------------------------------------------------------------------------
+    # ---- Transfers from before the cutover ----
 
     def _is_concerned(self, stored: Stored, cut: Cut) -> bool:
         sides = self._sides_before(stored)
@@ -110,43 +142,55 @@ class CutModel(StepModel):
         return Side(self._local, self._local) if stored.place is None else stored.place.side
 
     def _sides_behind(self, stored: Stored, sides: Side, cut: Cut) -> Side:
-        names = (stored.event.debit, stored.event.credit)
+        account_ids = (stored.event.debit, stored.event.credit)
         return Side(
             *(
-                cut.group if group == cut.source and self._goes(name, cut) else group
-                for group, name in zip(sides, names, strict=True)
+                cut.group if group == cut.source and self._goes(account_id, cut) else group
+                for group, account_id in zip(sides, account_ids, strict=True)
             )
         )
 
     def _lay_out_anew(self, cut: Cut) -> None:
-        """Read all old transfers as they would have been laid out with the new group, but for who decided them."""
-        chains = {id(one.chain): one.chain for one in self.history.values() if one.event.kind < Kind.CREATE_ACCOUNT}
+        """Rewrite the placement of all old transfers as if the new group had always existed.
+
+        Coordinators stay the same.
+        """
+        chains = {
+            id(record.chain): record.chain
+            for record in self.history.values()
+            if record.event.kind < Kind.CREATE_ACCOUNT
+        }
         for chain in chains.values():
-            first = chain.legs[0]
-            before = [self._sides_before(one) for one in chain.legs]
-            sides = [self._sides_behind(one, side, cut) for one, side in zip(chain.legs, before, strict=True)]
-            if sides == before and self.group != cut.group:
+            first_leg = chain.legs[0]
+            old_sides = [self._sides_before(record) for record in chain.legs]
+            sides = [self._sides_behind(record, side, cut) for record, side in zip(chain.legs, old_sides, strict=True)]
+            if sides == old_sides and self.group != cut.group:
                 continue
-            decider = self._local if first.place is None else first.place.decider
-            chain_id = first.event.id if first.place is None else first.place.chain_id
-            for one, side in zip(chain.legs, sides, strict=True):
-                is_new = one.place is None
-                one.place = Place(chain_id, side, decider, self.accounts_of(one.event, side))
-                if is_new and one.event.kind == Kind.RESERVE and took_effect(one.outcome):
-                    deadline = one.timestamp + one.event.timeout_s * 10**9 if one.event.timeout_s else None
-                    one.held = Held(one.position, one.timestamp, deadline, one.moved)
-            self.states[chain_id] = self._state_of(chain.legs, sides, decider, self.states.get(chain_id))
+            coordinator = self._local if first_leg.place is None else first_leg.place.decider
+            transaction_id = first_leg.event.id if first_leg.place is None else first_leg.place.chain_id
+            for record, side in zip(chain.legs, sides, strict=True):
+                is_new = record.place is None
+                record.place = Place(transaction_id, side, coordinator, self.accounts_of(record.event, side))
+                if is_new and record.event.kind == Kind.RESERVE and took_effect(record.outcome):
+                    deadline = record.timestamp + record.event.timeout_s * 10**9 if record.event.timeout_s else None
+                    record.held = Held(record.position, record.timestamp, deadline, record.moved)
+            self.states[transaction_id] = self._state_of(
+                chain.legs, sides, coordinator, self.states.get(transaction_id)
+            )
 
     def _state_of(self, legs: list[Stored], sides: list[Side], decider: int, logged: ChainState | None) -> ChainState:
+        """Return the transaction state of an old chain under its new placement."""
         if logged is not None:
             chain = chain_of(logged.chain.rows, Plan(tuple(sides), logged.chain.decider))
             state = State.COMMITTED if logged.state is State.POSTED and decider != self.group else logged.state
             return logged._replace(chain=chain, state=state)
-        chain = chain_of(b"".join(pack(one.event) for one in legs), Plan(tuple(sides), decider))
-        reasons = [(number, one.outcome) for number, one in enumerate(legs) if not took_effect(one.outcome)]
+        chain = chain_of(b"".join(pack(record.event) for record in legs), Plan(tuple(sides), decider))
+        failures = [
+            (leg_index, record.outcome) for leg_index, record in enumerate(legs) if not took_effect(record.outcome)
+        ]
         state = State.POSTED if decider == self.group else State.COMMITTED
-        found = ChainState(chain, State.HELD if chain.holds else state, tuple(one.moved for one in legs))
-        if reasons:
-            leg, reason = next((one for one in reasons if one[1] is not Outcome.CHAIN_FAILED), reasons[0])
-            found = ChainState(chain, State.REFUSED, reason=reason, leg=leg)
-        return found._replace(position=legs[0].position, timestamp_ns=legs[0].timestamp)
+        new_state = ChainState(chain, State.HELD if chain.holds else state, tuple(record.moved for record in legs))
+        if failures:
+            leg, reason = next((failure for failure in failures if failure[1] is not Outcome.CHAIN_FAILED), failures[0])
+            new_state = ChainState(chain, State.REFUSED, reason=reason, leg=leg)
+        return new_state._replace(position=legs[0].position, timestamp_ns=legs[0].timestamp)

@@ -1,7 +1,6 @@
-"""Judging one event, and letting it take effect: the rules of the ledger (docs/concepts/) in plain Python.
+"""The reference model of validating and executing one transfer or account command (docs/concepts/).
 
-`Rules` is the state of one group and what a single event may do to it; `engine.core.model.model` makes of that log
-records, chains, and answers to known ids.
+`LedgerRules` holds the state of one group. `engine.core.model.model` adds log records, chains and retries.
 """
 
 import heapq
@@ -33,7 +32,7 @@ BALANCE_BOUND: Final = 1 << BALANCE_BITS
 LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 _U128: Final = 1 << 128
 SECURED_MAX: Final = 1 << 110
-"""Secured on an account without a limit, where the amount asked for is more than an account can hold."""
+"""The amount prepared on an account without a limit, if the requested amount would overflow the account."""
 LIFE_FLAGS: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
 _DEBIT_REFUSALS: Final = (Outcome.DEBIT_ACCOUNT_UNKNOWN, Outcome.DEBIT_ACCOUNT_OF_ANOTHER_LEDGER)
 _CREDIT_REFUSALS: Final = (Outcome.CREDIT_ACCOUNT_UNKNOWN, Outcome.CREDIT_ACCOUNT_OF_ANOTHER_LEDGER)
@@ -45,41 +44,41 @@ _EXCEEDED: Final = (
 
 
 def is_own_account(account_id: bytes) -> bool:
-    """Whether this is the engine's own account, as those of transit are; callers' requests never reach them."""
+    """Return whether an id belongs to an internal account, such as a transit account, which callers cannot use."""
     return account_id[:8] == b"\xff" * 8
 
 
 def share_id(group: int, row: int) -> bytes:
-    """Return the id of the share account at this row of a group's account table."""
+    """Return the id of the share account in this row of a group's account table."""
     return b"\xff" * 8 + (2).to_bytes(2, "little") + group.to_bytes(2, "little") + row.to_bytes(4, "little")
 
 
 class Short(NamedTuple):
-    """Not refused: this group's bucket does not suffice, but those of other groups may."""
+    """A provisional refusal: this group's bucket cannot cover the amount, but the account's other buckets may."""
 
     reason: Outcome
-    """Why to refuse it once that is proven."""
+    """The outcome to refuse with if all buckets together prove insufficient."""
 
 
 class Balanced(NamedTuple):
-    """A side that a transfer balances."""
+    """An account side whose available balance caps the amount of a balancing transfer."""
 
     account: Account
     most: int
-    """What is available there, and not below zero."""
+    """The available balance on this side, or 0 if it is overdrawn."""
     used: int
     reason: Outcome
-    """Why to refuse more."""
+    """The outcome that an amount above the available balance would get."""
 
 
 class Doubt(NamedTuple):
-    """Not refused: the reason holds only until it is known what other groups give back."""
+    """A provisional refusal, whose reason may no longer apply after other groups decide their open transactions."""
 
     reason: Outcome
 
 
 class UnderWay(NamedTuple):
-    """What others may still give back, or post, of an account's reserved amounts."""
+    """The part of an account's reserved debits and credits that other groups may still post or return."""
 
     debits: int = 0
     credits: int = 0
@@ -89,10 +88,10 @@ Refusal = Outcome | Short | Doubt
 
 
 class Rules:
-    """One group's accounts, stored records and settings."""
+    """The accounts, history and settings of one group, with the rules for validating and executing one record."""
 
     def __init__(self, group: int) -> None:
-        """Start an empty group without settings."""
+        """Create an empty group without settings."""
         self.group = group
         self.settings: Settings | None = None
         self.owners: list[int] = []
@@ -101,22 +100,22 @@ class Rules:
         self.history: dict[bytes, Stored] = {}
         self.deadlines: list[tuple[int, int, Stored]] = []
         self.time = 0
-        """Of the log record that is being applied."""
+        """The time of the log record that is being applied, in nanoseconds."""
         self.rules = FORMAT_VERSION
-        """The format version of that record: by which rules it is judged."""
+        """The format version of the current log record, which selects the rules."""
         self.in_doubt: dict[bytes, UnderWay] = {}
-        """By account."""
+        """The amounts that undecided cross-group transactions have prepared, by account id."""
         self.ended_elsewhere: list[Stored] = []
-        """Reservations whose deadline another group watches; some have ended."""
+        """The reservations that another group expires. The list may include some that have already ended."""
         self.day_ends: DayEnds | None = None
         self.zones: LimitZones = ()
         self.pairs = 0
-        """Accounts that ever had allowances."""
+        """The number of accounts that have ever had velocity limits."""
 
-    # Judging ----------------------------------------------------------------------------------------------------------
+    # ---- Validation ----
 
     def refusal(self, event: Event) -> Refusal | None:
-        """Return the first reason to refuse, in the precedence of `outcomes.PRECEDENCE`; None to accept."""
+        """Return the first reason to refuse a record, in the order of `outcomes.PRECEDENCE`, or None to accept it."""
         if event.kind == Kind.UPDATE_ACCOUNT:
             return self._refuse_update(event)
         refusal: Refusal | None = self.refuse_day(event) or self._refuse_places(event)
@@ -129,14 +128,14 @@ class Rules:
         return refusal
 
     def refuse_day(self, event: Event) -> Outcome | None:
-        """Refuse what is to take effect in a closed day, unless its caller knows that it is late."""
+        """Return DAY_CLOSED if a transfer is dated in a closed business day and does not have the LATE flag."""
         if self.settings is None or not self.settings.days.closed or not event.effective_at:
             return None
         is_closed = self.settings.days.last.has(event.effective_at)
         return Outcome.DAY_CLOSED if is_closed and not event.flags & Flag.LATE else None
 
     def is_away(self, account_id: bytes) -> bool:
-        """Whether the slot map gives this account to another group; the engine's own have no home by their hash."""
+        """Return whether the slot map assigns an account to another group. Internal accounts are never assigned."""
         settings = self.settings
         if is_own_account(account_id):
             return False
@@ -145,11 +144,12 @@ class Rules:
         return self.owners[slot_of(account_id, settings.hash_seed, settings.placement_hash)] != self.group
 
     def is_elsewhere(self, account_id: bytes) -> bool:
-        """Whether another group has this account, and this one has no bucket of it."""
+        """Return whether an account belongs to another group, and this group has no bucket of it."""
         account = self.accounts.get(account_id)
         return self.is_away(account_id) and not (account is not None and account.is_head)
 
     def _refuse_places(self, event: Event) -> Outcome | None:
+        """Check that a transfer's ledger, original transfer and accounts exist in this group."""
         if event.ledger not in self.ledgers:
             return Outcome.LEDGER_UNKNOWN
         if event.kind in FOLLOWERS and self._is_missing(event):
@@ -159,74 +159,83 @@ class Rules:
     def _refuse_accounts(
         self, event: Event, own: Sequence[bool], *, moves: bool = False, misses: bool = False
     ) -> Outcome | None:
-        """Judge where the accounts are, of those sides that this group runs.
+        """Check that the accounts on the sides marked in `is_local` exist in this group.
 
-        moves: between share accounts. misses: what the event follows is not on record here.
-
-        A follower goes where its original went: its account that is not there differs from the original's.
+        `is_share_transfer` allows internal accounts. A dependent transfer is routed to its original's groups, so an
+        account that belongs to another group is reported as differing from the original's account.
         """
-        both = ((event.debit, *_DEBIT_REFUSALS), (event.credit, *_CREDIT_REFUSALS))
-        sides = [side for side, here in zip(both, own, strict=True) if here]
-        if any(is_own_account(name) and not (moves and name in self.accounts) for name, _, _ in sides):
+        both_sides = ((event.debit, *_DEBIT_REFUSALS), (event.credit, *_CREDIT_REFUSALS))
+        sides = [side for side, is_side_local in zip(both_sides, own, strict=True) if is_side_local]
+        if any(
+            is_own_account(account_id) and not (moves and account_id in self.accounts) for account_id, _, _ in sides
+        ):
             return Outcome.ACCOUNT_ID_RESERVED
-        strays = [side for side in sides if self.is_elsewhere(side[0])]
-        if strays and (event.kind not in FOLLOWERS or self.rules < RULES_2):
+        foreign_sides = [side for side in sides if self.is_elsewhere(side[0])]
+        if foreign_sides and (event.kind not in FOLLOWERS or self.rules < RULES_2):
             return Outcome.ACCOUNT_IN_ANOTHER_GROUP
-        refusal = self._refuse_unknown([side for side in sides if side not in strays], event.ledger)
-        if refusal is not None or not strays or misses:
+        refusal = self._refuse_unknown([side for side in sides if side not in foreign_sides], event.ledger)
+        if refusal is not None or not foreign_sides or misses:
             return refusal
         return self._refuse_unlike(event, self.history[event.followed]) or Outcome.ACCOUNT_IN_ANOTHER_GROUP
 
     def _refuse_unknown(self, sides: Sequence[tuple[bytes, Outcome, Outcome]], ledger: int) -> Outcome | None:
-        """Judge whether these accounts are there, and of this ledger."""
-        for name, unknown, _ in sides:
-            if name not in self.accounts:
+        """Check that these accounts exist and belong to the ledger."""
+        for account_id, unknown, _ in sides:
+            if account_id not in self.accounts:
                 return unknown
-        for name, _, other_ledger in sides:
-            if self.accounts[name].ledger != ledger:
+        for account_id, _, other_ledger in sides:
+            if self.accounts[account_id].ledger != ledger:
                 return other_ledger
         return None
 
     def _is_missing(self, event: Event) -> bool:
-        """Whether what it follows never took effect. Told before the map is asked: a follower goes where its original
-        is, and if that is nowhere it may be laid out on any group."""
+        """Return whether a dependent transfer's original never took effect.
+
+        This is checked before the slot map, because a transfer without an original may be routed to any group.
+        """
         original = self.history.get(event.followed)
         return original is None or not self.can_follow(event, original)
 
     def can_follow(self, event: Event, original: Stored) -> bool:
-        """Whether there is something to follow."""
+        """Return whether an original transfer took effect, so that it can be committed, released or reversed."""
         return took_effect(original.outcome)
 
     def _refuse_followed(self, event: Event) -> Outcome | None:
+        """Check that a dependent transfer matches its original, and that enough of the original's amount remains."""
         original = self.history[event.followed]
         refusal = self._refuse_unlike(event, original)
         if refusal is not None or event.kind != Kind.REVERSE:
             return refusal or self._refuse_ending(event, original)
-        left = original.moved - original.reversed
-        exceeds = left == 0 if self.reverses_rest(event) else event.amount > left
+        remaining = original.moved - original.reversed
+        exceeds = remaining == 0 if self.reverses_rest(event) else event.amount > remaining
         return Outcome.AMOUNT_EXCEEDS_ORIGINAL if exceeds else None
 
     def reverses_rest(self, event: Event) -> bool:
-        """Whether it gives back all that is left of what it follows."""
+        """Return whether a transfer is a REVERSE of the whole remaining amount of its original."""
         return event.kind == Kind.REVERSE and event.amount == AMOUNT_ALL and self.rules >= RULES_2
 
     def _refuse_unlike(self, event: Event, original: Stored) -> Outcome | None:
-        """Judge whether the original is of the right kind, and its places those of its follower.
+        """Check that a dependent transfer matches its original's kind, ledger and accounts.
 
-        First told is what this group knows of an account that differs, though another group may run that side.
+        If a differing account is unknown here or in another ledger, that reason takes precedence, even for a remote
+        side.
         """
         refusal = self._unlike(event, original)
         if refusal is None or self.rules < RULES_2:
             return refusal
-        own = original.event
+        original_event = original.event
         sides = ((event.debit, *_DEBIT_REFUSALS), (event.credit, *_CREDIT_REFUSALS))
-        others = [side for side in sides if side[0] not in (own.debit, own.credit) and not is_own_account(side[0])]
-        here = [side for side in others if not self.is_elsewhere(side[0])]
-        return self._refuse_unknown(here, event.ledger) or refusal
+        differing_sides = [
+            side
+            for side in sides
+            if side[0] not in (original_event.debit, original_event.credit) and not is_own_account(side[0])
+        ]
+        local_sides = [side for side in differing_sides if not self.is_elsewhere(side[0])]
+        return self._refuse_unknown(local_sides, event.ledger) or refusal
 
     def _unlike(self, event: Event, original: Stored) -> Outcome | None:
-        wanted = (Kind.POST, Kind.COMMIT) if event.kind == Kind.REVERSE else (Kind.RESERVE,)
-        if original.event.kind not in wanted:
+        allowed_kinds = (Kind.POST, Kind.COMMIT) if event.kind == Kind.REVERSE else (Kind.RESERVE,)
+        if original.event.kind not in allowed_kinds:
             return Outcome.FOLLOWED_OF_WRONG_KIND
         if original.event.ledger != event.ledger:
             return Outcome.FOLLOWED_OF_ANOTHER_LEDGER
@@ -235,6 +244,7 @@ class Rules:
         return Outcome.FOLLOWED_CREDIT_ACCOUNT_DIFFERS if original.event.credit != event.credit else None
 
     def _refuse_ending(self, event: Event, original: Stored) -> Outcome | None:
+        """Check that a reservation is still open, and that its remaining amount covers a COMMIT."""
         if original.ended is not None:
             return original.ended
         decided_here = original.place is None or original.place.decider == self.group
@@ -245,6 +255,7 @@ class Rules:
         return None
 
     def _refuse_state(self, event: Event) -> Outcome | None:
+        """Check that neither account is closed or frozen."""
         debit, credit = self.accounts[event.debit], self.accounts[event.credit]
         if debit.flags & AccountFlag.CLOSED:
             return Outcome.DEBIT_ACCOUNT_CLOSED
@@ -255,88 +266,116 @@ class Rules:
         return Outcome.CREDIT_ACCOUNT_FROZEN if credit.flags & AccountFlag.FROZEN else None
 
     def _refuse_amount(self, event: Event) -> Refusal | None:
-        """Bounds are told by the field; limits by what is debited and credited, which REVERSE turns round."""
-        least = min(self._balanced(event), key=lambda side: side.most, default=None)
-        if least is not None and least.most < event.amount and least.account.is_head:
-            return Short(least.reason)  # other buckets may have the rest
-        if least is not None and least.most < event.amount:
-            name = event.debit if least.reason == Outcome.INSUFFICIENT_FUNDS else event.credit
-            if any(self.under_way(name)):
-                return Doubt(least.reason)
+        """Check a transfer's amount against counter overflow and the accounts' balance limits.
+
+        Overflow outcomes name the account field of the record. Limit outcomes name the side that is debited or
+        credited, which a REVERSE swaps.
+        """
+        tightest_side = min(self._balanced(event), key=lambda side: side.most, default=None)
+        if tightest_side is not None and tightest_side.most < event.amount and tightest_side.account.is_head:
+            return Short(tightest_side.reason)  # Other buckets may have the remaining amount.
+        if tightest_side is not None and tightest_side.most < event.amount:
+            account_id = event.debit if tightest_side.reason == Outcome.INSUFFICIENT_FUNDS else event.credit
+            if any(self.under_way(account_id)):
+                return Doubt(tightest_side.reason)
         debit, credit, amount = self.accounts[event.debit], self.accounts[event.credit], self.amount_to_move(event)
         if amount == 0 and self.rules >= RULES_2:
             return None
-        backwards = event.kind == Kind.REVERSE
-        if self._is_full(debit, (debit.credits if backwards else debit.debits).used + amount):
-            return self._full(event.debit, "credits" if backwards else "debits", amount, Outcome.DEBIT_ACCOUNT_OVERFLOW)
-        if self._is_full(credit, (credit.debits if backwards else credit.credits).used + amount):
+        is_reversal = event.kind == Kind.REVERSE
+        if self._is_full(debit, (debit.credits if is_reversal else debit.debits).used + amount):
             return self._full(
-                event.credit, "debits" if backwards else "credits", amount, Outcome.CREDIT_ACCOUNT_OVERFLOW
+                event.debit, "credits" if is_reversal else "debits", amount, Outcome.DEBIT_ACCOUNT_OVERFLOW
+            )
+        if self._is_full(credit, (credit.debits if is_reversal else credit.credits).used + amount):
+            return self._full(
+                event.credit, "debits" if is_reversal else "credits", amount, Outcome.CREDIT_ACCOUNT_OVERFLOW
             )
         if event.flags & Flag.FORCE:
             return None
-        debited, credited = (credit, debit) if backwards else (debit, credit)
-        names = (event.credit, event.debit) if backwards else (event.debit, event.credit)
+        debited, credited = (credit, debit) if is_reversal else (debit, credit)
+        account_ids = (event.credit, event.debit) if is_reversal else (event.debit, event.credit)
         if debited.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS and amount > self.available_to_debit(debited):
-            lacks = amount - self.available_to_debit(debited)
-            return self._lacking(names[0], lacks, Outcome.INSUFFICIENT_FUNDS)
+            shortfall = amount - self.available_to_debit(debited)
+            return self._lacking(account_ids[0], shortfall, Outcome.INSUFFICIENT_FUNDS)
         if credited.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS and amount > self.available_to_credit(credited):
-            lacks = amount - self.available_to_credit(credited)
-            return self._lacking(names[1], lacks, Outcome.CREDIT_LIMIT_EXCEEDED)
+            shortfall = amount - self.available_to_credit(credited)
+            return self._lacking(account_ids[1], shortfall, Outcome.CREDIT_LIMIT_EXCEEDED)
         return None
 
     def _is_full(self, account: Account, used: int) -> bool:
-        """Whether one side of an account cannot hold so much. Transit accounts turn over: they refuse nothing."""
+        """Return whether a posted plus reserved total overflows an account side.
+
+        Transit accounts wrap around instead.
+        """
         return used >= BALANCE_BOUND and not (account.flags & AccountFlag.TRANSIT and self.rules >= RULES_2)
 
     def _full(self, name: bytes, side: str, amount: int, reason: Outcome) -> Outcome | Doubt:
-        """Refuse what would bring a side to its bound, unless what is open may make room."""
+        """Return the refusal for an overflow, which is in doubt if returning the undecided amounts would avoid it."""
         used = getattr(self.accounts[name], side).used - getattr(self.under_way(name), side)
         return Doubt(reason) if used + amount < BALANCE_BOUND else reason
 
     def _lacking(self, name: bytes, lacks: int, reason: Outcome) -> Refusal:
-        """Refuse for a limit, unless what is open may bring as much as is lacking."""
+        """Return the refusal for a failed balance limit, which is in doubt if undecided amounts could cover the
+        shortfall.
+        """
         return Doubt(reason) if lacks <= sum(self.under_way(name)) else _short_if(self.accounts[name], reason)
 
     def under_way(self, name: bytes) -> UnderWay:
-        """Return what may still change of an account's limits. Buckets of split accounts are judged over all groups, by
-        the router's own proof; records of format 1 knew no doubt."""
+        """Return the reserved amounts of an account that other groups may still post or return.
+
+        The amounts are zero for a bucket, because the router checks a split account across all groups. They are also
+        zero under format version 1, which had no in-doubt results.
+        """
         if self.rules < RULES_2 or self.accounts[name].partner:
             return UnderWay()
-        secured, overdue = self.in_doubt.get(name, UnderWay()), self._overdue(name)
-        return UnderWay(secured.debits + overdue.debits, secured.credits + overdue.credits)
+        prepared, overdue = self.in_doubt.get(name, UnderWay()), self._overdue(name)
+        return UnderWay(prepared.debits + overdue.debits, prepared.credits + overdue.credits)
 
     def _overdue(self, name: bytes) -> UnderWay:
-        """Return what is left of an account's reservations past their deadline that other groups end."""
-        found = UnderWay()
-        self.ended_elsewhere = [one for one in self.ended_elsewhere if one.remaining]
-        for held in self.ended_elsewhere:
-            if held.accounts is not None and held.deadline is not None and held.deadline <= self.time:
-                debit, credit = held.accounts
-                found = UnderWay(
-                    found.debits + held.remaining * (debit == name), found.credits + held.remaining * (credit == name)
+        """Return the remaining amounts of an account's overdue reservations that another group must expire."""
+        total = UnderWay()
+        self.ended_elsewhere = [record for record in self.ended_elsewhere if record.remaining]
+        for reservation in self.ended_elsewhere:
+            if (
+                reservation.accounts is not None
+                and reservation.deadline is not None
+                and reservation.deadline <= self.time
+            ):
+                debit, credit = reservation.accounts
+                total = UnderWay(
+                    total.debits + reservation.remaining * (debit == name),
+                    total.credits + reservation.remaining * (credit == name),
                 )
-        return found
+        return total
 
     def _pool(self, account: Account) -> list[Account]:
-        """Return the accounts that a limit looks at together: of a bucket, its head and its share account."""
+        """Return the accounts that share one balance limit: a bucket's head and share account, or else just the
+        account.
+        """
         return [account, self.accounts[account.partner]] if account.partner else [account]
 
     def copies(self, names: Iterable[bytes]) -> dict[bytes, Account]:
-        """Copy accounts, and the other rows of their buckets: what a chain may change."""
-        pool = {row for name in names for row in (name, self.accounts[name].partner) if row}
-        return {name: self.accounts[name].copy() for name in pool}
+        """Copy accounts, together with the other account of each bucket, so that a chain can be rolled back."""
+        pool = {row for account_id in names for row in (account_id, self.accounts[account_id].partner) if row}
+        return {account_id: self.accounts[account_id].copy() for account_id in pool}
 
     def available_to_debit(self, account: Account) -> int:
-        """Signed; of a bucket, what both its rows have."""
-        return sum(one.available_to_debit() for one in self._pool(account))
+        """Return the amount that can be debited, which is negative if overdrawn. A bucket's two accounts are summed."""
+        return sum(member.available_to_debit() for member in self._pool(account))
 
     def available_to_credit(self, account: Account) -> int:
-        """Signed; the mirror image."""
-        return sum(one.available_to_credit() for one in self._pool(account))
+        """Return the amount that can be credited, which is negative if overdrawn.
+
+        A bucket's two accounts are summed.
+        """
+        return sum(member.available_to_credit() for member in self._pool(account))
 
     def amount_to_move(self, event: Event) -> int:
-        """BALANCING moves what is available, up to the amount; COMMIT and REVERSE of AMOUNT_ALL what is left."""
+        """Return the amount that a transfer moves.
+
+        A balancing transfer is capped at the available balance. A COMMIT or REVERSE of AMOUNT_ALL moves the remaining
+        amount.
+        """
         if event.kind == Kind.COMMIT and event.amount == AMOUNT_ALL:
             return self.history[event.followed].remaining
         if self.reverses_rest(event):
@@ -348,23 +387,22 @@ class Rules:
         return min([event.amount, *(min(side.most, BALANCE_BOUND - 1 - side.used) for side in sides)])
 
     def _balanced(self, event: Event) -> list[Balanced]:
-        """Return the sides that a transfer balances. A transit account is balanced by nothing: that account's own group
-        does it."""
+        """Return the sides that cap a balancing transfer. A remote side is omitted, because its own group checks it."""
         sides = []
         if event.flags & Flag.BALANCING_DEBIT and event.kind == Kind.POST:
             debit = self.accounts[event.debit]
-            most = max(0, self.available_to_debit(debit))
-            sides.append(Balanced(debit, most, debit.debits.used, Outcome.INSUFFICIENT_FUNDS))
+            available = max(0, self.available_to_debit(debit))
+            sides.append(Balanced(debit, available, debit.debits.used, Outcome.INSUFFICIENT_FUNDS))
         if event.flags & Flag.BALANCING_CREDIT and event.kind == Kind.POST:
             credit = self.accounts[event.credit]
-            most = max(0, self.available_to_credit(credit))
-            sides.append(Balanced(credit, most, credit.credits.used, Outcome.CREDIT_LIMIT_EXCEEDED))
+            available = max(0, self.available_to_credit(credit))
+            sides.append(Balanced(credit, available, credit.credits.used, Outcome.CREDIT_LIMIT_EXCEEDED))
         return [side for side in sides if not side.account.flags & AccountFlag.TRANSIT]
 
-    # Taking effect ----------------------------------------------------------------------------------------------------
+    # ---- Execution ----
 
     def execute(self, record: Stored) -> None:
-        """Let an accepted record take effect."""
+        """Apply an accepted transfer or account command to the accounts."""
         event = record.event
         if is_payment(event):
             self.count(record.accounts, record.moved)
@@ -403,93 +441,107 @@ class Rules:
             heapq.heappush(self.deadlines, (record.deadline, record.position, record))
 
     def _commit(self, record: Stored, original: Stored) -> None:
-        """Post a part; the rest is given back unless it is to be kept. With nothing left a reservation is done."""
+        """Post part of a reservation. The reservation ends unless KEEP_REST is set and an amount remains."""
         self._hold(original, -record.moved)
         self._post(record.event.debit, record.event.credit, record.moved)
         if not (record.event.flags & Flag.KEEP_REST and original.remaining):
             self.end(original, Outcome.RESERVATION_ALREADY_COMMITTED)
 
     def end(self, original: Stored, outcome: Outcome) -> None:
-        """Give back what is left of a reservation; `outcome` is what its followers are answered from now on."""
+        """End a reservation and return its remaining amount. Later commits and releases are refused with `outcome`."""
         self.give_back(original.accounts, original.remaining)
         self.uncount(original.accounts, original, original.remaining)
         self._hold(original, -original.remaining)
         original.ended = outcome
 
     def give_back(self, names: Iterable[bytes] | None, amount: int) -> None:
-        """Count, of buckets, what was reserved and is not posted: it only grows, so that a sum over groups that read
-        their logs at different moments can be proven too small."""
-        for name in names or ():
-            account = self.accounts[name]
+        """Add to each bucket's running total of amounts that were reserved and then returned.
+
+        The total only grows. A router uses it to prove insufficient funds from bucket balances read at different times.
+        """
+        for account_id in names or ():
+            account = self.accounts[account_id]
             if account.is_head:
                 share = self.accounts[account.partner]
                 share.given_back = (share.given_back + amount) % _U128
 
-    # Limits over time (`engine.core.velocity_limits`)
-    # ----------------------------------------------------------------------
+    # ---- Velocity limits (`engine.core.velocity_limits`) ----
 
     def _refuse_allowances(self, event: Event) -> Refusal | None:
-        """The month is told before the day: it says rightly when more is free."""
+        """Check a payment against the velocity limits of both accounts.
+
+        The monthly limit is reported before the daily limit, because it determines when a retry can succeed.
+        """
         if not is_payment(event) or event.flags & Flag.FORCE:
             return None
-        for side, name, account, allowance in self._allowances((event.debit, event.credit)):
-            amount, reasons, limits = event.amount, _EXCEEDED[side], allowance.limits
+        for side, account_id, account, velocity_limit in self._allowances((event.debit, event.credit)):
+            amount, reasons, limits = event.amount, _EXCEEDED[side], velocity_limit.limits
             if event.flags & _BALANCES[side]:
                 amount = min(amount, max(0, account.available_to_credit() if side else account.available_to_debit()))
             if amount > limits[0]:
                 return reasons[0]
             for period, limit, reason in (
-                (allowance.month, limits[2], reasons[2]),
-                (allowance.day, limits[1], reasons[1]),
+                (velocity_limit.month, limits[2], reasons[2]),
+                (velocity_limit.day, limits[1], reasons[1]),
             ):
                 spent = period.spent_at(self.time)
                 if limit != NO_LIMIT and amount > max(0, limit - spent):
-                    certain = max(0, spent - (allowance.undecided + self._overdue(name)[side]) % _U128)
-                    return reason if amount > max(0, limit - certain) else Doubt(reason)
+                    decided_usage = max(0, spent - (velocity_limit.undecided + self._overdue(account_id)[side]) % _U128)
+                    return reason if amount > max(0, limit - decided_usage) else Doubt(reason)
         return None
 
     def _allowances(self, names: Iterable[bytes] | None) -> list[tuple[int, bytes, Account, Allowance]]:
-        """Return those of a debit account's debits and a credit account's credits, each with its side and account."""
-        sides = [(side, name, self.accounts[name]) for side, name in enumerate(names or ())]
-        return [(side, name, one, allowance) for side, name, one in sides if (allowance := one.allowances[side])]
+        """Return (side, account id, account, limit) for the debit account's debits and the credit account's credits."""
+        sides = [(side, account_id, self.accounts[account_id]) for side, account_id in enumerate(names or ())]
+        return [
+            (side, account_id, account, velocity_limit)
+            for side, account_id, account in sides
+            if (velocity_limit := account.allowances[side])
+        ]
 
     def _calendar(self) -> tuple[Days, DayEnds | None]:
         return Days() if self.settings is None else self.settings.days, self.day_ends
 
     def _periods(self, account: Account | None = None) -> tuple[int, int]:
-        """Return when the current day and month end: in the account's time zone, or by the business calendar."""
+        """Return the ends of the current day and month, in the account's time zone or else by the business calendar."""
         zone = 0 if account is None else (account.flags & ZONE_FLAGS) >> ZONE_SHIFT
         if 0 < zone <= len(self.zones):
             return calendar_periods_at(self.zones[zone - 1], self.time)
         return periods_at(*self._calendar(), self.time)
 
     def count(self, names: Iterable[bytes] | None, amount: int, undecided: int = 0) -> None:
-        """Count a payment on its accounts, in a new day and month if the last ones are over."""
-        for side, _, account, allowance in self._allowances(names):
-            limits, day, month, waiting = allowance
+        """Count a payment against its accounts' velocity limits, starting a new day or month if the last has ended."""
+        for side, _, account, velocity_limit in self._allowances(names):
+            limits, day, month, undecided_usage = velocity_limit
             if self.time > day.until_ns:
                 day = Period(0, self.time, self._periods(account)[0])
                 if self.time > month.until_ns:
-                    month, waiting = Period(0, self.time, self._periods(account)[1]), 0
-            day, month = (one._replace(spent=(one.spent + amount) % _U128) for one in (day, month))
-            account.allow(side, Allowance(limits, day, month, (waiting + undecided) % _U128))
+                    month, undecided_usage = Period(0, self.time, self._periods(account)[1]), 0
+            day, month = (period._replace(spent=(period.spent + amount) % _U128) for period in (day, month))
+            account.allow(side, Allowance(limits, day, month, (undecided_usage + undecided) % _U128))
 
     def uncount(self, names: Iterable[bytes] | None, payment: Stored, amount: int, decided: int = 0) -> None:
-        """Give some of a payment back to the day and the month that it counts in, if these are still the account's."""
+        """Refund part of a payment to the day and month in which it was counted, if those periods are still current."""
         if payment.event.flags & Flag.LIMIT_EXEMPT:
             return
-        for side, _, account, allowance in self._allowances(names):
-            limits, day, month, waiting = allowance
+        for side, _, account, velocity_limit in self._allowances(names):
+            limits, day, month, undecided_usage = velocity_limit
             time_ns = (self.history[payment.event.followed] if payment.event.kind == Kind.COMMIT else payment).timestamp
             if time_ns >= day.since_ns:
                 day = day._replace(spent=(day.spent - amount) % _U128)
             if time_ns >= month.since_ns:
-                month, waiting = month._replace(spent=(month.spent - amount) % _U128), (waiting - decided) % _U128
-            account.allow(side, Allowance(limits, day, month, waiting))
+                month, undecided_usage = (
+                    month._replace(spent=(month.spent - amount) % _U128),
+                    (undecided_usage - decided) % _U128,
+                )
+            account.allow(side, Allowance(limits, day, month, undecided_usage))
 
     def has_new_day(self, names: Iterable[bytes] | None, time_ns: int) -> bool:
-        """Whether the day that a time counts in is over, for either account."""
-        return any(time_ns < one.day.since_ns or self.time > one.day.until_ns for *_, one in self._allowances(names))
+        """Return whether the velocity limit day that contains `time_ns` has ended for either account."""
+        return any(
+            time_ns < velocity_limit.day.since_ns or self.time > velocity_limit.day.until_ns
+            for *_, velocity_limit in self._allowances(names)
+        )
 
     def _set_zone(self, account: Account, command: Event) -> None:
         """Apply the time zone that a command names, or the default zone with an account's first limit."""
@@ -500,62 +552,70 @@ class Rules:
         if not zone or account.flags & ZONE_FLAGS == zone_flags:
             return
         account.flags = account.flags & ~ZONE_FLAGS | zone_flags
-        for side, allowance in enumerate(account.allowances):
-            if allowance is not None:
+        for side, velocity_limit in enumerate(account.allowances):
+            if velocity_limit is not None:
                 day, month = (
                     period._replace(until_ns=until_ns) if self.time <= period.until_ns else period
-                    for period, until_ns in zip((allowance.day, allowance.month), self._periods(account), strict=True)
+                    for period, until_ns in zip(
+                        (velocity_limit.day, velocity_limit.month), self._periods(account), strict=True
+                    )
                 )
-                account.allow(side, allowance._replace(day=day, month=month))
+                account.allow(side, velocity_limit._replace(day=day, month=month))
 
     def set_limits(self, account: Account, command: Stored) -> None:
-        """Take over the limits that a command names. A side counts from its first one on, whatever becomes of it."""
+        """Apply the velocity limits in an account command. After its first limit, a side's usage is always counted."""
         self._set_zone(account, command.event)
-        named = limits_in(command.event)
-        for side, allowance in enumerate(account.allowances):
-            limits = named[3 * side : 3 * side + 3]
-            if allowance is None and not _has_limit(limits):
+        command_limits = limits_in(command.event)
+        for side, velocity_limit in enumerate(account.allowances):
+            limits = command_limits[3 * side : 3 * side + 3]
+            if velocity_limit is None and not _has_limit(limits):
                 continue
             if not account.pair:
                 self.pairs = account.pair = self.pairs + 1
             periods = (Period(0, command.timestamp, until_ns) for until_ns in self._periods(account))
-            before = allowance or Allowance((NO_LIMIT,) * 3, next(periods), next(periods))
-            after = tuple(old if new is None else new for old, new in zip(before.limits, limits, strict=True))
-            account.allow(side, before._replace(limits=after))
+            old_limit = velocity_limit or Allowance((NO_LIMIT,) * 3, next(periods), next(periods))
+            new_limits = tuple(old if new is None else new for old, new in zip(old_limit.limits, limits, strict=True))
+            account.allow(side, old_limit._replace(limits=new_limits))
             account.flags |= COUNTED[side]
 
     def allowance_rows(self) -> list[list[int]]:
-        """Return the allowances as a book has them."""
+        """Return the velocity limits encoded as the rows of `LedgerState.velocity_rows`."""
         rows = [[0] * RECORD_WORDS] * (2 * self.pairs)
         for account in self.accounts.values():
-            for side, allowance in enumerate(account.allowances):
-                if allowance is not None:
-                    rows[2 * account.pair - 2 + side] = allowance.words()
+            for side, velocity_limit in enumerate(account.allowances):
+                if velocity_limit is not None:
+                    rows[2 * account.pair - 2 + side] = velocity_limit.words()
         return rows
 
     def follow_calendar(self) -> None:
-        """Let days and months end by a calendar that was just changed. Each month remains the month that it was, and no
-        day outlasts it. A day that was over goes on if it began in what is today now."""
+        """Move the ends of the current velocity limit periods to match a changed business calendar.
+
+        Each month stays the same calendar month, and no day ends after its month. A day that had ended is reopened if
+        it started within the current business day of the new calendar.
+        """
         since_ns, until_ns = day_begins(*self._calendar(), self.time), self._periods()[0]
         for account in self.accounts.values():
-            for side, allowance in enumerate(account.allowances):
-                if allowance is not None and not account.flags & ZONE_FLAGS:
-                    _, day, month, _ = allowance
+            for side, velocity_limit in enumerate(account.allowances):
+                if velocity_limit is not None and not account.flags & ZONE_FLAGS:
+                    _, day, month, _ = velocity_limit
                     month = month._replace(until_ns=month_ends(*self._calendar(), month.until_ns))
                     if day.until_ns >= self.time or day.since_ns >= since_ns:
                         day = day._replace(until_ns=min(until_ns, month.until_ns))
-                    account.allow(side, allowance._replace(day=day, month=month))
+                    account.allow(side, velocity_limit._replace(day=day, month=month))
 
-    # Accounts ---------------------------------------------------------------------------------------------------------
+    # ---- Account commands ----
 
     def _refuse_update(self, event: Event) -> Refusal | None:
-        """An account is not empty for certain if somebody holds money on it, or nothing is under way."""
+        """Validate an UPDATE_ACCOUNT, and mark the refusal as in doubt if undecided amounts could change it.
+
+        ACCOUNT_NOT_EMPTY is certain if the account has a reservation that is not in doubt, or has no undecided amounts.
+        """
         refusal = self._refuse_change(event)
         if refusal not in (Outcome.ACCOUNT_NOT_EMPTY, Outcome.LIMIT_BELOW_USE):
             return refusal
-        account, under_way = self.accounts[event.debit], self.under_way(event.debit)
-        held = (account.debits.reserved, account.credits.reserved) != under_way
-        is_certain = not any(under_way) or (held and refusal == Outcome.ACCOUNT_NOT_EMPTY)
+        account, undecided = self.accounts[event.debit], self.under_way(event.debit)
+        has_decided_reservation = (account.debits.reserved, account.credits.reserved) != undecided
+        is_certain = not any(undecided) or (has_decided_reservation and refusal == Outcome.ACCOUNT_NOT_EMPTY)
         return refusal if is_certain else Doubt(refusal)
 
     def _refuse_change(self, event: Event) -> Outcome | None:
@@ -583,7 +643,7 @@ class Rules:
         return Outcome.ACCOUNT_IS_SPLIT if account.is_head and _has_limit(limits_in(event)) else None
 
     def headroom(self, account: Account) -> int | None:
-        """Return what is available on the limited side; None if there is none."""
+        """Return the amount available on an account's limited side, or None if neither side is limited."""
         if account.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
             return self.available_to_debit(account)
         if account.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
@@ -591,10 +651,10 @@ class Rules:
         return None
 
     def _is_empty(self, account: Account) -> bool:
-        """Whether it may be closed."""
+        """Return whether an account has a zero balance and nothing reserved, so that it can be closed."""
         pool = self._pool(account)
-        balance = sum(one.debits.posted - one.credits.posted for one in pool)
-        return not balance and not any(one.debits.reserved or one.credits.reserved for one in pool)
+        balance = sum(member.debits.posted - member.credits.posted for member in pool)
+        return not balance and not any(member.debits.reserved or member.credits.reserved for member in pool)
 
     def _update_account(self, event: Event) -> None:
         account = self.accounts[event.debit]
@@ -604,7 +664,7 @@ class Rules:
         account.version += 1
 
     def refuse_bucket(self, event: Event) -> Outcome | None:
-        """Judge a BUCKET, which routers send: at home the account must be there, elsewhere its head is made."""
+        """Validate a BUCKET command. The account must exist in its home group, and any other group creates its head."""
         account = self.accounts.get(event.debit)
         if event.ledger not in self.ledgers:
             return Outcome.LEDGER_UNKNOWN
@@ -616,10 +676,17 @@ class Rules:
             return Outcome.DEBIT_ACCOUNT_OF_ANOTHER_LEDGER
         if account.flags & AccountFlag.CLOSED and not account.is_head:
             return Outcome.ACCOUNT_CLOSED
-        return Outcome.ACCOUNT_HAS_LIMITS if any(one and _has_limit(one.limits) for one in account.allowances) else None
+        return (
+            Outcome.ACCOUNT_HAS_LIMITS
+            if any(velocity_limit and _has_limit(velocity_limit.limits) for velocity_limit in account.allowances)
+            else None
+        )
 
     def _make_bucket(self, record: Stored) -> None:
-        """Give the account its share account, and elsewhere than at home its head; or bring its flags up to date."""
+        """Create a bucket's share account, and outside the home group also its head.
+
+        An existing bucket's flags are updated.
+        """
         event = record.event
         account = self.accounts.get(event.debit)
         if account is not None and account.is_head:
@@ -628,10 +695,10 @@ class Rules:
         if account is None:
             account = Account(event.ledger, event.code, event.flags, 0, record, event.timeout_or_version)
             self.accounts[event.debit] = account
-        name = share_id(self.group, len(self.accounts))
+        account_id = share_id(self.group, len(self.accounts))
         flags = account.flags & LIMIT_FLAGS | AccountFlag.SHARE
-        self.accounts[name] = Account(account.ledger, account.code, flags, 0, record, partner=event.debit)
-        account.flags, account.partner = account.flags & ~(sum(COUNTED) | ZONE_FLAGS) | AccountFlag.BUCKET, name
+        self.accounts[account_id] = Account(account.ledger, account.code, flags, 0, record, partner=event.debit)
+        account.flags, account.partner = account.flags & ~(sum(COUNTED) | ZONE_FLAGS) | AccountFlag.BUCKET, account_id
         account.allowances, account.pair = (None, None), 0
 
 
@@ -640,5 +707,5 @@ def _has_limit(limits: Iterable[int | None]) -> bool:
 
 
 def _short_if(account: Account, reason: Outcome) -> Outcome | Short:
-    """Refuse, unless other groups may have what this account lacks here."""
+    """Return the refusal reason, or an `Underfunded` if the account is a bucket whose siblings may cover the amount."""
     return Short(reason) if account.is_head else reason

@@ -1,4 +1,4 @@
-"""What the plain model remembers: records in Python values, accounts, and stored records with their outcomes."""
+"""The data classes of the reference model: accounts, and stored records with their outcomes."""
 
 from dataclasses import dataclass, field
 from dataclasses import replace as replace_fields
@@ -15,39 +15,38 @@ NS_PER_S: Final = 1_000_000_000
 
 @dataclass
 class Side:
-    """One side of an account."""
+    """The posted and reserved totals of an account's debit or credit side."""
 
     posted: int = 0
     reserved: int = 0
 
     @property
     def used(self) -> int:
-        """What counts against a limit."""
+        """The posted plus the reserved amount, which is the total that a balance limit applies to."""
         return self.posted + self.reserved
 
 
 @dataclass
 class Chain:
-    """What was stored together: the legs of a chain, or one record alone."""
+    """The records that were stored together: the legs of a chain, or one single record."""
 
     legs: list["Stored"] = field(default_factory=list)
     burned: bool = False
-    """It met a known id: only its new legs are here, each CHAIN_FAILED."""
+    """Whether the chain reused a known id. If so, only its new legs are stored, each as CHAIN_FAILED."""
 
 
 class Place(NamedTuple):
-    """Where a leg of a cross-group transaction runs."""
+    """The transaction, groups and local accounts of one cross-group leg."""
 
     chain_id: bytes
     side: plan.Side
     decider: int
     accounts: tuple[bytes, bytes] | None
-    """Debit and credit account as this group books them, the far side being the transit account; None if it runs
-    neither side."""
+    """The debit and credit account, with the transit account for a remote side. None if both sides are remote."""
 
 
 class Held(NamedTuple):
-    """Since when a leg of a cross-group transaction is a hold here."""
+    """The position, time, deadline and amount with which a cross-group leg became a reservation in this group."""
 
     position: int
     timestamp: int
@@ -57,7 +56,7 @@ class Held(NamedTuple):
 
 @dataclass(eq=False)
 class Stored:
-    """A record with its final outcome."""
+    """A transfer or account command in the model's history, with its permanent outcome."""
 
     event: Event
     outcome: Outcome
@@ -65,50 +64,50 @@ class Stored:
     timestamp: int
     chain: Chain
     moved: int
-    """If it took effect, the amount that moved; else the amount asked for."""
+    """The amount that moved, or the requested amount if the transfer was refused."""
     reversed: int = 0
     remaining: int = 0
     ended: Outcome | None = None
-    """Of a RESERVE that is no longer open: what its followers are told."""
+    """For a RESERVE that has ended, the outcome with which later commits and releases are refused."""
     place: Place | None = None
-    """Of a leg of a cross-group transaction. Its `Hold` may be done and still have something remaining."""
+    """Set only for a cross-group leg. Such a reservation can have ended and still have a remaining amount."""
     held: Held | None = None
 
     @property
     def accounts(self) -> tuple[bytes, bytes] | None:
-        """The accounts that it is booked on here."""
+        """The debit and credit account on which this group books the record, or None if both are remote."""
         return (self.event.debit, self.event.credit) if self.place is None else self.place.accounts
 
     @property
     def deadline(self) -> int | None:
-        """When a RESERVE expires; it is expired at, and past, this time."""
+        """The time at which a RESERVE expires, or None if it never does. It is already expired at exactly this time."""
         if self.held is not None:
             return self.held.deadline
         return self.timestamp + self.event.timeout_s * NS_PER_S if self.event.timeout_s else None
 
     @property
     def is_open(self) -> bool:
-        """Whether this is a RESERVE that still holds, or may hold, something."""
+        """Whether this record is a reservation that still reserves an amount."""
         if self.place is not None:
             return self.held is not None and self.remaining > 0
         return self.event.kind == Kind.RESERVE and took_effect(self.outcome) and self.ended is None
 
     def copy(self) -> "Stored":
-        """Return a copy of the same chain."""
+        """Return a shallow copy, which belongs to the same chain."""
         return replace_fields(self)
 
     def undo(self, outcome: Outcome) -> None:
-        """Turn a leg that took effect into a refusal."""
+        """Turn a leg that took effect into a refusal with the given outcome."""
         self.outcome, self.moved, self.reversed, self.remaining, self.ended = outcome, self.event.amount, 0, 0, None
 
     def row(self, leg: int) -> Event:
-        """Return the journal row."""
+        """Build the journal row of this record as leg number `leg` of its chain."""
         return self.event._replace(amount=self.moved, timestamp=self.timestamp, outcome=self.outcome, leg=leg)
 
 
 @dataclass
 class Account:
-    """An account and its balances."""
+    """An account of the reference model, with its balances and limits."""
 
     ledger: int
     code: int
@@ -119,47 +118,52 @@ class Account:
     debits: Side = field(default_factory=Side)
     credits: Side = field(default_factory=Side)
     partner: bytes = b""
-    """Of a bucket's head and share account: the other's id."""
+    """For a bucket's head or share account, the id of the other one."""
     given_back: int = 0
-    """Of a share account: what reservations on its head ever gave back, modulo 2^128."""
+    """For a share account, the total that reservations on its head have returned, modulo 2^128."""
     allowances: tuple[Allowance | None, ...] = (None, None)
-    """Of its debits and its credits."""
+    """The velocity limits of the debit side and the credit side."""
     pair: int = 0
-    """Which of the accounts that ever had allowances it is, from 1."""
+    """The number, from 1, of the account's pair of velocity limit rows, or 0 if it has none."""
 
     def copy(self) -> "Account":
-        """Return a copy with balances of its own."""
+        """Return a copy whose balances can change independently."""
         return replace_fields(self, debits=replace_fields(self.debits), credits=replace_fields(self.credits))
 
     @property
     def counters(self) -> tuple[int, int, int, int]:
-        """Posted debits and credits, reserved debits and credits, as a book keeps them: those of transit accounts,
-        which are exact here, turn over there."""
+        """The posted debits, posted credits, reserved debits and reserved credits, modulo 2^128 as in the kernel."""
         debits, credits_ = self.debits, self.credits
         return debits.posted % TURN, credits_.posted % TURN, debits.reserved % TURN, credits_.reserved % TURN
 
     def allow(self, side: int, allowance: Allowance) -> None:
-        """Replace the allowance of its debits (0) or credits (1)."""
+        """Replace the velocity limit of the debit side (0) or the credit side (1)."""
         self.allowances = (allowance, self.allowances[1]) if side == 0 else (self.allowances[0], allowance)
 
     def ease(self) -> None:
-        """Take what a share account got and gave alike off both counters before they fill: only the balance counts."""
+        """Net a share account's posted debits and credits if both are near overflow. The balance does not change."""
         common = min(self.debits.posted, self.credits.posted)
         if self.flags & AccountFlag.SHARE and common >= EASED_FROM:
             self.debits.posted -= common
             self.credits.posted -= common
 
     def available_to_debit(self) -> int:
-        """Signed; the overdraft limit counts where debits are limited."""
+        """Return the amount that can be debited, including any overdraft limit on debits.
+
+        It is negative if overdrawn.
+        """
         limited = self.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
         return self.credits.posted + (self.overdraft if limited else 0) - self.debits.used
 
     def available_to_credit(self) -> int:
-        """Signed; the mirror image."""
+        """Return the amount that can be credited, including any overdraft limit on credits.
+
+        It is negative if overdrawn.
+        """
         limited = self.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
         return self.debits.posted + (self.overdraft if limited else 0) - self.credits.used
 
     @property
     def is_head(self) -> bool:
-        """Whether callers' entries on a split account are booked here."""
+        """Whether this account is the head of a bucket, on which callers' transfers to a split account are booked."""
         return bool(self.flags & AccountFlag.BUCKET)
