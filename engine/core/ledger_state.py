@@ -260,8 +260,8 @@ class Book:
         """Create the empty state of `group`, with the given row capacities. It has no ledgers until settings are
         applied.
 
-        `becomes` is set while a new group copies its source group's journal. It lists the groups whose identity this
-        state takes at successive cutovers (`engine.core.reshard_history`).
+        `future_groups` is set while a new group copies its source group's journal. It lists the groups whose identity
+        this state takes at successive cutovers (`engine.core.reshard_history`).
         """
         self.group, self.becomes, self._logged_by = group, becomes, group
         # Set after a cutover, to map old journal rows to the groups that own their accounts now.
@@ -629,10 +629,7 @@ class Book:
         return log_group if reshard_view is None else reshard_view.group_at(position)
 
     def become(self, group: int, becomes: tuple[int, ...]) -> None:
-        """Assign this state to another group.
-
-        `becomes` lists the groups that it will be assigned to at later cutovers.
-        """
+        """Assign this state to another group. `future_groups` lists its groups after later cutovers."""
         self.group, self.becomes = group, becomes
         self.tables.counters[GROUP] = group
         if self.settings is None:

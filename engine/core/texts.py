@@ -85,7 +85,9 @@ def decode_texts(payload: bytes) -> list[tuple[bytes, bytes]]:
         offset += _HEAD.size
         value = payload[offset : offset + size]
         if len(value) < size or not value or value[0] not in Sort._value2member_map_:
-            raise TextsDamaged("a log record contains a type of text that this engine does not know: upgrade it")
+            raise TextsDamaged(
+                "the texts of a log record are truncated, or of a type that this engine does not know: upgrade it"
+            )
         texts.append((key, value))
         offset += size
     return texts

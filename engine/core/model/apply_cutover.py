@@ -21,10 +21,7 @@ class CutModel(StepModel):
     """The complete reference model of one group, which also applies resharding cutovers."""
 
     def __init__(self, group: int, *, becomes: tuple[int, ...] = (), **bounds: int) -> None:
-        """Create an empty group.
-
-        `becomes` lists the groups whose identity it takes at later cutovers, as in `LedgerState`.
-        """
+        """Create an empty group. `future_groups` lists the groups that it becomes at later cutovers."""
         super().__init__(group, **bounds)
         self.becomes, self._local = becomes, group
 

@@ -110,7 +110,7 @@ def test_a_cluster_keeps_the_hash_that_it_was_made_with() -> None:
     newer = msgspec.structs.replace(TWO_GROUPS, placement_hash=NEWEST_HASH)
     assert check_change(TWO_GROUPS, TWO_GROUPS) is None
     for before, after in ((TWO_GROUPS, newer), (newer, TWO_GROUPS)):
-        assert check_change(before, after) == "the hash that places accounts is for ever"
+        assert check_change(before, after) == "the hash that places accounts cannot be changed"
 
 
 def test_settings_of_the_first_hash_are_logged_as_the_first_engines_logged_them() -> None:

@@ -48,8 +48,8 @@ def test_a_group_takes_over_newer_roles_only() -> None:
 @pytest.mark.parametrize(
     ("roles", "problem"),
     [
-        (Roles(1, Policy.TRIAL), "nobody could grant a role any more"),
-        (with_roles(1, Grant("bob", Role.ADMIN, 1)), "somebody administers one ledger only"),
+        (Roles(1, Policy.TRIAL), "no caller would have the admin role, so roles could no longer be granted"),
+        (with_roles(1, Grant("bob", Role.ADMIN, 1)), "the admin role cannot be limited to one ledger"),
         (with_roles(1, *(Grant(f"{one}", Role.READ) for one in range(GRANTS_MAX))), "more than 1000 roles"),
     ],
     ids=["no administrator", "an administrator of one ledger", "too many"],
