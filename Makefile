@@ -5,8 +5,8 @@ SHELL := /bin/sh
 VENV := .venv
 BIN := $(VENV)/bin
 BUILD := .build
-OPTIONAL := beancount relay console pdf peers tracing
-PACKAGES := engine router cli apps chaos bench client/postingengine client/postingengine_pytest.py
+OPTIONAL := beancount relay console pdf peers tracing site
+PACKAGES := engine router cli apps chaos bench docs/generator client/postingengine client/postingengine_pytest.py
 
 # The first interpreter of a supported version that has pip; Debian's has no ensurepip, and need not. The distribution's
 # own is asked first: it is built with profile-guided optimization, which one's own builds seldom are.
@@ -40,7 +40,7 @@ ALONE = lock=$${TMPDIR:-/tmp}/posting-engine-bench.lock; flock --nonblock $$lock
 MAKEFLAGS += --jobs=2
 
 .DELETE_ON_ERROR:
-.PHONY: help setup setup-runtime debian requirements proto baseline check format test test-quick test-failed test-long demo image up \
+.PHONY: help setup setup-runtime debian requirements proto reference docs baseline check format test test-quick test-failed test-long demo image up \
 	bench-smoke bench-secure bench-contention bench-peers chaos chaos-controls crashpoints simulate clean $(OPTIONAL)
 
 help: ## list the targets
@@ -98,6 +98,12 @@ requirements: $(BUILD)/dev.stamp ## pin requirements/*.in with hashes, for every
 
 proto: $(BUILD)/dev.stamp ## generate the Python code of the contract
 	$(BIN)/python proto/contract.py generate
+
+reference: setup ## generate docs/reference from the code
+	$(BIN)/python -m docs.generator
+
+docs: $(BUILD)/site.stamp ## build the manual as a site in .build/site; fails on a broken link
+	$(BIN)/mkdocs build
 
 baseline: $(BUILD)/dev.stamp ## accept today's contract as the one that later changes must not break
 	$(BIN)/python proto/contract.py baseline

@@ -99,6 +99,8 @@ async def test_each_metric_that_a_rule_or_a_panel_names_is_told_by_a_live_cluste
     asked = {
         name for expression in (*alerts().values(), *dict(panels()).values()) for name in NAMES.findall(expression)
     }
+    reference = (ROOT / "docs" / "reference" / "metrics.md").read_text()
+    assert not [name for name in names if name.startswith("posting_engine_") and f"`{name}`" not in reference]
     assert len(asked) > 20
     assert not [name for name in asked if name not in names and OF_HISTOGRAMS.sub("", name) not in names]
 

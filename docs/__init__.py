@@ -1,0 +1,1 @@
+"""The manual. This file makes its reference generator importable."""

@@ -1,0 +1,1 @@
+"""Generates the pages of docs/reference from the code that they describe. Run it with `make reference`."""

@@ -1,0 +1,31 @@
+"""Generates the reference of commands and flags from the help that Click prints."""
+
+from collections.abc import Iterator
+from typing import Final
+
+import click
+
+from cli.main import posting_engine
+from docs.generator.markdown import format_code
+
+HELP_COLUMNS: Final = 100
+
+
+def render() -> Iterator[str]:
+    """Yield the Markdown blocks of the page."""
+    yield "# Commands and flags"
+    yield "This page shows the `--help` text of every command. [Outcomes](outcomes.md#exit-codes) lists the exit codes."
+    yield from _render_command(posting_engine, "posting-engine", None)
+
+
+def _render_command(command: click.Command, name: str, parent: click.Context | None) -> Iterator[str]:
+    context = click.Context(command, parent, name, terminal_width=HELP_COLUMNS, **command.context_settings)
+    if parent is not None:
+        path = context.command_path.split()[1:]
+        yield f"{'#' * min(1 + len(path), 3)} {' '.join(path)}"
+    yield format_code(command.get_help(context))
+    if isinstance(command, click.Group):
+        for child_name in command.list_commands(context):
+            child = command.get_command(context, child_name)
+            if child is not None and not child.hidden:
+                yield from _render_command(child, child_name, context)

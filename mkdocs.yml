@@ -1,0 +1,87 @@
+# The manual as a searchable site. `make docs` builds it into .build/site.
+site_name: Posting engine
+site_dir: .build/site
+strict: true
+use_directory_urls: false
+exclude_docs: "*.py*"
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight, toc.follow]
+
+plugins: [search, offline]
+
+markdown_extensions:
+  - tables
+  - toc: {permalink: true, toc_depth: 3}
+  - pymdownx.highlight
+  - pymdownx.tasklist
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+nav:
+  - Start: [index.md, tutorial.md, clients.md, glossary.md]
+  - Concepts:
+      - concepts/accounts.md
+      - concepts/transfers.md
+      - concepts/idempotency.md
+      - concepts/time.md
+      - concepts/limits.md
+      - concepts/groups.md
+      - concepts/split-accounts.md
+      - concepts/events.md
+  - Recipes:
+      - recipes/wallet.md
+      - recipes/card.md
+      - recipes/refund.md
+      - recipes/marketplace.md
+      - recipes/exchange.md
+      - recipes/opening-balances.md
+      - recipes/events-to-database.md
+      - recipes/month-end.md
+  - Operating:
+      - operating/sizing.md
+      - performance.md
+      - operating/retention.md
+      - operating/deploy.md
+      - security.md
+      - operating/checklist.md
+      - operating/chaos.md
+      - operating/monitor.md
+      - operating/upgrade.md
+      - operating/scaling.md
+      - operating/faults.md
+      - operating/recover.md
+      - operating/overrides.md
+      - operating/day.md
+      - operating/matching.md
+      - operating/jobs.md
+  - Reference:
+      - reference/commands.md
+      - reference/configuration.md
+      - reference/grpc.md
+      - reference/outcomes.md
+      - reference/python.md
+      - reference/ids.md
+      - reference/metrics.md
+      - reference/alerts.md
+  - Internals:
+      - internals/storage.md
+      - internals/id-index.md
+      - internals/formats.md
+      - internals/raft.md
+      - internals/cross-group.md
+      - internals/split-accounts.md
+      - internals/resharding.md
+      - internals/matching.md
+      - internals/testing.md

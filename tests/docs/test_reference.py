@@ -1,0 +1,33 @@
+"""The reference pages agree with the code that they describe."""
+
+import re
+import unicodedata
+
+import pytest
+
+from docs.generator.pages import FOLDER, GENERATORS, render_page
+from postingengine import id_of_name
+
+
+@pytest.mark.parametrize("name", GENERATORS)
+def test_a_generated_page_is_current(name):
+    is_current = (FOLDER / name).read_text() == render_page(name)
+    assert is_current, f"docs/reference/{name} is out of date: run `make reference`"
+
+
+def test_every_configuration_key_is_explained():
+    rows = [line for line in (FOLDER / "configuration.md").read_text().splitlines() if line.startswith("| `")]
+    assert len(rows) > 50
+    assert not [row for row in rows if row.endswith("|  |")]
+
+
+def test_the_specified_name_hash_matches_the_client():
+    page = (FOLDER / "ids.md").read_text()
+    (program,) = re.findall(r"```python\n(.+?)```", page, re.DOTALL)
+    namespace = {}
+    exec(program, namespace)
+    vectors = re.findall(r"^\| `(.+)` \| `([\da-f-]{36})` \|$", page, re.MULTILINE)
+    assert len(vectors) == 3
+    for name, expected in vectors:
+        for spelling in (name, unicodedata.normalize("NFD", name)):
+            assert str(namespace["compute_id"](spelling)) == str(id_of_name(spelling)) == expected
