@@ -137,7 +137,7 @@ def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool)
     a second, or with --since the newer ones. Ends with CHECK_FAILED if anything differs, and with REFUSED if some
     accounts are posted to whenever they are looked at.
     """
-    module = _module("comparing")
+    module = _module("postgres_check")
     try:
         with client_of(server) as client:
             found = module.compare(client, url, schema, server.deadline_s, since_ns)
