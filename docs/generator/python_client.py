@@ -28,8 +28,8 @@ def render() -> Iterator[str]:
     """Yield the Markdown blocks of the page."""
     yield "# Python client"
     yield (
-        "Import these names from `postingengine`. `Client` blocks and is thread-safe. `AsyncClient` has the same methods "
-        "as coroutines and asynchronous iterators. [Clients](../clients.md) is the guide."
+        "Import these names from `postingengine`. `Client` blocks and is thread-safe. `AsyncClient` has the same "
+        "methods as coroutines and asynchronous iterators. [Clients](../clients.md) is the guide."
     )
     exported = {name: getattr(postingengine, name) for name in sorted(postingengine.__all__)}
     classes = {name: value for name, value in exported.items() if inspect.isclass(value)}
@@ -96,8 +96,6 @@ def _format_signature(name: str, function: Callable[..., Any]) -> str:
             text = re.sub(r"<(\w+\.\w+): \d+>", r"\1", text).replace(repr(bytes(16)), "bytes(16)")
             parameters.append(re.sub(r"<.*>", "...", text))
     line = f"{name}({', '.join(parameters)})"
-    return (
-        line
-        if len(line) <= SIGNATURE_COLUMNS
-        else "\n    ".join([f"{name}(", *(f"{text}," for text in parameters)]) + "\n)"
-    )
+    if len(line) <= SIGNATURE_COLUMNS:
+        return line
+    return "".join([f"{name}(\n", *(f"    {text},\n" for text in parameters), ")"])
