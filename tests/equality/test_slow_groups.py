@@ -13,14 +13,11 @@ import pytest
 
 from engine.core.log_record import FORMAT_VERSION, version_of
 from engine.replication.interface import NEVER_HEARD_S, ReplicaStatus, Role
-from engine.rpc.faults import CallFailed, Logged, Reason, fault_of, fault_of_error, unavailable
-from postingengine.v1.account_pb2 import AccountUpdate
+from engine.rpc.faults import CallFailed, Logged, Reason, fault_of_error, unavailable
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest, SplitAccountResponse
 from postingengine.v1.posting_service_pb2 import (
     PostTransfersRequest,
     PostTransfersResponse,
-    UpdateAccountsRequest,
-    UpdateAccountsResponse,
 )
 from router.split.rebalancing import Rebalancing
 from router.split.splitting import Splitting
@@ -383,14 +380,11 @@ def test_a_split_that_is_half_done_does_not_say_that_nothing_was_logged() -> Non
     assert fault_of_error(raised.value).logged is Logged.UNKNOWN
 
 
-def test_closing_a_split_account_that_force_took_beyond_its_limit_is_not_worth_another_try() -> None:
+def test_closing_a_split_account_that_force_overdrew_is_refused_like_an_unsplit_one() -> None:
     before = "account b\naccount hot limit=debits\nsplit hot\npost hot b 50 id=f flags=FORCE"
-    with cluster(1, LAYOUT) as one:
-        one.loop.run_until_complete(Player(one).play(read_lines(f"{before}\nupdate hot version=1 id=u frozen")))
-        closing = AccountUpdate(id=id_of("v"), account=id_of("hot"), expected_version=2, frozen=True, closed=True)
-        asking = Caller(one).ask(UpdateAccountsRequest(updates=[closing]), UpdateAccountsResponse)
-        fault = fault_of(one.loop.run_until_complete(asking).results[0].fault)
-    assert (fault.retry_after_ms, "bring it to zero" in fault.message) == (None, True)
+    played(
+        f"{before}\nupdate hot version=1 id=u frozen", "update hot version=2 id=v frozen closed => ACCOUNT_NOT_EMPTY"
+    )
 
 
 def test_a_refused_closing_of_a_split_account_keeps_its_outcome_once_that_is_thawed() -> None:

@@ -39,7 +39,9 @@ def engine(posting_engine: Engine) -> Iterator[Engine]:
         ("post", ALICE, SHOP, "2.00", "--reserve", "--reference", "text:2024", "--description", "deposit"),
         ("post", ALICE, SHOP, "3.00", "--reference", "2024"),
     ):
-        done = run(posting_engine, *arguments)
+        # A worker can set this fixture up twice on one engine, so each post has a fixed id.
+        fixed_id = ("--id", f"name:{ALICE}/{arguments[3]}") if arguments[0] == "post" else ()
+        done = run(posting_engine, *arguments, *fixed_id)
         assert done.exit_code == 0, done.output
     yield posting_engine
 

@@ -18,7 +18,7 @@ from engine.core.outcomes import Outcome
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, deadline_passed, fault_of, stale_placement, status_of
 from engine.rpc.group_client import Answer
 from engine.rpc.server import deadline_s
-from postingengine import AsyncClient, Consistency, Kind, Unavailable
+from postingengine import AsyncClient, Consistency, DeadlineExceeded, Kind, Unavailable
 from postingengine.v1 import posting_service_pb2 as messages
 from postingengine.v1.account_pb2 import Account, AccountResult
 from postingengine.v1.finding_pb2 import ListTransfersRequest
@@ -33,6 +33,9 @@ from tests.support.unresponsive_group import CALLER, INVOICE, Waiting, silent, w
 
 RESERVE = TransferKind.TRANSFER_KIND_RESERVE
 PATIENT: Any = Waiting(3600.0)
+
+GAVE_UP = (Unavailable, DeadlineExceeded)
+"""The client retries until its deadline. If that ends the last attempt, the fault quotes the attempt before it."""
 
 
 class OneGroup:
@@ -212,10 +215,10 @@ async def test_what_a_silent_group_may_have_told_otherwise_is_told_by_nobody_els
         async with AsyncClient(cluster.node.address, timeout_s=2) as client:
             assert [one and one.outcome for one in await client.transfers([paid.id])] == [Outcome.POSTED]
             for one in (held, refused):
-                with pytest.raises(Unavailable, match="group 1, which knows the transfer's outcome, does not answer"):
+                with pytest.raises(GAVE_UP, match="group 1, which knows the transfer's outcome, does not answer"):
                     await client.transfers([one.id])
             for asked in ({"open_holds": True}, {"kinds": [Kind.RESERVE]}, {"refusals": True}):
-                with pytest.raises(Unavailable, match="group 1"):
+                with pytest.raises(GAVE_UP, match="group 1"):
                     _ = [one async for one in client.find_transfers(account=payer, **asked)]
             stale = await client.transfers([held.id, refused.id], consistency=Consistency.STALE)
             assert [one and one.outcome for one in stale] == [Outcome.POSTED, Outcome.UNSPECIFIED]

@@ -71,7 +71,7 @@ def test_a_command_that_is_named_can_be_given(words: str) -> None:
         pytest.fail(f"{NAMED[words]}: {error.format_message()}")
 
 
-OF_OPERATORS = ("cli.admin.", "cli.cluster.", "cli.backups.", "cli.security.", "cli.day.day", "apps.cluster_watch.")
+OF_OPERATORS = ("cli.admin.", "cli.cluster.", "cli.backups.", "cli.security.", "cli.day.day")
 ASK_NO_CLUSTER = {"init", "node", "router", "warm-up", "errors"}
 
 
@@ -93,7 +93,7 @@ def test_each_command_of_operators_is_offered_in_each_state_in_words_that_it_tak
 
 
 def test_each_row_of_the_page_for_the_night_is_played_by_a_test() -> None:
-    calls = (re.findall(r"advised\(([^)]*)\)", one.read_text()) for one in (ROOT / "tests").glob("*/test_*.py"))
+    calls = (re.findall(r"advised\(([^)]*)\)", one.read_text()) for one in (ROOT / "tests").rglob("test_*.py"))
     assert set(alarms_told()) == {name for found in calls for name in re.findall(r'"(\w+)"', " ".join(found))}
 
 

@@ -18,7 +18,7 @@ from postingengine.v1 import posting_service_pb2
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY, numbered_request, packed_request
 from tests.support.client_fakes import FakePosting, ServingStreams, serving
 from tests.support.fake_time import let_pass, standing_still
-from tests.unit.conftest import ATTEMPT_S_MAX
+from tests.support.fixtures import ATTEMPT_S_MAX
 
 pytestmark = pytest.mark.usefixtures("patient_client")
 A, B = bytes([1]) * 16, bytes([2]) * 16
