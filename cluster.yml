@@ -1,22 +1,27 @@
-# A whole cluster in one file. `posting-engine up` starts all of it on this machine.
-# Initial settings (cluster_id, hash_seed, ledgers, slots) go into the log when a group first starts, and only the log
-# counts from then on: a file that differs is reported, never obeyed.
+# This file describes a whole cluster. `posting-engine up` starts all of its processes on this machine.
+# The initial settings (cluster_id, hash_seed, ledgers and the slots) are written to each group's log at its first start.
+# If you change them here later, the engine reports the difference and keeps using the logged values.
 
-# 32 hexadecimal digits of your own choice; data folders and peers of another cluster are refused.
+# Choose 32 lower-case hexadecimal digits. Processes reject data folders and peers that have another cluster id.
 cluster_id: 6f1d3c0a5b7e4e0c9a2f8d4b1c6e7f90
 
-# Any number below 2^64: seeds the placement of accounts and every table of ids, so that ids cannot be crafted to collide.
+# Choose a random number below 2^64. It seeds account placement and all id tables, so nobody can craft colliding ids.
 hash_seed: 11400714819323198485
 
-# Currencies and assets. scale: decimal places of one whole unit (amounts are whole numbers of minor units).
+# Currencies and assets. Amounts are integers in minor units, and the scale is the number of decimal places.
 ledgers:
   - {ledger: 1, code: EUR, scale: 2}
   - {ledger: 2, code: USD, scale: 2}
 
-# Shard groups, numbered from 0. Accounts are hashed to 4096 slots; without `slots: [[first, last], ...]` the groups get
-# equal shares. Each replica: its name, the address for the group's other replicas, the address of its API, its folder;
-# optional: `link`, on which routers bring it posts, `callers`, on which Python clients do while it leads the only group,
-# and `metrics`, on which it tells Prometheus of itself (a bare port is one of the loopback).
+# The groups, numbered from 0, each store a shard of the accounts. Accounts are hashed to 4096 slots, which the groups
+# share equally unless they list `slots: [[first, last], ...]`. Each replica has these keys:
+#   id        its name within the group
+#   peer      the address for replication within the group
+#   grpc      the address of its API
+#   folder    its data folder, relative to this file
+#   metrics   optional: the address of its Prometheus metrics (a bare port listens on 127.0.0.1)
+#   link      optional: an address on which routers reach it over the cheaper binary transport
+#   callers   optional: an address on which Python clients post directly while it leads the only group
 groups:
   - group: 0
     replicas:
@@ -29,31 +34,31 @@ groups:
       - {id: b, peer: "127.0.0.1:7112", grpc: "127.0.0.1:7212", metrics: 7412, folder: data/group-1/b}
       - {id: c, peer: "127.0.0.1:7113", grpc: "127.0.0.1:7213", metrics: 7413, folder: data/group-1/c}
 
-# Routers serve the API for the whole cluster. They hold no state: run as many as you like. Optional: `link`, a port on
-# which Python clients who reach it post at less cost, and `metrics`.
+# Routers serve the API for the whole cluster. They store nothing, so you can run several. The optional keys are
+# `metrics`, and `link`, an address on which Python clients post over the cheaper binary transport.
 routers:
   - {grpc: "127.0.0.1:7000", metrics: 7400}
 
-# Bounds of each process, all optional; these are the defaults that one may want to change.
+# Limits of each process. All keys are optional. These are the most commonly changed keys, with their defaults.
 limits:
-  admission_queue_bytes_max: 67108864   # bytes of transfers waiting to be logged, then RESOURCE_EXHAUSTED
-  queue_age_ms_max: 2000                # likewise when the oldest one has waited so long
-  log_record_bytes_target: 131072       # many callers' transfers travel in one log record of about this size
-  log_records_in_flight_max: 16
+  admission_queue_bytes_max: 67108864   # posts get RESOURCE_EXHAUSTED if more bytes wait to be logged
+  queue_age_ms_max: 2000                # posts also get it if the oldest queued transfer has waited longer
+  log_record_bytes_target: 131072       # transfers of many callers are packed into log records of this size
+  log_records_in_flight_max: 16         # log records that a leader has proposed and not yet answered
   segment_bytes: 67108864               # size of one file of the replicated log
-  store_map_bytes_max: 68719476736      # address space of the store; not disk
-  store_resident_bytes_max: 268435456   # of the store's file in the process's memory; more is left to the system's cache
-  disk_free_bytes_min: 268435456        # below this much free space writes are refused, reads go on
+  store_map_bytes_max: 68719476736      # maximum size of the store; reserves address space, not disk
+  store_resident_bytes_max: 268435456   # maximum part of the store's file that stays in process memory
+  disk_free_bytes_min: 268435456        # with less free disk space, writes are refused and reads continue
 
-# Accounts that take much of a group's work, as `posting-engine hot` lists them. Optional; these are the defaults.
+# Detection of accounts that cause much of a group's load (see `posting-engine hot`). These values are the defaults.
 hot_accounts:
-  policy: advise             # off: not even measured; advise: say which accounts to split, and why; automatic: split them
-  window_s: 10               # an account is hot if, in a window of so many seconds,
-  share_percent_min: 10      # it takes part in at least this share of its group's transfers
-  transfers_per_s_min: 1000  # and in so many a second,
-  windows_min: 3             # for so many windows on end
-  accounts_max: 16           # no more are advised in one group, nor split by `automatic` in the whole cluster
+  policy: advise             # off (do not measure), advise (recommend splits) or automatic (split hot accounts)
+  window_s: 10               # length of one measurement window in seconds
+  share_percent_min: 10      # a hot account takes part in at least this percentage of its group's transfers
+  transfers_per_s_min: 1000  # a hot account also has at least this many transfers per second
+  windows_min: 3             # consecutive hot windows before a split is recommended
+  accounts_max: 16           # maximum recommendations per group, and maximum automatic splits per cluster
 
-# Without this section no port speaks TLS or asks who calls: keep all of them on a private network then. With it, each
-# process finds its certificate in this folder, where `posting-engine certs` puts it.
+# Without this section, ports use no TLS and do not authenticate callers, so keep them all on a private network.
+# With it, each process loads its certificate from this folder, which `posting-engine certs` fills.
 # security: {folder: certificates}

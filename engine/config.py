@@ -1,8 +1,12 @@
-"""`cluster.yml`: addresses, bounds, security and the *initial* settings of a cluster, in one file.
+"""Reads and validates `cluster.yml`, which holds a cluster's addresses, limits, security and initial settings.
 
-The file names places and gives a new cluster its first settings. Whatever apply depends on lives in the log from then
-on: a file that differs from it is reported (`settings_differences`), never obeyed. Every error is one sentence naming
-the key, with exit code CONFIG_INVALID.
+The docstrings of the section classes are the reference for every key of the file.
+
+The initial settings (`cluster_id`, `hash_seed`, `ledgers` and `slots`) are written to each group's log when the group
+first starts. After that only the log counts, because all replicas must apply records with the same settings. If the
+file differs from the log, `settings_differences` reports the difference and the engine ignores the file's value.
+
+An invalid file stops the process with exit code CONFIG_INVALID and a message that names the key.
 """
 
 import re
@@ -27,47 +31,54 @@ from engine.core.roles import Policy
 from engine.core.settings import NEWEST_HASH, Ledger, Settings, SlotRange, group_of_slots
 from engine.exit_codes import EngineStopped, ExitCode
 
-# What a YAML file says otherwise than its reader sees: YAML takes the last of two equal keys, and 036 for thirty.
+# Checks for YAML that parses differently from how it reads. YAML silently keeps the last of two equal keys, and it
+# reads 036 as thirty.
 
 _OTHER_BASE: Final = re.compile(r"[-+]?0[0-9_]+|.*:.*")
-"""Octal, and numbers with colons, which count sixties."""
+"""Matches integers that YAML does not read as decimal: octal (036) and base 60 (1:30)."""
 
 
 DEPTH_MAX: Final = 32
-"""Of lists and sections within each other: readers call themselves for each, and end the process at some thousands."""
+"""Maximum nesting depth of lists and mappings. YAML parsers recurse, and crash the process at a few thousand levels."""
 VALUES_MAX: Final = 1 << 21
-"""With all that aliases stand for: `<<` copies it, and forty lines of that never end."""
+"""Maximum number of values after aliases are expanded.
+
+Each `<<` merge copies its alias, so forty lines can otherwise expand without a practical end.
+"""
 
 
 def misreadings(data: bytes) -> Iterator[str]:
-    """Yield one sentence for each; raises ValueError for what is no YAML, or nested too deep."""
+    """Yield a message for each duplicate key and each non-decimal integer in a YAML document.
+
+    Raises ValueError if the data is not YAML, is nested too deeply or expands to too many values.
+    """
     loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
     try:
         _require_flat(yaml.parse(data, loader))
-        top = yaml.compose(data, loader)
+        root = yaml.compose(data, loader)
     except yaml.YAMLError as error:
         raise ValueError(str(error)) from error
-    yield from _within(top, set())
+    yield from _within(root, set())
 
 
 def _require_flat(events: Iterable[Any]) -> None:
-    begun, sizes, values = list[tuple[str, int]](), dict[str, int](), 0
-    for one in events:
-        if isinstance(one, yaml.CollectionStartEvent):
-            begun.append((one.anchor or "", values))
-        elif isinstance(one, yaml.CollectionEndEvent):
-            anchor, before = begun.pop()
-            sizes[anchor] = values - before
-        values += sizes.get(one.anchor or "", 1) if isinstance(one, yaml.AliasEvent) else 1
-        line = one.start_mark.line + 1
-        if len(begun) > DEPTH_MAX:
+    open_collections, sizes, value_count = list[tuple[str, int]](), dict[str, int](), 0
+    for event in events:
+        if isinstance(event, yaml.CollectionStartEvent):
+            open_collections.append((event.anchor or "", value_count))
+        elif isinstance(event, yaml.CollectionEndEvent):
+            anchor, count_before = open_collections.pop()
+            sizes[anchor] = value_count - count_before
+        value_count += sizes.get(event.anchor or "", 1) if isinstance(event, yaml.AliasEvent) else 1
+        line = event.start_mark.line + 1
+        if len(open_collections) > DEPTH_MAX:
             raise ValueError(f"line {line}: its lists and sections are nested more than {DEPTH_MAX} deep")
-        if values > VALUES_MAX:
-            raise ValueError(f"line {line}: its aliases stand for more than {VALUES_MAX} values")
+        if value_count > VALUES_MAX:
+            raise ValueError(f"line {line}: YAML aliases expand to more than {VALUES_MAX} values")
 
 
 def _within(node: Any, seen: set[int]) -> Iterator[str]:
-    """Look into a node once, however many aliases it has."""
+    """Yield the YAML pitfalls in `node` and its children. Each node is visited once, even if it has several aliases."""
     if node is None or id(node) in seen:
         return
     seen.add(id(node))
@@ -80,11 +91,11 @@ def _within(node: Any, seen: set[int]) -> Iterator[str]:
             lines[name] = line
             yield from _within(value, seen)
     elif isinstance(node, yaml.SequenceNode):
-        for one in node.value:
-            yield from _within(one, seen)
+        for child in node.value:
+            yield from _within(child, seen)
     elif node.tag.endswith(":int") and _OTHER_BASE.fullmatch(node.value):
-        line, read = node.start_mark.line + 1, yaml.safe_load(node.value)
-        yield f"line {line}: YAML reads {node.value} as the number {read}; write the one you mean in plain digits"
+        line, parsed_value = node.start_mark.line + 1, yaml.safe_load(node.value)
+        yield f"line {line}: YAML reads {node.value} as the number {parsed_value}; write the one you mean in plain digits"
 
 
 CONFIG_BYTES_MAX: Final = 1 << 20
@@ -99,17 +110,26 @@ PORT_MAX: Final = 65535
 _HOST: Final = re.compile(r"[\w.-]+|\[[0-9A-Fa-f:.]+(%[\w.-]+)?\]")
 _VARIABLE: Final = re.compile(r"\$[\w{(]")
 SEGMENT_BYTES_MAX: Final = (1 << 32) - 1
-"""A place in the log is a segment's number and 32 bits: what lies behind would be written over the next segment."""
+"""Upper bound of `segment_bytes`.
+
+A log offset is a segment number plus 32 bits, so a larger segment would overlap the next segment.
+"""
 STORE_MAP_BYTES_MAX: Final = 1 << 45
-"""Store and views map so much each, and a process has 2^47 bytes of addresses."""
+"""Upper bound of `store_map_bytes_max`.
+
+The store and the read models each map this much, and a process has 2^47 bytes of address space.
+"""
 BYTES_MAX: Final = 1 << 62
 COUNT_MAX: Final = (1 << 31) - 1
-"""Of whatever is counted, and of milliseconds: 24 days."""
+"""Upper bound of every limit that is a count or a number of milliseconds (about 24 days)."""
 LOOPBACK: Final = "127.0.0.1"
 
 
 class _Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A mapping of the file: an unknown key is an error, because a misspelt bound would silently not hold."""
+    """Base class of the sections of cluster.yml.
+
+    Unknown keys are rejected, because a misspelled limit would otherwise be ignored silently.
+    """
 
 
 def _bind_to_loopback(section: "ReplicaConfig | RouterConfig") -> None:
@@ -118,139 +138,263 @@ def _bind_to_loopback(section: "ReplicaConfig | RouterConfig") -> None:
 
 
 class ReplicaConfig(_Section, frozen=True):
-    """One replica of a group."""
+    """One entry of a group's `replicas` list: the name, addresses and data folder of a replica."""
 
     id: str
-    """Its name within the group, for ever; one that lost its disk keeps it (`posting-engine replace`)."""
+    """The replica's name, unique within its group: up to 63 letters, digits, `-`, `_` or `.`.
+
+    Never change it. A replica that lost its disk keeps its name (see `posting-engine replace`).
+    """
     peer: str
-    """host:port on which the group's other replicas reach it."""
+    """The host:port on which the other replicas of the group reach this replica for replication."""
     grpc: str
-    """host:port on which it serves the API."""
+    """The host:port on which the replica serves the gRPC API."""
     folder: str
-    """Its data folder; relative to the file's own folder."""
+    """The replica's data folder. A relative path starts at the folder that contains cluster.yml."""
     link: str | None = None
-    """host:port for posts, steps and reads of routers and recovery workers; without it they use `grpc`."""
+    """Optional host:port of the binary transport, on which routers and recovery workers send posts, transaction steps
+    and reads.
+
+    Set it to save CPU time per request. Without it they use the `grpc` address.
+    """
     callers: str | None = None
-    """host:port for small posts of Python clients, while it leads the only group; without it they go by a router."""
+    """Optional host:port on which Python clients send small posts directly to this replica while it leads the cluster's
+    only group.
+
+    Set it to save the hop through a router.
+    """
     metrics: str | int | None = None
-    """host:port of its metrics for Prometheus, or a port of the loopback; without it there are none."""
+    """Optional host:port on which the replica serves Prometheus metrics.
+
+    A bare port number listens on 127.0.0.1. Without this key the replica serves no metrics.
+    """
 
     def __post_init__(self) -> None:
-        """Take a bare port for one of the loopback."""
+        """Expand a bare `metrics` port to a loopback address."""
         _bind_to_loopback(self)
 
 
 class GroupConfig(_Section, frozen=True):
-    """One shard group."""
+    """One entry of the `groups` list: a group of replicas that stores one shard of the accounts."""
 
     group: int
+    """The group's number. Groups are numbered 0, 1, 2 and so on without gaps. Never renumber a group."""
     replicas: tuple[ReplicaConfig, ...]
+    """The group's 1 to 9 replicas. A write needs a majority, so use three replicas to survive one failure, or five to
+    survive two."""
     slots: tuple[tuple[int, int], ...] = ()
-    """Ranges (first, last), both included; when no group names any, all groups get equal shares."""
+    """The placement slots (0 to 4095) that the group owns, as inclusive `[first, last]` ranges.
+
+    If no group lists slots, all groups get equal shares. Set it only to give groups unequal shares. This is an initial
+    setting.
+    """
     splits: int | None = None
-    """Of a group that is added to a running cluster: the one whose accounts it takes a half of."""
+    """The number of the source group from which this group takes half of the slots.
+
+    Set it only on a group that is added to a running cluster, and omit `slots` there.
+    """
 
 
 class RouterConfig(_Section, frozen=True):
-    """One router."""
+    """One entry of the `routers` list: the addresses of a router."""
 
     grpc: str
-    """host:port on which it serves the API."""
+    """The host:port on which the router serves the gRPC API. Clients connect to this address."""
     link: str | None = None
-    """host:port at which it takes the posts of Python clients. They are told the port, and use the host by which they
-    have reached `grpc`; without it, or where they cannot reach it, they use `grpc`, which costs both more."""
+    """Optional host:port of the binary transport, on which Python clients post with less CPU time on both sides.
+
+    Clients learn the port from the router and combine it with the host that they used for `grpc`. They fall back to
+    `grpc` if this key is missing or the port is unreachable.
+    """
     metrics: str | int | None = None
-    """As a replica's."""
+    """Optional host:port on which the router serves Prometheus metrics.
+
+    A bare port number listens on 127.0.0.1. Without this key the router serves no metrics.
+    """
     tokens: str | None = None
-    """host:port on which a secure cluster serves callers who show no certificate, but a token (`router.tokens`)."""
+    """Optional host:port for callers that authenticate with a token instead of a client certificate (see
+    `router.tokens`).
+
+    It requires the `security` section.
+    """
 
     def __post_init__(self) -> None:
-        """Take a bare port for one of the loopback."""
+        """Expand a bare `metrics` port to a loopback address."""
         _bind_to_loopback(self)
 
 
 class LimitsConfig(_Section, frozen=True):
-    """Bounds of one process. Each may differ between processes: apply never depends on them."""
+    """The `limits` section: resource limits and timeouts of each process.
+
+    Processes may use different values, because no limit affects how a log record is applied.
+    """
 
     admission_queue_bytes_max: int = 64 << 20
-    """Bytes of transfers that wait to be logged, live and bulk."""
+    """Maximum bytes of transfers, live and bulk together, that wait in a leader's queue to be logged.
+
+    Further posts get RESOURCE_EXHAUSTED. Raise it to absorb larger bursts, at the cost of memory.
+    """
     step_queue_bytes_max: int = 32 << 20
-    """Bytes of steps of cross-group transactions that wait to be logged; they go before all transfers."""
+    """Maximum bytes of cross-group transaction steps that wait in a leader's queue to be logged.
+
+    Steps are logged before transfers. Raise it if bursts of cross-group transfers are rejected as overloaded.
+    """
     queue_age_ms_max: int = 2000
-    """A queue whose oldest waiting transfer is older admits no more."""
+    """A queue rejects new requests while its oldest entry has waited longer than this many milliseconds.
+
+    Lower it to shed load sooner, or raise it to ride out longer disk stalls.
+    """
     live_batch_transfers_max: int = 256
-    """Batches up to this many transfers are live, and go before bulk."""
+    """A batch with at most this many transfers counts as live traffic, which is logged before bulk traffic.
+
+    Raise it if latency-sensitive callers send larger batches.
+    """
     log_record_bytes_target: int = LOG_RECORD_BYTES_TARGET
+    """Target size in bytes of a log record, into which the leader packs the transfers of many callers. Raise it for
+    bulk throughput, or lower it so that small posts wait less behind bulk traffic."""
     log_records_in_flight_max: int = 16
-    """Log records proposed and not yet answered."""
+    """Maximum number of log records that a leader has proposed and not yet answered.
+
+    Raise it if slow disks or distant replicas limit throughput.
+    """
     apply_group_records_max: int = 256
-    """Log records applied, answered and saved together."""
+    """Maximum number of log records that a replica applies, answers and saves together.
+
+    A lower value shortens each round of the apply thread, at the cost of throughput.
+    """
     stream_batches_in_flight_max: int = 16
-    """Batches of one StreamTransfers call that wait for their answers."""
+    """Maximum number of unanswered batches on one StreamTransfers call.
+
+    At the limit the server stops reading from the stream. Raise it if a single stream cannot keep the cluster busy.
+    """
     calls_max: int = 4096
-    """Calls served at a time by one process."""
+    """Maximum number of calls that one process serves concurrently.
+
+    Further calls get RESOURCE_EXHAUSTED. Raise it if calls are rejected while the process has CPU and memory to spare.
+    """
     caller_calls_max: int = 400
-    """One caller of a secure cluster may have so many calls under way in a process,"""
+    """Maximum number of concurrent calls per caller in one process of a secure cluster.
+
+    Keep it well below `calls_max`, so that one caller cannot crowd out the others.
+    """
     caller_queue_bytes_max: int = 32 << 20
-    """so many bytes of requests,"""
+    """Maximum bytes of unanswered requests per caller in one process of a secure cluster.
+
+    Raise it for callers that send many large batches concurrently.
+    """
     caller_transfers_per_s_max: int = 10_000_000
-    """and post so many transfers a second through it; a read counts as one."""
+    """Maximum transfers per second per caller through one process of a secure cluster.
+
+    A read counts as one transfer. Lower it to rate-limit callers.
+    """
     read_deadline_ms_default: int = 5000
-    """For reads whose caller set no deadline."""
+    """Deadline in milliseconds for reads whose caller set none. Raise it if such callers run long reads."""
     post_deadline_ms_default: int = 30_000
-    """For posts whose caller set no deadline."""
+    """Deadline in milliseconds for posts whose caller set none.
+
+    Lower it if such callers should get an error sooner during an outage.
+    """
     tick_ms: int = 100
-    """How often a leader looks for due reservations."""
+    """Interval in milliseconds at which a leader checks for expired reservations.
+
+    Lower it if an idle group must release expired funds sooner.
+    """
     courier_grace_ms: int = 2000
-    """Cross-group transactions that are open for longer are driven on by leaders: a router that lives is faster, even
-    under load, and then every chain that both drive costs twice."""
+    """Milliseconds for which a cross-group transaction may stay open before a leader's recovery worker takes it over.
+
+    Lower it to free funds sooner after a router crashes. Keep it above the time that a busy router needs, because a
+    transaction that both of them drive costs twice the work.
+    """
     drain_ms_max: int = 10_000
-    """How long SIGTERM waits for what was admitted."""
+    """Maximum milliseconds that a process waits after SIGTERM for admitted requests to finish.
+
+    Keep it below the time after which your service manager kills the process.
+    """
     segment_bytes: int = 64 << 20
-    """Size of one segment of the replicated log."""
+    """Size in bytes of one segment file of the replicated log. It rarely needs changing."""
     log_retained_bytes_min: int = 64 << 20
-    """The log keeps so much below what the store has synced, for replicas that come back soon."""
+    """Bytes of log that a replica keeps although the store has already synced their contents.
+
+    Raise it so that a replica can catch up from the log after a longer restart.
+    """
     log_retained_bytes_max: int = 1 << 30
-    """A replica that lacks more than this gets a snapshot instead of records."""
+    """Maximum bytes of log that are kept for a lagging replica.
+
+    A replica that is further behind gets a snapshot instead. Raise it if snapshots are expensive and disk space is
+    plentiful.
+    """
     store_map_bytes_max: int = 64 << 30
-    """Upper bound of the store's LMDB map (address space, not disk)."""
+    """Maximum size in bytes of the store's LMDB map.
+
+    The map reserves address space, not disk space. Raise it before the store fills the map, or after a node exits with
+    MAP_FULL.
+    """
     store_resident_bytes_max: int = 256 << 20
-    """Of the store's file, so much may count as the process's memory; more is left to the system's cache."""
+    """Maximum bytes of the store's file that stay resident in the process.
+
+    The rest is left to the operating system's page cache. Lower it to reduce the resident memory of a node.
+    """
     disk_free_bytes_min: int = 256 << 20
-    """Below this much free space writes are refused while reads go on."""
+    """A replica refuses writes while its disk has fewer free bytes than this.
+
+    Reads continue. Raise it to leave more room for recovery, or if other programs share the disk.
+    """
     reread_bytes_per_s: int = 1 << 20
-    """So much of its old journal and log a replica reads again, to find damage before it is needed."""
+    """Bytes per second at which a replica rereads its old journal and log to detect disk damage early.
+
+    Raise it to check a large journal sooner, or lower it to spare a slow disk.
+    """
 
 
 class HotAccountsPolicy(Enum):
-    """What to do about accounts that take much of a group's work."""
+    """The values of `hot_accounts.policy`: how to handle accounts that cause much of a group's load."""
 
     OFF = "off"
-    """Do not even measure it."""
+    """Do not measure the load per account."""
     ADVISE = "advise"
-    """Measure it, and say which accounts to split and why."""
+    """Measure the load per account, and recommend accounts to split in `posting-engine hot`."""
     AUTOMATIC = "automatic"
-    """Split them."""
+    """Measure the load per account, and split hot accounts automatically."""
 
 
 class HotAccountsConfig(_Section, frozen=True):
-    """Which accounts count as hot, and what is done about them. Apply never depends on it."""
+    """The `hot_accounts` section: when an account counts as hot, and whether to split it.
+
+    These keys do not affect how a log record is applied.
+    """
 
     policy: HotAccountsPolicy | bool = HotAccountsPolicy.ADVISE
-    """A bare `off` is read as OFF, though YAML takes it for a truth value."""
+    """How to handle hot accounts: `off`, `advise` or `automatic`.
+
+    A split is permanent, so review the advice before you choose `automatic`. An unquoted `off` works, although YAML
+    parses it as false.
+    """
     window_s: int = 10
-    """Hot accounts are measured in windows of this length."""
+    """Length in seconds of one measurement window, at most 3600. Raise it to average out short bursts."""
     share_percent_min: int = 10
-    """A hot account takes part in at least this share of its group's transfers,"""
+    """Minimum percentage of its group's transfers in which an account must take part to count as hot.
+
+    Lower it to find more candidates for splitting.
+    """
     transfers_per_s_min: int = 1000
-    """and in at least so many a second,"""
+    """Minimum transfers per second in which an account must take part to count as hot.
+
+    Lower it if your cluster saturates at a lower rate.
+    """
     windows_min: int = 3
-    """for at least so many windows on end."""
+    """Number of consecutive windows for which an account must be hot before a split is recommended.
+
+    Raise it to ignore short peaks.
+    """
     accounts_max: int = 16
-    """At most so many accounts of a group, the hottest, are to be split; of the cluster, by `automatic`."""
+    """Maximum number of accounts per group that are recommended for splitting, hottest first.
+
+    With `automatic`, it also limits the number of split accounts in the whole cluster. Raise it if more accounts are
+    hot.
+    """
 
     def __post_init__(self) -> None:
-        """Read YAML's false as OFF."""
+        """Convert YAML's false, which is how an unquoted `off` parses, to OFF."""
         if self.policy is True:
             raise ValueError("policy is off, advise or automatic")
         if self.policy is False:
@@ -258,28 +402,47 @@ class HotAccountsConfig(_Section, frozen=True):
 
 
 class PlainText(Enum):
-    """What becomes of plain text in a cluster with certificates: the steps by which a running one is switched over."""
+    """The values of `security.plain`: the stages in which a running cluster moves from plain text to TLS."""
 
     REFUSED = "refused"
+    """Every port accepts only TLS. This is the default and the final stage."""
     ACCEPTED = "accepted"
-    """Every port also takes it; this process speaks TLS to the others, which must all accept it by now."""
+    """Every port accepts both TLS and plain text, and this process connects with TLS. All other processes must already
+    accept TLS.
+    """
     PREFERRED = "preferred"
-    """Every port also takes TLS; this process speaks plain text to the others, some of which may know nothing else."""
+    """Every port accepts both TLS and plain text, and this process connects in plain text, because some other processes
+    may not accept TLS yet.
+    """
 
 
 class SecurityConfig(_Section, frozen=True):
-    """TLS with certificates on both sides, on every port. Without this section no port speaks TLS."""
+    """The `security` section, which turns on mutual TLS for every port. Without this section no port uses TLS."""
 
     folder: str = "certificates"
-    """Where each process finds its certificate, its key and the authority's certificate (`posting-engine certs`);
-    relative to the file's own folder."""
+    """The folder in which each process finds its certificate, its key and the certificate authority's certificate (see
+    `posting-engine certs`).
+
+    A relative path starts at the folder that contains cluster.yml.
+    """
     plain: PlainText = PlainText.REFUSED
-    """PREFERRED on one process after the other, then ACCEPTED, then REFUSED: so no caller misses an answer."""
+    """Whether ports also accept plain text: `refused`, `accepted` or `preferred`.
+
+    Change it only to turn on TLS without downtime: restart the processes one by one with `preferred`, then with
+    `accepted`, then with `refused`.
+    """
     revoked: str | None = None
-    """A file with the certificates that the authority revoked, a CRL; without it `revoked.pem` in `folder`, if any."""
+    """Path of the certificate revocation list (CRL).
+
+    The default is `revoked.pem` in `folder`, if that file exists. Set it if your certificate authority publishes the
+    list elsewhere.
+    """
     token_issuer: str | None = None
-    """The exact `iss` claim that every token must have. Identity providers sign the tokens of all their tenants with
-    the same keys, so a valid signature alone does not show that a token comes from this operator's tenant."""
+    """The exact `iss` claim that every token must have.
+
+    Set it whenever a router has a `tokens` port. Identity providers sign the tokens of all their tenants with the same
+    keys, so a valid signature alone does not show that a token comes from your tenant.
+    """
 
     def __post_init__(self) -> None:
         """Refuse an empty issuer, which is usually a template variable that was never filled in."""
@@ -288,54 +451,90 @@ class SecurityConfig(_Section, frozen=True):
 
 
 class ClusterConfig(_Section, frozen=True):
-    """The whole file, checked."""
+    """The top level of cluster.yml."""
 
     cluster_id: str
-    """32 hexadecimal digits; guards data folders and peers against mixing clusters."""
+    """The cluster's unique id: 32 lower-case hexadecimal digits.
+
+    Processes reject data folders and peers that have another id. This is an initial setting, so never change it.
+    """
     hash_seed: int
-    """u64; seeds placement and every hash table of ids. Initial setting."""
+    """A number from 0 to 2^64-1 that seeds account placement and every hash table of ids.
+
+    Choose it at random, so that nobody can craft colliding ids. This is an initial setting, so never change it.
+    """
     ledgers: tuple[Ledger, ...]
-    """Initial setting."""
+    """The currencies and assets, each with a number (`ledger`), a `code` and its decimal places (`scale`).
+
+    This is an initial setting. Use `posting-engine ledgers add` to add a ledger to a running cluster.
+    """
     groups: tuple[GroupConfig, ...]
+    """The groups over which the accounts are sharded. Add a group when one leader can no longer carry its load."""
     routers: tuple[RouterConfig, ...] = ()
+    """The routers, at most 64, which serve the API for the whole cluster. They store nothing, so add or remove them as
+    load and availability require."""
     limits: LimitsConfig = LimitsConfig()
+    """Resource limits and timeouts of each process. Every key has a default."""
     hot_accounts: HotAccountsConfig = HotAccountsConfig()
+    """When an account counts as hot, and whether it is split automatically. Every key has a default."""
     begun: bool = False
-    """Once all groups serve: one of a single replica does not begin anew with an empty data folder."""
+    """Whether the cluster has been bootstrapped.
+
+    Set it to true after all groups have served for the first time. A single-replica group then refuses to start from
+    scratch with an empty data folder, which usually means that its disk is not mounted.
+    """
     standby: str | None = None
-    """The folder of another cluster's archive, relative to the file's own: this one follows it, until `posting-engine
-    promote` takes this key away."""
+    """The archive folder of a primary cluster.
+
+    If it is set, this cluster is a read-only standby that replays the archive, until `posting-engine promote` removes
+    the key. A relative path starts at the folder that contains cluster.yml.
+    """
     security: SecurityConfig | msgspec.UnsetType = msgspec.UNSET
-    """Not None: an empty `security:` would be read as none at all, and is refused."""
+    """Turns on mutual TLS. Write `security: {}` for the defaults.
+
+    A bare `security:` is rejected, because YAML reads it as null, which would leave the cluster unsecured.
+    """
     tls: object = None
-    """What somebody may take for `security`: refused, as whoever writes it relies on it."""
+    """Not a valid key: use `security`.
+
+    It is declared so that an operator who writes it gets an error that explains how to turn on TLS.
+    """
 
 
 def load_config(path: Path) -> ClusterConfig:
-    """Read and check a file; raises `EngineStopped(CONFIG_INVALID)`. Relative folders become absolute."""
+    """Read and validate a cluster.yml, and make its relative folders absolute.
+
+    Raises `EngineStopped` (CONFIG_INVALID).
+    """
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise _invalid(f"{path} cannot be read ({error.strerror}); name the cluster's file") from error
+        raise _invalid(f"{path} cannot be read ({error.strerror}); check the path of cluster.yml") from error
     if len(data) > CONFIG_BYTES_MAX:
         raise _invalid(f"{path} has {len(data)} bytes, more than {CONFIG_BYTES_MAX}; is it the right file?")
     return parse_config(data, folder=folder_of(path), name=str(path))
 
 
 def folder_of(path: Path) -> Path:
-    """Return the folder to which those in a cluster's file are relative: that of the file itself, behind any link.
+    """Return the folder at which the relative paths in a cluster.yml start: the file's folder, after following
+    symlinks.
 
-    Kubernetes links it from a hidden folder below, whose name changes with each edit: nothing is mounted in there."""
-    named, real = path.parent.resolve(), path.resolve().parent
-    return named if real.parent == named and real.name.startswith("..") else real
+    Kubernetes is the exception. It links the file from a hidden subfolder whose name changes with each edit, and no
+    volume is mounted there, so the folder of the symlink is used.
+    """
+    link_folder, target_folder = path.parent.resolve(), path.resolve().parent
+    return link_folder if target_folder.parent == link_folder and target_folder.name.startswith("..") else target_folder
 
 
 def parse_config(data: bytes, *, folder: Path, name: str = "cluster.yml") -> ClusterConfig:
-    """Check the bytes of a file whose relative data folders are below `folder`; raises `EngineStopped`."""
+    """Parse and validate the bytes of a cluster.yml, resolving relative paths against `folder`.
+
+    Raises `EngineStopped`.
+    """
     try:
-        misread = next(misreadings(data), None)
-        if misread is not None:
-            raise _invalid(f"{name}: {misread}")
+        pitfall = next(misreadings(data), None)
+        if pitfall is not None:
+            raise _invalid(f"{name}: {pitfall}")
         config = msgspec.yaml.decode(data, type=ClusterConfig)
     except (msgspec.MsgspecError, ValueError) as error:
         remedy = "put it in quotes" if "Expected `str`" in str(error) else "correct that key"
@@ -347,7 +546,7 @@ def parse_config(data: bytes, *, folder: Path, name: str = "cluster.yml") -> Clu
 
 
 def initial_settings(config: ClusterConfig) -> Settings:
-    """Return the settings that the genesis record of each group logs."""
+    """Return the settings that each group writes to its log in its genesis record."""
     return Settings(
         cluster_id=config.cluster_id,
         hash_seed=config.hash_seed,
@@ -358,7 +557,7 @@ def initial_settings(config: ClusterConfig) -> Settings:
 
 
 def slot_ranges(groups: tuple[GroupConfig, ...]) -> tuple[SlotRange, ...]:
-    """Return the ranges that the groups name, or equal shares in the order of group numbers."""
+    """Return the slot ranges that the groups list, or equal shares in group order if no group lists any."""
     if any(group.slots for group in groups):
         return tuple(SlotRange(group.group, first, last) for group in groups for first, last in group.slots)
     numbers = sorted(group.group for group in groups if group.splits is None)
@@ -371,8 +570,8 @@ def group_config(config: ClusterConfig, group: int) -> GroupConfig:
     for section in config.groups:
         if section.group == group:
             return section
-    known = ", ".join(str(section.group) for section in config.groups)
-    raise _invalid(f"cluster.yml has no group {group}; its groups are {known}")
+    group_numbers = ", ".join(str(section.group) for section in config.groups)
+    raise _invalid(f"cluster.yml has no group {group}; its groups are {group_numbers}")
 
 
 def replica_config(config: ClusterConfig, group: int, replica: str) -> ReplicaConfig:
@@ -381,12 +580,12 @@ def replica_config(config: ClusterConfig, group: int, replica: str) -> ReplicaCo
     for section in replicas:
         if section.id == replica:
             return section
-    known = ", ".join(section.id for section in replicas)
-    raise _invalid(f"cluster.yml has no replica {replica} in group {group}; its replicas are {known}")
+    replica_ids = ", ".join(section.id for section in replicas)
+    raise _invalid(f"cluster.yml has no replica {replica} in group {group}; its replicas are {replica_ids}")
 
 
 def metrics_address(section: ReplicaConfig | RouterConfig) -> str | None:
-    """Return host:port at which a process serves its metrics; None: nowhere."""
+    """Return the host:port on which a process serves metrics, or None if it serves none."""
     return None if section.metrics is None else str(section.metrics)
 
 
@@ -396,7 +595,7 @@ def split_address(address: str) -> tuple[str, int]:
     if "://" in address:
         raise ValueError(f"{address!r} is not host:port; leave out the scheme")
     if ":" in host and not host.startswith("["):
-        raise ValueError(f"{address!r} is not host:port; an IPv6 host stands in brackets, as in [::1]:7000")
+        raise ValueError(f"{address!r} is not host:port; put an IPv6 host in brackets, as in [::1]:7000")
     if not _HOST.fullmatch(host) or not (port.isascii() and port.isdecimal() and 0 < int(port) <= PORT_MAX):
         raise ValueError(f"{address!r} is not host:port, such as 127.0.0.1:7000")
     return host.removeprefix("[").removesuffix("]"), int(port)
@@ -407,12 +606,12 @@ def _invalid(message: str) -> EngineStopped:
 
 
 def _sentence(error: Exception) -> str:
-    """Turn a decoder's message into the first half of a sentence: one line, no full stop."""
+    """Reduce a decoder's error to one line without a final period, so that advice can be appended."""
     return " ".join(str(error).split()).rstrip(".")
 
 
 def _problems(config: ClusterConfig) -> Iterator[str]:
-    """Yield what the types alone cannot see."""
+    """Yield a message for each validation error that type checking alone cannot detect."""
     if not CLUSTER_ID_PATTERN.fullmatch(config.cluster_id):
         yield "cluster_id must be 32 lower-case hexadecimal digits"
     if not 0 <= config.hash_seed < 1 << 64:
@@ -452,7 +651,9 @@ def _group_problems(groups: tuple[GroupConfig, ...]) -> Iterator[str]:
                 yield f"group {group.group}: replica id {replica.id!r} must be letters, digits, '-', '_' or '.'"
         yield from _repeated(f"group {group.group}: replica id", (replica.id for replica in group.replicas))
         if group.splits is not None and (not 0 <= group.splits < group.group or group.slots):
-            yield f"group {group.group}: splits names a group of a lower number, and slots are left out beside it"
+            yield (
+                f"group {group.group}: splits must name a group with a lower number, and cannot be combined with slots"
+            )
     try:
         group_of_slots(Settings(cluster_id="", hash_seed=0, ledgers=(), slots=slot_ranges(groups)))
     except ValueError as error:
@@ -462,42 +663,49 @@ def _group_problems(groups: tuple[GroupConfig, ...]) -> Iterator[str]:
 def _address_problems(config: ClusterConfig) -> Iterator[str]:
     if len(config.routers) > ROUTERS_MAX:
         yield f"routers must list at most {ROUTERS_MAX} routers"
-    named_by_routers = ((one.grpc, one.link, metrics_address(one), one.tokens) for one in config.routers)
-    addresses = [address for named in named_by_routers for address in named if address is not None]
+    router_addresses = ((router.grpc, router.link, metrics_address(router), router.tokens) for router in config.routers)
+    addresses = [
+        address for process_addresses in router_addresses for address in process_addresses if address is not None
+    ]
     for group in config.groups:
         for replica in group.replicas:
-            named = (replica.peer, replica.grpc, replica.link, replica.callers, metrics_address(replica))
-            addresses += [address for address in named if address is not None]
+            process_addresses = (replica.peer, replica.grpc, replica.link, replica.callers, metrics_address(replica))
+            addresses += [address for address in process_addresses if address is not None]
     for address in addresses:
         try:
             split_address(address)
         except ValueError as error:
             yield f"address {error}"
     yield from _repeated("address", addresses)
-    if not isinstance(config.security, SecurityConfig) and any(one.tokens for one in config.routers):
-        yield "routers: tokens is for a secure cluster: write `security: {}`, as a token in plain text is anybody's"
+    if not isinstance(config.security, SecurityConfig) and any(router.tokens for router in config.routers):
+        yield (
+            "routers: tokens is for a secure cluster: write `security: {}`, because a token sent in plain "
+            "text can be stolen"
+        )
     folders = [replica.folder for group in config.groups for replica in group.replicas]
     if isinstance(config.security, SecurityConfig):
         folders += [config.security.folder, *([config.security.revoked] if config.security.revoked else [])]
     for folder in folders:
         if _wants_shell(folder):
-            yield f"folder {folder}: nothing replaces ~ or $ here; write the whole path (./~ is a folder of that name)"
+            yield (
+                f"folder {folder}: ~ and $ are not expanded; write the full path (or ./~ for a folder with that name)"
+            )
     yield from _repeated("data folder", (replica.folder for group in config.groups for replica in group.replicas))
 
 
 def _wants_shell(folder: str) -> bool:
-    """Whether a shell would replace a part of the path; one after `./` is meant as it stands."""
+    """Return whether a shell would expand part of the path. A part that follows `./` is taken literally."""
     parts = folder.split("/")
-    named = (part for before, part in zip(["", *parts], parts, strict=False) if before != ".")
-    return folder.startswith("~") or any(_VARIABLE.search(part) for part in named)
+    expandable_parts = (part for previous_part, part in zip(["", *parts], parts, strict=False) if previous_part != ".")
+    return folder.startswith("~") or any(_VARIABLE.search(part) for part in expandable_parts)
 
 
 def _limit_problems(limits: LimitsConfig) -> Iterator[str]:
     for key in limits.__struct_fields__:
         if getattr(limits, key) < 1:
             yield f"limits: {key} must be at least 1"
-        if getattr(limits, key) > (most := _MOST.get(key, BYTES_MAX if "_bytes" in key else COUNT_MAX)):
-            yield f"limits: {key} must be at most {most}"
+        if getattr(limits, key) > (upper_bound := _MOST.get(key, BYTES_MAX if "_bytes" in key else COUNT_MAX)):
+            yield f"limits: {key} must be at most {upper_bound}"
     for key in ("admission_queue_bytes_max", "step_queue_bytes_max", "segment_bytes", "store_map_bytes_max"):
         if getattr(limits, key) < LOG_RECORD_BYTES_MAX:
             yield f"limits: {key} must be at least {LOG_RECORD_BYTES_MAX}, the size of the largest log record"
@@ -531,7 +739,9 @@ def _repeated(what: str, values: Iterable[object]) -> Iterator[str]:
 def _with_absolute_folders(config: ClusterConfig, folder: Path) -> ClusterConfig:
     replace = msgspec.structs.replace
     groups = tuple(
-        replace(group, replicas=tuple(replace(one, folder=str(folder / one.folder)) for one in group.replicas))
+        replace(
+            group, replicas=tuple(replace(replica, folder=str(folder / replica.folder)) for replica in group.replicas)
+        )
         for group in config.groups
     )
     security = config.security
@@ -542,14 +752,18 @@ def _with_absolute_folders(config: ClusterConfig, folder: Path) -> ClusterConfig
     return replace(config, groups=groups, security=security, standby=standby)
 
 
-# What cluster.yml says otherwise than the settings in the log, which hold.
+# Differences between cluster.yml and the settings in the log. The log always wins.
 
 ADDED_SINCE: Final = "ledgers in cluster.yml lack what was added since"
-"""Nothing to mend: a reader who asks for more than the settings need not be told each time."""
+"""Prefix of the note about ledgers that were added at run time.
+
+The note needs no action, so `describe` hides it. Commands of earlier releases match on this text, so it must not
+change.
+"""
 
 ROLES_COUNT_FOR_NOTHING: Final = (
-    "roles count for nothing, as no port speaks TLS: whoever reaches one may do everything, until cluster.yml has "
-    "`security: {}` and `posting-engine certs` has made certificates"
+    "roles are not enforced, because no port uses TLS: anyone who reaches a port may do everything, "
+    "until cluster.yml has `security: {}` and `posting-engine certs` has made certificates"
 )
 
 TOKEN_ISSUER_MISSING: Final = (
@@ -564,42 +778,52 @@ def _accepts_tokens_without_issuer(config: ClusterConfig) -> bool:
 
 
 def settings_differences(config: ClusterConfig, logged: Settings) -> list[str]:
-    """Name each initial setting of the file that differs from the logged one, and what to do about it: to be reported,
-    never obeyed."""
-    wanted = initial_settings(config)
+    """Return a warning, with advice, for each difference between cluster.yml and the logged settings.
+
+    The differences are only reported. The file never overrides the log.
+    """
+    file_settings = initial_settings(config)
     pairs = (
-        ("cluster_id", wanted.cluster_id, logged.cluster_id),
-        ("hash_seed", wanted.hash_seed, logged.hash_seed),
-        ("slots", wanted.slots, wanted.slots if logged.cuts else logged.slots),
+        ("cluster_id", file_settings.cluster_id, logged.cluster_id),
+        ("hash_seed", file_settings.hash_seed, logged.hash_seed),
+        ("slots", file_settings.slots, file_settings.slots if logged.cuts else logged.slots),
     )
     differing = [key for key, in_file, in_log in pairs if in_file != in_log]
-    lacking = sorted({one.group for one in logged.slots} - {one.group for one in config.groups})
-    goes_by_names = logged.roles.policy is not Policy.OFF and not isinstance(config.security, SecurityConfig)
+    missing_groups = sorted({one.group for one in logged.slots} - {one.group for one in config.groups})
+    has_roles_without_tls = logged.roles.policy is not Policy.OFF and not isinstance(config.security, SecurityConfig)
     return [
-        *([ROLES_COUNT_FOR_NOTHING] if goes_by_names else []),
+        *([ROLES_COUNT_FOR_NOTHING] if has_roles_without_tls else []),
         *([TOKEN_ISSUER_MISSING] if _accepts_tokens_without_issuer(config) else []),
-        *(f"cluster.yml lacks group {one}, which has accounts: bring it up to date, and reload it" for one in lacking),
-        *(f"{key} in cluster.yml differs from the cluster's logged setting, which holds" for key in differing),
-        *_ledger_differences({one.ledger: one for one in wanted.ledgers}, {one.ledger: one for one in logged.ledgers}),
+        *(
+            f"cluster.yml lacks group {one}, which has accounts: bring it up to date, and reload it"
+            for one in missing_groups
+        ),
+        *(
+            f"{key} in cluster.yml differs from the cluster's logged setting, which stays in effect"
+            for key in differing
+        ),
+        *_ledger_differences(
+            {one.ledger: one for one in file_settings.ledgers}, {one.ledger: one for one in logged.ledgers}
+        ),
     ]
 
 
 def _ledger_differences(in_file: dict[int, Ledger], in_log: dict[int, Ledger]) -> Iterator[str]:
-    """Yield one sentence for each kind of difference."""
-    if lacking := [one for number, one in in_log.items() if number not in in_file]:
-        yield f"{ADDED_SINCE}: {', '.join(map(ledger_entry, lacking))}"
-    if unknown := [one for number, one in in_file.items() if number not in in_log]:
-        codes = ", ".join(one.code for one in unknown)
+    """Yield one warning for each kind of difference between the ledgers in the file and those in the log."""
+    if missing := [ledger for number, ledger in in_log.items() if number not in in_file]:
+        yield f"{ADDED_SINCE}: {', '.join(map(ledger_entry, missing))}"
+    if unknown := [ledger for number, ledger in in_file.items() if number not in in_log]:
+        codes = ", ".join(ledger.code for ledger in unknown)
         commands = ", ".join(
-            f"`posting-engine ledgers add {one.code}:{one.scale} --number {one.ledger}`" for one in unknown
+            f"`posting-engine ledgers add {ledger.code}:{ledger.scale} --number {ledger.ledger}`" for ledger in unknown
         )
         yield f"ledgers in cluster.yml name {codes}, which the cluster lacks: the file adds none, use {commands}"
-    if other := [one for number, one in in_file.items() if in_log.get(number, one) != one]:
-        entries = ", ".join(ledger_entry(in_log[one.ledger]) for one in other)
-        yield f"ledgers in cluster.yml are not those of the log, which count: {entries}"
+    if differing := [ledger for number, ledger in in_file.items() if in_log.get(number, ledger) != ledger]:
+        entries = ", ".join(ledger_entry(in_log[ledger.ledger]) for ledger in differing)
+        yield f"ledgers in cluster.yml differ from the logged ledgers, which stay in effect: {entries}"
 
 
 def ledger_entry(ledger: Ledger) -> str:
-    """Return a ledger as it stands in the list of a cluster.yml."""
+    """Format a ledger as an entry of the `ledgers` list in cluster.yml."""
     code = ledger.code.replace("\\", "\\\\").replace('"', '\\"')
     return f'{{ledger: {ledger.ledger}, code: "{code}", scale: {ledger.scale}}}'

@@ -1,53 +1,59 @@
-"""Exit codes of every process of the engine: each failure that ends one has a name, a number and one sentence."""
+"""The exit codes of all engine processes and commands, and the exceptions that carry them."""
 
 from enum import IntEnum
 
 
 class ExitCode(IntEnum):
-    """For ever: append members, never renumber. 0 is a clean stop; 1 and 2 are left to the shell's habits."""
+    """Process exit codes.
+
+    Scripts depend on the numbers, so append new members and never renumber. Codes 0, 1 and 2 follow shell conventions.
+    """
 
     OK = 0
-    """A clean stop."""
+    """The command succeeded, or the process stopped cleanly."""
     FAILED = 1
-    """Anything unforeseen; a bug. The message says where."""
+    """An unexpected error occurred, usually a bug. The message says where."""
     USAGE = 2
-    """The command line is not understood."""
+    """The command line is invalid. Run the command with `--help`."""
     CONFIG_INVALID = 64
-    """cluster.yml is missing, unreadable, or lacks a key."""
+    """cluster.yml is missing, unreadable or invalid. The message names the key to correct."""
     ADDRESS_IN_USE = 65
-    """Another process holds the port."""
+    """The process cannot listen on its address. Free the port, or change the address in cluster.yml."""
     CLUSTER_MISMATCH = 66
-    """The data folder belongs to another cluster, group or replica."""
+    """The data folder belongs to another cluster, group or replica. Check the folder in cluster.yml."""
     DATA_DAMAGED = 67
-    """A checksum, a hash or an index does not fit: restore or replace this replica."""
+    """Stored data fails a checksum, hash or index check. Restore or replace this replica."""
     DISK_FULL = 68
-    """No space is left for the log or the store."""
+    """The disk has no space left for the log or the store. Free some space and restart."""
     SYNC_FAILED = 69
-    """The disk refused an fsync; what was written may be gone, so nothing is retried."""
+    """An fsync failed. The process stops instead of retrying, because the written data may be lost. Check the disk."""
     APPLY_FAILED = 70
-    """A committed record could not be applied; skipping it would fork the state."""
+    """A committed log record could not be applied.
+
+    The process stops, because skipping the record would make replicas diverge.
+    """
     HASH_DIVERGED = 71
-    """This replica's state differs from its leader's at the same log index."""
+    """This replica's state differs from its leader's state at the same log index."""
     FOLDER_IN_USE = 72
-    """Another process has the data folder open."""
+    """Another process has the data folder open. Stop that process first."""
     DATA_MISSING = 73
-    """A log or snapshot that the data folder refers to is not there (a wiped replica, say)."""
+    """A log or snapshot that the data folder should contain is missing, for example because the disk was wiped."""
     UNREACHABLE = 74
-    """No server answered within the deadline."""
+    """No server responded within the deadline. Check the address and that the cluster is running."""
     CHECK_FAILED = 75
-    """`verify`, `audit` or `reconcile` found a difference."""
+    """`verify`, `audit` or `reconcile` found a discrepancy."""
     REFUSED = 76
-    """The command was answered with a refusal or a fault."""
+    """The server refused the request or returned a fault. The message gives the reason."""
     MAP_FULL = 77
-    """The store's map is full: raise `store_map_bytes_max` and start again."""
+    """The store's LMDB map is full. Raise `store_map_bytes_max` and restart."""
     INCOMPLETE = 78
-    """A group did not answer: what was printed is right, and lacks its part."""
+    """A group did not respond. The output is correct, but that group's part is missing."""
     INDEX_DAMAGED = 79
-    """The index of ids does not fit its checksums any more: the next start makes it anew of the journal."""
+    """The idempotency index fails its checksums. Restart the replica, which rebuilds the index from the journal."""
 
 
 class EngineStopped(Exception):
-    """Ends the process: `code` is its exit status, the text one sentence that says what happened and what to do."""
+    """An error that ends the process. `code` is the exit status, and the message says what happened and what to do."""
 
     def __init__(self, code: ExitCode, message: str) -> None:
         super().__init__(message)
@@ -55,21 +61,27 @@ class EngineStopped(Exception):
 
 
 class DerivedDamaged(EngineStopped):
-    """Something is damaged that was made of the journal, and can be made of it again: a start does."""
+    """Data that is derived from the journal is damaged. The next start rebuilds that data from the journal."""
 
     def __init__(self, what: str) -> None:
-        super().__init__(ExitCode.DATA_DAMAGED, f"{what}: start this replica, which makes it anew of its journal")
+        super().__init__(ExitCode.DATA_DAMAGED, f"{what}: start this replica, which rebuilds it from its journal")
         self.what = what
 
 
 class JournalDamaged(EngineStopped):
-    """The disk has altered the journal, of which all else is made: only other replicas, or a backup, have it whole."""
+    """The journal is damaged on disk.
+
+    Only another replica or a backup can restore it, because the rest of the store is derived from the journal.
+    """
 
     def __init__(self, message: str) -> None:
         super().__init__(ExitCode.DATA_DAMAGED, message)
 
 
 def require(condition: bool, code: ExitCode, message: str) -> None:
-    """Check what must hold even under `python -O`; raise `EngineStopped(code, message)` where it does not."""
+    """Raise `EngineStopped(code, message)` unless `condition` is true.
+
+    Unlike `assert`, this check also runs under `python -O`.
+    """
     if not condition:
         raise EngineStopped(code, message)

@@ -1,9 +1,9 @@
-"""Failpoints: named places in the life of a cross-group transaction at which tests let a process kill itself.
+"""Failpoints: named points in a cross-group transaction at which tests make a process kill itself.
 
-`POSTING_ENGINE_FAILPOINT=name[:count]` in a process's environment arms one of them: the process sends itself SIGKILL
-when it comes there for the `count`-th time (1 unless given), so that nothing of it is flushed, closed or answered.
-Without the variable nothing happens. A started process takes its failpoint out of its own environment, so that what it
-starts does not inherit it.
+Setting `POSTING_ENGINE_FAILPOINT=name[:count]` arms one failpoint. The process sends itself SIGKILL when it reaches
+that point for the `count`-th time (default 1), so nothing is flushed, closed or answered. Without the variable,
+failpoints do nothing. A process removes the variable from its environment at startup, so that child processes do not
+inherit it.
 """
 
 import os
@@ -18,10 +18,11 @@ VARIABLE: Final = "POSTING_ENGINE_FAILPOINT"
 
 
 class Failpoint(StrEnum):
-    """Where a process may be made to die.
+    """The points at which a process can be made to crash.
 
-    NODE: before a record with such a step is proposed; once it is applied, before it is answered. ROUTER and COURIER:
-    before such steps are sent; once they are answered.
+    NODE points lie before a record with the named step is proposed, or after that record is applied but before the
+    response. ROUTER and COURIER (recovery worker) points lie before the steps are sent, or after their response
+    arrives.
     """
 
     NODE_BEFORE_RESERVE_LOGGED = "node-before-reserve-logged"
@@ -50,33 +51,37 @@ class Failpoint(StrEnum):
 
 
 class _Armed:
-    """What this process is to die at, and how often it may still pass."""
+    """The failpoint that is armed in this process, and how many more times it may be passed before the crash."""
 
     name: Failpoint | None = None
     passes = 0
 
 
 def arm(environment: MutableMapping[str, str] = os.environ) -> None:
-    """Arm what the environment names, and take it out; raises `EngineStopped` (CONFIG_INVALID) for anything else."""
-    asked = environment.pop(VARIABLE, "")
-    name, _, count = asked.partition(":")
-    if not asked:
+    """Arm the failpoint that the environment names, and remove the variable.
+
+    Raises `EngineStopped` (CONFIG_INVALID) if the value is malformed.
+    """
+    setting = environment.pop(VARIABLE, "")
+    name, _, count = setting.partition(":")
+    if not setting:
         return
     if name not in Failpoint.__members__.values() or not (count or "1").isdecimal() or not int(count or "1"):
-        known = ", ".join(Failpoint)
+        valid_names = ", ".join(Failpoint)
         raise EngineStopped(
-            ExitCode.CONFIG_INVALID, f"{VARIABLE}={asked} is not name[:count] with a count from 1 and a name of {known}"
+            ExitCode.CONFIG_INVALID,
+            f"{VARIABLE}={setting} is not name[:count] with a count from 1 and a name of {valid_names}",
         )
     _Armed.name, _Armed.passes = Failpoint(name), int(count or "1") - 1
 
 
 def is_armed() -> bool:
-    """Whether this process is to die anywhere: spares others what it costs to know where they are."""
+    """Return whether any failpoint is armed, so that callers can skip working out which point they have reached."""
     return _Armed.name is not None
 
 
 def reach(point: Failpoint | None) -> None:
-    """Die here, if this process is to; None is no place to die at."""
+    """Kill this process if `point` is the armed failpoint and its count is used up. Does nothing for None."""
     if _Armed.name is None or point is not _Armed.name:
         return
     if _Armed.passes:

@@ -1,4 +1,4 @@
-"""Times and JSON as people and their terminals are shown them: UTC, and no character that a terminal would obey."""
+"""Formats amounts, times and JSON for display. Times are in UTC, and terminal control characters are escaped."""
 
 import json
 import re
@@ -10,36 +10,40 @@ NS_PER_S: Final = 1_000_000_000
 NS_PER_US: Final = 1_000
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 EARLY_DAYS: Final = EPOCH.date().toordinal()
-"""The engine knows no time before 1970, and zero means none. So a date up to 1970-01-01 is kept as its number, counted
-from the year 1, in nanoseconds: the last is 0.7 ms past the epoch, where nothing else ever was."""
+"""Timestamps up to this value encode a date on or before 1970-01-01.
+
+Timestamps cannot be negative, and zero means "not set". An early date is therefore stored as its day ordinal, counted
+from the year 1, in the nanosecond field. The largest such value is 0.7 ms after the epoch, so it cannot collide with a
+real timestamp.
+"""
 
 
 def amount_text(units: int, scale: int) -> str:
-    """Write minor units as a decimal number with all `scale` places."""
+    """Format an amount in minor units as a decimal number with exactly `scale` decimal places."""
     digits = str(abs(units)).rjust(scale + 1, "0")
     sign = "-" if units < 0 else ""
     return f"{sign}{digits[:-scale]}.{digits[-scale:]}" if scale else sign + digits
 
 
 def time_text(time_ns: int) -> str:
-    """Write a time in UTC to the microsecond, a midnight as its date; nothing for 0."""
+    """Format a timestamp in UTC with microsecond precision. Midnight is shown as a date, and 0 as an empty string."""
     if time_ns == 0:
         return ""
     if time_ns <= EARLY_DAYS:
         return date.fromordinal(time_ns).isoformat()
-    moment = EPOCH + timedelta(microseconds=time_ns // NS_PER_US)
+    utc_time = EPOCH + timedelta(microseconds=time_ns // NS_PER_US)
     at_midnight = time_ns % (86_400 * NS_PER_S) == 0
-    return moment.date().isoformat() if at_midnight else moment.replace(tzinfo=None).isoformat() + "Z"
+    return utc_time.date().isoformat() if at_midnight else utc_time.replace(tzinfo=None).isoformat() + "Z"
 
 
-# JSON that may go to a terminal: what that would obey, or read from the right, is written as an escape, and means the
-# same to programs.
+# JSON may be printed to a terminal, so control characters and right-to-left overrides are written as escapes. Programs
+# that parse the JSON get the same values.
 
 _NOT_ASCII: Final = re.compile("[\x7f-\U0010ffff]")
 
 
 def plain_json(document: str) -> str:
-    """Return the same document, in which every character is one that can be seen."""
+    """Return an equivalent JSON document in which every non-printable character is escaped."""
     return document if document.isascii() and "\x7f" not in document else _NOT_ASCII.sub(_escaped, document)
 
 
@@ -48,10 +52,17 @@ def _escaped(found: re.Match[str]) -> str:
 
 
 def as_text(text: str) -> str:
-    """Write what a terminal would obey as Python writes it: names are their owners' words, not commands."""
-    return "".join(one if _is_spelling(one) else one.encode("unicode_escape").decode() for one in text)
+    """Escape terminal control characters in Python notation, so that user-supplied text cannot send commands to a
+    terminal.
+    """
+    return "".join(
+        character if _is_spelling(character) else character.encode("unicode_escape").decode() for character in text
+    )
 
 
 def _is_spelling(character: str) -> bool:
-    """Also blanks of other widths, and the two joiners, without which Persian and Sinhala are spelt wrongly."""
+    """Return whether a character is safe to print.
+
+    This includes spaces of any width and the two zero-width joiners, which Persian and Sinhala spelling needs.
+    """
     return character.isprintable() or character in "\u200c\u200d" or unicodedata.category(character) == "Zs"

@@ -1,5 +1,8 @@
-"""Threads of a server: the system knows their names, which `top -H` and `bench.slow` show. What nobody waits for
-they do in pieces, and interrupt nobody for it (`SCHED_BATCH`, sched(7))."""
+"""Creates server threads, and keeps background threads from delaying requests.
+
+Threads get operating system names, which `top -H` and `bench.slow` show. Background threads work in short time slices
+and run under `SCHED_BATCH` (see sched(7)), so they do not preempt threads that serve requests.
+"""
 
 import contextlib
 import os
@@ -18,25 +21,29 @@ _giving_way: Final = WeakSet[threading.Thread]()
 
 
 class Pieces:
-    """Cuts small work of one thread into pieces, with rests between them.
+    """Splits one thread's background work into short time slices with pauses between them.
 
-    A post needs the interpreter a dozen times, and a processor in four processes; each time it would wait for a thread
-    that works on. Priorities, and yielding, count neither for the interpreter nor between processes' sessions.
+    A post needs the GIL about a dozen times, and a CPU in four processes. Each time it would have to wait for a
+    background thread that keeps running. Priorities and yielding do not help, because they affect neither the GIL nor
+    scheduling between processes in different sessions.
     """
 
     def __init__(self) -> None:
-        """The first piece begins."""
+        """Start the first time slice."""
         self._since_s = time.perf_counter()
 
     def rest(self) -> None:
-        """Rest, if a piece is done."""
+        """Sleep briefly if the current time slice is used up."""
         if time.perf_counter() - self._since_s >= PIECE_S:
             time.sleep(REST_S)
             self._since_s = time.perf_counter()
 
 
 def thread(name: str, work: Callable[[], None], *, gives_way: bool = False) -> threading.Thread:
-    """Return a thread that is not started yet, and keeps no process from ending: its disk may never answer."""
+    """Return a named thread that is not started yet.
+
+    It is a daemon thread, because a hung disk must not keep the process from exiting.
+    """
 
     def run() -> None:
         _begin(name, gives_way)
@@ -46,37 +53,44 @@ def thread(name: str, work: Callable[[], None], *, gives_way: bool = False) -> t
 
 
 def pool(name: str, threads: int = 1, *, gives_way: bool = False) -> ThreadPoolExecutor:
-    """Return threads that take jobs."""
+    """Return a pool of named worker threads."""
     return ThreadPoolExecutor(threads, name, _begin, (name, gives_way))
 
 
 def give_way(gives_way: bool) -> None:
-    """Let the calling thread wait for its turn on a processor, or not. Its share stays the same: with a smaller one it
-    could starve while it has the interpreter."""
+    """Turn batch scheduling on or off for the calling thread.
+
+    A batch thread waits for its turn instead of preempting others. Its CPU share stays the same, because with a lower
+    priority it could starve while it holds the GIL.
+    """
     (_giving_way.add if gives_way else _giving_way.discard)(threading.current_thread())
     _schedule(0, gives_way)
 
 
 def step_aside() -> None:
-    """Let all threads of this process give way: it copies a journal beside those whom callers wait for."""
-    for one in _threads():
-        _schedule(one, True)
+    """Put all threads of this process under batch scheduling, so that copying a journal does not delay other processes
+    that serve requests.
+    """
+    for native_id in _threads():
+        _schedule(native_id, True)
 
 
 def step_back() -> None:
-    """Undo that."""
-    staying = {one.native_id for one in threading.enumerate() if one in _giving_way}
-    for one in _threads():
-        _schedule(one, one in staying)
+    """Restore the scheduling that each thread had before `deprioritize_process`."""
+    background_ids = {
+        running_thread.native_id for running_thread in threading.enumerate() if running_thread in _giving_way
+    }
+    for native_id in _threads():
+        _schedule(native_id, native_id in background_ids)
 
 
 def _threads() -> list[int]:
-    return [int(one.name) for one in _THREADS.iterdir()] if _THREADS.is_dir() else []
+    return [int(task_folder.name) for task_folder in _THREADS.iterdir()] if _THREADS.is_dir() else []
 
 
 def _schedule(native_id: int, gives_way: bool) -> None:
-    if hasattr(os, "SCHED_BATCH"):  # on Linux
-        with contextlib.suppress(OSError):  # it has ended
+    if hasattr(os, "SCHED_BATCH"):  # Linux only.
+        with contextlib.suppress(OSError):  # The thread has exited.
             os.sched_setscheduler(native_id, os.SCHED_BATCH if gives_way else os.SCHED_OTHER, os.sched_param(0))
 
 

@@ -1,1 +1,1 @@
-"""What node and router share of gRPC: reading batches, building answers, faults as statuses, servers and logs."""
+"""RPC code that nodes and routers share: batch parsing, responses, faults, servers, group clients and logging."""

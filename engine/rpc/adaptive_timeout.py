@@ -1,36 +1,39 @@
-"""How long a peer is waited for: learned from its answers, and twice as long after each one that did not come.
+"""Timeouts that adapt to a peer's response time, and that double after each missed response.
 
-A fixed patience never hears a peer that is later than that. So it may only decide who is answered first, or which way
-is taken; whatever gives a question up, and asks it again, goes by a `Lateness`.
+With a fixed timeout, a peer that is always slower than the timeout is never heard. A fixed timeout may therefore only
+decide which response is sent first or which route is taken. Code that abandons a request and retries it must use an
+`AdaptiveTimeout`.
 """
 
 from typing import Final
 
 PATIENCE_S_MAX: Final = 60.0
 USUAL_S: Final = 15.0
-"""Who allows no more than this hears soon that a group is away."""
+"""A caller whose timeout is at most this long is told quickly that a group is unavailable."""
 
 
 def spare_s(allowed_s: float) -> float:
-    """Return how much of a caller's time is for groups that are silent: they may only be late, or be starting."""
+    """Return how much of a caller's timeout may be spent waiting for unresponsive groups, which may only be slow or
+    starting.
+    """
     return max(0.0, allowed_s - USUAL_S) / 2
 
 
 class Lateness:
-    """Of one peer, with one kind of question."""
+    """A timeout for one kind of request to one peer: twice the latest observed response time."""
 
     def __init__(self) -> None:
-        """None is known."""
+        """Start without an observed response time."""
         self._took_s = 0.0
 
     def patience_s(self, least_s: float = 0.0, most_s: float = PATIENCE_S_MAX) -> float:
-        """Return how long to wait for the next answer. least_s: for a peer that is not late."""
+        """Return the timeout for the next request. A fast peer gets the minimum, `minimum_s`."""
         return max(least_s, min(2 * self._took_s, most_s))
 
     def answered(self, took_s: float) -> None:
-        """An answer has come, after so long."""
+        """Record that a response arrived after `took_s` seconds."""
         self._took_s = took_s
 
     def missed(self, waited_s: float) -> None:
-        """None has come for so long."""
+        """Record that no response arrived within `waited_s` seconds."""
         self._took_s = max(self._took_s, waited_s)

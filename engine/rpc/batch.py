@@ -1,7 +1,8 @@
-"""Reading a batch of transfers off the wire: the bulk of a packed batch is never parsed, only found.
+"""Parses a batch of transfers from a request, without decoding the records of a packed batch.
 
-The outer message is walked by hand (three fields): the generated class would copy a megabyte to hand out the one
-`bytes` field that matters. Anything unusual is left to the generated class, which also says what is malformed.
+The three fields of the outer message are parsed by hand, because the generated protobuf class would copy up to a
+megabyte to return the one `bytes` field that matters. Unusual messages fall back to the generated class, which also
+detects malformed input.
 """
 
 from collections.abc import Set
@@ -25,76 +26,85 @@ _BATCH_TAGS: Final = frozenset({_PACKED_TAG, _ATTEMPT_TAG, _SHARED_TAG})
 _LENGTH_DELIMITED: Final = 2
 _VARINT_BITS_MAX: Final = 70
 _LONE_HEAD: Final = b"\x12\x80\x01"
-"""How a request with one packed record begins, as clients and routers write it; behind the record is the attempt."""
+"""The first bytes of a request with a single packed record, as clients and routers encode it.
+
+The attempt number follows the record.
+"""
 _LONE_AT: Final = len(_LONE_HEAD)
 _LONE_BYTES: Final = _LONE_AT + RECORD_BYTES + 2
 _BYTES: Final = tuple(bytes((byte,)) for byte in range(256))
 _WORD: Final = np.dtype("<u8")
 ATTEMPT_MAX: Final = 65535
 GRACE_S: Final = 0.05
-"""What of a shared batch is held up keeps the others waiting for so long at least; and"""
+"""Minimum time for which the finished items of a shared batch wait for its delayed items."""
 PATIENCE_S: Final = 0.25
-"""this is how long its answer waits for a first outcome, where a group is silent."""
+"""How long the response to a shared batch waits for its first outcome if a group is unresponsive."""
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """A batch as it was asked for."""
+    """A parsed PostTransfers request: the transfer rows and the request's options."""
 
     words: Words
-    """Shape (n, 16), C-contiguous, aligned, writable: a copy of its own."""
+    """The transfer rows, shape (n, 16). The array is C-contiguous, aligned, writable and owned by this batch."""
     is_packed: bool
-    """Whether it came packed, and is to be answered so."""
+    """Whether the request was packed, in which case the response is packed too."""
     attempt: int
     faults: list[Fault]
-    """Items that cannot be a record (typed batches only), by ascending index; their rows are zeros but for LINKED."""
+    """Faults of typed items that could not be converted to rows, by ascending index.
+
+    The rows of these items are zero except for the LINKED flag.
+    """
     is_shared: bool = False
-    """Whether none of its items shall wait long for what holds up another."""
+    """Whether the items are independent, so that a delayed item must not hold up the response to the others."""
     texts: Texts = {}
-    """What references of the rows stand for."""
+    """The reference texts and descriptions that the rows refer to."""
 
 
 def read_batch(data: bytes) -> Batch:
-    """Read a serialised `PostTransfersRequest`; raises `CallFailed` (INVALID_ARGUMENT)."""
+    """Parse a serialized `PostTransfersRequest`. Raises `CallFailed` (INVALID_ARGUMENT)."""
     if len(data) == _LONE_BYTES and data[:_LONE_AT] == _LONE_HEAD and data[-2] == _ATTEMPT_TAG and 0 < data[-1] < 0x80:
-        words = np.frombuffer(data, _WORD, RECORD_WORDS, _LONE_AT).reshape(1, RECORD_WORDS).copy()
-        return Batch(words, True, data[-1], [])
+        rows = np.frombuffer(data, _WORD, RECORD_WORDS, _LONE_AT).reshape(1, RECORD_WORDS).copy()
+        return Batch(rows, True, data[-1], [])
     fields = read_fields(data, _BATCH_TAGS)
     if fields is None or _PACKED_TAG not in fields[1]:
         return _read_generated(data)
-    numbers, pieces = fields
-    attempt = numbers.get(_ATTEMPT_TAG, 0) & 0xFFFFFFFF
-    is_shared = bool(numbers.get(_SHARED_TAG))
-    return Batch(words_of_packed(pieces[_PACKED_TAG]), True, attempt_of(attempt), [], is_shared)
+    varint_fields, byte_fields = fields
+    attempt = varint_fields.get(_ATTEMPT_TAG, 0) & 0xFFFFFFFF
+    is_shared = bool(varint_fields.get(_SHARED_TAG))
+    return Batch(words_of_packed(byte_fields[_PACKED_TAG]), True, attempt_of(attempt), [], is_shared)
 
 
 def batch_of(request: PostTransfersRequest) -> Batch:
-    """Read a parsed request; raises `CallFailed` (INVALID_ARGUMENT)."""
+    """Convert a decoded `PostTransfersRequest` to a batch. Raises `CallFailed` (INVALID_ARGUMENT)."""
     if request.packed and request.transfers:
         raise CallFailed(
             invalid(Reason.BATCH_BOTH_FORMS, "a batch is either typed or packed, not both", field="transfers")
         )
     if request.packed:
-        words = words_of_packed(request.packed)
-        texts = put_into(words, request.texts) if request.texts else {}
-        return Batch(words, True, attempt_of(request.attempt), [], request.shared, texts)
+        rows = words_of_packed(request.packed)
+        texts = put_into(rows, request.texts) if request.texts else {}
+        return Batch(rows, True, attempt_of(request.attempt), [], request.shared, texts)
     require_count(len(request.transfers), "transfers")
     texts = Texts()
-    words, faults = words_of_transfers(request.transfers, texts)
-    return Batch(words, False, attempt_of(request.attempt), faults, request.shared, texts)
+    rows, faults = words_of_transfers(request.transfers, texts)
+    return Batch(rows, False, attempt_of(request.attempt), faults, request.shared, texts)
 
 
 def words_of_packed(packed: bytes | memoryview) -> Words:
-    """View packed records as words, shape (n, 16), writable, or copy them; raises `CallFailed` if there are none, too
-    many, or a part of one."""
+    """Return packed records as writable rows, shape (n, 16), copying only if necessary.
+
+    Raises `CallFailed` if there are no records, too many records or a partial record.
+    """
     size = len(packed)
     records = size // RECORD_BYTES
     if size % RECORD_BYTES:
         message = f"packed has {size} bytes, which is not a multiple of {RECORD_BYTES}"
         raise CallFailed(invalid(Reason.BATCH_LENGTH_ODD, message, field="packed"))
     require_count(records, "packed")
-    words = np.frombuffer(packed, _WORD).reshape(records, RECORD_WORDS)
-    # The compiled loops want them aligned; a field of a message lies at any address, but where a link has placed it.
-    return words if words.flags.aligned and words.flags.writeable else words.copy()
+    rows = np.frombuffer(packed, _WORD).reshape(records, RECORD_WORDS)
+    # The compiled loops need aligned rows. A protobuf field can start at any address, unless the binary transport
+    # aligned it.
+    return rows if rows.flags.aligned and rows.flags.writeable else rows.copy()
 
 
 def require_count(items: int, field: str) -> None:
@@ -107,7 +117,7 @@ def require_count(items: int, field: str) -> None:
 
 
 def attempt_of(attempt: int) -> int:
-    """Return the attempt's number: absent is the first."""
+    """Clamp an attempt number to the valid range. Zero, the value of an absent field, means the first attempt."""
     if 1 <= attempt <= ATTEMPT_MAX:
         return attempt
     return ATTEMPT_MAX if attempt else 1
@@ -131,35 +141,34 @@ def _read_generated(data: bytes) -> Batch:
 
 
 def read_fields(data: bytes, known: Set[int]) -> tuple[dict[int, int], dict[int, memoryview]] | None:
-    """Return the numbers and the bytes of a message by tag, if it has none but the `known` ones, of wire types 0 and 2,
-    each once.
+    """Return the varint fields and the length-delimited fields of a protobuf message, each keyed by tag.
 
-    None for any other message: the generated class reads it, or says what is malformed. One loop without a call in it:
-    each single post passes through here twice.
+    Returns None if the message is malformed, repeats a field or has a tag outside `allowed_tags`. The caller then falls
+    back to the generated class. The loop avoids function calls, because every single post passes through it twice.
     """
-    numbers: dict[int, int] = {}
-    pieces: dict[int, memoryview] = {}
+    varint_fields: dict[int, int] = {}
+    byte_fields: dict[int, memoryview] = {}
     view = memoryview(data)
-    at, end = 0, len(view)
+    offset, end = 0, len(view)
     try:
-        while at < end:
-            tag, at = view[at], at + 1
-            if tag not in known or tag in numbers or tag in pieces:
+        while offset < end:
+            tag, offset = view[offset], offset + 1
+            if tag not in known or tag in varint_fields or tag in byte_fields:
                 return None
             value, bits, byte = 0, 0, 0x80
             while byte & 0x80 and bits < _VARINT_BITS_MAX:
-                byte, at = view[at], at + 1
+                byte, offset = view[offset], offset + 1
                 value |= (byte & 0x7F) << bits
                 bits += 7
             if byte & 0x80:
                 return None
             if tag & 7 != _LENGTH_DELIMITED:
-                numbers[tag] = value
+                varint_fields[tag] = value
                 continue
-            if at + value > end:
+            if offset + value > end:
                 return None
-            pieces[tag] = view[at : at + value]
-            at += value
-    except IndexError:  # cut off within a number
+            byte_fields[tag] = view[offset : offset + value]
+            offset += value
+    except IndexError:  # The message ends in the middle of a varint.
         return None
-    return numbers, pieces
+    return varint_fields, byte_fields

@@ -1,4 +1,4 @@
-"""Checking the items of a batch from the request alone: `engine.core.validation`, as faults."""
+"""Validates the items of a batch without reading ledger state, and converts the errors to faults."""
 
 from typing import Final
 
@@ -10,7 +10,7 @@ from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import Fault, invalid
 
 _COMMAND_KINDS = np.uint64((0x100 - Kind.CREATE_ACCOUNT) << 16)
-"""The bits that tell kinds from CREATE_ACCOUNT (64) on from those of transfers, below."""
+"""Mask of the kind bits that are set only for commands (CREATE_ACCOUNT, 64, and above) and never for transfers."""
 _COMMANDS: Final = int(_COMMAND_KINDS)
 _WITHOUT_KIND = ~np.uint64(0xFF << 16)
 _KIND_WORD: Final = 15
@@ -18,10 +18,10 @@ _LINKED: Final = np.uint64(Flag.LINKED << 24)
 
 
 def faults_in(words: Words, unreadable: list[Fault]) -> list[Fault]:
-    """Return the fault of each invalid item, by ascending item, for rows of shape (n, 16).
+    """Return the fault of each invalid row, in item order. `rows` has shape (n, 16).
 
-    `unreadable` are the faults of items that could not become rows, or that this group cannot take; they stand. The
-    former spread over their chains.
+    `unreadable` holds the faults of items that could not be converted to rows, or that this group cannot accept. These
+    faults take precedence. An item that could not be converted also invalidates the rest of its chain.
     """
     codes = faults_of(words)
     if len(codes) == 1 and not codes.item(0):
@@ -29,27 +29,30 @@ def faults_in(words: Words, unreadable: list[Fault]) -> list[Fault]:
     (items,) = codes.nonzero()
     if not items.size:
         return unreadable
-    found = {int(item): _fault_at(codes, int(item)) for item in items} | {
+    faults_by_item = {int(item): _fault_at(codes, int(item)) for item in items} | {
         fault.item or 0: fault for fault in unreadable
     }
-    return [found[item] for item in sorted(found)]
+    return [faults_by_item[item] for item in sorted(faults_by_item)]
 
 
 def spread_over_chains(words: Words, marked: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-    """Mark, with each row that is, all legs of its chain: shape (n,) both, for rows of shape (n, 16)."""
+    """Extend a row mask, shape (n,), to all legs of every chain that has a marked row. `rows` has shape (n, 16)."""
     if not marked.any():
         return marked
     meta = words[:, _KIND_WORD]
-    links_on = ((meta & _LINKED) != 0) & ((meta & _COMMAND_KINDS) == 0)
-    unit = np.concatenate(([0], np.cumsum(~links_on[:-1])))
-    found: npt.NDArray[np.bool_] = np.isin(unit, unit[marked])
-    return found
+    links_to_next = ((meta & _LINKED) != 0) & ((meta & _COMMAND_KINDS) == 0)
+    chain_numbers = np.concatenate(([0], np.cumsum(~links_to_next[:-1])))
+    extended: npt.NDArray[np.bool_] = np.isin(chain_numbers, chain_numbers[marked])
+    return extended
 
 
 def refuse_commands(words: Words) -> None:
-    """Take the kind from rows that are no transfers, in place: account commands have calls, and roles, of their own."""
+    """Clear the kind of every command row in place, so that validation rejects the row.
+
+    Account commands must use their own RPCs, which require their own roles.
+    """
     if len(words) == 1 and not words.item(0, _KIND_WORD) & _COMMANDS:
-        return  # as nearly always: a tenth of the time
+        return  # Fast path for a single transfer, about ten times faster than the array code.
     meta = words[:, _KIND_WORD]
     if np.bitwise_or.reduce(meta) & _COMMAND_KINDS:
         words[meta & _COMMAND_KINDS != 0, _KIND_WORD] &= _WITHOUT_KIND

@@ -1,7 +1,9 @@
-"""Faults: why a call or an item has no outcome, as a `google.rpc.Status` with ErrorInfo.
+"""Faults: errors that leave a call or an item without an outcome. On the wire a fault is a `google.rpc.Status` with
+ErrorInfo.
 
-A fault is a value until it leaves the process. `logged` is the promise that matters to whoever retries: "no" means that
-nothing was logged and no id is burned; "unknown" means: ask again with the same id.
+Inside a process a fault is a plain value. Its `logged` field tells the caller how to retry. "no" means that nothing was
+logged and the ids are still unused. "unknown" means that the request may have taken effect, so the caller must retry
+with the same ids.
 """
 
 from enum import StrEnum
@@ -22,133 +24,146 @@ MILLISECOND_NS: Final = 1_000_000
 
 
 class Reason(StrEnum):
-    """ErrorInfo.reason of faults that are not those of one field (these come from `engine.core.validation`)."""
+    """The values of ErrorInfo.reason.
+
+    `posting-engine errors` prints each member's docstring. Reasons for a single invalid field are defined with the
+    validation rules in `engine.core`.
+    """
 
     BATCH_UNREADABLE = "BATCH_UNREADABLE"
-    """The request is no message of the contract."""
+    """The request is not a valid protobuf message for this RPC."""
     BATCH_EMPTY = "BATCH_EMPTY"
-    """The request holds no items."""
+    """The request has no items. Send at least one."""
     BATCH_TOO_LARGE = "BATCH_TOO_LARGE"
-    """More than 8190 items, or more than 1 MiB: split the batch."""
+    """The request has more than 8190 items or too many bytes. Split the batch."""
     BATCH_LENGTH_ODD = "BATCH_LENGTH_ODD"
-    """A packed batch whose length is no multiple of 128."""
+    """The length of a packed batch is not a multiple of 128 bytes."""
     BATCH_BOTH_FORMS = "BATCH_BOTH_FORMS"
-    """Typed and packed transfers in one request: send one of them."""
+    """The request has both typed and packed transfers. Send only one form."""
     ID_LENGTH_INVALID = "ID_LENGTH_INVALID"
-    """An id that is not 16 bytes long."""
+    """An id is not 16 bytes long."""
     VALUE_OUT_OF_RANGE = "VALUE_OUT_OF_RANGE"
-    """A field's value is outside the range that the contract gives."""
+    """A field's value is outside its allowed range. The message names the field."""
     FLAGS_INVALID = "FLAGS_INVALID"
-    """A flag is unknown, or set twice."""
+    """A flag is unknown or is listed twice."""
     TEXT_INVALID = "TEXT_INVALID"
-    """A description or reference is too long, or no text of one line."""
+    """A description or reference is too long, or is not a single line of text."""
     REQUEST_INVALID = "REQUEST_INVALID"
-    """A field of a read is not what the contract says."""
+    """A request field is missing or invalid. The message names the field."""
     PAGE_TOKEN_INVALID = "PAGE_TOKEN_INVALID"
-    """The page token belongs to other arguments: start again without one."""
+    """The page token does not match this request. Start again without a token."""
     OVERLOADED = "OVERLOADED"
-    """Too many requests are waiting: nothing was logged, try again a little later."""
+    """Too many requests are waiting. Nothing was logged, so retry after a short delay."""
     DISK_NEARLY_FULL = "DISK_NEARLY_FULL"
-    """Writes are refused until space is freed; reads go on."""
+    """The disk is nearly full, so writes are refused until space is freed. Reads still work."""
     STANDBY = "STANDBY"
-    """The cluster follows the archive of another one: read with a stale consistency, or promote it."""
+    """This cluster is a standby that replays another cluster's archive. Use stale reads, or promote it."""
     STOPPING = "STOPPING"
-    """The process is stopping: ask another, or the same a little later."""
+    """The process is shutting down. Retry on another server, or on this server later."""
     NOT_LEADER = "NOT_LEADER"
-    """This replica does not lead its group: ask the one named."""
+    """This replica is not its group's leader. Retry on the leader that the fault names."""
     NOT_READY = "NOT_READY"
-    """The replica is still starting: try again a little later."""
+    """The replica is still starting. Retry after a short delay."""
     DEADLINE_PASSED = "DEADLINE_PASSED"
-    """The caller's deadline passed; `logged` says whether the outcome is unknown."""
+    """The caller's deadline passed. If `logged` is "unknown", retry with the same ids."""
     FATE_UNKNOWN = "FATE_UNKNOWN"
-    """The request may be in the log: ask again with the same ids."""
+    """The outcome is unknown, because the request may have been logged. Retry with the same ids."""
     GROUP_UNREACHABLE = "GROUP_UNREACHABLE"
-    """No replica of the group answers: ask again with the same ids."""
+    """No replica of the group responds. Retry with the same ids."""
     GROUP_UNKNOWN = "GROUP_UNKNOWN"
-    """No group of that number."""
+    """The cluster has no group with that number."""
     SUBSCRIPTION_TAKEN = "SUBSCRIPTION_TAKEN"
-    """Another instance follows under this name: wait until it ends, or choose another name."""
+    """Another subscriber is using this subscription name. Wait until it stops, or choose another name."""
     PLACED_ELSEWHERE = "PLACED_ELSEWHERE"
-    """The account lives in another group: refresh the placement."""
+    """The account belongs to another group. Refresh the placement, or send the request to a router."""
     ACCOUNT_NOT_FOUND = "ACCOUNT_NOT_FOUND"
-    """No account of that id."""
+    """No account has that id."""
     TRANSFER_NOT_FOUND = "TRANSFER_NOT_FOUND"
-    """No transfer of that id was stored."""
+    """No transfer with that id is stored."""
     CALL_UNKNOWN = "CALL_UNKNOWN"
-    """A node of an older version does not know the call: upgrade it."""
+    """The node runs an older version that does not support this call. Upgrade the node."""
     PLACEMENT_STALE = "PLACEMENT_STALE"
-    """The sender placed accounts by an old placement: nothing was logged, refresh it and send again."""
+    """The sender used an outdated account placement. Nothing was logged, so refresh the placement and retry."""
     CLUSTER_DIFFERS = "CLUSTER_DIFFERS"
-    """The sender belongs to another cluster, or takes this group for another: its cluster.yml is not this cluster's."""
+    """The sender belongs to another cluster, or addressed the wrong group. Check the sender's cluster.yml."""
     HEAT_NOT_MEASURED = "HEAT_NOT_MEASURED"
-    """hot_accounts in the node's cluster.yml is off: set its policy to advise and start the node again."""
+    """Hot-account statistics are off. Set `hot_accounts.policy` to `advise` in cluster.yml and restart the node."""
     STEPS_UNREADABLE = "STEPS_UNREADABLE"
-    """A batch of steps is not what routers and nodes of this version send each other."""
+    """A batch of cross-group transaction steps is malformed, or comes from an incompatible version."""
     BUCKET_MISSING = "BUCKET_MISSING"
-    """The group lacks its bucket of a split account: nothing was logged; routers make it and ask again."""
+    """The group has no bucket for a split account yet. Nothing was logged. Routers create the bucket and retry."""
     BUCKETS_INVALID = "BUCKETS_INVALID"
-    """An account is split into one bucket for each group of its cluster."""
+    """The bucket count is invalid. A split account has exactly one bucket per group."""
     ACCOUNT_CLOSED = "ACCOUNT_CLOSED"
     """A closed account cannot be split."""
     ACCOUNT_IS_INTERNAL = "ACCOUNT_IS_INTERNAL"
-    """The engine's own accounts cannot be split or merged."""
+    """System accounts cannot be split or merged."""
     ACCOUNT_SPLIT_ALREADY = "ACCOUNT_SPLIT_ALREADY"
-    """The account was split before, and a split is for ever."""
+    """The account was already split, and a split is permanent."""
     ACCOUNT_NOT_SPLIT = "ACCOUNT_NOT_SPLIT"
-    """The account was never split: there is nothing to merge."""
+    """The account was never split, so there is nothing to merge."""
     ACCOUNT_NOT_FROZEN = "ACCOUNT_NOT_FROZEN"
-    """A split account is frozen before it is closed."""
+    """A split account must be frozen before it can be closed."""
     LEDGER_DIFFERS = "LEDGER_DIFFERS"
-    """A ledger of that code or number is there already, and is another one: what it is counted in is for ever."""
+    """A different ledger already has that code or number. A ledger's number and scale never change."""
     LEDGER_NOT_FOUND = "LEDGER_NOT_FOUND"
-    """No ledger of that number."""
+    """No ledger has that number."""
     LEDGER_NOT_IN_USE = "LEDGER_NOT_IN_USE"
-    """The ledger is being added, and some group may not know it yet: nothing was logged, try again shortly."""
+    """The ledger is still being added to the groups. Nothing was logged, so retry shortly."""
     DAY_NOT_NEXT = "DAY_NOT_NEXT"
-    """The business day has not ended, or is not the next one to close: the message says which is."""
+    """The business day has not ended, or is not the next day to close. The message says what to do."""
     DAY_NOT_CLOSED = "DAY_NOT_CLOSED"
-    """Only a closed business day has a report."""
+    """The business day is not closed. Only closed days have reports."""
     SUMS_TOO_LARGE = "SUMS_TOO_LARGE"
-    """A sum of entries, times their weights, is more than an answer can hold."""
+    """A weighted sum of entries is too large for the response. Use smaller weights."""
     REPLICAS_UNCHANGED = "REPLICAS_UNCHANGED"
-    """The group would lose its majority, or somebody else changes who votes: the message says what to do."""
+    """The membership change would cost the group its majority, or another change is in progress.
+
+    The message says what to do.
+    """
     LEADER_UNCHANGED = "LEADER_UNCHANGED"
-    """The replica has no vote, or would be a worse leader than another one: the message says what to do."""
+    """The replica cannot vote, or would be a worse leader than another replica. The message says what to do."""
     MERGE_UNFINISHED = "MERGE_UNFINISHED"
-    """Reservations are still open in other buckets: the rest was moved home, ask again later."""
+    """Other buckets still have open reservations. The remaining funds were moved to the home bucket. Retry later."""
     BUCKETS_CONTENDED = "BUCKETS_CONTENDED"
-    """Other callers drew on the buckets of a split account meanwhile: nothing was refused, try again shortly."""
+    """Concurrent transfers drew on the buckets of a split account. Nothing was refused, so retry shortly."""
     MOMENT_UNKNOWN = "MOMENT_UNKNOWN"
-    """A group cannot tell its accounts as of the same moment as others: try again, and compare the clocks."""
+    """The groups could not be read at the same point in time. Retry, and check that the clocks agree."""
     BALANCING_OUT_OF_REACH = "BALANCING_OUT_OF_REACH"
-    """The overdraft of a split account cannot be balanced so: nothing was logged, post the amount itself."""
+    """This balancing transfer cannot use the overdraft of a split account.
+
+    Nothing was logged. Post an explicit amount instead.
+    """
     FUNDS_IN_ANOTHER_BUCKET = "FUNDS_IN_ANOTHER_BUCKET"
-    """A chain needs in one bucket of a split account what it frees in another: nothing was logged, post it in parts."""
+    """A chain needs funds in one bucket of a split account that it frees in another.
+
+    Nothing was logged. Post the chain in parts.
+    """
     NOT_A_MEMBER = "NOT_A_MEMBER"
-    """Only nodes and routers of a secure cluster may ask this of a node."""
+    """In a secure cluster, only nodes and routers may make this call to a node."""
     CERTIFICATE_REVOKED = "CERTIFICATE_REVOKED"
-    """The caller's certificate was revoked: it needs a new one."""
+    """The caller's certificate was revoked. Issue a new certificate."""
     CERTIFICATE_EXPIRED = "CERTIFICATE_EXPIRED"
-    """The caller's certificate has expired since it connected: it needs a new one."""
+    """The caller's certificate expired after the connection was opened. Issue a new certificate."""
     TOKEN_INVALID = "TOKEN_INVALID"
-    """The caller showed neither a certificate nor a token that is valid; the message says why."""
+    """The caller presented neither a certificate nor a valid token. The message says why."""
     ROLE_MISSING = "ROLE_MISSING"
-    """The caller lacks a role, which the message names: nothing was logged."""
+    """The caller does not have the role that the message names. Nothing was logged."""
     NAME_UNPROVEN = "NAME_UNPROVEN"
-    """Roles belong to names, and callers of this port prove none: the cluster is not secure."""
+    """Roles require authenticated callers, but this port does not authenticate them. Turn on `security` first."""
     PLAN_DIFFERS = "PLAN_DIFFERS"
-    """A step's digest is not that of its bodies and plan, or the plan leaves this group out: nothing was logged."""
+    """A step's digest does not match its transfers and plan, or the plan omits this group. Nothing was logged."""
 
 
 class Logged(StrEnum):
-    """ErrorInfo.metadata["logged"]."""
+    """Whether a failed request may have reached the log. It is sent as ErrorInfo.metadata["logged"]."""
 
     NO = "no"
     UNKNOWN = "unknown"
 
 
 class Fault(NamedTuple):
-    """One fault. `code` is the number of a gRPC status code."""
+    """An error that leaves a call or an item without an outcome. `code` is the number of a gRPC status code."""
 
     code: int
     reason: str
@@ -158,15 +173,15 @@ class Fault(NamedTuple):
     field: str = ""
     retry_after_ms: int | None = None
     leader: str = ""
-    """host:port to ask instead, where known."""
+    """The host:port of the leader to retry on, if it is known."""
     group: int | None = None
-    """That did not answer, or for which the one that answered waits."""
+    """The group that did not respond, or that the responding group is waiting for."""
     trace_id: str = ""
-    """Of a traced request; for logs."""
+    """The trace id for log lines, if the request was traced."""
 
 
 class CallFailed(Exception):
-    """Raised where a whole call has no answer."""
+    """Raised when a whole call fails. `fault` is returned to the caller."""
 
     def __init__(self, fault: Fault) -> None:
         super().__init__(fault.message)
@@ -192,72 +207,76 @@ UNAVAILABLE: Final = number_of(grpc.StatusCode.UNAVAILABLE)
 
 
 def invalid(reason: str, message: str, *, field: str = "", item: int | None = None) -> Fault:
-    """Return the fault of a request that can never succeed as it is."""
+    """Return an INVALID_ARGUMENT fault, for a request that can never succeed unchanged."""
     return Fault(INVALID_ARGUMENT, reason, message, field=field, item=item)
 
 
 def unreadable(kind: str) -> Fault:
-    """Return the fault of a request whose bytes are no message of the contract's kind."""
-    return invalid(Reason.BATCH_UNREADABLE, f"the request is not a {kind}, or a text in it is no UTF-8")
+    """Return the fault for request bytes that cannot be parsed as the message type `kind`."""
+    return invalid(Reason.BATCH_UNREADABLE, f"the request is not a {kind}, or contains text that is not UTF-8")
 
 
 def too_large(request_bytes: int, bytes_max: int) -> Fault:
-    """Return the fault of a request that no server takes."""
+    """Return the fault for a request that exceeds the size limit of every server."""
     message = f"the request has {request_bytes >> 10:,} KiB, more than {bytes_max >> 10:,}: split it"
     return invalid(Reason.BATCH_TOO_LARGE, message)
 
 
 def overloaded(message: str, *, reason: Reason = Reason.OVERLOADED) -> Fault:
-    """Return the fault of a request that was not admitted: nothing of it was logged."""
+    """Return the fault for a request that was rejected under load, before anything was logged."""
     return Fault(RESOURCE_EXHAUSTED, reason, message, retry_after_ms=PUSHBACK_OVERLOADED_MS)
 
 
 def unavailable(reason: Reason, message: str, *, logged: Logged = Logged.NO, leader: str = "") -> Fault:
-    """Return the fault of a request that another replica, or the same one a little later, may serve."""
+    """Return an UNAVAILABLE fault, for a request that may succeed later or on another replica."""
     return Fault(UNAVAILABLE, reason, message, logged, retry_after_ms=PUSHBACK_NO_LEADER_MS, leader=leader)
 
 
 def not_measured(message: str) -> Fault:
-    """Return a FAILED_PRECONDITION about what this process was told not to measure."""
+    """Return the FAILED_PRECONDITION fault for a request for hot-account statistics while they are turned off."""
     return Fault(FAILED_PRECONDITION, Reason.HEAT_NOT_MEASURED, message)
 
 
 def refused(reason: Reason, message: str) -> Fault:
-    """Return a FAILED_PRECONDITION: the state of what was named does not allow it."""
+    """Return a FAILED_PRECONDITION fault, for a request that the current state does not allow."""
     return Fault(FAILED_PRECONDITION, reason, message)
 
 
 def stale_placement(message: str) -> Fault:
-    """Return the fault of what was placed by an old epoch: nothing of it was logged."""
+    """Return the fault for a request that was routed with an outdated placement epoch. Nothing was logged."""
     return Fault(ABORTED, Reason.PLACEMENT_STALE, message, retry_after_ms=0)
 
 
 def fate_unknown(message: str) -> Fault:
-    """Return the fault of a request that may be in the log: the same ids, asked again, get its one outcome."""
+    """Return the fault for a request that may have been logged. A retry with the same ids returns its outcome."""
     return unavailable(Reason.FATE_UNKNOWN, message, logged=Logged.UNKNOWN)
 
 
 def after_unknown(fault: Fault) -> Fault:
-    """Return the fault of a request of which an earlier attempt may be logged: no later one can deny that. What is
-    invalid was so before."""
+    """Adjust a fault for a request whose earlier attempt may have been logged.
+
+    A later attempt cannot prove that nothing was logged, so `logged` becomes "unknown". INVALID_ARGUMENT is unchanged,
+    because the earlier attempt was invalid too.
+    """
     if fault.logged is Logged.UNKNOWN or fault.code == INVALID_ARGUMENT:
         return fault
-    if fault.reason == Reason.PLACEMENT_STALE:  # whoever reads that sends it elsewhere, as if it were new
-        return fate_unknown("some accounts move to another group; ask again with the same ids")
+    # A caller that saw this reason would send the request to another group as if it were new.
+    if fault.reason == Reason.PLACEMENT_STALE:
+        return fate_unknown("some accounts are moving to another group; retry with the same ids")
     return fault._replace(logged=Logged.UNKNOWN)
 
 
 def doubt(status: Status) -> bool:
-    """Make a status of ours that of `after_unknown`; return whether it was another one."""
+    """Apply `after_unknown` to an engine status in place, and return whether the status changed."""
     fault = fault_of(status)
-    if fault is None or (doubted := after_unknown(fault)) == fault:
+    if fault is None or (adjusted := after_unknown(fault)) == fault:
         return False
-    status.CopyFrom(status_of(doubted))
+    status.CopyFrom(status_of(adjusted))
     return True
 
 
 def deadline_passed(message: str, *, logged: Logged = Logged.NO) -> Fault:
-    """Return the fault of a request whose deadline passed before it could be served."""
+    """Return the fault for a request whose deadline passed before it could be served."""
     return Fault(DEADLINE_EXCEEDED, Reason.DEADLINE_PASSED, message, logged)
 
 
@@ -265,13 +284,13 @@ NOT_FROZEN: Final = refused(
     Reason.ACCOUNT_NOT_FROZEN,
     "a split account is closed in two updates: freeze it first, so that its sum can be proven to be zero",
 )
-GIVEN_UP: Final = Fault(number_of(grpc.StatusCode.CANCELLED), "GIVEN_UP", "the caller waits for it no more")
-"""Of a request that nobody waits for: told to nobody, but to whoever watches requests."""
-BUG: Final = fate_unknown("the server has a bug; ask again with the same ids")
+GIVEN_UP: Final = Fault(number_of(grpc.StatusCode.CANCELLED), "GIVEN_UP", "the caller stopped waiting for the response")
+"""The fault of a request that its caller cancelled. It is reported to request observers and never sent."""
+BUG: Final = fate_unknown("the server has a bug; retry with the same ids")
 
 
 def status_of(fault: Fault) -> Status:
-    """Translate a fault for the wire."""
+    """Convert a fault to a `google.rpc.Status`."""
     info = ErrorInfo(reason=fault.reason, domain=DOMAIN, metadata=_metadata(fault))
     status = Status(code=fault.code, message=fault.message, details=[_packed(info)])
     if fault.retry_after_ms is not None:
@@ -282,7 +301,7 @@ def status_of(fault: Fault) -> Status:
 
 
 def fault_of(status: Status) -> Fault | None:
-    """Translate back a status of ours; None if it has not our ErrorInfo."""
+    """Convert a `google.rpc.Status` to a fault. Returns None if the status has no ErrorInfo from this engine."""
     for detail in status.details:
         info = ErrorInfo()
         if detail.Unpack(info) and info.domain == DOMAIN:
@@ -291,18 +310,23 @@ def fault_of(status: Status) -> Fault | None:
 
 
 def fault_of_error(error: grpc.aio.AioRpcError) -> Fault | None:
-    """Return the fault that a failed call carries; None if the status is not ours: then the fate is unknown."""
+    """Return the fault that a failed gRPC call carries.
+
+    Returns None if the error did not come from the engine, in which case the outcome is unknown.
+    """
     for key, value in error.trailing_metadata() or ():
         if key == DETAILS_KEY and isinstance(value, bytes):
             return fault_of(Status.FromString(value))
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        message = "a node of an older version was asked, which does not know this call: upgrade it"
+        message = "the node runs an older version that does not support this call: upgrade it"
         return Fault(number_of(error.code()), Reason.CALL_UNKNOWN, message)
     return None
 
 
 def trailing_metadata(fault: Fault) -> tuple[tuple[str, str | bytes], ...]:
-    """Return what goes with the status of a failed call: its details, and gRPC's pushback where a retry can help."""
+    """Return the trailing metadata of a failed call: the status details, plus gRPC's retry pushback if a retry can
+    help.
+    """
     details = (DETAILS_KEY, status_of(fault).SerializeToString())
     if fault.retry_after_ms is None:
         return (details,)
@@ -310,12 +334,12 @@ def trailing_metadata(fault: Fault) -> tuple[tuple[str, str | bytes], ...]:
 
 
 async def abort(context: "grpc.aio.ServicerContext[bytes, bytes]", fault: Fault) -> None:
-    """Fail a call with this fault; does not return."""
+    """Fail a gRPC call with `fault`. This function always raises."""
     await context.abort(CODES[fault.code], fault.message, trailing_metadata(fault))
 
 
 def at_item(fault: Fault, item: int) -> Fault:
-    """Return the same fault for the item of that index."""
+    """Return a copy of the fault that refers to the batch item with index `item`."""
     return fault._replace(item=item)
 
 
@@ -361,14 +385,15 @@ def _retry_after_ms(status: Status) -> int | None:
     return None
 
 
-# When to have answered: a little before the caller stops waiting, so that it hears what is missing, and why.
+# A server responds shortly before the caller's deadline, so that the caller receives a specific fault instead of a bare
+# timeout.
 
 MARGIN: Final = 0.2
-"""This part of the time that is left, but no more than"""
+"""Fraction of the caller's remaining time that is set aside for sending a fault."""
 MARGIN_S_MAX: Final = 0.25
-"""this, is kept for telling who asked that it was in vain."""
+"""Upper bound of the time that is set aside for sending a fault."""
 
 
 def time_to_answer_s(left_s: float) -> float:
-    """Return how much of the caller's time may go by before it is answered."""
+    """Return how much of the caller's remaining time the server may use before it must respond."""
     return left_s - min(MARGIN * left_s, MARGIN_S_MAX)

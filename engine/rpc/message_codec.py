@@ -1,4 +1,7 @@
-"""Typed messages to records and back: one item at a time, for people and low rates."""
+"""Converts typed protobuf messages to rows.
+
+It handles one item at a time, so it suits interactive use and low rates.
+"""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, TypeAlias, TypeVar
@@ -23,13 +26,13 @@ LIMIT_FIELDS: Final = ("payment_max", "day_max", "month_max")
 ZONE_FIELD: Final = "limits_time_zone"
 
 ZoneNumbers: TypeAlias = Mapping[str, int | Fault]
-"""For each time zone that commands name, its number in the group, or the fault that refuses it."""
+"""Maps each time zone name in a batch of commands to its number in the group, or to the fault that rejects it."""
 
 Item = TypeVar("Item")
 
 
 class _NotARecord(Exception):
-    """A field of an item does not fit its place in the record."""
+    """Raised when a field of an item cannot be encoded in the fixed-size record."""
 
     def __init__(self, reason: Reason, field: str, message: str) -> None:
         super().__init__(message)
@@ -38,28 +41,36 @@ class _NotARecord(Exception):
 
 
 def words_of_transfers(transfers: Sequence[Transfer], texts: Texts) -> tuple[Words, list[Fault]]:
-    """Convert transfers to rows, shape (n, 16), and the faults of those that cannot be rows; what the rows refer to is
-    added to `texts`."""
-    return _words_of(transfers, lambda one: _record_of_transfer(one, texts), _linked_only)
+    """Convert transfers to rows, shape (n, 16), and return the faults of transfers that cannot be converted.
+
+    The texts that the rows refer to are added to `texts`.
+    """
+    return _words_of(transfers, lambda transfer: _record_of_transfer(transfer, texts), _linked_only)
 
 
 def words_of_accounts(accounts: Sequence[Account], texts: Texts, zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
-    """Convert accounts to CREATE_ACCOUNT rows, shape (n, 16), as `words_of_transfers`."""
-    return _words_of(accounts, lambda one: _record_of_account(one, texts, zones), lambda _: 0)
+    """Convert accounts to CREATE_ACCOUNT rows, shape (n, 16), and return the faults of accounts that cannot be
+    converted.
+
+    The texts that the rows refer to are added to `texts`.
+    """
+    return _words_of(accounts, lambda account: _record_of_account(account, texts, zones), lambda _: 0)
 
 
 def words_of_updates(updates: Sequence[AccountUpdate], zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
-    """Convert updates to UPDATE_ACCOUNT rows, shape (n, 16), and the faults of those that cannot be rows."""
-    return _words_of(updates, lambda one: _record_of_update(one, zones), lambda _: 0)
+    """Convert account updates to UPDATE_ACCOUNT rows, shape (n, 16), and return the faults of updates that cannot be
+    converted.
+    """
+    return _words_of(updates, lambda update: _record_of_update(update, zones), lambda _: 0)
 
 
 def words_of_ids(ids: Sequence[bytes]) -> Words:
-    """Return ids of 16 bytes as words, shape (n, 2)."""
+    """Convert 16-byte ids to pairs of 64-bit words, shape (n, 2)."""
     return np.frombuffer(b"".join(ids), "<u8").reshape(len(ids), 2).astype(np.uint64)
 
 
 def id_if_any(identity: bytes) -> bytes:
-    """Return an id for the wire: empty where the row has none."""
+    """Return an id as a protobuf field value, which is empty for the all-zero id."""
     return b"" if identity == NO_ID else identity
 
 
@@ -67,13 +78,13 @@ def _words_of(
     items: Sequence[Item], record_of: Callable[[Item], bytes], flags_of: Callable[[Item], int]
 ) -> tuple[Words, list[Fault]]:
     packed, faults = bytearray(len(items) * RECORD_BYTES), list[Fault]()
-    for number, item in enumerate(items):
+    for index, item in enumerate(items):
         try:
             record = record_of(item)
         except _NotARecord as problem:
-            faults.append(invalid(problem.reason, str(problem), field=problem.field, item=number))
+            faults.append(invalid(problem.reason, str(problem), field=problem.field, item=index))
             record = LAYOUT.pack(NO_ID, NO_ID, NO_ID, 0, 0, NO_ID, NO_ID, 0, 0, 0, 0, 0, 0, flags_of(item), 0, 0)
-        packed[number * RECORD_BYTES : (number + 1) * RECORD_BYTES] = record
+        packed[index * RECORD_BYTES : (index + 1) * RECORD_BYTES] = record
     return as_words(packed), faults
 
 
@@ -127,7 +138,7 @@ def _record_of_account(account: Account, texts: Texts, zones: ZoneNumbers) -> by
 def _record_of_update(update: AccountUpdate, zones: ZoneNumbers) -> bytes:
     overdraft = update.overdraft_limit
     _check_name(update.name)
-    marks = update.frozen * AccountFlag.FROZEN | update.closed * AccountFlag.CLOSED
+    flags = update.frozen * AccountFlag.FROZEN | update.closed * AccountFlag.CLOSED
     record = LAYOUT.pack(
         _id(update.id, "id"),
         _id(update.account, "account"),
@@ -142,7 +153,7 @@ def _record_of_update(update: AccountUpdate, zones: ZoneNumbers) -> bytes:
         update.expected_version,
         _at_most(update.code, CODE_MAX, "code"),
         Kind.UPDATE_ACCOUNT,
-        marks,
+        flags,
         0,
         0,
     )
@@ -150,21 +161,21 @@ def _record_of_update(update: AccountUpdate, zones: ZoneNumbers) -> bytes:
 
 
 def _with_limits(record: bytes, command: Account | AccountUpdate, zones: ZoneNumbers) -> bytes:
-    """Return a command's record with the limits over time that it names."""
+    """Add the velocity limits of an account command to its record."""
     if not (command.HasField("debit_limits") or command.HasField("credit_limits") or command.limits_time_zone):
         return record
     zone = zones[command.limits_time_zone] if command.limits_time_zone else 0
     if isinstance(zone, Fault):
         raise _NotARecord(Reason.VALUE_OUT_OF_RANGE, ZONE_FIELD, zone.message)
     limits = list[int | None]()
-    for side, named in (("debit_limits", command.debit_limits), ("credit_limits", command.credit_limits)):
+    for side, side_limits in (("debit_limits", command.debit_limits), ("credit_limits", command.credit_limits)):
         for field in LIMIT_FIELDS:
-            limit = unsigned(getattr(named, field)) if named.HasField(field) else None
+            limit = unsigned(getattr(side_limits, field)) if side_limits.HasField(field) else None
             if limit is not None and not is_limit(limit):
-                words = (
+                advice = (
                     f"a limit is below 2^127, with at most {DIGITS_MAX} digits before the zeros at its end: round it"
                 )
-                raise _NotARecord(Reason.VALUE_OUT_OF_RANGE, f"{side}.{field}", f"{field} is {limit}; {words}")
+                raise _NotARecord(Reason.VALUE_OUT_OF_RANGE, f"{side}.{field}", f"{field} is {limit}; {advice}")
             limits.append(None if limit == NO_LIMIT and isinstance(command, Account) else limit)
     if zone and isinstance(command, Account) and all(limit is None for limit in limits):
         message = f"{ZONE_FIELD} is {command.limits_time_zone!r}, but there is no limit: set one, or omit the zone"
@@ -173,23 +184,28 @@ def _with_limits(record: bytes, command: Account | AccountUpdate, zones: ZoneNum
 
 
 def _linked_only(transfer: Transfer) -> int:
-    """A faulty item still says where its chain goes on, so that the chain fails with it and its neighbours do not."""
+    """Return only the LINKED flag of a transfer.
+
+    An invalid item keeps this flag, so that its own chain fails with it and neighboring chains do not.
+    """
     return int(Flag.LINKED) if TransferFlag.TRANSFER_FLAG_LINKED in transfer.flags else 0
 
 
 def _reference(item: Transfer | Account, texts: Texts) -> bytes:
-    given = _id_or_none(item.reference, "reference")
+    reference = _id_or_none(item.reference, "reference")
     if not (item.reference_text or item.description):
-        return given
+        return reference
     try:
-        return reference_in(given, item, texts)
+        return reference_in(reference, item, texts)
     except TextRefused as refused:
         raise _NotARecord(Reason.TEXT_INVALID, refused.field, str(refused)) from refused
 
 
 def _check_name(name: str) -> None:
-    """As it was sent, and as it is kept: a few letters take up to three times as much then, and the store has room for
-    the bytes that are allowed, not for those."""
+    """Validate an account name both as sent and in NFC form, as it is stored.
+
+    Normalization can triple the size of some characters, and the store has room only for the allowed number of bytes.
+    """
     if not name:
         return
     _check_text(name, "name", NAME_BYTES_MAX)
@@ -206,7 +222,9 @@ def _check_text(text: str, field: str, bytes_max: int) -> None:
 
 def _id(value: bytes, field: str) -> bytes:
     if len(value) != ID_BYTES:
-        raise _NotARecord(Reason.ID_LENGTH_INVALID, field, f"{field} has {len(value)} bytes; an id has {ID_BYTES}")
+        raise _NotARecord(
+            Reason.ID_LENGTH_INVALID, field, f"{field} has {len(value)} bytes; an id has {ID_BYTES} bytes"
+        )
     return value
 
 

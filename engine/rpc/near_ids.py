@@ -1,7 +1,8 @@
-"""MakeIds: ids for accounts that pay each other all day, and so are to live in one group.
+"""MakeIds: generates account ids that are placed in the same group as a given account.
 
-Where an account lives follows from its id alone, by a hash of 4096 values. Whoever wants two accounts together chooses
-the second id until it has the hash of the first: so they stay together when groups are added, too.
+Accounts that often pay each other are cheaper to serve in one group. An account's group depends only on the slot of its
+id, a hash with 4096 values. This module draws random ids until they fall into the given account's slot, so the accounts
+also stay together after resharding.
 """
 
 import os
@@ -25,23 +26,26 @@ _NS_PER_MS: Final = 10**6
 
 
 def make_ids(settings: Settings, request: MakeIdsRequest) -> MakeIdsResponse:
-    """Answer one call, within milliseconds for each hundred ids; raises `CallFailed`."""
+    """Serve one MakeIds call, which takes a few milliseconds per hundred ids. Raises `CallFailed`."""
     if len(request.near) != ID_BYTES:
         message = f"near has {len(request.near)} bytes; an id has {ID_BYTES}"
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="near"))
     if not 1 <= request.count <= IDS_MAX:
         message = f"count must be from 1 to {IDS_MAX}, not {request.count}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="count"))
-    placed_by = settings.hash_seed, settings.placement_hash
-    wanted, found = slots_of(words_of_ids([request.near]), 0, *placed_by)[0], list[bytes]()
-    while len(found) < request.count:
-        tried = _random_ids(time.time_ns() // _NS_PER_MS)
-        found += [one.tobytes() for one in tried[slots_of(tried.view("<u8"), 0, *placed_by) == wanted]]
-    return MakeIdsResponse(ids=found[: request.count])
+    hash_arguments = settings.hash_seed, settings.placement_hash
+    target_slot, ids = slots_of(words_of_ids([request.near]), 0, *hash_arguments)[0], list[bytes]()
+    while len(ids) < request.count:
+        candidates = _random_ids(time.time_ns() // _NS_PER_MS)
+        ids += [
+            candidate.tobytes()
+            for candidate in candidates[slots_of(candidates.view("<u8"), 0, *hash_arguments) == target_slot]
+        ]
+    return MakeIdsResponse(ids=ids[: request.count])
 
 
 def _random_ids(time_ms: int) -> npt.NDArray[np.uint8]:
-    """Return UUIDs of version 7, shape (`TRIED_AT_ONCE`, 16)."""
+    """Return random version 7 UUIDs, shape (`CANDIDATES_PER_ROUND`, 16)."""
     ids = np.frombuffer(os.urandom(TRIED_AT_ONCE * ID_BYTES), np.uint8).reshape(-1, ID_BYTES).copy()
     ids[:, :6] = np.frombuffer(time_ms.to_bytes(6, "big"), np.uint8)
     ids[:, 6] = ids[:, 6] & 0x0F | 0x70

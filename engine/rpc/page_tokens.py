@@ -1,4 +1,4 @@
-"""Page tokens: opaque, bound to the arguments they were made for, and checked before they are believed."""
+"""Opaque page tokens. A checksum ties each token to the arguments of the request that produced it."""
 
 import base64
 import binascii
@@ -11,19 +11,25 @@ from google.protobuf.message import Message
 from engine.rpc.faults import CallFailed, Reason, invalid
 
 TOKEN_CHARACTERS_MAX: Final = 1 << 16
-"""One of a split account holds a token of every group."""
+"""Maximum length of a page token. It is large because a token for a split account contains one token per group."""
 PAGE_SIZE_DEFAULT: Final = 1000
 PAGE_SIZE_MAX: Final = 8190
 
 
 def make_token(arguments: tuple[object, ...], state: tuple[object, ...]) -> str:
-    """Return the token that goes on from `state` under the same arguments. Both of msgpack's types."""
+    """Return a token that resumes a listing at `state` for the same `arguments`.
+
+    Both tuples must be encodable as msgpack.
+    """
     body = msgspec.msgpack.encode(state)
     return base64.urlsafe_b64encode(_checksum(arguments, body) + body).decode()
 
 
 def read_token(token: str, arguments: tuple[object, ...]) -> list[object]:
-    """Return the state of a token; raises `CallFailed` (PAGE_TOKEN_INVALID) if it is not of these arguments."""
+    """Return the state stored in a token.
+
+    Raises `CallFailed` (PAGE_TOKEN_INVALID) if the token is malformed or was made for other arguments.
+    """
     if len(token) > TOKEN_CHARACTERS_MAX:
         raise not_ours()
     try:
@@ -37,17 +43,20 @@ def read_token(token: str, arguments: tuple[object, ...]) -> list[object]:
 
 
 def arguments_of(request: Message) -> tuple[object, ...]:
-    """Return what the page tokens of a list are bound to: all that its request says but which page, and how fresh."""
-    bound = type(request)()
-    bound.CopyFrom(request)
+    """Return the arguments that a request's page tokens are tied to: every field except paging and consistency."""
+    filters = type(request)()
+    filters.CopyFrom(request)
     for field in ("page_size", "page_token", "consistency"):
-        if field in bound.DESCRIPTOR.fields_by_name:
-            bound.ClearField(field)
-    return (bound.SerializeToString(deterministic=True),)
+        if field in filters.DESCRIPTOR.fields_by_name:
+            filters.ClearField(field)
+    return (filters.SerializeToString(deterministic=True),)
 
 
 def page_size_of(asked: int) -> int:
-    """Return how many items a page has at most; raises `CallFailed` (INVALID_ARGUMENT) below 0."""
+    """Return the effective page size, applying the default and the maximum.
+
+    Raises `CallFailed` (INVALID_ARGUMENT) if the size is negative.
+    """
     if asked < 0:
         raise CallFailed(
             invalid(Reason.VALUE_OUT_OF_RANGE, f"page_size is {asked}; ask for 1 or more", field="page_size")
@@ -60,6 +69,6 @@ def _checksum(arguments: tuple[object, ...], body: bytes) -> bytes:
 
 
 def not_ours() -> CallFailed:
-    """Return the failure of a call whose token is none of its list."""
-    message = "page_token belongs to other arguments, or to no page; begin again without one"
+    """Return the error for a page token that does not belong to the request."""
+    message = "page_token is invalid or belongs to other arguments; start again without it"
     return CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token"))

@@ -1,4 +1,4 @@
-"""Building answers: `RESULT` rows and faults to the messages of the contract."""
+"""Builds protobuf responses from `RESULT` rows and faults."""
 
 from collections.abc import Iterable, Sequence
 from typing import Final, cast
@@ -20,60 +20,62 @@ from postingengine.v1.transfer_pb2 import TransferResult
 from postingengine.v1.types_pb2 import GroupLogIndex
 
 Results = npt.NDArray[np.void]
-"""Dtype `RESULT`, shape (n,)."""
+"""An array of per-item results with dtype `RESULT`, shape (n,)."""
 
 _PACKED_RESULTS_TAG: Final = b"\x12"
 _LOG_INDEXES_TAG: Final = b"\x22"
 
 
 class Answered(msgspec.Struct, frozen=True):
-    """What became of a batch: each item has an outcome in `results`, or is in `faults` and has outcome 0 there."""
+    """The results of a batch. Each item has either an outcome in `results`, or outcome 0 and an entry in `faults`."""
 
     results: Results
     faults: list[Fault]
-    """Each with its item, by ascending item."""
+    """The faults of items without an outcome, by ascending item index."""
     log_indexes: Sequence[tuple[int, int]]
-    """(group, log index) at which these outcomes are applied."""
+    """The (group, log index) pairs at which these outcomes were applied."""
 
 
 def no_results(items: int) -> Results:
-    """Return what `items` faults would leave: outcome 0, no position."""
+    """Return `items` empty results, each with outcome 0 and no journal position."""
     results = np.zeros(items, RESULT)
     results["position"] = NO_POSITION
     return results
 
 
 def post_response(answered: Answered, *, is_packed: bool) -> bytes:
-    """Serialise a `PostTransfersResponse`."""
+    """Serialize a `PostTransfersResponse`, in packed or typed form."""
     if not is_packed:
         return PostTransfersResponse(
             results=transfer_results(answered), log_indexes=log_indexes(answered.log_indexes)
         ).SerializeToString()
-    rest = b""
+    other_fields = b""
     for group, index in answered.log_indexes:
         if index:
-            rest += _packed_log_index(group, index)
+            other_fields += _packed_log_index(group, index)
     if answered.faults:
         faults = [ItemFault(index=fault.item or 0, status=status_of(fault)) for fault in answered.faults]
-        rest += PostTransfersResponse(faults=faults).SerializeToString()
+        other_fields += PostTransfersResponse(faults=faults).SerializeToString()
     packed = answered.results.tobytes()
-    # Fields may come in any order, so the bulk goes in as it is and the rest behind it.
-    return b"".join((_PACKED_RESULTS_TAG, encode_varint(len(packed)), packed, rest))
+    # Protobuf fields may come in any order, so the packed results are written unchanged and the other fields follow.
+    return b"".join((_PACKED_RESULTS_TAG, encode_varint(len(packed)), packed, other_fields))
 
 
 def _packed_log_index(group: int, log_index: int) -> bytes:
-    """Serialise one `log_indexes` field by hand: it is in every answer, and building messages costs more."""
+    """Serialize one `log_indexes` field by hand, because every response has one and building a message object is
+    slower.
+    """
     body = b"\x08" + encode_varint(group) + b"\x10" + encode_varint(log_index)
     return _LOG_INDEXES_TAG + encode_varint(len(body)) + body
 
 
 def log_indexes(pairs: Iterable[tuple[int, int]]) -> list[GroupLogIndex]:
-    """Return (group, log index) pairs for the wire; pairs without a log index are left out."""
+    """Convert (group, log index) pairs to messages, omitting pairs whose log index is 0."""
     return [GroupLogIndex(group=group, log_index=index) for group, index in pairs if index]
 
 
 def transfer_results(answered: Answered) -> list[TransferResult]:
-    """Return one message per item."""
+    """Return one `TransferResult` message per item."""
     return [
         TransferResult(fault=status_of(fault))
         if fault is not None
@@ -97,11 +99,13 @@ _OF_LIMITS: Final = dict.fromkeys(
     ),
     outcomes.Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT,
 )
-"""Account commands have their limits over time in these fields."""
+"""Maps id conflicts in three transfer fields to a conflict in the amount, because account commands store their velocity
+limits in those fields.
+"""
 
 
 def account_results(answered: Answered) -> list[AccountResult]:
-    """Return one message per account or update."""
+    """Return one `AccountResult` message per account or update."""
     return [
         AccountResult(fault=status_of(fault))
         if fault is not None

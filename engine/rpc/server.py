@@ -1,7 +1,8 @@
-"""The gRPC server of nodes and routers: bytes in, bytes out, faults as statuses.
+"""The gRPC server of nodes and routers. Handlers take and return bytes, and faults become gRPC statuses.
 
-The generated registration would parse and serialise every message inside gRPC, where a malformed one becomes INTERNAL.
-Here each handler gets the bytes: bulk calls keep them as they are, all others are parsed with a fault of their own.
+The generated service registration would parse every message inside gRPC, which reports a malformed message as INTERNAL.
+Here each handler receives the raw bytes. Bulk calls use the bytes directly, and all other calls are parsed so that a
+malformed message gets a specific fault.
 """
 
 import asyncio
@@ -36,19 +37,31 @@ from engine.rpc.sockets import GONE_S, HANDSHAKE_S_MAX, address_in_use
 LOG: Final = logging.getLogger(__name__)
 
 REQUEST_BYTES_MAX: Final = 8 << 20
-"""The same for nodes and routers, which hand requests on: above 8190 items with the longest texts."""
+"""Maximum request size, enough for 8190 items with the longest texts.
+
+Nodes and routers share the limit, because routers forward requests.
+"""
 MESSAGE_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX
-"""gRPC's own bound, above ours: what is larger gets gRPC's status, without our ErrorInfo."""
+"""The message size limit given to gRPC. It exceeds `REQUEST_BYTES_MAX`, because gRPC's own rejection has no
+ErrorInfo.
+"""
 CONCURRENT_STREAMS_MAX: Final = 8192
-"""Of one connection; above `calls_max`, so that it is our own refusal, with its ErrorInfo, that a caller meets."""
+"""Maximum concurrent HTTP/2 streams per connection.
+
+It exceeds the default `calls_max`, so that an overloaded server rejects calls with its own ErrorInfo.
+"""
 KEEPALIVE_MS: Final = 10_000
 PINGS_APART_MS_MIN: Final = 5_000
-"""A caller that pings more often is disconnected."""
+"""Minimum interval between a client's keepalive pings. A client that pings more often is disconnected."""
 CALLERS_FEW: Final = 800
-"""The usual limit of 1024 open files leaves more."""
+"""The server warns if the open-file limit allows fewer connections than this.
+
+The usual limit of 1024 files allows more.
+"""
 OPTIONS: Final = (
     ("grpc.max_concurrent_streams", CONCURRENT_STREAMS_MAX),
-    # Calls that Python has not taken yet: from 1000 on gRPC would end some as CANCELLED, without a word.
+    # Limits on calls that Python has not accepted yet. By default gRPC starts to cancel such calls, without
+    # explanation, at 1000.
     ("grpc.server.max_pending_requests", CONCURRENT_STREAMS_MAX),
     ("grpc.server.max_pending_requests_hard_limit", 2 * CONCURRENT_STREAMS_MAX),
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
@@ -61,38 +74,42 @@ OPTIONS: Final = (
 Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
 Unary: TypeAlias = Callable[[bytes, Context], Awaitable[bytes]]
 Wrap: TypeAlias = Callable[[str, Unary], Unary]
-"""Takes the path of a method, `/service/name`, and the method."""
+"""A decorator for handlers. It takes the method's path, `/service/name`, and the handler."""
 Stream: TypeAlias = Callable[[Context], Awaitable[None]]
 Handlers: TypeAlias = "dict[str, grpc.RpcMethodHandler[bytes, bytes]]"
-"""gRPC's handlers of a service, by the name of the method."""
+"""The gRPC handlers of a service, by method name."""
 Watch: TypeAlias = Callable[[float, Fault | None, bytes, Context], None]
-"""Hears of each request of a method once it is over: when it began (`time.perf_counter`), why it has no answer."""
+"""A callback for each finished request.
+
+It receives the start time (`time.perf_counter`), the fault if any, the request bytes and the context.
+"""
 
 
 class Calls:
-    """How many calls are served at a time, bounded."""
+    """Counts and limits the calls that a process serves concurrently."""
 
     def __init__(self, calls_max: int) -> None:
         self._calls_max = calls_max
         self.running = self.refused = 0
-        """Being served now, and refused for overload so far."""
+        """The number of calls in progress, and the total number rejected for overload."""
 
     def enter(self) -> None:
-        """Count one in; raises `CallFailed` (RESOURCE_EXHAUSTED) above the bound."""
+        """Count a new call. Raises `CallFailed` (RESOURCE_EXHAUSTED) if the limit is reached."""
         if self.running >= self._calls_max:
             self.refused += 1
             raise CallFailed(overloaded(f"{self.running} calls are being served, the most allowed; slow down"))
         self.running += 1
 
     def leave(self) -> None:
-        """Count one out."""
+        """Record that a call has finished."""
         self.running -= 1
 
 
 class Service(NamedTuple):
-    """A service of the contract and what serves it.
+    """A protobuf service together with the object that implements it.
 
-    `raw` methods take and return bytes; all others take and return messages. Streams are always raw: `(context)`.
+    The methods named in `raw` take and return bytes. All other unary methods take and return messages. Streaming
+    methods are always raw and take only the context.
     """
 
     descriptor: ServiceDescriptor
@@ -113,10 +130,13 @@ class Server:
         takes_plain: bool = False,
         joins: bool = False,
     ) -> None:
-        """`services` by their full names; in plain text without credentials. Nothing listens before `start`.
+        """Configure the server. It does not listen until `start` is called.
 
-        other_ports: at which the same is served to callers of another kind; takes_plain: given credentials, also who
-        does without; joins: whether to listen also where another process does that lets others in.
+        - `services` maps full service names to their handlers.
+        - Without `credentials` the server uses plain text.
+        - `other_ports` lists more addresses that serve the same services with other credentials.
+        - `accepts_plain` also accepts plain-text connections on the TLS port.
+        - `shares_port` allows listening on a port that another process has opened for sharing.
         """
         self._names, self._ports = tuple(services), {address: credentials, **(other_ports or {})}
         self.services = services
@@ -124,7 +144,7 @@ class Server:
         if takes_plain and credentials is not None:
             self._both = BothPorts(address, joins=joins)
             self._ports = {self._both.tls: credentials, self._both.plain: None, **(other_ports or {})}
-        # gRPC's default would let any two processes share a port, and each get half of the calls.
+        # By default gRPC lets any two processes share a port, and each would get half of the calls.
         options = (*options_at(address), ("grpc.so_reuseport", int(joins)))
         if credentials is not None:
             options += (("grpc.server_handshake_timeout_ms", int(HANDSHAKE_S_MAX * 1000)),)
@@ -137,7 +157,10 @@ class Server:
         reflection.enable_server_reflection((*self._names, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server)
 
     async def start(self) -> None:
-        """Listen; raises `EngineStopped` (ADDRESS_IN_USE). Health checks learn to wait for `ready`."""
+        """Start listening.
+
+        Health checks report NOT_SERVING until `mark_ready`. Raises `EngineStopped` (ADDRESS_IN_USE).
+        """
         await self._health.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
         for address, credentials in self._ports.items():
             try:
@@ -152,28 +175,31 @@ class Server:
             await self._both.start()
 
     async def ready(self) -> None:
-        """Tell health checks to send calls here."""
+        """Report SERVING to health checks."""
         for name in ("", *self._names):
             await self._health.set(name, health_pb2.HealthCheckResponse.SERVING)
 
     async def tell(self, name: str, *, holds: bool) -> None:
-        """Answer health checks that ask for `name`, which is no service but something that may hold."""
-        told = health_pb2.HealthCheckResponse
-        await self._health.set(name, told.SERVING if holds else told.NOT_SERVING)
+        """Set the health check result for `name`, which names a condition such as `CAUGHT_UP` instead of a service."""
+        statuses = health_pb2.HealthCheckResponse
+        await self._health.set(name, statuses.SERVING if holds else statuses.NOT_SERVING)
 
     async def leave(self) -> None:
-        """Tell health checks, for good, to send no more calls; those that come are served until `stop`."""
+        """Report NOT_SERVING to health checks permanently. Calls that still arrive are served until `stop`."""
         await self._health.enter_graceful_shutdown()
 
     async def stop(self, grace_s: float) -> None:
-        """Take no new calls; let those that run end within `grace_s`."""
+        """Stop accepting calls, and give running calls `grace_s` to finish."""
         if self._both is not None:
             await self._both.stop()
         await self._server.stop(grace_s)
 
 
 def options_at(address: str) -> tuple[tuple[str, int], ...]:
-    """Return the options of the server at an address: no more callers than leave this process files to open."""
+    """Return the gRPC options for a server at `address`.
+
+    Connections are limited, so that the process keeps enough file descriptors for its own files.
+    """
     callers_max = open_files.connections_max()
     if callers_max < CALLERS_FEW:
         LOG.warning(
@@ -192,37 +218,39 @@ def options_at(address: str) -> tuple[tuple[str, int], ...]:
 
 
 def method_handlers(service: Service, calls: Calls, wrap: Wrap | None = None) -> Handlers:
-    """Return gRPC's handlers of all methods of a service, each wrapped where there is something to wrap it in."""
+    """Return the gRPC handlers for all methods of a service. If `wrap` is given, it decorates each unary handler."""
     handlers: Handlers = {}
     for method in service.descriptor.methods:
         if not hasattr(service.servicer, method.name):
-            continue  # gRPC says UNIMPLEMENTED, as an older node would
-        behaviour = getattr(service.servicer, method.name)
+            continue  # gRPC responds with UNIMPLEMENTED, as an older node would.
+        handler = getattr(service.servicer, method.name)
         if method.client_streaming:
-            handlers[method.name] = grpc.stream_stream_rpc_method_handler(streaming(behaviour))
+            handlers[method.name] = grpc.stream_stream_rpc_method_handler(streaming(handler))
         else:
-            over_bytes = behaviour_of(service, method.name)
+            bytes_handler = behaviour_of(service, method.name)
             if wrap is not None:
-                over_bytes = wrap(f"/{service.descriptor.full_name}/{method.name}", over_bytes)
+                bytes_handler = wrap(f"/{service.descriptor.full_name}/{method.name}", bytes_handler)
             handlers[method.name] = grpc.unary_unary_rpc_method_handler(
-                counted(over_bytes, calls, line=line_of(method.name))
+                counted(bytes_handler, calls, line=line_of(method.name))
             )
     return handlers
 
 
 def behaviour_of(service: Service, name: str) -> Unary:
-    """Return a method over bytes, raw or not; it raises `CallFailed`."""
-    behaviour: Unary = getattr(service.servicer, name)
+    """Return a handler that takes and returns bytes for the named method. The handler may raise `CallFailed`."""
+    handler: Unary = getattr(service.servicer, name)
     if name in service.raw:
-        return behaviour
+        return handler
     return _parsed(
         getattr(service.servicer, name), GetMessageClass(service.descriptor.methods_by_name[name].input_type)
     )
 
 
 def deadline_s(context: Context, default_s: float) -> float:
-    """Return until when to answer the call, on the loop's clock: a little before its deadline, or `default_s` from now
-    if the caller set none."""
+    """Return the event loop time by which the call must be answered.
+
+    This is shortly before the caller's deadline, or `default_s` from now if the caller set no deadline.
+    """
     remaining_s = context.time_remaining()
     left_s = default_s if remaining_s is None else time_to_answer_s(remaining_s)
     return asyncio.get_running_loop().time() + left_s
@@ -240,26 +268,28 @@ def _parsed(behaviour: Callable[[Message, Context], Awaitable[Message]], kind: t
 
 
 def counted(behaviour: Unary, calls: Calls, watch: Watch | None = None, line: Line | None = None) -> Unary:
-    """Return gRPC's behaviour of a method: bounded by `calls`, its `CallFailed` turned into the call's status. `line`:
-    where requests wait for their turn."""
+    """Wrap a unary handler with admission control, and convert its `CallFailed` to a gRPC status.
+
+    `calls` limits concurrent calls. If `read_queue` is given, each request first waits for a permit from it.
+    """
 
     async def call(data: bytes, context: Context) -> bytes:
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         fault: Fault | None = BUG
         try:
             if len(data) > REQUEST_BYTES_MAX:
                 raise CallFailed(too_large(len(data), REQUEST_BYTES_MAX))
             calls.enter()
-            place = None
+            permit = None
             try:
-                place = None if line is None else await line.enter()
-                answer = await behaviour(data, context)
+                permit = None if line is None else await line.enter()
+                response = await behaviour(data, context)
                 fault = None
-                return answer
+                return response
             finally:
                 calls.leave()
-                if place is not None:
-                    place.leave()
+                if permit is not None:
+                    permit.leave()
         except CallFailed as failed:
             fault = failed.fault
             await abort(context, fault)
@@ -269,15 +299,15 @@ def counted(behaviour: Unary, calls: Calls, watch: Watch | None = None, line: Li
             raise
         finally:
             if watch is not None:
-                watch(began_s, fault, data, context)
+                watch(started_s, fault, data, context)
 
     return call
 
 
 def streaming(behaviour: Stream) -> "Callable[[object, Context], Awaitable[None]]":
-    """Return gRPC's behaviour of a stream, its `CallFailed` turned into the call's status.
+    """Wrap a streaming handler, and convert its `CallFailed` to a gRPC status.
 
-    It counts for no call: an open stream may be idle, and what comes by it is counted one by one.
+    The stream does not count as a call, because it may be idle. Each batch on the stream is counted instead.
     """
 
     async def call(_: object, context: Context) -> None:
@@ -290,11 +320,13 @@ def streaming(behaviour: Stream) -> "Callable[[object, Context], Awaitable[None]
     return call
 
 
-# What health checks may ask for besides whether a process serves.
+# Conditions that a health check can query in place of a service name.
 
 CAUGHT_UP: Final = "caught-up"
-"""Whether a replica has what its group has, in the place of a service's name."""
+"""Health check name: whether the replica has caught up with its group."""
 LEADS: Final = "leads"
-"""Whether it leads its group."""
+"""Health check name: whether the replica is its group's leader."""
 NEEDS: Final = "needs/"
-"""Before a replica's name: whether this one leads, and would have no majority without that, as others are no help."""
+"""Prefix of a health check name, followed by a replica id: whether this replica leads and would lose its majority
+without the named replica.
+"""

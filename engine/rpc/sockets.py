@@ -1,4 +1,4 @@
-"""The sockets between processes that do not speak gRPC: every one is opened, or accepted, here."""
+"""Opens and accepts the connections between processes: raw TCP sockets and gRPC channels."""
 
 import asyncio
 import socket
@@ -12,23 +12,27 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.tls_listener import Door, bound
 
 UNANSWERED_MS_MAX: Final = 5000
-"""What the other machine's kernel has not acknowledged for so long: the machine is gone."""
+"""The kernel closes a connection if sent data stays unacknowledged for this long, because the peer's machine is
+presumably down.
+"""
 
 GONE_S: Final = 20.0
-"""A connection is given up where nothing is agreed on, or a ping has no answer, for so long: a new one takes three
-round trips, and all that was asked by the old one is lost. It is set before the peer is heard, so it cannot be learned.
-Nobody waits for it to turn to another replica (`LeaderWatch`)."""
+"""A connection is closed if its handshake or a ping gets no response for this long.
+
+The value is generous, because reconnecting takes three round trips and loses all requests in flight. It cannot be
+adaptive, because it is set before the peer first responds. Failover does not wait for this timeout (see `LeaderWatch`).
+"""
 HANDSHAKE_S_MAX: Final = GONE_S
 
 
 class Listening(Protocol):
-    """A port that is open."""
+    """A listening socket that can be closed."""
 
     def close(self) -> None:
-        """Accept nobody more."""
+        """Stop accepting connections."""
 
     async def wait_closed(self) -> None:
-        """Return once that is so."""
+        """Wait until the listener is closed."""
 
 
 async def listen(
@@ -40,9 +44,10 @@ async def listen(
     takes_plain: bool = False,
     joins: bool = False,
 ) -> Listening:
-    """Accept connections, each with a new `protocol`; raises `EngineStopped` (ADDRESS_IN_USE).
+    """Listen on a port, and create a new `protocol` for each connection. Raises `EngineStopped` (ADDRESS_IN_USE).
 
-    takes_plain: given `tls`, also those who do not speak it; joins: as for `bound`.
+    With `accepts_plain`, a TLS port also accepts plain-text connections. With `shares_port`, the port may be shared
+    with another process.
     """
     loop = asyncio.get_running_loop()
 
@@ -65,8 +70,11 @@ async def listen(
 async def dial(
     protocol: asyncio.BaseProtocol, host: str, port: int, tls: ssl.SSLContext | None = None, *, name: str = ""
 ) -> None:
-    """Open a connection; raises `OSError`, as `ssl.SSLError` where the two sides do not agree on TLS. name: what the
-    other side proves to be, if `host` is what that was looked up as."""
+    """Open a TCP connection. Raises `OSError`, or its subclass `ssl.SSLError` if the TLS handshake fails.
+
+    `name` is the host name to verify in the peer's certificate, if `host` is an address that was resolved from that
+    name.
+    """
     server_name = None if tls is None else name or host
     await asyncio.get_running_loop().create_connection(
         lambda: protocol, host, port, ssl=tls, server_hostname=server_name
@@ -74,13 +82,13 @@ async def dial(
 
 
 def peer_of(transport: asyncio.BaseTransport | None) -> str:
-    """Return where the other side is, as gRPC says it."""
+    """Return the peer's address in gRPC's notation, such as `ipv4:127.0.0.1:7000`."""
     name = None if transport is None else transport.get_extra_info("peername")
     return address_text(name) if isinstance(name, tuple) else "link"
 
 
 def address_text(name: tuple[Any, ...]) -> str:
-    """Return a socket's address as gRPC says it."""
+    """Format a socket address in gRPC's notation."""
     return f"ipv6:[{name[0]}]:{name[1]}" if ":" in name[0] else f"ipv4:{name[0]}:{name[1]}"
 
 
@@ -99,30 +107,30 @@ def tune(raw: socket.socket | None, *, pings: bool = False) -> None:
 
 
 def address_in_use(address: str) -> EngineStopped:
-    """Return what ends a process that cannot listen where it should."""
+    """Return the error that stops a process which cannot listen on `address`."""
     message = f"{address} is in use or not an address of this machine; free it, or name another one in cluster.yml"
     return EngineStopped(ExitCode.ADDRESS_IN_USE, message)
 
 
-# How the processes of a cluster and its commands connect by gRPC: every channel is opened here.
+# gRPC channels. The cluster's processes and commands open all their channels here.
 
 KEEPALIVE_MS: Final = 10_000
-"""Servers allow a ping every 5 s."""
+"""Interval between keepalive pings. Servers allow one ping every 5 s."""
 MESSAGE_BYTES_MAX: Final = 16 << 20
-"""More than any server takes or sends, so that it is the server's bound that counts."""
+"""A channel's message size limit. It is at least as large as any server's limit, so that the server's limit applies."""
 
 CHANNEL_OPTIONS: Final = (
-    # gRPC's own back-off starts at a second: longer than an election.
+    # gRPC's default backoff starts at one second, which is longer than an election.
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 500),
-    # Not a pause: the least time that connecting may take.
+    # Despite its name, this option is the minimum timeout for connecting.
     ("grpc.min_reconnect_backoff_ms", int(1000 * GONE_S)),
-    # What a host without power leaves is a connection that is silent for ever. grpcio heeds no
-    # `grpc.keepalive_timeout_ms`, and by itself stops to ping where nothing is under way.
+    # A host that loses power leaves a connection that never responds or closes. grpcio ignores
+    # `grpc.keepalive_timeout_ms`, and by default stops pinging on an idle connection.
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
     ("grpc.http2.ping_timeout_ms", int(1000 * GONE_S)),
     ("grpc.http2.max_pings_without_data", 0),
-    # `http_proxy` in the environment is for the web: it leads to no replica.
+    # Ignore `http_proxy` in the environment, because a web proxy cannot reach the replicas.
     ("grpc.enable_http_proxy", 0),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -130,7 +138,7 @@ CHANNEL_OPTIONS: Final = (
 
 
 def open_channel(address: str, credentials: grpc.ChannelCredentials | None = None) -> grpc.aio.Channel:
-    """Open a channel of the running event loop to host:port; in plain text without credentials."""
+    """Open an asyncio gRPC channel to host:port. Without credentials the channel uses plain text."""
     if credentials is None:
         return grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
     return grpc.aio.secure_channel(address, credentials, options=CHANNEL_OPTIONS)
@@ -139,9 +147,7 @@ def open_channel(address: str, credentials: grpc.ChannelCredentials | None = Non
 def open_blocking_channel(
     address: str, credentials: grpc.ChannelCredentials | None = None, connects_s: float = GONE_S
 ) -> grpc.Channel:
-    """Open a channel to host:port for a thread that waits for its answers; in plain text without credentials.
-
-    connects_s: how long connecting may take."""
+    """Open a blocking gRPC channel to host:port. Without credentials the channel uses plain text."""
     options = tuple((dict(CHANNEL_OPTIONS) | {"grpc.min_reconnect_backoff_ms": int(1000 * connects_s)}).items())
     if credentials is None:
         return grpc.insecure_channel(address, options=options)

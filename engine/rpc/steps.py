@@ -1,7 +1,7 @@
-"""Steps of cross-group transactions on the wire: sending a packed batch of them to one group's leader.
+"""Sends a packed batch of cross-group transaction steps to one group's leader.
 
-A step takes effect at most once, however often it comes: sending again is always safe, and the group's client
-does so until the deadline.
+A step takes effect at most once, however often it is delivered. Retrying is therefore always safe, and the group client
+retries until the deadline.
 """
 
 from typing import Final, NamedTuple
@@ -15,40 +15,46 @@ from engine.rpc.group_client import GroupClient
 from engine.rpc.tcp_transport.frames import STEP, Metadata
 
 ANY_PLACEMENT: Final = 0
-"""The placement epoch of chains that some group has on record: they go on under whatever placement."""
+"""The placement epoch for transactions that a group has already logged.
+
+Such transactions continue under any placement.
+"""
 
 
 class SentAs(NamedTuple):
-    """What one request says of all its steps."""
+    """The request fields that apply to all steps in a batch."""
 
     caller: Metadata
     placement_epoch: int
-    """By which the chains were laid out; `ANY_PLACEMENT` where some group has them on record."""
+    """The placement epoch with which the transactions were planned, or `ANY_PLACEMENT` if a group has already logged
+    them.
+    """
     attempt: int = 1
-    """From 2 on the group first looks what it has on record."""
+    """The attempt number. From attempt 2 on, the group first looks for steps that it has already logged."""
 
 
 class Replies(NamedTuple):
-    """What a group answered to steps."""
+    """A group's response to a batch of steps."""
 
     answers: StepAnswers
-    """One for each step, in order."""
+    """One response per step, in request order."""
     log_index: int
-    """At which all is applied that the answers tell; 0 if they tell no state."""
+    """The log index at which all reported states are applied, or 0 if the responses report no state."""
 
 
 def reserves(record: StepRecord) -> bool:
-    """Whether one of some steps is to reserve something, so that a nearly full group takes none of them."""
+    """Return whether the batch contains a RESERVE step. A group that is nearly full rejects such a batch."""
     return bool((record.steps["step"] == Step.RESERVE).any())
 
 
 async def send_steps(
     client: GroupClient, cluster_id: str, record: StepRecord, sent_as: SentAs, deadline_s: float
 ) -> Replies:
-    """Send steps to a group's leader, and again until `deadline_s`, on the monotonic clock; return its answers.
+    """Send steps to a group's leader, retrying until `deadline_s` on the monotonic clock, and return its responses.
 
-    Raises `CallFailed`: PLACEMENT_STALE where the chains were laid out by an old placement, CLUSTER_DIFFERS,
-    OVERLOADED and the like with nothing logged, or that the fate is unknown; then send the same again.
+    Raises `CallFailed`. With PLACEMENT_STALE (the transactions were planned with an outdated placement),
+    CLUSTER_DIFFERS, OVERLOADED and similar reasons, nothing was logged. If the outcome is unknown, send the same steps
+    again.
     """
     request = StepRequest(
         cluster_id=cluster_id,
@@ -63,8 +69,10 @@ async def send_steps(
     try:
         answers = decode_answers(response.answers)
     except AnswersDamaged as damaged:
-        raise CallFailed(fate_unknown(f"group {client.group} answered what cannot be read: {damaged}")) from damaged
+        raise CallFailed(
+            fate_unknown(f"group {client.group} sent a response that cannot be read: {damaged}")
+        ) from damaged
     if len(answers.answers) != len(record.steps):
-        words = f"group {client.group} gave {len(answers.answers)} answers to {len(record.steps)} steps"
-        raise CallFailed(fate_unknown(words))
+        message = f"group {client.group} gave {len(answers.answers)} answers to {len(record.steps)} steps"
+        raise CallFailed(fate_unknown(message))
     return Replies(answers, response.log_index)

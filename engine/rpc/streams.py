@@ -1,6 +1,7 @@
-"""StreamTransfers, as nodes and routers serve it: batches in a pipeline over one call, answered as they are ready.
+"""Serves StreamTransfers on nodes and routers. One call carries a pipeline of batches, and each batch is answered as
+soon as it is done.
 
-A batch counts as a call would: against the bound of calls, with the caller's own time, and with a status of its own.
+Each batch is treated like a separate call: it counts against `calls_max`, and has its own timeout and its own status.
 """
 
 import asyncio
@@ -35,12 +36,15 @@ from postingengine.v1.posting_service_pb2 import StreamTransfersRequest, StreamT
 LOG: Final = logging.getLogger(__name__)
 
 STREAMS_MAX: Final = 4096
-"""Open at a time at one server: each client process holds one. Who gets none calls PostTransfers."""
+"""Maximum number of open streams per server.
+
+Each client process holds one stream, and falls back to PostTransfers if it is rejected.
+"""
 ACCEPTS: Final = (("postingengine-stream", "timeout_ms"),)
-"""Initial metadata: what callers may count on (posting_service.proto)."""
+"""Initial metadata that lists the stream features this server supports (see posting_service.proto)."""
 TIMEOUT_MS_MAX: Final = 3_600_000
 LATE_S_MAX: Final = 0.1
-"""A batch that is not answered so long after its time is given up, as gRPC gives up a call."""
+"""A batch that is still unanswered this long after its timeout is cancelled, as gRPC cancels an expired call."""
 
 _NUMBER_TAG: Final = 0x08
 _BATCH_TAG: Final = 0x12
@@ -52,47 +56,51 @@ _RESULTS_TAG: Final = b"\x12"
 _REST_FOLLOWS: Final = b"\x20\x01"
 
 TellPart = Callable[[bytes], None]
-"""Sends a serialised `PostTransfersResponse` with the results of some items, and zeros for the others."""
+"""A callback that sends a partial `PostTransfersResponse`, serialized, with zeros for the items that are not
+finished.
+"""
 
 
 class NumberedBatch(msgspec.Struct, frozen=True):
-    """One message of the stream."""
+    """One request message of a StreamTransfers call: a batch, its number and its options."""
 
     number: int
     batch: bytes
     """A serialised `PostTransfersRequest`."""
     timeout_ms: int
-    """How long its caller waits, at most `TIMEOUT_MS_MAX`; 0: the server's default."""
+    """The caller's timeout, at most `TIMEOUT_MS_MAX`. Zero selects the server's default."""
     traceparent: str = ""
-    """Of the caller's trace, where it has one."""
+    """The W3C `traceparent` of the caller's trace, or an empty string."""
     in_parts: bool = False
-    """Whether the caller takes results that are there before the others."""
+    """Whether the caller accepts partial results before the whole batch is finished."""
     tell: TellPart | None = None
-    """Sends these, where it does."""
+    """Sends partial results. It is None unless the caller accepts them."""
 
 
 PostBatch = Callable[[NumberedBatch], Awaitable[bytes]]
-"""Returns a serialised `PostTransfersResponse`; raises `CallFailed`."""
+"""A function that posts one batch and returns a serialized `PostTransfersResponse`. It may raise `CallFailed`."""
 
 
 class Streams:
-    """The open streams of one server. Lives on one event loop."""
+    """The open StreamTransfers calls of one server. Use it only on the event loop."""
 
     def __init__(
         self, calls: Calls, in_flight_max: int, tells: Callable[[], Metadata] = tuple, watch: Watch | None = None
     ) -> None:
-        """Count each batch in `calls`; read on while fewer than `in_flight_max` of a stream wait for their answers.
+        """Create an empty set of streams whose batches count against `calls`.
 
-        `tells`: what to say beside `ACCEPTS` in the initial metadata; `watch` hears of each batch."""
+        A stream is read only while fewer than `in_flight_max` of its batches are unanswered. `extra_metadata` returns
+        initial metadata to send with `STREAM_FEATURES`. `watch` is called after each batch.
+        """
         self._calls, self._in_flight_max, self._tells = calls, in_flight_max, tells
         self._watch = watch
         self._open: set[_Stream] = set()
         self._is_ending = False
 
     async def serve(self, context: Context, post: PostBatch) -> None:
-        """Serve one stream to its end; raises `CallFailed`.
+        """Serve one stream until it ends. Raises `CallFailed`.
 
-        A batch that fails as a whole is answered with its status, and the stream goes on.
+        If a whole batch fails, its response carries the fault and the stream continues.
         """
         if self._is_ending:
             raise CallFailed(_STOPPING)
@@ -107,14 +115,17 @@ class Streams:
             self._open.discard(stream)
 
     def end(self) -> None:
-        """Take no new batches, and end each stream once those that it brought are answered: idle ones at once."""
+        """Reject new batches, and end each stream after its pending batches are answered. Idle streams end at once."""
         self._is_ending = True
         for stream in self._open:
             stream.end()
 
 
 class _Stream:
-    """One stream: whichever task has read a batch answers it, and leaves reading to a new one."""
+    """One StreamTransfers call.
+
+    The task that reads a batch also answers it, and starts a new task to read the next batch.
+    """
 
     def __init__(
         self, context: Context, post: PostBatch, calls: Calls, in_flight_max: int, watch: Watch | None
@@ -124,18 +135,18 @@ class _Stream:
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         self._reader: asyncio.Task[None]
-        """The task that was made last: it reads a batch while `_is_reading`, then answers it."""
+        """The newest task. It reads a batch while `_is_reading` is true, and then answers that batch."""
         self._late: set[asyncio.Task[None]] = set()
-        """The tasks that were cancelled because their batch's time is over."""
+        """The tasks that were cancelled because their batch timed out."""
         self._in_flight = 0
         self._is_reading = self._is_read = self._is_ending = self._is_over = self._is_writing = False
         self._unwritten: deque[tuple[bytes, bool]] = deque()
-        """Messages, each with whether it is the last one of its batch."""
+        """Responses that wait to be written, each with a flag that marks the last response of its batch."""
         self._failure: CallFailed | None = None
         self._over: asyncio.Future[None] = self._loop.create_future()
 
     async def serve(self) -> None:
-        """Return once the caller has sent its last batch, or `end` was called, and all are answered."""
+        """Run until the caller has sent its last batch or `end` was called, and every batch has been answered."""
         self._read_on()
         self._look_for_end()
         try:
@@ -148,7 +159,7 @@ class _Stream:
             raise self._failure
 
     def end(self) -> None:
-        """Answer what was read, then end."""
+        """End the stream after the batches that were already read are answered."""
         self._is_ending = True
         self._look_for_end()
 
@@ -160,25 +171,26 @@ class _Stream:
         self._tasks.add(self._reader)
 
     async def _take(self) -> None:
-        """Read a batch and answer it."""
+        """Read one batch, post it and write its response."""
         task = self._reader
         try:
             data = await self._context.read()
             self._is_reading = False
-            numbered = self._read(data) if isinstance(data, bytes) else None  # else gRPC's mark of the end
+            # Any other value is gRPC's end-of-stream marker.
+            numbered = self._read(data) if isinstance(data, bytes) else None
             if numbered is None:
                 self._is_read = True
                 self._look_for_end()
                 return
             self._in_flight += 1
             self._read_on()
-            began_s = time.perf_counter()
-            answer = await self._answer(numbered, task)
-            fault = answer if isinstance(answer, Fault) else None
+            started_s = time.perf_counter()
+            response = await self._answer(numbered, task)
+            fault = response if isinstance(response, Fault) else None
             if self._watch is not None:
-                self._watch(began_s, fault, numbered.batch, self._context)
+                self._watch(started_s, fault, numbered.batch, self._context)
             self._unwritten.append(
-                (answer if isinstance(answer, bytes) else _with_fault(numbered.number, answer), True)
+                (response if isinstance(response, bytes) else _with_fault(numbered.number, response), True)
             )
             await self._write()
         except Exception as error:
@@ -187,7 +199,7 @@ class _Stream:
             self._tasks.discard(task)
 
     def _tell(self, number: int, response: bytes) -> None:
-        """Send what is known of a batch so far, by a task of its own: whoever tells it has more to do."""
+        """Queue a partial response. A separate task writes it, so that the posting code does not wait."""
         self._unwritten.append((_with_results(number, response) + _REST_FOLLOWS, False))
         if not self._is_writing:
             writing = self._loop.create_task(self._write())
@@ -195,7 +207,10 @@ class _Stream:
             writing.add_done_callback(self._tasks.discard)
 
     async def _write(self) -> None:
-        """Send what waits, and what comes meanwhile: gRPC takes one write at a time."""
+        """Write queued responses until the queue is empty.
+
+        Only one task writes, because gRPC allows one write at a time.
+        """
         if self._is_writing:
             return None
         self._is_writing = True
@@ -213,14 +228,17 @@ class _Stream:
         return self._look_for_end()
 
     def _gone(self, error: Exception) -> None:
-        """GRPC could not read from the caller, or write to it."""
-        LOG.debug("a stream's caller is gone", exc_info=error)
+        """End the stream after gRPC failed to read from the caller or write to it."""
+        LOG.debug("a stream's caller disconnected", exc_info=error)
         self._is_read = self._is_ending = True
         self._in_flight = 0
         self._look_for_end()
 
     def _read(self, data: bytes) -> NumberedBatch | None:
-        """Return a message read; None for one without a number to answer by, which ends the stream."""
+        """Parse a request message.
+
+        A malformed message returns None and ends the stream, because it has no batch number to respond to.
+        """
         try:
             numbered = read_numbered_batch(data)
             return replace(numbered, tell=partial(self._tell, numbered.number)) if numbered.in_parts else numbered
@@ -230,7 +248,7 @@ class _Stream:
 
     async def _answer(self, numbered: NumberedBatch, task: "asyncio.Task[None]") -> bytes | Fault:
         expiry: asyncio.TimerHandle | None = None
-        if numbered.timeout_ms:  # `asyncio.timeout` would cost several times as much
+        if numbered.timeout_ms:  # `asyncio.timeout` would cost several times as much as this timer.
             expiry = self._loop.call_later(numbered.timeout_ms / 1000 + LATE_S_MAX, self._give_up, task)
         try:
             if self._is_ending:
@@ -257,27 +275,27 @@ class _Stream:
                 expiry.cancel()
 
     def _give_up(self, task: "asyncio.Task[None]") -> None:
-        """A batch's time is over."""
+        """Cancel the task of a batch that has timed out."""
         self._late.add(task)
         task.cancel()
 
     def _look_for_end(self) -> None:
         if (self._is_read or self._is_ending) and not self._in_flight and not self._is_over:
             self._is_over = True
-            if not self._over.done():  # nor cancelled, with the call
+            if not self._over.done():  # The future is cancelled if the call was cancelled.
                 self._over.set_result(None)
 
 
 def read_numbered_batch(data: bytes) -> NumberedBatch:
-    """Read one message without parsing the batch; raises `CallFailed` (INVALID_ARGUMENT)."""
+    """Parse one stream message, leaving the batch inside it serialized. Raises `CallFailed` (INVALID_ARGUMENT)."""
     fields = read_fields(data, _TAGS)
     if fields is not None:
-        numbers, pieces = fields
-        number, timeout_ms = numbers.get(_NUMBER_TAG, 0), numbers.get(_TIMEOUT_MS_TAG, 0) & (1 << 32) - 1
-        batch = bytes(pieces.get(_BATCH_TAG, b""))
-        trace = pieces.get(_TRACEPARENT_TAG)
+        varint_fields, byte_fields = fields
+        number, timeout_ms = varint_fields.get(_NUMBER_TAG, 0), varint_fields.get(_TIMEOUT_MS_TAG, 0) & (1 << 32) - 1
+        batch = bytes(byte_fields.get(_BATCH_TAG, b""))
+        trace = byte_fields.get(_TRACEPARENT_TAG)
         traceparent = "" if trace is None else bytes(trace).decode("ascii", "replace")
-        in_parts = numbers.get(_IN_PARTS_TAG, 0) != 0
+        in_parts = varint_fields.get(_IN_PARTS_TAG, 0) != 0
         return NumberedBatch(number & (1 << 64) - 1, batch, min(timeout_ms, TIMEOUT_MS_MAX), traceparent, in_parts)
     try:
         request = StreamTransfersRequest.FromString(data)
@@ -298,5 +316,5 @@ def _with_fault(number: int, fault: Fault) -> bytes:
     return StreamTransfersResponse(batch_number=number, fault=status_of(fault)).SerializeToString()
 
 
-_TOO_LATE: Final = "no answer came within the batch's time; ask again with the same ids"
-_STOPPING: Final = unavailable(Reason.STOPPING, "the server is stopping; ask another, or this one a little later")
+_TOO_LATE: Final = "the batch timed out; retry with the same ids"
+_STOPPING: Final = unavailable(Reason.STOPPING, "the server is stopping; retry on another server, or on this one later")

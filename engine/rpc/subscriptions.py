@@ -1,4 +1,4 @@
-"""Subscribe, as nodes and routers serve it: calls that are answered until their callers leave."""
+"""Serves the Subscribe RPC on nodes and routers. Each call streams events until the subscriber disconnects."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -12,18 +12,18 @@ from engine.rpc.server import Context
 from postingengine.v1.event_pb2 import SubscribeRequest
 
 SUBSCRIPTIONS_MAX: Final = 256
-"""Open at a time at one server."""
+"""Maximum number of open subscriptions per server."""
 MARK_S: Final = 1.0
-"""Who has heard nothing for so long is told how far that holds."""
-_STOPPING: Final = "the server is stopping; ask another, or this one a little later"
-_TOO_MANY: Final = f"{SUBSCRIPTIONS_MAX} subscriptions are open, the most allowed; end one, or ask another server"
+"""A subscriber that has received nothing for this long is sent a progress mark."""
+_STOPPING: Final = "the server is stopping; retry on another server, or on this one later"
+_TOO_MANY: Final = f"{SUBSCRIPTIONS_MAX} subscriptions are open, the most allowed; close one, or use another server"
 
 Tell = Callable[[SubscribeRequest, Context], Awaitable[None]]
-"""Writes answers for as long as it is let; raises `CallFailed`."""
+"""A function that writes events to a subscriber until it is cancelled. It may raise `CallFailed`."""
 
 
 class Subscriptions:
-    """The open subscriptions of one server. They count for no call: most are idle."""
+    """The open subscriptions of one server. They do not count against `calls_max`, because most of them are idle."""
 
     def __init__(self, tell: Tell) -> None:
         self._tell = tell
@@ -31,7 +31,7 @@ class Subscriptions:
         self._is_ending = False
 
     def handler(self) -> "grpc.RpcMethodHandler[bytes, bytes]":
-        """Return gRPC's handler of the method."""
+        """Return the gRPC handler for Subscribe."""
 
         async def call(data: bytes, context: Context) -> None:
             try:
@@ -43,10 +43,10 @@ class Subscriptions:
         return grpc.unary_stream_rpc_method_handler(call)
 
     def end(self) -> None:
-        """End all, and take no more: their callers go on elsewhere."""
+        """End all subscriptions and reject new ones, so that subscribers reconnect to another server."""
         self._is_ending = True
-        for telling in self._open:
-            telling.cancel()
+        for publisher_task in self._open:
+            publisher_task.cancel()
 
     async def _serve(self, data: bytes, context: Context) -> None:
         if self._is_ending:
@@ -57,13 +57,13 @@ class Subscriptions:
             request = SubscribeRequest.FromString(data)
         except DecodeError as error:
             raise CallFailed(unreadable("SubscribeRequest")) from error
-        telling = asyncio.ensure_future(self._tell(request, context))
-        self._open.add(telling)
+        publisher_task = asyncio.ensure_future(self._tell(request, context))
+        self._open.add(publisher_task)
         try:
-            await asyncio.wait((telling,))
-            if telling.cancelled():
+            await asyncio.wait((publisher_task,))
+            if publisher_task.cancelled():
                 raise CallFailed(unavailable(Reason.STOPPING, _STOPPING))
-            telling.result()
+            publisher_task.result()
         finally:
-            telling.cancel()
-            self._open.discard(telling)
+            publisher_task.cancel()
+            self._open.discard(publisher_task)

@@ -1,4 +1,8 @@
-"""Texts on the wire: callers say them in full; rows have 16 bytes for them, and answers say them in full again."""
+"""Converts between the texts in requests and responses and the 16-byte keys that rows store.
+
+Callers send reference texts and descriptions in full. A row has only 16 bytes for them, so it stores a key that is
+derived from the texts. Responses expand the key to the full texts again.
+"""
 
 import unicodedata
 from collections import OrderedDict
@@ -27,14 +31,14 @@ from postingengine.texts import DESCRIPTION_BYTES_MAX, REFERENCE_BYTES_MAX, desc
 from postingengine.v1.transfer_pb2 import PackedText
 
 Texts: TypeAlias = dict[bytes, bytes]
-"""What references stand for, as it is kept (`engine.core.texts`), by these."""
+"""Maps 16-byte reference keys to their stored text values (see `engine.core.texts`)."""
 NO_TEXTS: Final[Texts] = {}
 ID_BYTES: Final = 16
 FORMS: Final[tuple[Literal["NFC", "NFD"], ...]] = ("NFC", "NFD")
 
 
 class Worded(Protocol):
-    """Any message that has a reference and may have texts."""
+    """Any message that has a reference and may have a reference text and a description."""
 
     reference: bytes
     reference_text: str
@@ -42,14 +46,14 @@ class Worded(Protocol):
 
 
 class Searching(Protocol):
-    """Any request for what has a reference."""
+    """Any request that searches by reference."""
 
     reference: bytes
     reference_text: str
 
 
 class TextRefused(Exception):
-    """A text cannot be kept, or contradicts the reference beside it."""
+    """Raised when a text is invalid, or contradicts the reference in the same item."""
 
     def __init__(self, field: str, message: str) -> None:
         super().__init__(message)
@@ -57,86 +61,96 @@ class TextRefused(Exception):
 
 
 def reference_in(given: bytes, item: Worded, texts: Texts) -> bytes:
-    """Return the 16 bytes that a row has for all that an item says, of which `given` is the reference, or zeros; what
-    they stand for is added to `texts`. Raises `TextRefused`."""
+    """Return the 16-byte key that a row stores for an item's reference and texts, and add the texts to `texts`.
+
+    `raw_reference` is the item's binary reference, or zeros. Raises `TextRefused`.
+    """
     reference, text, description = given, item.reference_text, item.description
     if text:
         reference = _named(given, text)
         texts[reference] = reference_value(text)
     if description:
         _check(description, "description", DESCRIPTION_BYTES_MAX)
-        beside, reference = reference, described(reference, description)
-        texts[reference] = description_value(beside, description)
+        inner_reference, reference = reference, described(reference, description)
+        texts[reference] = description_value(inner_reference, description)
     return reference
 
 
 def put_into(words: Words, packed: Iterable[PackedText]) -> Texts:
-    """Let packed records, shape (n, 16), refer to what their texts say, in place; return what is to be kept of these.
-    Raises `CallFailed` (INVALID_ARGUMENT)."""
-    texts, others = Texts(), dict[bytes, bytes]()
-    for number, one in enumerate(packed):
+    """Replace the caller's text keys in packed rows, shape (n, 16), with the engine's keys, in place.
+
+    Returns the texts to store. Raises `CallFailed` (INVALID_ARGUMENT).
+    """
+    texts, replacements = Texts(), dict[bytes, bytes]()
+    for index, packed_text in enumerate(packed):
         try:
-            given = _id(one.reference, "reference") if one.reference else NO_ID
-            name = reference_in(given, one, texts)
-            if _id(one.key, "key") != name:
-                others[one.key] = name
+            raw_reference = _id(packed_text.reference, "reference") if packed_text.reference else NO_ID
+            key = reference_in(raw_reference, packed_text, texts)
+            if _id(packed_text.key, "key") != key:
+                replacements[packed_text.key] = key
         except TextRefused as refused:
-            message = f"texts[{number}]: {refused}"
+            message = f"texts[{index}]: {refused}"
             raise CallFailed(invalid(Reason.TEXT_INVALID, message, field="texts")) from refused
-    if others:
+    if replacements:
         for row in words:
-            name = others.get(row[REFERENCE : REFERENCE + 2].tobytes(), b"")
-            if name:
-                row[REFERENCE : REFERENCE + 2] = np.frombuffer(name, np.uint64)
+            key = replacements.get(row[REFERENCE : REFERENCE + 2].tobytes(), b"")
+            if key:
+                row[REFERENCE : REFERENCE + 2] = np.frombuffer(key, np.uint64)
     return texts
 
 
 def needed(words: Words, texts: Texts) -> Texts:
-    """Return those of some texts that rows, shape (n, 16), refer to."""
-    found = {name: texts[name] for name in names_in(words) if name in texts}
-    others = {beside(value) for value in found.values()}
-    return found | {name: texts[name] for name in others if name in texts}
+    """Return the subset of `texts` that the rows, shape (n, 16), refer to directly or through a description."""
+    direct = {key: texts[key] for key in names_in(words) if key in texts}
+    inner_keys = {beside(value) for value in direct.values()}
+    return direct | {key: texts[key] for key in inner_keys if key in texts}
 
 
 def packed_texts(texts: Texts) -> list[PackedText]:
-    """Return texts as packed records have them beside them: inverse of `put_into`."""
+    """Convert stored texts to the messages that accompany packed records.
+
+    This is the inverse of `attach_packed_texts`.
+    """
     return [
-        PackedText(key=name, reference_text=text_of(value))
+        PackedText(key=key, reference_text=text_of(value))
         if value[0] == Sort.REFERENCE
-        else PackedText(key=name, reference=_if_any(beside(value)), description=text_of(value))
-        for name, value in texts.items()
+        else PackedText(key=key, reference=_if_any(beside(value)), description=text_of(value))
+        for key, value in texts.items()
     ]
 
 
 def read_texts(payload: bytes) -> Texts:
-    """Read the texts that a router or another group sends; raises `CallFailed` (INVALID_ARGUMENT)."""
+    """Decode and verify the texts that a router or another group sent. Raises `CallFailed` (INVALID_ARGUMENT)."""
     try:
         texts = Texts(decode_texts(payload))
-        sound = all(name == name_of(value) for name, value in texts.items())
-    except ValueError:  # such as `TextsDamaged`, or no UTF-8
-        sound = False
-    if not sound:
-        raise CallFailed(invalid(Reason.TEXT_INVALID, "these are no texts that this engine knows", field="texts"))
+        is_valid = all(key == name_of(value) for key, value in texts.items())
+    except ValueError:  # For example `TextsDamaged`, or invalid UTF-8.
+        is_valid = False
+    if not is_valid:
+        raise CallFailed(invalid(Reason.TEXT_INVALID, "texts is damaged or has an unknown format", field="texts"))
     return texts
 
 
 def name_of(value: bytes) -> bytes:
-    """Return the reference that stands for what is kept of a text."""
+    """Compute the reference key of a stored text value."""
     text = text_of(value)
     return reference_of(text) if value[0] == Sort.REFERENCE else described(beside(value), text)
 
 
 def tell(message: Worded, said: Mapping[bytes, Said]) -> None:
-    """Say in full what the reference in an answer stands for, if it stands for texts."""
-    one = said.get(message.reference)
-    if one is not None:
-        message.reference = _if_any(one.reference)
-        message.reference_text, message.description = one.reference_text, one.description
+    """Replace the reference key in a response message with the full texts, if the key has any."""
+    texts = said.get(message.reference)
+    if texts is not None:
+        message.reference = _if_any(texts.reference)
+        message.reference_text, message.description = texts.reference_text, texts.description
 
 
 def settle_reference(request: Searching) -> tuple[bytes, ...]:
-    """Let a search for a reference that is a text be one for what stands for it. Return what stands for the same text
-    composed and decomposed (NFC, NFD), where that is something else: it is kept as it was sent. Raises `CallFailed`."""
+    """Replace a search request's `reference_text` with its key, in place. Raises `CallFailed`.
+
+    Returns the keys of the text's other Unicode forms (NFC and NFD). The search must include them, because texts are
+    stored as they were sent.
+    """
     text = request.reference_text
     if not text:
         return ()
@@ -146,7 +160,7 @@ def settle_reference(request: Searching) -> tuple[bytes, ...]:
         raise CallFailed(invalid(Reason.TEXT_INVALID, str(refused), field=refused.field)) from refused
     request.reference_text = ""
     forms = {unicodedata.normalize(form, text): None for form in FORMS}
-    return tuple(reference_of(one) for one in forms if one != text)
+    return tuple(reference_of(variant) for variant in forms if variant != text)
 
 
 def _if_any(reference: bytes) -> bytes:
@@ -154,12 +168,15 @@ def _if_any(reference: bytes) -> bytes:
 
 
 def _named(given: bytes, text: str) -> bytes:
-    """Return what stands for the text of a reference; answers have both, and both may be sent again."""
+    """Return the key of a reference text.
+
+    A request may carry both the key and the text if they agree, because responses contain both.
+    """
     _check(text, "reference_text", REFERENCE_BYTES_MAX)
-    name = reference_of(text)
-    if given not in (NO_ID, name):
-        raise TextRefused("reference", "reference is another one than reference_text: give one of them")
-    return name
+    key = reference_of(text)
+    if given not in (NO_ID, key):
+        raise TextRefused("reference", "reference does not match reference_text: give only one of them")
+    return key
 
 
 def _check(text: str, field: str, bytes_max: int) -> None:
@@ -170,45 +187,47 @@ def _check(text: str, field: str, bytes_max: int) -> None:
 
 def _id(value: bytes, field: str) -> bytes:
     if len(value) != ID_BYTES or value == NO_ID:
-        raise TextRefused(field, f"{field} has {len(value)} bytes, or is all zeros; it has {ID_BYTES}")
+        raise TextRefused(field, f"{field} must be {ID_BYTES} bytes and not all zeros; got {len(value)} bytes")
     return value
 
 
-# Giving texts to other groups, ahead of steps whose rows refer to them.
+# Sends texts to other groups before the steps whose rows refer to them.
 
 KEEP_TEXTS: Final = "/engine.peer.v1.PeerService/KeepTexts"
 KNOWN_MAX: Final = 1 << 16
 
 
 class GroupTexts:
-    """What each group has for sure, as one process knows."""
+    """Sends texts to groups, and caches which texts each group is known to have stored."""
 
     def __init__(self, cluster_id: str, client_of: Callable[[int], GroupClient]) -> None:
-        """`client_of` gives the way to a group; it may raise `CallFailed`."""
+        """Start with an empty cache. `get_client` returns the client for a group, and may raise `CallFailed`."""
         self._cluster_id, self._client_of = cluster_id, client_of
         self._known: dict[int, OrderedDict[bytes, None]] = {}
 
     def unknown(self, group: int, texts: Texts) -> Texts:
-        """Return those of some texts that a group may lack."""
-        known = self._known.get(group, ())
-        return {name: value for name, value in texts.items() if name not in known}
+        """Return the subset of `texts` that the group may not have stored yet."""
+        stored_keys = self._known.get(group, ())
+        return {name: value for name, value in texts.items() if name not in stored_keys}
 
     async def keep(self, group: int, texts: Texts, deadline_s: float, *, frees: bool = False) -> None:
-        """Give texts to a group, until `deadline_s` on the monotonic clock; raises `CallFailed`. frees: as in
-        `KeepTextsRequest`."""
+        """Store texts in a group, retrying until `deadline_s` on the monotonic clock. Raises `CallFailed`.
+
+        `frees` is passed on as `KeepTextsRequest.frees`.
+        """
         payload = encode_texts(texts.items())
         request = KeepTextsRequest(
             cluster_id=self._cluster_id, group=group, texts=payload, frees=frees
         ).SerializeToString()
         try:
             await self._client_of(group).call(KEEP_TEXTS, request, deadline_s)
-        except CallFailed as failed:  # of the rows that refer to them nothing was logged
+        except CallFailed as failed:  # None of the rows that refer to these texts has been logged yet.
             fault = failed.fault._replace(logged=Logged.NO)
             if fault.reason == Reason.FATE_UNKNOWN:
-                words = f"group {group} did not answer within the deadline; try again shortly"
-                fault = fault._replace(reason=Reason.GROUP_UNREACHABLE, message=words)
+                message = f"group {group} did not answer within the deadline; try again shortly"
+                fault = fault._replace(reason=Reason.GROUP_UNREACHABLE, message=message)
             raise CallFailed(fault) from failed
-        known = self._known.setdefault(group, OrderedDict())
-        known.update(dict.fromkeys(texts))
-        while len(known) > KNOWN_MAX:
-            known.popitem(last=False)
+        stored_keys = self._known.setdefault(group, OrderedDict())
+        stored_keys.update(dict.fromkeys(texts))
+        while len(stored_keys) > KNOWN_MAX:
+            stored_keys.popitem(last=False)

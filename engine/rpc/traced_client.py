@@ -1,4 +1,4 @@
-"""A group's client that makes a span of each request that belongs to a trace."""
+"""A group client that records a span for each traced request."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -15,11 +15,11 @@ from engine.rpc.tcp_transport.frames import STEP, Metadata
 
 GROUP: Final = "postingengine.group"
 STEPS: Final = "postingengine.steps"
-"""What is done for transfers between groups: reserve, decide, commit."""
+"""Span attribute that lists the cross-group steps in a request, such as reserve, decide and commit."""
 
 
 class TracedGroupClient(GroupClient):
-    """Used where tracing is on."""
+    """A `GroupClient` that records a span for each traced request. It is used when tracing is on."""
 
     def __init__(
         self,
@@ -29,12 +29,12 @@ class TracedGroupClient(GroupClient):
         links: Links | None = None,
         credentials: grpc.ChannelCredentials | None = None,
     ) -> None:
-        """As `GroupClient`."""
+        """Create a group client that reports its spans to `tracing`."""
         super().__init__(group, addresses, links, credentials)
         self._tracing = tracing
 
     async def ask(self, method: str, request: bytes, deadline_s: float, metadata: Metadata = ()) -> Answer:
-        """As `GroupClient.ask`."""
+        """Send a request to the leader, inside a span if the request's metadata carries a trace."""
         if not traceparent_in(metadata):
             return await super().ask(method, request, deadline_s, metadata)
         attributes: dict[str, str | int] = {GROUP: self.group}
@@ -42,12 +42,15 @@ class TracedGroupClient(GroupClient):
             attributes[STEPS] = steps_in(request)
 
         return await self._tracing.calling(
-            method, metadata, attributes, lambda told: GroupClient.ask(self, method, request, deadline_s, told)
+            method,
+            metadata,
+            attributes,
+            lambda span_metadata: GroupClient.ask(self, method, request, deadline_s, span_metadata),
         )
 
 
 def steps_in(request: bytes) -> str:
-    """Name the steps of a request, each once."""
-    asked = StepRequest.FromString(request)
-    steps = decode_steps(asked.rows, asked.steps).steps["step"]
+    """Return the distinct step names in a serialized `StepRequest`, separated by commas."""
+    step_request = StepRequest.FromString(request)
+    steps = decode_steps(step_request.rows, step_request.steps).steps["step"]
     return ", ".join(Step(step).name.lower() for step in sorted(set(steps.tolist())))

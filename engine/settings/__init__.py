@@ -1,1 +1,1 @@
-"""Settings that all groups of a running cluster have in their logs: business days, ledgers, roles."""
+"""Changes the cluster-wide settings that every group keeps in its log: business days, ledgers and roles."""

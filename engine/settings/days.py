@@ -1,10 +1,11 @@
-"""Closing business days, and changing their calendar, in every group of a running cluster.
+"""Closes business days and changes the business calendar in every group of a running cluster.
 
-The first group decides, as for ledgers and roles: its log has one order of what several operators ask for, and the
-others get what it has. A group takes a close over once its own time is past the day's cut; so whatever it decides from
-then on belongs to a later day, and what another group decides is booked at that group's time.
+The first group coordinates, as it does for ledgers and roles. Its log orders concurrent requests from operators, and
+the other groups copy its result. A group accepts a close only after its own clock has passed the day's cutoff, so every
+transfer that it decides afterwards belongs to a later day. A transfer that another group decides is booked at that
+group's time.
 
-A group that is away gets what it lacks when somebody repeats the request, or closes the next day.
+An unavailable group catches up when an operator repeats the request or closes the next day.
 """
 
 import asyncio
@@ -56,74 +57,78 @@ from postingengine.v1.admin_service_pb2 import (
     UnreachableGroup,
 )
 
-# When business days end, by a calendar: the only place that knows of time zones. What it finds goes into the log, so
-# that no replica needs to find the same.
+# Computes when business days end. This is the only code that uses time zone rules. Its results are written to the log,
+# so replicas do not need identical time zone databases.
 
 FIRST: Final = date(1970, 1, 2).toordinal()
 LAST: Final = date(2261, 12, 31).toordinal()
-"""Nanoseconds since 1970 go no further."""
+"""The last supported date. Later dates overflow a signed 64-bit count of nanoseconds since 1970."""
 DAYS_OF_WEEK: Final = 7
 YEARS_AHEAD: Final = 30
-"""For so long the log is told when days end; behind that they end as the last one did."""
+"""Number of years for which day ends are computed and logged in advance. Later days keep the last computed offset."""
 
 
 def calendar_of(asked: BusinessCalendar, version: int) -> Calendar:
-    """Read a calendar; raises `CallFailed` for one that no cluster can have."""
+    """Validate a calendar message and convert it. Raises `CallFailed` if it is invalid."""
     if not 1 <= asked.ends <= MIDNIGHT:
-        message = f"a business day ends 1 to {MIDNIGHT} minutes behind midnight, not {asked.ends}"
+        message = f"a business day ends 1 to {MIDNIGHT} minutes after midnight, not {asked.ends}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="ends"))
     weekend = tuple(sorted(set(asked.weekend)))
-    if len(weekend) >= DAYS_OF_WEEK or not all(1 <= one <= DAYS_OF_WEEK for one in weekend):
-        message = "a weekend has ISO weekdays, 1 to 7, and leaves at least one of them for business"
+    if len(weekend) >= DAYS_OF_WEEK or not all(1 <= weekday <= DAYS_OF_WEEK for weekday in weekend):
+        message = "weekend must list ISO weekdays, 1 to 7, and leave at least one business day"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="weekend"))
     if len(asked.holidays) > HOLIDAYS_MAX:
         message = f"a calendar has at most {HOLIDAYS_MAX} holidays, not {len(asked.holidays)}: leave out past ones"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="holidays"))
     _zone(asked.time_zone)
-    holidays = tuple(sorted({day_of(one, "holidays") for one in asked.holidays}))
+    holidays = tuple(sorted({day_of(holiday, "holidays") for holiday in asked.holidays}))
     return Calendar(version, asked.time_zone, asked.ends, weekend, holidays)
 
 
 def calendar_message(calendar: Calendar) -> BusinessCalendar:
-    """Return a calendar as the contract has it."""
+    """Convert a calendar to its protobuf message."""
     return BusinessCalendar(
         time_zone=calendar.zone,
         ends=calendar.ends,
         weekend=calendar.weekend,
-        holidays=[day_text(one) for one in calendar.holidays],
+        holidays=[day_text(holiday) for holiday in calendar.holidays],
     )
 
 
 def day_message(closed: ClosedDay) -> BusinessDay:
-    """Return a day as the contract has it."""
+    """Convert a day and its cutoff to a protobuf message."""
     return BusinessDay(date=day_text(closed.day), cut=closed.cut_ns)
 
 
 def day_of(text: str, field: str) -> int:
-    """Read a date; raises `CallFailed` unless it is one."""
+    """Parse an ISO date to its day ordinal. Raises `CallFailed` if the date is malformed or out of range."""
     try:
         day = date.fromisoformat(text).toordinal()
     except ValueError:
         day = 0
     if not FIRST <= day <= LAST:
-        message = f"{text[:40]!r} is no date that a business day can have: write it as in 2026-12-17"
+        message = f"{text[:40]!r} is not a valid business date: write it as in 2026-12-17"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field=field))
     return day
 
 
 def ending(calendar: Calendar, day: int) -> ClosedDay:
-    """Return a day with its cut: the last nanosecond before the clocks of the zone show when it ends.
+    """Return a day with its cutoff, the last nanosecond before the local time at which the day ends.
 
-    A time that they show twice counts when they show it first; one that they leave out, by the clocks before.
+    If a daylight saving change repeats that local time, the first occurrence counts. If a change skips it, the offset
+    from before the change is used.
     """
-    local = datetime.combine(date.fromordinal(day), time_of_day.min) + timedelta(minutes=calendar.ends)
-    since = local.replace(tzinfo=_zone(calendar.zone)) - EPOCH
-    return ClosedDay(day, since // timedelta(microseconds=1) * NS_PER_US - 1)
+    local_end = datetime.combine(date.fromordinal(day), time_of_day.min) + timedelta(minutes=calendar.ends)
+    since_epoch = local_end.replace(tzinfo=_zone(calendar.zone)) - EPOCH
+    return ClosedDay(day, since_epoch // timedelta(microseconds=1) * NS_PER_US - 1)
 
 
 @lru_cache(maxsize=2 * ZONE_NUMBERS)
 def day_ends(calendar: Calendar, year: int) -> DayEnds:
-    """Return when days end from the year before one on; raises `CallFailed` for a zone that is not known here."""
+    """Return the day end offsets from the year before `year` until `YEARS_AHEAD` years after it.
+
+    Raises `CallFailed` if this host does not know the time zone.
+    """
 
     def seconds(day: int) -> int:
         return (ending(calendar, day).cut_ns + 1 - (day - EPOCH.toordinal()) * DAY_NS) // 10**9
@@ -131,7 +136,8 @@ def day_ends(calendar: Calendar, year: int) -> DayEnds:
     first = max(FIRST, date(year - 1, 1, 1).toordinal())
     shifts = [(first, seconds(first))]
     for week in range(first, date(year + YEARS_AHEAD, 1, 1).toordinal(), DAYS_OF_WEEK):
-        if seconds(week + DAYS_OF_WEEK) != shifts[-1][1]:  # no zone sets its clocks to and fro within a week
+        # No time zone changes its offset and changes it back within one week.
+        if seconds(week + DAYS_OF_WEEK) != shifts[-1][1]:
             days = range(week + 1, week + DAYS_OF_WEEK + 1)
             shifts += [(day, seconds(day)) for day in days if seconds(day) != seconds(day - 1)]
     return DayEnds(tuple(shifts))
@@ -139,21 +145,22 @@ def day_ends(calendar: Calendar, year: int) -> DayEnds:
 
 @lru_cache(maxsize=1)
 def days_before(calendar: Calendar, first: ClosedDay) -> Sequence[ClosedDay]:
-    """Return the business days before the first one that was closed, as if they had been closed in their order."""
+    """Return the business days before the first closed day, with the cutoffs that closing them would have used."""
     days = (ending(calendar, day) for day in range(FIRST, first.day) if calendar.has_business(day))
-    return tuple(one for one in days if one.cut_ns < first.cut_ns)
+    return tuple(earlier_day for earlier_day in days if earlier_day.cut_ns < first.cut_ns)
 
 
 def business_day_from(calendar: Calendar, day: int) -> int:
-    """Return this day, or the first business day behind it."""
+    """Return `day` if it is a business day, otherwise the next business day."""
     while not calendar.has_business(day):
         day += 1
     return day
 
 
 def business_day_at(calendar: Calendar, time_ns: int) -> int:
-    """Return the business day that is open at a time."""
-    day = time_ns // NS_PER_US // 86_400_000_000 + EPOCH.toordinal() - 2  # no zone is two days behind
+    """Return the business day that is open at `time_ns`."""
+    # Start two days early, which is more than any time zone offset.
+    day = time_ns // NS_PER_US // 86_400_000_000 + EPOCH.toordinal() - 2
     while ending(calendar, day := business_day_from(calendar, day)).cut_ns < time_ns:
         day += 1
     return day
@@ -169,25 +176,32 @@ def is_known_zone(name: str) -> bool:
 
 
 def _zone(name: str) -> tzinfo:
-    """Return a time zone; raises `CallFailed` for one that is not known here."""
+    """Look up a time zone by name. Raises `CallFailed` if this host does not know it."""
     if name == "UTC":
-        return UTC  # also where there is no database
+        return UTC  # UTC must work even without a time zone database.
     try:
         return ZoneInfo(name if 0 < len(name) <= ZONE_CHARACTERS_MAX else "")
     except (ValueError, OSError, KeyError):  # ZoneInfoNotFoundError is a KeyError
-        message = f"no time zone {name[:40]!r} is known here: write one as in Europe/Berlin, or update tzdata"
+        message = (
+            f"time zone {name[:40]!r} is unknown on this server: use a name such as Europe/Berlin, or update tzdata"
+        )
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="time_zone")) from None
 
 
 BEHIND_S_MAX: Final = 10.0
-"""So long a group's time is waited for: clocks further apart do not agree (`engine.service.writing.clock`)."""
+"""Maximum wait for a group's clock to pass a cutoff.
+
+A larger gap counts as clock skew (see `engine.service.writing.clock`).
+"""
 PAUSE_S: Final = 0.02
 ANSWERING_S: Final = 1.0
-"""A group that answered within this is not away: it is the caller's deadline that has passed."""
+"""If a group responded this recently, a failure is blamed on its lagging clock using up the caller's deadline, and not
+on an outage.
+"""
 
 
 class DayChanges(Changes):
-    """Changes business days."""
+    """Reads and closes business days, and changes the calendar, in all groups on behalf of one caller."""
 
     def __init__(
         self,
@@ -198,145 +212,174 @@ class DayChanges(Changes):
         *,
         now_ns: Callable[[], int] = time.time_ns,
     ) -> None:
-        """See `Changes`."""
+        """Take the arguments of `SettingsCoordinator`, plus a clock that tests can replace."""
         super().__init__(cluster_id, groups, ask, changed_by)
         self._now_ns = now_ns
         self._begun_ns = 0
-        """When the first group's log began, once that is known and matters."""
+        """The time at which the first group's log began, or 0 if unknown. It determines the first day to close."""
         self._has_limits = False
-        """Whether any group that answered has limits over time."""
+        """Whether any group that responded has accounts with velocity limits."""
         self._supports_limit_exempt = True
         """Whether every group that answered accepts LIMIT_EXEMPT transfers."""
 
     async def read(self) -> BusinessDays:
-        """Return the days, and the groups that do not answer, or lack some of them."""
-        known = await self._known()
-        days = self._joined(known)
-        lacking = {group: one if isinstance(one, Fault) else _BEHIND for group, one in known.items() if one != days}
-        return self._answer(days, lacking)
+        """Return the calendar and the closed days, and list the groups that are unavailable or not up to date."""
+        days_by_group = await self._known()
+        days = self._joined(days_by_group)
+        lagging = {
+            group: group_days if isinstance(group_days, Fault) else _BEHIND
+            for group, group_days in days_by_group.items()
+            if group_days != days
+        }
+        return self._answer(days, lagging)
 
     async def close(self, request: CloseDayRequest) -> BusinessDays:
-        """Close a day, or finish closing it; raises `CallFailed` for one that cannot be closed now."""
+        """Close a day, or finish an interrupted close. Raises `CallFailed` if the day cannot be closed now."""
         day = day_of(request.date, "date")
         for _ in range(ROUNDS_MAX):
-            known = await self._known()
-            days = self._joined(known)
-            if day not in {one.day for one in days.closed}:
+            days_by_group = await self._known()
+            days = self._joined(days_by_group)
+            if day not in {closed_day.day for closed_day in days.closed}:
                 days = msgspec.structs.replace(days, closed=(*days.closed, self._closable(days, day)))
-            found = await self._spread(days, known)
-            if request.date in {one.date for one in found.closed}:  # nobody closed another one first
-                return found
-        raise CallFailed(overloaded("others are closing days at this moment; ask again shortly"))
+            response = await self._spread(days, days_by_group)
+            # No concurrent request closed a different day first.
+            if request.date in {closed_day.date for closed_day in response.closed}:
+                return response
+        raise CallFailed(overloaded("other requests are closing days right now; retry shortly"))
 
     async def change_calendar(self, request: ChangeCalendarRequest) -> BusinessDays:
-        """Take another calendar over, or finish doing so; raises `CallFailed` for one that cannot be."""
+        """Replace the calendar, or finish an interrupted change.
+
+        Raises `CallFailed` if the calendar is not acceptable.
+        """
         for _ in range(ROUNDS_MAX):
-            known = await self._known()
-            days = self._joined(known)
+            days_by_group = await self._known()
+            days = self._joined(days_by_group)
             calendar = calendar_of(request.calendar, days.calendar.version)
             if calendar != days.calendar:
                 calendar = msgspec.structs.replace(calendar, version=calendar.version + 1)
                 if is_known_zone(days.calendar.zone):  # replacing an unknown zone must stay possible
                     self._require_closable_still(days, msgspec.structs.replace(days, calendar=calendar))
                     self._require_counted_still(days.calendar, calendar)
-            found = await self._spread(msgspec.structs.replace(days, calendar=calendar), known)
-            if found.calendar == calendar_message(calendar):
-                return found
-        raise CallFailed(overloaded("others are changing the calendar at this moment; ask again shortly"))
+            response = await self._spread(msgspec.structs.replace(days, calendar=calendar), days_by_group)
+            if response.calendar == calendar_message(calendar):
+                return response
+        raise CallFailed(overloaded("other requests are changing the calendar right now; retry shortly"))
 
     def _require_closable_still(self, before: Days, days: Days) -> None:
-        """Raise `CallFailed` for a calendar by which the next day could not be closed any more."""
-        following, last_ns = self._next(days), days.last.cut_ns
-        if days.closed and following.cut_ns <= last_ns < self._next(before).cut_ns:
-            words = f"{day_text(following.day)} would end by it at {time_text(following.cut_ns + 1)}"
-            message = f"{words}, before the day that was closed last did: choose a later end"
+        """Raise `CallFailed` if the new calendar would make the next day impossible to close."""
+        next_day, last_ns = self._next(days), days.last.cut_ns
+        if days.closed and next_day.cut_ns <= last_ns < self._next(before).cut_ns:
+            problem = f"with this calendar {day_text(next_day.day)} would end at {time_text(next_day.cut_ns + 1)}"
+            message = f"{problem}, before the last closed day ended: choose a later end"
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="calendar"))
 
     def _require_counted_still(self, before: Calendar, calendar: Calendar) -> None:
-        """Raise `CallFailed` for a calendar by which limits over time would be free twice: an account keeps the sums of
-        one day and one month, so that neither may be left before its end, nor come back behind it."""
+        """Raise `CallFailed` if the new calendar would let accounts spend their velocity limits twice.
+
+        An account keeps totals for only one day and one month. A calendar change must therefore neither switch the
+        current month nor return to a day that has already ended.
+        """
         if not self._has_limits:
             return
         now_ns = self._now_ns()
-        was, would = (business_day_at(one, now_ns) for one in (before, calendar))
-        comes_back = would < was and before.has_business(would)
-        if comes_back or date.fromordinal(was).replace(day=1) != date.fromordinal(would).replace(day=1):
-            words = f"by that calendar it would be {day_text(would)} now, while limits over time count {day_text(was)}"
-            message = f"{words}: change it at a time at which both calendars have the same business day"
+        old_day, new_day = (business_day_at(candidate, now_ns) for candidate in (before, calendar))
+        reopens_day = new_day < old_day and before.has_business(new_day)
+        if reopens_day or date.fromordinal(old_day).replace(day=1) != date.fromordinal(new_day).replace(day=1):
+            problem = (
+                f"with this calendar the current business day would be {day_text(new_day)}, but velocity limits "
+                f"are counting {day_text(old_day)}"
+            )
+            message = f"{problem}: change it at a time when both calendars have the same business day"
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="calendar"))
 
     def _closable(self, days: Days, day: int) -> ClosedDay:
-        """Return a day with its cut; raises `CallFailed` unless it can be closed now."""
+        """Return a day with its cutoff. Raises `CallFailed` unless the day can be closed now."""
         calendar, text = days.calendar, day_text(day)
         if not calendar.has_business(day):
-            belongs = day_text(business_day_from(calendar, day))
-            raise CallFailed(_not_next(f"{text} is no business day: what is booked then belongs to {belongs}"))
+            next_business_day = day_text(business_day_from(calendar, day))
+            raise CallFailed(_not_next(f"{text} is not a business day: its bookings belong to {next_business_day}"))
         if days.closed and day < days.closed[-1].day:
-            raise CallFailed(_not_next(f"{text} was over before {day_text(days.closed[-1].day)}, which is closed"))
-        if days.closed and (following := self._next(days).day) < day:
-            raise CallFailed(_not_next(f"first close {day_text(following)}: days are closed in their order"))
+            raise CallFailed(_not_next(f"{text} ended before {day_text(days.closed[-1].day)}, which is closed"))
+        if days.closed and (next_day := self._next(days).day) < day:
+            raise CallFailed(_not_next(f"first close {day_text(next_day)}: days must be closed in order"))
         closed = ending(calendar, day)
         if closed.cut_ns >= self._now_ns():
-            raise CallFailed(_not_next(f"{text} goes on until {time_text(closed.cut_ns + 1)}: close it then"))
+            raise CallFailed(_not_next(f"{text} is open until {time_text(closed.cut_ns + 1)}: close it then"))
         if closed.cut_ns <= days.last.cut_ns:
-            message = f"by today's calendar {text} would end before the day that was closed last: change the calendar"
+            message = f"with the current calendar {text} would end before the last closed day: change the calendar"
             raise CallFailed(_not_next(message))
         return closed
 
     async def _spread(self, days: Days, known: Mapping[int, Days | Fault]) -> BusinessDays:
-        """Bring the first group to these days, then all others to what it has; raises `CallFailed` if it cannot be."""
-        first = await self._brought(self._first, known[self._first], days)
-        if isinstance(first, Fault):
-            raise CallFailed(first)
-        found = await asyncio.gather(*(self._brought(group, known[group], first) for group in self._others))
-        return self._answer(first, {group: one for group, one in zip(self._others, found, strict=True) if one != first})
+        """Apply `days` to the first group, then copy that group's result to all other groups.
+
+        Raises `CallFailed` if the first group fails.
+        """
+        first_days = await self._brought(self._first, known[self._first], days)
+        if isinstance(first_days, Fault):
+            raise CallFailed(first_days)
+        results = await asyncio.gather(*(self._brought(group, known[group], first_days) for group in self._others))
+        return self._answer(
+            first_days,
+            {
+                group: group_days
+                for group, group_days in zip(self._others, results, strict=True)
+                if group_days != first_days
+            },
+        )
 
     async def _brought(self, group: int, known: Days | Fault, days: Days) -> Days | Fault:
-        """Let a group have these days, one change after another; return what it has then."""
+        """Bring one group up to `days`, one change at a time, and return its resulting days or a fault."""
         if isinstance(known, Fault):
             return known
         if known.calendar.version < days.calendar.version:
             known = await self._changed(group, SetCalendar(days.calendar))
-        until_s, behind_s = time.monotonic() + BEHIND_S_MAX, -math.inf
-        behind = overloaded(f"the time of group {group} is behind the day's end: see `posting-engine describe`")
+        until_s, last_lagging_s = time.monotonic() + BEHIND_S_MAX, -math.inf
+        clock_fault = overloaded(f"the clock of group {group} is behind the day's end: see `posting-engine describe`")
         while not isinstance(known, Fault) and len(known.closed) < len(days.closed):
-            before = len(known.closed)
-            known = await self._changed(group, CloseDay(days.closed[before]))
+            closed_count = len(known.closed)
+            known = await self._changed(group, CloseDay(days.closed[closed_count]))
             if isinstance(known, Fault):
-                is_late = known.code in (UNAVAILABLE, DEADLINE_EXCEEDED) and time.monotonic() < behind_s + ANSWERING_S
-                return behind if is_late else known
-            if len(known.closed) == before:  # its time is not past the cut yet
-                if (behind_s := time.monotonic()) > until_s:
-                    return behind
+                is_late = (
+                    known.code in (UNAVAILABLE, DEADLINE_EXCEEDED) and time.monotonic() < last_lagging_s + ANSWERING_S
+                )
+                return clock_fault if is_late else known
+            if len(known.closed) == closed_count:  # The group's clock has not passed the cutoff yet.
+                if (last_lagging_s := time.monotonic()) > until_s:
+                    return clock_fault
                 await asyncio.sleep(PAUSE_S)
         return known
 
     async def _known(self) -> dict[int, Days | Fault]:
-        found = await asyncio.gather(*(self._changed(group, None) for group in self._groups))
-        return dict(zip(self._groups, found, strict=True))
+        results = await asyncio.gather(*(self._changed(group, None) for group in self._groups))
+        return dict(zip(self._groups, results, strict=True))
 
     def _joined(self, known: Mapping[int, Days | Fault]) -> Days:
-        """Return the days of the first group, which must answer, and what a restored one may lack of them."""
+        """Return the first group's days, plus anything that it lost in a restore and other groups still have.
+
+        Raises `CallFailed` if the first group did not respond.
+        """
         first = known[self._first]
         if isinstance(first, Fault):
             raise CallFailed(first)
-        all_days = [one for one in known.values() if isinstance(one, Days)]
-        longest = max(all_days, key=lambda one: len(one.closed))
+        all_days = [days for days in known.values() if isinstance(days, Days)]
+        longest = max(all_days, key=lambda days: len(days.closed))
         closed = (*first.closed, *longest.closed[len(first.closed) :])
-        return Days(max((one.calendar for one in all_days), key=lambda one: one.version), closed)
+        return Days(max((days.calendar for days in all_days), key=lambda days: days.version), closed)
 
     async def _changed(self, group: int, change: CloseDay | SetCalendar | None) -> Days | Fault:
-        found = await self._logged(group, change)
-        if isinstance(found, Fault):
-            return found
-        self._has_limits |= found.has_limits
-        self._supports_limit_exempt &= found.supports_limit_exempt
+        response = await self._logged(group, change)
+        if isinstance(response, Fault):
+            return response
+        self._has_limits |= response.has_limits
+        self._supports_limit_exempt &= response.supports_limit_exempt
         if group == self._first:
-            self._begun_ns = found.begun
-        return decode_days(found.days)
+            self._begun_ns = response.begun
+        return decode_days(response.days)
 
     def _next(self, days: Days) -> ClosedDay:
-        """Return the day to close next; where none was closed, the one in which the cluster began."""
+        """Return the next day to close. If no day is closed yet, this is the day on which the cluster started."""
         calendar = days.calendar
         if not days.closed:
             now_ns = self._now_ns()
@@ -354,17 +397,17 @@ class DayChanges(Changes):
         return BusinessDay(date=day_text(self._next(in_utc).day))
 
     def _answer(self, days: Days, lacking: Mapping[int, Days | Fault]) -> BusinessDays:
-        faults = {group: one if isinstance(one, Fault) else _BEHIND for group, one in lacking.items()}
+        faults = {group: state if isinstance(state, Fault) else _BEHIND for group, state in lacking.items()}
         return BusinessDays(
             calendar=calendar_message(days.calendar),
-            closed=[day_message(one) for one in days.closed],
+            closed=[day_message(closed_day) for closed_day in days.closed],
             next=self._next_message(days),
-            unreachable=[UnreachableGroup(group=group, fault=status_of(one)) for group, one in faults.items()],
+            unreachable=[UnreachableGroup(group=group, fault=status_of(fault)) for group, fault in faults.items()],
             supports_limit_exempt=self._supports_limit_exempt,
         )
 
 
-_BEHIND: Final = overloaded("it lacks a part of the calendar or a closed day; ask again to finish that")
+_BEHIND: Final = overloaded("the group is missing a calendar change or a closed day; repeat the request to finish it")
 
 
 def _not_next(message: str) -> Fault:

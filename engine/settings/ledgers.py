@@ -1,11 +1,17 @@
-"""Adding and renaming ledgers in every group of a running cluster: in an order that may end anywhere, and begin again.
+"""Adds and renames ledgers in every group of a running cluster. The procedure can be interrupted at any step and
+repeated.
 
-The first group decides: its log has one order of whatever several operators ask for, and the other groups get what it
-has. A ledger is announced in the first group, then in all others; only when every group has said that it knows it, it
-is opened, in the first group last. So whatever a cluster lists as a ledger can be used in every group
-(`engine.core.settings_change` says why no transfer meets a group that does not know it).
+The first group coordinates. Its log orders concurrent requests from operators, and the other groups copy its result.
 
-A group that is away stops this where it stands. Nothing is taken back: whoever asks again finds what is there already.
+1. The ledger is announced in the first group, and then in all other groups.
+2. After every group has confirmed the announcement, the ledger is opened in the other groups.
+3. The ledger is opened in the first group.
+
+Every ledger that the cluster lists can therefore be used in every group. `engine.core.settings_change` explains why no
+transfer reaches a group that does not know its ledger.
+
+If a group is unavailable, the procedure stops and nothing is rolled back. Repeating the request continues from the same
+step.
 """
 
 import asyncio
@@ -34,32 +40,38 @@ CODE_CHARACTERS_MAX: Final = 32
 NUMBER_MAX: Final = (1 << 32) - 1
 CHANGED_BY_BYTES_MAX: Final = 100
 ROUNDS_MAX: Final = 8
-"""So often others may come first, or rename what is being spread, before an operator is told to ask again."""
+"""Maximum number of attempts when concurrent changes interfere. After that the operator is told to retry."""
 
 Ask: TypeAlias = Callable[[int, ChangeLedgersRequest], Awaitable[ChangeLedgersResponse | Fault]]
-"""Asks a group's leader; the fault says why there is no answer."""
+"""A function that sends a settings request to a group's leader, and returns the response or a fault."""
 
 
 class Known(NamedTuple):
-    """The ledgers of one group."""
+    """The ledgers that one group knows, and the numbers of those that are announced but not open yet."""
 
     ledgers: dict[int, Ledger]
     announced: frozenset[int]
 
 
 class _Missing(Exception):
-    """Some groups did not answer; the rest stands as it is."""
+    """Raised when some groups did not respond. Changes that other groups have logged stay in place."""
 
     def __init__(self, faults: dict[int, Fault]) -> None:
         super().__init__()
-        self.unreachable = [UnreachableGroup(group=group, fault=status_of(one)) for group, one in faults.items()]
+        self.unreachable = [UnreachableGroup(group=group, fault=status_of(fault)) for group, fault in faults.items()]
 
 
 class Changes:
-    """Changes settings in all groups on behalf of one caller."""
+    """Base class for changing settings in all groups on behalf of one caller.
+
+    The first group decides the order of changes.
+    """
 
     def __init__(self, cluster_id: str, groups: Sequence[int], ask: Ask, changed_by: str = "") -> None:
-        """groups: all of the cluster, ascending; changed_by: who asks. Raises `CallFailed` if that is too long."""
+        """`groups` lists all of the cluster's groups in ascending order, and `changed_by` names the caller.
+
+        Raises `CallFailed` if that name is too long.
+        """
         if len(changed_by.encode()) > CHANGED_BY_BYTES_MAX:
             message = f"changed_by has more than {CHANGED_BY_BYTES_MAX} bytes of UTF-8; shorten it"
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="changed_by"))
@@ -67,7 +79,7 @@ class Changes:
         self._groups, self._first, self._others = groups, groups[0], groups[1:]
 
     async def _logged(self, group: int, change: Change | None) -> ChangeLedgersResponse | Fault:
-        """Return what a group has, behind a change if one is given."""
+        """Have a group log `change`, if given, and return the group's current settings or a fault."""
         encoded = b"" if change is None else encode_change(change)
         request = ChangeLedgersRequest(
             cluster_id=self._cluster_id, group=group, change=encoded, changed_by=self._changed_by
@@ -76,10 +88,13 @@ class Changes:
 
 
 class LedgerChanges(Changes):
-    """Changes ledgers."""
+    """Adds and renames ledgers in all groups on behalf of one caller."""
 
     async def add(self, request: AddLedgerRequest) -> AddLedgerResponse:
-        """Add a ledger, or finish adding it; raises `CallFailed` for one that cannot be."""
+        """Add a ledger, or finish an interrupted addition.
+
+        Raises `CallFailed` if the ledger is invalid or conflicts with another ledger.
+        """
         _require_valid(request)
         ledger = Ledger(ledger=request.ledger, code=request.code, scale=request.scale)
         try:
@@ -94,14 +109,19 @@ class LedgerChanges(Changes):
         raise CallFailed(_contended())
 
     async def rename(self, request: RenameLedgerRequest) -> RenameLedgerResponse:
-        """Give a ledger another code, or finish doing so; raises `CallFailed` where that cannot be."""
+        """Change a ledger's code, or finish an interrupted rename.
+
+        Raises `CallFailed` if the ledger is unknown or the code is invalid or taken.
+        """
         _require_code(request.code)
         try:
-            known = (await self._tell((self._first,)))[self._first]
-            if request.ledger not in known.ledgers:
+            first_group = (await self._tell((self._first,)))[self._first]
+            if request.ledger not in first_group.ledgers:
                 message = f"the cluster has no ledger {request.ledger}; see `posting-engine ledgers`"
                 raise CallFailed(Fault(NOT_FOUND, Reason.LEDGER_NOT_FOUND, message, field="ledger"))
-            _require_new(request.code, [one for one in known.ledgers.values() if one.ledger != request.ledger])
+            _require_new(
+                request.code, [other for other in first_group.ledgers.values() if other.ledger != request.ledger]
+            )
             await self._changed(self._first, RenameLedger(request.ledger, request.code))
             return RenameLedgerResponse(ledger=await self._spread(request.ledger))
         except _Missing as missing:
@@ -109,65 +129,78 @@ class LedgerChanges(Changes):
             return RenameLedgerResponse(ledger=ledger, unreachable=missing.unreachable)
 
     async def _spread(self, number: int) -> Ledger:
-        """Bring every group to what the first one has of a ledger, and open it if that is still to do."""
+        """Copy the first group's definition of a ledger to every group, and open the ledger where it is only
+        announced.
+        """
         for _ in range(ROUNDS_MAX):
-            known = await self._tell(self._groups)
-            ledger = known[self._first].ledgers[number]
-            lacking = [group for group in self._others if known[group].ledgers.get(number) != ledger]
-            if lacking:
-                for group in lacking:
-                    _require_fitting(ledger, known[group], group, known[self._first])
+            ledgers_by_group = await self._tell(self._groups)
+            ledger = ledgers_by_group[self._first].ledgers[number]
+            outdated_groups = [group for group in self._others if ledgers_by_group[group].ledgers.get(number) != ledger]
+            if outdated_groups:
+                for group in outdated_groups:
+                    _require_fitting(ledger, ledgers_by_group[group], group, ledgers_by_group[self._first])
                 await self._each(
                     {
                         group: RenameLedger(number, ledger.code)
-                        if number in known[group].ledgers
+                        if number in ledgers_by_group[group].ledgers
                         else AnnounceLedger(number, ledger.code, ledger.scale)
-                        for group in lacking
+                        for group in outdated_groups
                     }
                 )
                 continue
-            await self._each({group: OpenLedger(number) for group in self._others if number in known[group].announced})
-            if number in known[self._first].announced:
+            await self._each(
+                {group: OpenLedger(number) for group in self._others if number in ledgers_by_group[group].announced}
+            )
+            if number in ledgers_by_group[self._first].announced:
                 await self._changed(self._first, OpenLedger(number))
             return ledger
         raise CallFailed(_contended())
 
     async def _tell(self, groups: Sequence[int]) -> dict[int, Known]:
-        """Return what groups know; raises `_Missing`."""
+        """Read the ledgers of the given groups. Raises `_GroupsUnavailable`."""
         return await self._each(dict.fromkeys(groups))
 
     async def _changed(self, group: int, change: Change) -> Known:
         return (await self._each({group: change}))[group]
 
     async def _each(self, changes: Mapping[int, Change | None]) -> dict[int, Known]:
-        """Ask groups for a change each, all at once, and return what they know then; raises `_Missing`."""
-        answers = await asyncio.gather(*(self._logged(group, one) for group, one in changes.items()))
-        found = dict(zip(changes, answers, strict=True))
-        faults = {group: one for group, one in found.items() if isinstance(one, Fault)}
+        """Send each group its change concurrently, and return the resulting ledgers by group.
+
+        Raises `_GroupsUnavailable`.
+        """
+        responses = await asyncio.gather(*(self._logged(group, change) for group, change in changes.items()))
+        results = dict(zip(changes, responses, strict=True))
+        faults = {group: result for group, result in results.items() if isinstance(result, Fault)}
         if faults:
             raise _Missing(faults)
-        return {group: _known(one) for group, one in found.items() if isinstance(one, ChangeLedgersResponse)}
+        return {group: _known(result) for group, result in results.items() if isinstance(result, ChangeLedgersResponse)}
 
 
 def _known(answer: ChangeLedgersResponse) -> Known:
-    return Known({one.ledger: one for one in answer.ledgers}, frozenset(answer.announced))
+    return Known({ledger.ledger: ledger for ledger in answer.ledgers}, frozenset(answer.announced))
 
 
 def _chosen(request: AddLedgerRequest, known: dict[int, Known]) -> Ledger:
-    """Return the ledger that is asked for, with the number that it has somewhere, or gets; raises `CallFailed` if it is
-    not what some group has."""
-    ledgers = [one for group in known.values() for one in group.ledgers.values()]
-    for one in ledgers:
-        if one.code == request.code:
-            if (request.ledger or one.ledger, request.scale) == (one.ledger, one.scale):
-                return one
-            raise CallFailed(refused(Reason.LEDGER_DIFFERS, f"{_text(one)}, for ever: choose another code"))
-        if one.ledger == request.ledger:
-            raise CallFailed(refused(Reason.LEDGER_DIFFERS, f"{_text(one)}, for ever: choose another number"))
+    """Return the requested ledger with its existing number, or with a free number if it is new.
+
+    Raises `CallFailed` if the request conflicts with a ledger in any group.
+    """
+    ledgers = [existing for group in known.values() for existing in group.ledgers.values()]
+    for existing in ledgers:
+        if existing.code == request.code:
+            if (request.ledger or existing.ledger, request.scale) == (existing.ledger, existing.scale):
+                return existing
+            raise CallFailed(
+                refused(Reason.LEDGER_DIFFERS, f"{_text(existing)}, which cannot change: choose another code")
+            )
+        if existing.ledger == request.ledger:
+            raise CallFailed(
+                refused(Reason.LEDGER_DIFFERS, f"{_text(existing)}, which cannot change: choose another number")
+            )
     _require_new(request.code, ledgers)
-    numbers = {one.ledger for one in ledgers}
+    numbers = {existing.ledger for existing in ledgers}
     if len(numbers) >= LEDGERS_MAX:
-        message = f"the cluster has {LEDGERS_MAX} ledgers, the most there can be"
+        message = f"the cluster has {LEDGERS_MAX} ledgers, which is the maximum"
         raise CallFailed(refused(Reason.LEDGER_DIFFERS, message))
     number = request.ledger or max(numbers, default=0) + 1
     if number > NUMBER_MAX:
@@ -180,24 +213,29 @@ def _text(one: Ledger) -> str:
 
 
 def _require_fitting(ledger: Ledger, known: Known, group: int, first: Known) -> None:
-    """Raise `CallFailed` if a group cannot follow the first one: it counts the ledger otherwise, which only a backup
-    that was put back can bring about, or calls another one so, as the renaming of that one was never finished."""
-    for one in known.ledgers.values():
-        if one.ledger == ledger.ledger and one.scale != ledger.scale:
-            message = f"in group {group} {_text(one)}, but {_text(ledger)} in the first group: leave both alone"
-            raise CallFailed(refused(Reason.LEDGER_DIFFERS, f"{message}, and put back backups of one time"))
-        if one.ledger != ledger.ledger and one.code == ledger.code:
-            code = first.ledgers[one.ledger].code if one.ledger in first.ledgers else "CODE"
-            message = f"in group {group} ledger {one.ledger} is called {one.code} still"
-            remedy = f"finish that by `posting-engine ledgers rename {one.ledger} {code}`"
+    """Raise `CallFailed` if a group cannot adopt the first group's definition of a ledger.
+
+    The group may have another scale for the ledger, which only a restored backup can cause. It may also use the code
+    for another ledger, because a rename was never finished.
+    """
+    for existing in known.ledgers.values():
+        if existing.ledger == ledger.ledger and existing.scale != ledger.scale:
+            message = f"in group {group} {_text(existing)}, but {_text(ledger)} in the first group: do not use either"
+            raise CallFailed(
+                refused(Reason.LEDGER_DIFFERS, f"{message}, and restore all groups from backups of the same time")
+            )
+        if existing.ledger != ledger.ledger and existing.code == ledger.code:
+            code = first.ledgers[existing.ledger].code if existing.ledger in first.ledgers else "CODE"
+            message = f"in group {group} ledger {existing.ledger} is still called {existing.code}"
+            remedy = f"finish the rename with `posting-engine ledgers rename {existing.ledger} {code}`"
             raise CallFailed(refused(Reason.LEDGER_DIFFERS, f"{message}: {remedy}"))
 
 
 def _require_new(code: str, known: Sequence[Ledger]) -> None:
-    """Raise `CallFailed` for a code that is taken, or looks like one that is."""
-    for one in known:
-        if code.casefold() == one.code.casefold():
-            raise CallFailed(refused(Reason.LEDGER_DIFFERS, f"{_text(one)}: {code} would be taken for it"))
+    """Raise `CallFailed` if a ledger already has this code, ignoring case."""
+    for existing in known:
+        if code.casefold() == existing.code.casefold():
+            raise CallFailed(refused(Reason.LEDGER_DIFFERS, f"{_text(existing)}: {code} would be confused with it"))
 
 
 def _require_valid(request: AddLedgerRequest) -> None:
@@ -208,52 +246,55 @@ def _require_valid(request: AddLedgerRequest) -> None:
 
 
 def _require_code(code: str) -> None:
-    """Raise `CallFailed` for a code that nobody could name later."""
+    """Raise `CallFailed` for a ledger code that could not be typed unambiguously in commands."""
     if not 1 <= len(code) <= CODE_CHARACTERS_MAX or not code.isprintable() or code != code.strip() or ":" in code:
-        message = f"{code[:40]!r} is no ledger's code: 1 to {CODE_CHARACTERS_MAX} printable characters without a colon"
+        message = (
+            f"{code[:40]!r} is not a valid ledger code: use 1 to {CODE_CHARACTERS_MAX} printable characters "
+            "without a colon"
+        )
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="code"))
     if code.isdigit():
-        message = f"the code {code} would be taken for a ledger's number; choose one with letters"
+        message = f"the code {code} would be confused with a ledger number; choose one with letters"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="code"))
 
 
 def _contended() -> Fault:
-    return overloaded("others are changing ledgers at this moment; ask again shortly")
+    return overloaded("other requests are changing ledgers right now; retry shortly")
 
 
-# ListLedgers: the replicated ledgers, from the settings.
+# ListLedgers: lists the ledgers in the replicated settings.
 
 
 def list_ledgers(settings: Settings, request: ListLedgersRequest) -> ListLedgersResponse:
-    """Return a page of ledgers by ascending number; raises `CallFailed` on a token that is not ours."""
+    """Return a page of ledgers by ascending number. Raises `CallFailed` if the page token is invalid."""
     size = page_size_of(request.page_size) if request.page_size else LEDGERS_MAX
     after = read_token(request.page_token, ()) if request.page_token else [0]
-    known = sorted(in_use(settings), key=lambda ledger: ledger.ledger)
-    rest = [ledger for ledger in known if ledger.ledger > _number(after)]
-    page = rest[:size]
+    ledgers = sorted(in_use(settings), key=lambda ledger: ledger.ledger)
+    remaining = [ledger for ledger in ledgers if ledger.ledger > _number(after)]
+    page = remaining[:size]
     return ListLedgersResponse(
         ledgers=ledger_messages(page),
-        next_page_token=make_token((), (page[-1].ledger,)) if len(rest) > size else "",
+        next_page_token=make_token((), (page[-1].ledger,)) if len(remaining) > size else "",
     )
 
 
 def in_use(settings: Settings) -> list[LedgerSetting]:
-    """Return the ledgers in which accounts are made."""
-    return [one for one in settings.ledgers if one.ledger not in settings.announced]
+    """Return the open ledgers, in which accounts can be created."""
+    return [ledger for ledger in settings.ledgers if ledger.ledger not in settings.announced]
 
 
 def unfinished(settings: Settings) -> list[str]:
-    """Say of each ledger that is not in use yet how that comes, one sentence each."""
+    """Return a warning for each ledger that is announced but not open yet."""
     return [
-        f"ledger {one.ledger} ({one.code}) is not in use, as some group may not know it yet: if this lasts, repeat "
-        f"`posting-engine ledgers add {one.code}:{one.scale}`"
-        for one in settings.ledgers
-        if one.ledger in settings.announced
+        f"ledger {ledger.ledger} ({ledger.code}) is not in use, as some group may not know it yet: if this lasts, repeat "
+        f"`posting-engine ledgers add {ledger.code}:{ledger.scale}`"
+        for ledger in settings.ledgers
+        if ledger.ledger in settings.announced
     ]
 
 
 def ledger_messages(ledgers: Iterable[LedgerSetting]) -> list[Ledger]:
-    """Return ledgers for the wire."""
+    """Convert ledger settings to protobuf messages."""
     return [Ledger(ledger=ledger.ledger, code=ledger.code, scale=ledger.scale) for ledger in ledgers]
 
 

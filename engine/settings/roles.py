@@ -1,10 +1,10 @@
-"""Granting and revoking roles in every group of a running cluster.
+"""Grants and revokes roles in every group of a running cluster.
 
-The first group decides: its log has one order of what several administrators ask for, and the other groups take over
-what it has. A group that is away gets it when somebody repeats the request, or makes the next one.
+The first group coordinates. Its log orders concurrent requests from administrators, and the other groups copy its
+result. An unavailable group catches up when an administrator repeats the request or makes the next change.
 
-Whoever changes roles is an administrator behind the change, and before it where there was one. So the first one is
-somebody who can prove the name, and nobody can lock everybody out.
+The caller must be an administrator after the change, and also before it if any administrator exists. The first
+administrator is therefore a name that someone can authenticate as, and no change can lock everyone out.
 """
 
 import asyncio
@@ -24,84 +24,92 @@ from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, ChangeRolesRe
 ME: Final = "posting-engine roles grant me admin"
 _UNPROVEN: Final = refused(
     Reason.NAME_UNPROVEN,
-    "roles belong to names, and whoever calls this port proves none: first secure the cluster, see"
-    " `posting-engine certs --help`",
+    "roles require authenticated callers, and this port does not authenticate them: first secure the "
+    "cluster, see `posting-engine certs --help`",
 )
 
 
 class RoleChanges(Changes):
-    """Changes roles."""
+    """Changes roles and the enforcement policy in all groups on behalf of one caller."""
 
     def __init__(self, cluster_id: str, groups: Sequence[int], ask: Ask, asker: Asker | None) -> None:
-        """groups: all of the cluster, ascending. Raises `CallFailed` where nobody can tell who asks."""
+        """`groups` lists all of the cluster's groups in ascending order.
+
+        Raises `CallFailed` if the caller is not authenticated.
+        """
         if asker is None:
             raise CallFailed(_UNPROVEN)
         super().__init__(cluster_id, groups, ask)
         self._asker = asker
 
     async def change(self, request: ChangeRolesRequest) -> ChangeRolesResponse:
-        """Change what is asked for, or finish doing so; raises `CallFailed`."""
+        """Apply the requested grants, revocations and policy, or finish an interrupted change. Raises `CallFailed`."""
         grant, revoke = (self._grants(items) for items in (request.grant, request.revoke))
         policy = _policy(request.policy)
         for _ in range(ROUNDS_MAX):
-            known = await self._decided(None)
-            wanted = Roles(
-                known.version + 1,
-                known.policy if policy is None else policy,
-                tuple(sorted({*known.grants, *grant} - revoke)),
+            current = await self._decided(None)
+            updated = Roles(
+                current.version + 1,
+                current.policy if policy is None else policy,
+                tuple(sorted({*current.grants, *grant} - revoke)),
             )
-            self._require_administrator(known, wanted)
-            if msgspec.structs.replace(wanted, version=known.version) == known:
-                return await self._spread(known)
-            if (problem := problem_with(wanted)) is not None:
+            self._require_administrator(current, updated)
+            if msgspec.structs.replace(updated, version=current.version) == current:
+                return await self._spread(current)
+            if (problem := problem_with(updated)) is not None:
                 raise CallFailed(refused(Reason.REQUEST_INVALID, f"{problem} then: nothing was changed"))
-            if await self._decided(wanted) == wanted:
-                return await self._spread(wanted)
-        raise CallFailed(overloaded("others are changing roles at this moment; ask again shortly"))
+            if await self._decided(updated) == updated:
+                return await self._spread(updated)
+        raise CallFailed(overloaded("other requests are changing roles right now; retry shortly"))
 
     def _require_administrator(self, before: Roles, after: Roles) -> None:
-        """Raise `CallFailed` unless whoever asks may, and still may afterwards. Nodes and routers always may: whoever
-        has the machines can help administrators who lost their keys."""
+        """Raise `CallFailed` unless the caller may change roles both before and after the change.
+
+        Nodes and routers are always allowed, so that an operator with access to the machines can help administrators
+        who lost their keys.
+        """
         if self._asker.is_member:
             return
-        name, known = self._asker.name, before.administrators()
-        if known and name not in known:
-            words = f"{name} is no administrator, who alone change roles"
-            message = f"{words}: ask one, as `posting-engine roles list` tells them"
+        name, administrators = self._asker.name, before.administrators()
+        if administrators and name not in administrators:
+            problem = f"{name} is not an administrator, and only administrators can change roles"
+            message = f"{problem}: `posting-engine roles list` shows whom to ask"
             raise CallFailed(Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, message))
         if name not in after.administrators():
             message = f"first make yourself the administrator: `{ME}`"
-            if known:
-                message = "nobody takes the role admin from themselves: have another administrator do it"
+            if administrators:
+                message = "you cannot revoke your own admin role: have another administrator do it"
             raise CallFailed(refused(Reason.ROLE_MISSING, message))
 
     async def _decided(self, roles: Roles | None) -> Roles:
-        """Return what the first group has, behind a change if one is given; raises `CallFailed`."""
-        found = await self._changed(self._first, roles)
-        if isinstance(found, Fault):
-            raise CallFailed(found)
-        return found
+        """Send `roles` to the first group, if given, and return that group's current roles. Raises `CallFailed`."""
+        result = await self._changed(self._first, roles)
+        if isinstance(result, Fault):
+            raise CallFailed(result)
+        return result
 
     async def _spread(self, roles: Roles) -> ChangeRolesResponse:
-        """Let all groups have what the first one has."""
-        found = await asyncio.gather(*(self._changed(group, roles) for group in self._others))
-        missing = {group: one for group, one in zip(self._others, found, strict=True) if isinstance(one, Fault)}
+        """Copy the first group's roles to all other groups, and build the response."""
+        results = await asyncio.gather(*(self._changed(group, roles) for group in self._others))
+        faults = {
+            group: result for group, result in zip(self._others, results, strict=True) if isinstance(result, Fault)
+        }
         return ChangeRolesResponse(
             policy=roles.policy,
-            grants=[RoleGrant(name=one.name, role=one.role, ledger=one.ledger) for one in roles.grants],
-            unreachable=[UnreachableGroup(group=group, fault=status_of(one)) for group, one in missing.items()],
+            grants=[RoleGrant(name=grant.name, role=grant.role, ledger=grant.ledger) for grant in roles.grants],
+            unreachable=[UnreachableGroup(group=group, fault=status_of(fault)) for group, fault in faults.items()],
         )
 
     async def _changed(self, group: int, roles: Roles | None) -> Roles | Fault:
-        found = await self._logged(group, None if roles is None else SetRoles(roles))
-        return found if isinstance(found, Fault) else decode_roles(found.roles)
+        response = await self._logged(group, None if roles is None else SetRoles(roles))
+        return response if isinstance(response, Fault) else decode_roles(response.roles)
 
     def _grants(self, items: Iterable[RoleGrant]) -> set[Grant]:
-        return {Grant(one.name or self._asker.name, _role(one), one.ledger) for one in items}
+        return {Grant(grant.name or self._asker.name, _role(grant), grant.ledger) for grant in items}
 
 
 def _role(one: RoleGrant) -> Role:
-    """Return the role of a valid grant; raises `CallFailed`."""
+    """Validate a grant and return its role. Raises `CallFailed`."""
     if len(one.name.encode()) > IDENTITY_BYTES_MAX:
         message = f"a caller's name has at most {IDENTITY_BYTES_MAX} bytes of UTF-8; {one.name[:40]}... has more"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="name"))

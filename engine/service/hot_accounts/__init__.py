@@ -1,1 +1,4 @@
-"""Which accounts take most of a group's work: measured on its leader, shown with reasons. Never part of the state."""
+"""Finds the accounts that cause most of a group's load, and recommends which to split.
+
+The leader measures this locally, outside the replicated state.
+"""

@@ -1,13 +1,14 @@
-"""A bounded sketch of the accounts that occur most in a group's journal rows: heavy hitters.
+"""A fixed-size heavy-hitters sketch of the accounts that occur most often in a group's journal rows.
 
-The summary of Misra and Gries with the purge of Anderson et al. (2017, "A High-Performance Algorithm for Identifying
-Frequent Items in Data Streams"): a table of at most `COUNTERS_MAX` accounts; when it is full, the median weight is
-taken off every weight, and what falls to zero is forgotten. After n entries no account has lost more than
-2n / `COUNTERS_MAX` of its own, so every account with a larger share is there.
+The sketch is a Misra-Gries summary with the purge step of Anderson et al. (2017, "A High-Performance Algorithm for
+Identifying Frequent Items in Data Streams"). It tracks at most `COUNTERS_MAX` accounts. When the table is full, the
+median weight is subtracted from every weight, and accounts that reach zero are dropped. After n entries an account is
+undercounted by at most 2n / `COUNTERS_MAX`, so every account with more entries than that is in the table.
 
-Memory is 128 KiB and time some 10 us a log record at most, whatever is counted: of a record with more than
-`ROWS_COUNTED_MAX` rows one in several is counted, for all of them. Which one is mixed anew for each, so that no rhythm
-of the rows is met; equal rows give equal sketches all the same. The loop is compiled; it allocates nothing.
+The sketch uses 128 KiB and at most about 10 us per log record. A record with more than `ROWS_COUNTED_MAX` rows is
+sampled: one row per block of rows is counted, weighted by the block size. The row is chosen pseudo-randomly, so that
+periodic traffic cannot bias the sample and the same input still gives the same sketch. The loop is compiled and
+allocates no memory.
 """
 
 from pathlib import Path
@@ -26,18 +27,21 @@ from engine.core.settings import FIRST_HASH
 
 COUNTERS_MAX: Final = 1536
 SLOTS: Final = 4096
-"""Entries of the hash table over the counters; it stays less than half full."""
+"""Size of the hash table that indexes the counters. It stays less than half full."""
 
 ROWS_COUNTED_MAX: Final = 128
-"""Of one log record."""
+"""Maximum number of rows that are sampled from one log record."""
 
 COUNTER_WORDS: Final = 8
 _WEIGHT: Final = 2
 _DEBITS: Final = 3
 _CREDITS: Final = 4
 _CROSSING: Final = 5
-"""Words of a counter: 0,1 the account's id; its weight; its debits, its credits, and how many of both were legs with an
-account of another group, since it was counted last."""
+"""Word indexes in a counter.
+
+Words 0 and 1 hold the account id. They are followed by the weight, the debits, the credits, and the number of entries
+whose other account is in another group. The counts start when the account last entered the table.
+"""
 
 _COUNT: Final = 0
 _OFFSET: Final = 1
@@ -45,8 +49,9 @@ _TRANSFERS: Final = 2
 _CROSSED: Final = 3
 _MIXED: Final = 4
 TOTALS: Final = 5
-"""Words of the totals: counters in use; what purges took off; transfers counted; those that crossed groups; blocks of
-rows of which one was counted."""
+"""Number of words in the totals array: counters in use, total weight subtracted by purges, transfers counted,
+cross-group transfers counted, and samples drawn.
+"""
 _MIX_1: Final = np.uint64(0x9E3779B97F4A7C15)
 _MIX_2: Final = np.uint64(0xC2B2AE3D27D4EB4F)
 _SHIFT_32: Final = np.uint64(32)
@@ -56,7 +61,10 @@ _POST: Final = np.uint64(Kind.POST)
 _REVERSE: Final = np.uint64(Kind.REVERSE)
 _STEP_NONE: Final = np.uint64(Step.NONE)
 _STEP_FIRST_MAX: Final = np.uint64(Step.DECIDE)
-"""RESERVE and DECIDE store a transfer first; later steps store it again."""
+"""The highest step that stores a transfer for the first time (RESERVE or DECIDE).
+
+Later steps store the same transfer again.
+"""
 
 _HERE: Final = Path(__file__).parent
 _KERNEL: Final = _HERE.parents[1] / "core" / "kernel"
@@ -66,45 +74,45 @@ _entry: Final = entries_kept_in(
 
 
 class Counted(NamedTuple):
-    """One account of a sketch."""
+    """The estimated activity of one account in a sketch."""
 
     account: bytes
-    """16 bytes."""
+    """The account's 16-byte id."""
     debits: int
     credits: int
     crossing: int
-    """Of both, those with an account of another group."""
+    """The number of debits and credits whose other account is in another group."""
     missed_max: int
-    """How many more entries it may have had."""
+    """Upper bound of the number of entries that the sketch missed for this account."""
 
     @property
     def entries(self) -> int:
-        """Debits and credits."""
+        """The number of debits plus the number of credits."""
         return self.debits + self.credits
 
 
 @outlined
 def _purge(counters: Words, slots: npt.NDArray[np.uint64], totals: npt.NDArray[np.uint64], seed: U64) -> None:
-    """Take the median weight off all weights; forget what falls to zero, and index the rest anew."""
+    """Subtract the median weight from all counters, drop those that reach zero, and rebuild the hash table."""
     count = np.int64(totals[_COUNT])
     median = _median(counters, count)
     totals[_OFFSET] += median
     for slot in range(len(slots)):
         slots[slot] = ZERO
-    kept = np.int64(0)
+    survivors = np.int64(0)
     for row in range(count):
         if counters[row, _WEIGHT] > median:
             counters[row, _WEIGHT] -= median
             for word in range(COUNTER_WORDS):
-                counters[kept, word] = counters[row, word]
-            insert(slots, hash_id(counters[kept, 0], counters[kept, 1], seed), kept)
-            kept += 1
-    totals[_COUNT] = np.uint64(kept)
+                counters[survivors, word] = counters[row, word]
+            insert(slots, hash_id(counters[survivors, 0], counters[survivors, 1], seed), survivors)
+            survivors += 1
+    totals[_COUNT] = np.uint64(survivors)
 
 
 @helper
 def _median(counters: Words, count: I64) -> U64:
-    """Return the smallest weight that at least half of the counters do not exceed: found by halving its range."""
+    """Return the median weight of the counters, found by binary search over the range of weights."""
     low, high = ONE, ONE
     for row in range(count):
         high = max(high, counters[row, _WEIGHT])
@@ -134,7 +142,7 @@ def _bump(
     stands_for: U64,
     seed: U64,
 ) -> None:
-    """Count one entry of one account, as so many."""
+    """Count one debit or credit of an account with the weight `sample_weight`."""
     row = find_hashed(slots, counters, digest, low, high)
     if row < 0:
         if totals[_COUNT] == np.uint64(len(counters)):
@@ -152,7 +160,7 @@ def _bump(
 
 @helper
 def _mixed(totals: npt.NDArray[np.uint64]) -> U64:
-    """Return the next of a fixed sequence of mixed numbers below 2^32."""
+    """Return the next number below 2^32 from a deterministic pseudo-random sequence."""
     totals[_MIXED] += ONE
     mixed = totals[_MIXED] * _MIX_1
     mixed ^= mixed >> _SHIFT_32
@@ -170,81 +178,86 @@ def _note(
     slots: npt.NDArray[np.uint64],
     totals: npt.NDArray[np.uint64],
 ) -> None:
-    """Count the accounts of this group in the rows that store a transfer for the first time."""
-    stands_for = np.uint64(max(1, (len(rows) + ROWS_COUNTED_MAX - 1) // ROWS_COUNTED_MAX))
-    for first in range(0, len(rows), np.int64(stands_for)):
-        at = first + np.int64((_mixed(totals) * stands_for) >> _SHIFT_32)
-        if at >= len(rows):
+    """Count this group's accounts in a sample of the rows.
+
+    A row counts only if it stores a transfer for the first time.
+    """
+    sample_weight = np.uint64(max(1, (len(rows) + ROWS_COUNTED_MAX - 1) // ROWS_COUNTED_MAX))
+    for first in range(0, len(rows), np.int64(sample_weight)):
+        row = first + np.int64((_mixed(totals) * sample_weight) >> _SHIFT_32)
+        if row >= len(rows):
             continue
-        kind = (rows[at, 15] >> KIND_SHIFT) & _BYTE
-        step = rows[at, 15] >> STEP_SHIFT
+        kind = (rows[row, 15] >> KIND_SHIFT) & _BYTE
+        step = rows[row, 15] >> STEP_SHIFT
         if kind < _POST or kind > _REVERSE or step > _STEP_FIRST_MAX:
             continue
-        debit = hash_id(rows[at, 2], rows[at, 3], seed)
-        credit = hash_id(rows[at, 4], rows[at, 5], seed)
-        debit_here = slot_is_ours[slot_in(debit, rows[at, 2], rows[at, 3], seed, placement_hash)]
-        credit_here = slot_is_ours[slot_in(credit, rows[at, 4], rows[at, 5], seed, placement_hash)]
-        # What runs in one group has no step: there the other account has a bucket.
-        crossing = stands_for if debit_here != credit_here and step != _STEP_NONE else ZERO
-        totals[_TRANSFERS] += stands_for
+        debit = hash_id(rows[row, 2], rows[row, 3], seed)
+        credit = hash_id(rows[row, 4], rows[row, 5], seed)
+        debit_here = slot_is_ours[slot_in(debit, rows[row, 2], rows[row, 3], seed, placement_hash)]
+        credit_here = slot_is_ours[slot_in(credit, rows[row, 4], rows[row, 5], seed, placement_hash)]
+        # A row without a step ran in one group, because the other account has a bucket here.
+        crossing = sample_weight if debit_here != credit_here and step != _STEP_NONE else ZERO
+        totals[_TRANSFERS] += sample_weight
         totals[_CROSSED] += crossing
         if debit_here:
-            low, high = rows[at, 2], rows[at, 3]
-            _bump(counters, slots, totals, debit, low, high, _DEBITS, crossing, stands_for, seed)
+            low, high = rows[row, 2], rows[row, 3]
+            _bump(counters, slots, totals, debit, low, high, _DEBITS, crossing, sample_weight, seed)
         if credit_here:
-            low, high = rows[at, 4], rows[at, 5]
-            _bump(counters, slots, totals, credit, low, high, _CREDITS, crossing, stands_for, seed)
+            low, high = rows[row, 4], rows[row, 5]
+            _bump(counters, slots, totals, credit, low, high, _CREDITS, crossing, sample_weight, seed)
 
 
 class Sketch:
-    """What was counted since the last `clear`. One thread at a time."""
+    """Estimates the busiest accounts since the last `clear`. It is not thread-safe."""
 
     def __init__(self, counters_max: int = COUNTERS_MAX) -> None:
-        """Take all its memory at once."""
+        """Allocate all of the sketch's memory."""
         self._counters = np.zeros((counters_max, COUNTER_WORDS), np.uint64)
         self._slots = np.zeros(SLOTS, np.uint64)
         self._totals = np.zeros(TOTALS, np.uint64)
 
     @property
     def nbytes(self) -> int:
-        """Its memory."""
+        """The sketch's memory use in bytes."""
         return self._counters.nbytes + self._slots.nbytes + self._totals.nbytes
 
     @property
     def transfers(self) -> int:
-        """Transfers counted."""
+        """The estimated number of transfers since the last `clear`."""
         return int(self._totals[_TRANSFERS])
 
     @property
     def crossing(self) -> int:
-        """Of those, the ones between an account of this group and one of another."""
+        """The estimated number of transfers between an account of this group and an account of another group."""
         return int(self._totals[_CROSSED])
 
     def note(
         self, rows: Words, slot_is_ours: npt.NDArray[np.bool_], seed: int, placement_hash: int = FIRST_HASH
     ) -> None:
-        """Count journal rows, shape (n, 16), whatever their outcome: a refusal is work, too.
+        """Count journal rows, shape (n, 16). Refused transfers count too, because they also cause load.
 
-        `slot_is_ours`, shape (4096,), says which accounts are this group's, by the cluster's seed and hash.
+        `slot_is_ours`, shape (4096,), marks this group's slots. `seed` and `placement_hash` map an account id to its
+        slot.
         """
-        hashed = np.uint64(seed), np.uint64(placement_hash)
-        _note(rows, slot_is_ours, *hashed, self._counters, self._slots, self._totals)
+        hash_arguments = np.uint64(seed), np.uint64(placement_hash)
+        _note(rows, slot_is_ours, *hash_arguments, self._counters, self._slots, self._totals)
 
     def top(self, accounts_max: int) -> tuple[Counted, ...]:
-        """Return the accounts with most entries, most first; those with equal entries by id."""
+        """Return the accounts with the most entries, in descending order. Ties are ordered by id."""
         used, offset = self._counters[: int(self._totals[_COUNT])], int(self._totals[_OFFSET])
         entries = used[:, _DEBITS] + used[:, _CREDITS]
         order = np.lexsort((used[:, 1], used[:, 0], ~entries))[:accounts_max]
         return tuple(_counted(used[row], offset) for row in order)
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Reset all counts."""
         self._slots[:] = 0
         self._totals[:] = 0
 
 
 def _counted(counter: npt.NDArray[np.uint64], offset: int) -> Counted:
     weight, debits, credits, crossing = (int(counter[word]) for word in (_WEIGHT, _DEBITS, _CREDITS, _CROSSING))
-    # What the last purges took off its weight is known to be its own; the rest of the offset may be what was forgotten.
+    # The weight that purges subtracted while the account was tracked is still in its debits and credits. The rest of
+    # the offset bounds the entries that were lost when it was dropped earlier.
     missed_max = weight + offset - (debits + credits)
     return Counted(counter[:2].tobytes(), debits, credits, crossing, missed_max)

@@ -1,1 +1,1 @@
-"""Reads of one group: accounts, transfers, statements, what is open, and audits."""
+"""Serves the read RPCs of one group: accounts, transfers, statements, open items, day reports and audits."""

@@ -1,8 +1,9 @@
-"""GetAccounts: balances from the book, with what they are true at.
+"""GetAccounts: reads accounts and balances from the ledger state, with the log position at which they were read.
 
-What a transaction between groups has secured until it is decided is no hold of anybody's. It is shown as if it had not
-begun, as nobody ever sees a transfer within a group half done. A stale read, which does not wait for the decision,
-tells it apart from holds: no limit check may spend it.
+Funds that an undecided cross-group transaction has prepared are not reported as a reservation. The read shows the
+account as if the transaction had not started, just as a transfer within a group is never seen half done. A stale read
+does not wait for decisions, so it reports prepared funds in separate fields and excludes them from the available
+amount.
 """
 
 import asyncio
@@ -34,16 +35,19 @@ from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccounts
 from postingengine.v1.types_pb2 import ReadPoint
 
 IDS_PER_JOB_MAX: Final = 1024
-"""Looked up in the journal in one go on the apply thread; between two goes it applies."""
+"""Maximum ids that one job on the apply thread looks up in the journal. Log records are applied between jobs."""
 SHORT_IDS_MAX: Final = 64
-"""What reads no more is short."""
+"""A read of at most this many ids counts as a short job."""
 _RESERVED: Final = 6
-"""Word of an account's row: debits reserved, low and high, then credits."""
+"""Index of the first reserved-amount word in an account row.
+
+The order is debits low, debits high, credits low, credits high.
+"""
 _COUNTERS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")
 
 
 class Periods(NamedTuple):
-    """The day and month that an account's limits count at the time of a read. Times are nanoseconds UTC."""
+    """The day and month that an account's velocity limits count at the time of a read. Times are nanoseconds UTC."""
 
     time_zone: str
     now_ns: int
@@ -52,46 +56,53 @@ class Periods(NamedTuple):
 
 
 class Read(NamedTuple):
-    """Some accounts at one moment."""
+    """A copy of the mutable state of the requested accounts, taken at one log index."""
 
     found: npt.NDArray[np.int64]
-    """Per id: which of `rows`; -1 unknown, -2 of another group."""
+    """For each requested id, its index in `rows`. -1 means unknown, and -2 means that another group owns the
+    account.
+    """
     rows: npt.NDArray[np.void]
-    """Dtype `ACCOUNT`."""
+    """The copied account rows, with dtype `ACCOUNT`."""
     under_way: Words | None
-    """Of stale reads: what is secured on them, debits low and high, then credits; shape (m, 4)."""
+    """For stale reads, the amounts that undecided transactions have prepared on each account, shape (m, 4): debits low
+    and high, then credits low and high.
+    """
     creations: Words
-    """The CREATE_ACCOUNT rows of those that are told next, shape (k, 16)."""
+    """The CREATE_ACCOUNT rows of the next chunk of accounts to be returned, shape (k, 16)."""
     read_at: ReadPoint
     allowances: dict[int, list[velocity_limits.Allowance]]
-    """Of those of `rows` that have any: both."""
+    """The debit and credit velocity limits, by index in `rows`, of the accounts that have any."""
     periods: dict[int, Periods]
-    """The current day and month of each account in `allowances`."""
+    """The current day and month of each account that has velocity limits, by index in `rows`."""
 
 
 async def get_accounts(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> GetAccountsResponse:
-    """Read accounts; raises `CallFailed` if the request is not valid, or no read that fresh is possible here."""
+    """Serve GetAccounts.
+
+    Raises `CallFailed` if the request is invalid, or if this replica cannot provide the requested consistency.
+    """
     return await tell_accounts(replica, await read_accounts(replica, request, deadline_s), deadline_s)
 
 
 async def read_accounts(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> Read:
-    """Copy all that changes of accounts, in one job; raises `CallFailed`."""
+    """Copy the mutable state of the requested accounts in a single job on the apply thread. Raises `CallFailed`."""
     require_ids(request.ids)
     ids, is_stale = words_of_ids(request.ids), request.consistency.WhichOneof("level") == "stale"
-    placed = partial(_places, replica, request, ids)
-    job = partial(_read, replica, placed, is_stale=is_stale)
-    return await read_whole(replica, request.consistency, deadline_s, placed, job, is_short=len(ids) <= SHORT_IDS_MAX)
+    locate = partial(_places, replica, request, ids)
+    job = partial(_read, replica, locate, is_stale=is_stale)
+    return await read_whole(replica, request.consistency, deadline_s, locate, job, is_short=len(ids) <= SHORT_IDS_MAX)
 
 
 async def tell_accounts(replica: Replica, read: Read, deadline_s: float) -> GetAccountsResponse:
-    """Return what was copied, with what never changes; raises `CallFailed`."""
+    """Build the response from a snapshot, adding creation data, texts and account metadata. Raises `CallFailed`."""
     response = GetAccountsResponse(accounts=_answers(read, 0, replica.place.group))
     for first in range(IDS_PER_JOB_MAX, len(read.found), IDS_PER_JOB_MAX):
-        more = partial(_creations, replica.machine, read.rows, read.found[first : first + IDS_PER_JOB_MAX])
-        read = read._replace(creations=await replica.read(AS_IT_IS, deadline_s, more))
+        load_creations = partial(_creations, replica.machine, read.rows, read.found[first : first + IDS_PER_JOB_MAX])
+        read = read._replace(creations=await replica.read(AS_IT_IS, deadline_s, load_creations))
         response.accounts.extend(_answers(read, first, replica.place.group))
-    await tell_texts(replica, (one.state.account for one in response.accounts), deadline_s)
-    await tell_beside(replica, (one.state.account for one in response.accounts), deadline_s)
+    await tell_texts(replica, (result.state.account for result in response.accounts), deadline_s)
+    await tell_beside(replica, (result.state.account for result in response.accounts), deadline_s)
     return response
 
 
@@ -105,92 +116,111 @@ def require_ids(ids: Sequence[bytes]) -> None:
 
 
 def take_out(read: Read, at: int, by: Counters) -> None:
-    """Take a change out of the copy of an account."""
+    """Subtract one change from the balances of an account in the snapshot."""
     for name, change in by._asdict().items():
         high, low = divmod((_amount(read.rows[at], name) - change) % TURN, 1 << 64)
         read.rows[name + "_high"][at], read.rows[name + "_low"][at] = high, low
 
 
 def _balances_of(row: npt.NDArray[np.void], under_way: Words | None) -> Balances:
-    """Return what an account, one row of dtype `ACCOUNT`, holds."""
-    debits, credits, debits_held, credits_held = (_amount(row, name) for name in _COUNTERS)
+    """Return the balances of an account, given its row of dtype `ACCOUNT`."""
+    debits, credits, debits_reserved, credits_reserved = (_amount(row, name) for name in _COUNTERS)
     debits_low, debits_high, credits_low, credits_high = (0, 0, 0, 0) if under_way is None else under_way.tolist()
-    debits_secured, credits_secured = debits_low | debits_high << 64, credits_low | credits_high << 64
-    # A share account has no overdraft: it counts in these words what reservations gave back.
+    debits_prepared, credits_prepared = debits_low | debits_high << 64, credits_low | credits_high << 64
+    # A share account has no overdraft. It uses the overdraft words to count the amounts that reservations returned.
     limit = 0 if int(row["flags"]) & AccountFlag.SHARE else _amount(row, "overdraft")
-    available = credits - debits - debits_held - debits_secured + limit
+    available = credits - debits - debits_reserved - debits_prepared + limit
     if int(row["flags"]) & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
-        available = debits - credits - credits_held - credits_secured + limit
+        available = debits - credits - credits_reserved - credits_prepared + limit
     return Balances(
         debits_posted=uint128(debits),
         credits_posted=uint128(credits),
-        debits_reserved=uint128(debits_held),
-        credits_reserved=uint128(credits_held),
+        debits_reserved=uint128(debits_reserved),
+        credits_reserved=uint128(credits_reserved),
         balance=int128(credits - debits),
         available=int128(available),
-        debits_under_way=None if under_way is None else uint128(debits_secured),
-        credits_under_way=None if under_way is None else uint128(credits_secured),
+        debits_under_way=None if under_way is None else uint128(debits_prepared),
+        credits_under_way=None if under_way is None else uint128(credits_prepared),
     )
 
 
 def account_rows_at(machine: StateMachine, positions: npt.NDArray[np.uint64]) -> Words:
-    """Return journal rows by position, shape (m, 16), in the order asked. On the apply thread."""
+    """Return the journal rows at `positions`, in the same order, shape (m, 16). Runs on the apply thread."""
     ascending, index = np.unique(positions, return_inverse=True)
     return machine.loader.stored_at(ascending).rows[index]
 
 
 def without_open_chains(book: Book, accounts: npt.NDArray[np.int64]) -> Words:
-    """Return a copy of accounts, by their rows, with nothing reserved but for reservations. On the apply thread."""
-    rows, secured = book.account_rows()[accounts], book.tables.in_doubt[accounts]
-    if secured.any():
+    """Return a copy of the given account rows whose reserved amounts exclude the funds prepared by undecided
+    transactions.
+
+    Runs on the apply thread.
+    """
+    rows, prepared = book.account_rows()[accounts], book.tables.in_doubt[accounts]
+    if prepared.any():
         for low in (0, 2):
-            at = _RESERVED + low
-            borrow = rows[:, at] < secured[:, low]
-            rows[:, at] -= secured[:, low]
-            rows[:, at + 1] -= secured[:, low + 1] + borrow
+            column = _RESERVED + low
+            borrow = rows[:, column] < prepared[:, low]
+            rows[:, column] -= prepared[:, low]
+            rows[:, column + 1] -= prepared[:, low + 1] + borrow
     return rows
 
 
 def _places(replica: Replica, request: GetAccountsRequest, ids: Words) -> npt.NDArray[np.int64]:
-    """Find accounts; for who asks for buckets also share accounts, which are unknown to others. On the apply thread."""
+    """Return each id's row in the account table, or a negative number.
+
+    Share accounts are visible only if the request sets `with_buckets`. Runs on the apply thread.
+    """
     book = replica.machine.book
-    placed = book.place_accounts(ids)
-    if request.with_buckets and (shares := [item for item, one in enumerate(request.ids) if is_share_id(one)]):
-        placed[shares] = book.find_accounts(ids[shares])
-    return placed
+    row_indexes = book.place_accounts(ids)
+    if request.with_buckets and (
+        shares := [item for item, account_id in enumerate(request.ids) if is_share_id(account_id)]
+    ):
+        row_indexes[shares] = book.find_accounts(ids[shares])
+    return row_indexes
 
 
 def _read(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], *, is_stale: bool) -> Read:
-    """Copy what is asked for. On the apply thread."""
-    machine, placed = replica.machine, find()
-    here = np.flatnonzero(placed >= 0)
-    rows = without_open_chains(machine.book, placed[here]).reshape(-1).view(ACCOUNT)
-    under_way = machine.book.tables.in_doubt[placed[here]] if is_stale else None
-    placed[here] = np.arange(len(here))
-    book, pairs, periods = machine.book, {}, {}
-    if book.allowance_count and len(counted := np.flatnonzero(rows["flags"] & sum(velocity_limits.COUNTED))):
-        words = book.tables.allowances[allowances_of(rows.view(np.uint64).reshape(len(rows), -1))]
-        for at, both in zip(counted.tolist(), words.reshape(len(counted), 2, -1).tolist(), strict=True):
-            pairs[at] = [own if is_stale else _decided(own) for own in map(velocity_limits.allowance_in, both)]
+    """Copy the accounts that `find` locates, with their velocity limits. Runs on the apply thread."""
+    machine, row_indexes = replica.machine, find()
+    local_items = np.flatnonzero(row_indexes >= 0)
+    rows = without_open_chains(machine.book, row_indexes[local_items]).reshape(-1).view(ACCOUNT)
+    prepared = machine.book.tables.in_doubt[row_indexes[local_items]] if is_stale else None
+    row_indexes[local_items] = np.arange(len(local_items))
+    book, limits_by_row, periods = machine.book, {}, {}
+    if book.allowance_count and len(limited_rows := np.flatnonzero(rows["flags"] & sum(velocity_limits.COUNTED))):
+        limit_rows = book.tables.allowances[allowances_of(rows.view(np.uint64).reshape(len(rows), -1))]
+        for row_index, sides in zip(
+            limited_rows.tolist(), limit_rows.reshape(len(limited_rows), 2, -1).tolist(), strict=True
+        ):
+            limits_by_row[row_index] = [
+                limit if is_stale else _decided(limit) for limit in map(velocity_limits.allowance_in, sides)
+            ]
         now_ns = max(replica.now_ns(), book.last_timestamp_ns)
-        zones = (rows["flags"][counted] >> velocity_limits.ZONE_SHIFT).tolist()
+        zones = (rows["flags"][limited_rows] >> velocity_limits.ZONE_SHIFT).tolist()
         names = [BUSINESS_DAYS, *(zone.name for zone in book.zones)]
         by_zone = {zone: Periods(names[zone], now_ns, *book.periods_at(now_ns, zone)) for zone in set(zones)}
-        periods = {row: by_zone[zone] for row, zone in zip(counted.tolist(), zones, strict=True)}
-    creations = _creations(machine, rows, placed[:IDS_PER_JOB_MAX])
-    return Read(placed, rows, under_way, creations, replica.read_point(), pairs, periods)
+        periods = {row: by_zone[zone] for row, zone in zip(limited_rows.tolist(), zones, strict=True)}
+    creations = _creations(machine, rows, row_indexes[:IDS_PER_JOB_MAX])
+    return Read(row_indexes, rows, prepared, creations, replica.read_point(), limits_by_row, periods)
 
 
 def _decided(own: velocity_limits.Allowance) -> velocity_limits.Allowance:
-    """Return an allowance without what is under way, as balances are told: that has begun since the read came."""
+    """Return a velocity limit without the amounts of undecided transactions.
+
+    These started after the read arrived, and balances exclude them too.
+    """
     return uncounted(own, own.undecided, own.day.since_ns)
 
 
 def uncounted(own: velocity_limits.Allowance, amount: int, since_ns: int) -> velocity_limits.Allowance:
-    """Return an allowance without an amount, in its day and month if they had begun when that came to count."""
+    """Return a velocity limit with `amount` removed from its day total and its month total.
+
+    A period that began after `since_ns` never counted the amount, and is unchanged.
+    """
     day, month = (
-        one._replace(spent=max(0, one.spent - amount)) if since_ns >= one.since_ns else one
-        for one in (own.day, own.month)
+        period._replace(spent=max(0, period.spent - amount)) if since_ns >= period.since_ns else period
+        for period in (own.day, own.month)
     )
     return own._replace(day=day, month=month)
 
@@ -200,34 +230,38 @@ def _creations(machine: StateMachine, rows: npt.NDArray[np.void], found: npt.NDA
 
 
 def _answers(read: Read, first_item: int, group: int) -> "list[AccountAnswer]":
-    answers, creations = [], iter(read.creations)
-    for number, at in enumerate(read.found[first_item : first_item + IDS_PER_JOB_MAX].tolist()):
-        if at >= 0:
-            under_way = None if read.under_way is None else read.under_way[at]
-            state = _state(read.rows[at], under_way, next(creations))
-            for side, own in enumerate(read.allowances.get(at, ())):
-                if int(read.rows[at]["flags"]) & velocity_limits.COUNTED[side]:
-                    _tell_allowance(state, side, own, read.periods[at])
-            answers.append(AccountAnswer(state=state, read_at=read.read_at))
+    results, creations = [], iter(read.creations)
+    for offset, row_index in enumerate(read.found[first_item : first_item + IDS_PER_JOB_MAX].tolist()):
+        if row_index >= 0:
+            prepared = None if read.under_way is None else read.under_way[row_index]
+            state = _state(read.rows[row_index], prepared, next(creations))
+            for side, limit in enumerate(read.allowances.get(row_index, ())):
+                if int(read.rows[row_index]["flags"]) & velocity_limits.COUNTED[side]:
+                    _tell_allowance(state, side, limit, read.periods[row_index])
+            results.append(AccountAnswer(state=state, read_at=read.read_at))
         else:
-            fault = at_item(not_here(group, "ids") if at < -1 else _NOT_FOUND, first_item + number)
-            answers.append(AccountAnswer(fault=status_of(fault), read_at=read.read_at))
-    return answers
+            fault = at_item(not_here(group, "ids") if row_index < -1 else _NOT_FOUND, first_item + offset)
+            results.append(AccountAnswer(fault=status_of(fault), read_at=read.read_at))
+    return results
 
 
 def _tell_allowance(state: AccountState, side: int, own: velocity_limits.Allowance, periods: Periods) -> None:
-    """Say which limits over time an account's debits (side 0) or credits have, and what they leave."""
+    """Add the velocity limits of an account's debits (side 0) or credits (side 1), and their remaining amounts, to
+    `state`.
+    """
     limits = {
-        name: most for name, most in zip(LIMIT_FIELDS, own.limits, strict=True) if most != velocity_limits.NO_LIMIT
+        name: maximum
+        for name, maximum in zip(LIMIT_FIELDS, own.limits, strict=True)
+        if maximum != velocity_limits.NO_LIMIT
     }
     if not limits:
         return
     now_ns = periods.now_ns
     spent = {"day_max": own.day.spent_at(now_ns), "month_max": own.month.spent_at(now_ns)}
-    left = {name: max(0, limits[name] - spent[name]) for name in spent if name in limits}
-    told = Allowance(
-        left_today=uint128(min(left.values())) if left else None,
-        left_this_month=uint128(left["month_max"]) if "month_max" in left else None,
+    remaining = {name: max(0, limits[name] - spent[name]) for name in spent if name in limits}
+    usage = Allowance(
+        left_today=uint128(min(remaining.values())) if remaining else None,
+        left_this_month=uint128(remaining["month_max"]) if "month_max" in remaining else None,
         spent_today=uint128(spent["day_max"]),
         spent_this_month=uint128(spent["month_max"]),
         next_day_at=periods.day_until_ns + 1,
@@ -236,9 +270,9 @@ def _tell_allowance(state: AccountState, side: int, own: velocity_limits.Allowan
     )
     account, balances = state.account, state.balances
     account.limits_time_zone = periods.time_zone
-    named = Limits(**{name: uint128(most) for name, most in limits.items()})
-    (account.credit_limits if side else account.debit_limits).CopyFrom(named)
-    (balances.credit_allowance if side else balances.debit_allowance).CopyFrom(told)
+    limits_message = Limits(**{name: uint128(maximum) for name, maximum in limits.items()})
+    (account.credit_limits if side else account.debit_limits).CopyFrom(limits_message)
+    (balances.credit_allowance if side else balances.debit_allowance).CopyFrom(usage)
 
 
 def _state(row: npt.NDArray[np.void], under_way: Words | None, creation: Words) -> AccountState:
@@ -263,19 +297,20 @@ def _amount(row: npt.NDArray[np.void], name: str) -> int:
     return int(row[name + "_low"]) | int(row[name + "_high"]) << 64
 
 
-_NOT_FOUND: Final = Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, "there is no account of that id", field="ids")
+_NOT_FOUND: Final = Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, "there is no account with that id", field="ids")
 
 
 def not_here(group: int, field: str) -> Fault:
-    """Return the fault of an account that another group owns."""
-    message = f"this account is not placed in group {group}; ask a router"
+    """Return the fault for an account that another group owns."""
+    message = f"this account is not placed in group {group}; send the request to a router"
     return Fault(FAILED_PRECONDITION, Reason.PLACED_ELSEWHERE, message, field=field)
 
 
-# Counting accounts where some have gone to another group: whoever then tells how many there are holds up nobody.
+# After resharding, counting a group's accounts is slow, so it runs on a worker thread and does not block the event
+# loop.
 
 
 async def counted(book: Book) -> None:
-    """Return once `Book.accounts_here` is at hand."""
+    """Wait until the number of accounts that this group owns has been computed and cached."""
     if not book.has_counted:
         await asyncio.to_thread(getattr, book, "accounts_here")

@@ -1,11 +1,17 @@
-"""Reads that see each cross-group transaction whole, or not yet: they wait for what was open when they came.
+"""Reads that see each cross-group transaction either completely or not at all.
 
-Once a caller knows that a transfer is posted, every linearizable read finds it on both sides, through any router. For
-the group that commits it last reserved it before the caller was answered: so it is open there when the read comes, and
-the read waits until it has ended. What begins later is not waited for. A stale read waits for nothing.
+A read waits for the transactions that were open on its accounts when it arrived. After a caller has learned that a
+transfer is posted, every linearizable read therefore finds it on both sides, through any router. This works because
+each participant prepares the transfer before the caller gets its response, so a participant that has not committed yet
+still has the transaction open.
 
-    group A decides: POSTED, and answers the caller     group B still has it reserved
-    the caller reads its balance in group B             the read waits for B's commit, then shows the money
+For example:
+
+1. Group A decides POSTED and responds to the caller. Group B has only prepared its side.
+2. The caller reads its balance in group B.
+3. The read waits for group B's commit, and then shows the money.
+
+A read does not wait for transactions that start later. A stale read waits for nothing.
 """
 
 import asyncio
@@ -24,9 +30,12 @@ from postingengine.v1.types_pb2 import Consistency
 T = TypeVar("T")
 
 AS_IT_IS: Final = Consistency(at_least=Consistency.AtLeast())
-"""For what is read on once a fresh read has been waited for."""
+"""A consistency level that reads the replica's current state without waiting.
+
+Use it for follow-up reads after a first read has established freshness.
+"""
 OVERDUE_S_MAX: Final = 1.0
-"""See `until_expired`."""
+"""Maximum time that a read waits for overdue reservations to expire in this group."""
 
 
 async def read_whole(
@@ -38,10 +47,10 @@ async def read_whole(
     *,
     is_short: bool = False,
 ) -> T:
-    """Run a job, as `Replica.read` does, once everything has ended that was under way on some
-    accounts. `accounts` finds their rows in the book, negative ones being none, on the apply thread.
+    """Run `job` like `Replica.read`, after the cross-group transactions that are open on some accounts have ended.
 
-    Where nothing is under way it costs a look more. Raises `CallFailed`.
+    `accounts` runs on the apply thread and returns the accounts' row indexes, of which negative values are ignored. If
+    no transaction is open, the only extra cost is one check. Raises `CallFailed`.
     """
     return await read_after(
         replica, consistency, deadline_s, lambda: under_way(replica, accounts()), job, is_short=is_short
@@ -57,42 +66,52 @@ async def read_after(
     *,
     is_short: bool = False,
 ) -> T:
-    """As `read_whole`, once all has ended that `opened` finds, on the apply thread. Raises `CallFailed`."""
+    """Run `job` after all transactions that `find_open` returns have ended.
+
+    Both functions run on the apply thread. Raises `CallFailed`.
+    """
     if consistency.WhichOneof("level") == "stale":
         return await replica.read(consistency, deadline_s, job, is_short=is_short)
 
     def look() -> tuple[OpenAt, T | None]:
-        found = opened()
-        return found, None if len(found) else job()
+        open_transactions = opened()
+        return open_transactions, None if len(open_transactions) else job()
 
-    found, read = await replica.read(consistency, deadline_s, look, is_short=is_short)
-    if read is not None:
-        return read
-    await replica.chains_ended.ended(found, deadline_s)
+    open_transactions, result = await replica.read(consistency, deadline_s, look, is_short=is_short)
+    if result is not None:
+        return result
+    await replica.chains_ended.ended(open_transactions, deadline_s)
     return await replica.read(AS_IT_IS, deadline_s, job, is_short=is_short)
 
 
 def under_way(replica: Replica, accounts: npt.NDArray[np.int64]) -> OpenAt:
-    """Return what another group decides, or has let expire, on accounts. On the apply thread."""
-    now_ns = max(replica.now_ns(), replica.machine.book.last_timestamp_ns)  # another group may have brought its time
+    """Return the transactions and overdue reservations on `accounts` whose outcome another group decides.
+
+    Runs on the apply thread.
+    """
+    # Another group may have moved the log's time ahead of this replica's clock.
+    now_ns = max(replica.now_ns(), replica.machine.book.last_timestamp_ns)
     return replica.machine.under_way(accounts[accounts >= 0], now_ns)
 
 
 async def until_expired(replica: Replica, overdue: OpenAt, deadline_s: float) -> None:
-    """Return once holds past their time have ended here, too, or soon: a read that tells holds one by one can say that
-    they are open still, and so does not fail while the group that decides is away."""
+    """Wait briefly for overdue reservations to expire in this group too.
+
+    A timeout is not an error. A read that lists reservations can report them as still open, so it keeps working while
+    their coordinator is unavailable.
+    """
     now_s = asyncio.get_running_loop().time()
     await replica.chains_ended.until_ended(overdue, now_s + min(OVERDUE_S_MAX, (deadline_s - now_s) / 2))
 
 
-# Texts in answers: looked up once the rest is there, as they never change.
+# Texts in responses are looked up last, because they never change.
 
 
 async def tell_texts(replica: Replica, messages: Iterable[Worded], deadline_s: float) -> None:
-    """Say in full what references in answers stand for; raises `CallFailed`."""
-    worded = [one for one in messages if one.reference and may_have_text(one.reference)]
-    if worded:
-        names = {one.reference for one in worded}
-        said = await replica.read(AS_IT_IS, deadline_s, lambda: replica.machine.store.texts.said(names))
-        for one in worded:
-            tell(one, said)
+    """Replace the reference keys in response messages with their full texts. Raises `CallFailed`."""
+    with_texts = [message for message in messages if message.reference and may_have_text(message.reference)]
+    if with_texts:
+        keys = {message.reference for message in with_texts}
+        texts = await replica.read(AS_IT_IS, deadline_s, lambda: replica.machine.store.texts.said(keys))
+        for message in with_texts:
+            tell(message, texts)

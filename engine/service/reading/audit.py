@@ -1,4 +1,6 @@
-"""What is on its way between groups, of one group's own books: transit balances, and what open chains will add (I9)."""
+"""Audits one group: its trial balances, its transit balances, and the amounts that open cross-group transactions will
+add (I9).
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -26,14 +28,16 @@ from postingengine.v1.admin_service_pb2 import (
 )
 
 _TRANSIT: Final = np.uint64(1)
-"""What the ids of transit accounts say behind their first eight bytes."""
+"""The value that marks a transit account in the low 16 bits of an id's second word."""
 _ENGINES_OWN: Final = np.uint64((1 << 64) - 1)
 _ONE_OWN: Final = b"1"
 _OTHER_OWN: Final = b"2"
-"""Stand for the own accounts of batched chains: which they are does not matter."""
+"""Placeholder ids for the local accounts of batched transactions, because the totals do not depend on the actual
+accounts.
+"""
 _LEDGER: Final = 13
-"""Word of an account's row."""
-# Words of an open chain's row (`engine.core.ledger_state`).
+"""Index of the word that holds the ledger in an account row."""
+# Word indexes in the row of an open transaction (see `engine.core.ledger_state`).
 _POSITION: Final = 6
 _PLAN: Final = 7
 _ACCOUNT_ROWS: Final = 10
@@ -45,75 +49,94 @@ _16: Final = np.uint64(16)
 _32: Final = np.uint64(32)
 
 Pair = tuple[int, int]
-"""(other group, ledger)."""
+"""Identifies a transit account as (other group, ledger)."""
 
 
 class _Alike(NamedTuple):
-    """What batched chains have in common that add up."""
+    """The fields that batched transactions must share to be summed as a single leg."""
 
     kind: int
     ledger: int
     comes: int
-    """1: the debit account is the other group's."""
+    """1 if the debit account belongs to the other group, otherwise 0."""
     goes: int
-    """1: the credit account is."""
+    """1 if the credit account belongs to the other group, otherwise 0."""
     peer: int
 
 
 class OnTheWay(NamedTuple):
-    """What the chains that are open in a group secure, and what they will move."""
+    """Totals over a group's open cross-group transactions: the funds that they have prepared, and the amounts that they
+    will move.
+    """
 
     chains: int
     secured: dict[int, int]
-    """By ledger: the sum of the debits, and of the credits, that are reserved for them."""
+    """By ledger, the amount that the transactions have reserved.
+
+    It applies to the debit side and to the credit side alike.
+    """
     pending: dict[Pair, int]
-    """What the transit balances grow by if all are posted, modulo 2^128 as these are."""
+    """The amount by which each transit balance grows if all the transactions are posted, modulo 2^128 like the
+    balances.
+    """
 
 
 def on_the_way(machine: StateMachine) -> OnTheWay:
-    """Add up every open chain of the group: batched ones as arrays, since there may be many. On the apply thread."""
+    """Sum all of the group's open transactions.
+
+    Batched transactions are summed as arrays, because there may be many. Runs on the apply thread.
+    """
     rows = machine.book.open_chains()
     rows = rows[np.argsort(rows[:, _POSITION])]
     is_batched = rows[:, _PLAN] & _M16 == 1
-    by_need = batched_legs(machine.book, rows[is_batched], machine.loader.stored_at(rows[is_batched, _POSITION]).rows)
-    older = list[list[OwnLeg]]()
+    current_legs = batched_legs(
+        machine.book, rows[is_batched], machine.loader.stored_at(rows[is_batched, _POSITION]).rows
+    )
+    legacy_legs = list[list[OwnLeg]]()
     for position, rules in rows[~is_batched][:, [_POSITION, _RULES]].tolist():
-        one = machine.loader.chain_states.state_at(position)
-        legs = own_legs(one.chain, one.amounts, machine.book.group, one.given_back)
-        (by_need if rules >= RULES_3 else older).append(list(legs))
-    return sum_up(len(rows), by_need, older)
+        state = machine.loader.chain_states.state_at(position)
+        legs = own_legs(state.chain, state.amounts, machine.book.group, state.given_back)
+        (current_legs if rules >= RULES_3 else legacy_legs).append(list(legs))
+    return sum_up(len(rows), current_legs, legacy_legs)
 
 
 def sum_up(chains: int, legs_by_chain: Iterable[Sequence[OwnLeg]], older: Iterable[Sequence[OwnLeg]] = ()) -> OnTheWay:
-    """Add up the own legs of some chains. older: of those that log records before `log_record.RULES_3` secured."""
-    secured, pending = defaultdict[int, int](int), defaultdict[Pair, int](int)
+    """Sum the local legs of open transactions.
+
+    `legacy_legs` holds transactions that were prepared before `log_record.RULES_3`, which reserved funds differently.
+    """
+    prepared, pending = defaultdict[int, int](int), defaultdict[Pair, int](int)
     for each, legs in (*((True, legs) for legs in legs_by_chain), *((False, legs) for legs in older)):
         for ledger, amount in secured_by_ledger(legs, each=each).items():
-            secured[ledger] += amount
+            prepared[ledger] += amount
         for pair, amount in _moves(legs):
             pending[pair] += amount
-    return OnTheWay(chains, dict(secured), {pair: signed(amount) for pair, amount in pending.items()})
+    return OnTheWay(chains, dict(prepared), {pair: signed(amount) for pair, amount in pending.items()})
 
 
 def batched_legs(book: Book, chains: Words, first_rows: Words) -> list[list[OwnLeg]]:
-    """Return the own legs of batched chains that are all alike as one: their sums are those of all.
+    """Merge batched transactions into one summed leg per combination of kind, ledger, direction and peer group.
 
-    chains: rows of open chains of one leg, shape (n, 16). first_rows: their RESERVE rows, shape (n, 16). Nothing of a
-    batched chain is netted against another, so that chains between the same two groups, of a kind and a ledger, add up.
+    `transactions` holds the rows of open single-leg transactions, and `first_rows` holds their RESERVE rows, both with
+    shape (n, 16). Summing is valid because batched transactions are never netted against each other.
     """
     if not len(chains):
         return []
-    places = chains[:, _ACCOUNT_ROWS]
-    debit, credit = (book.tables.accounts[side.astype(np.int64)] for side in (places & _M32, places >> _32))
-    comes, goes = are_transit(debit), are_transit(credit)  # share accounts are the engine's own, too, and no far side
-    peers = np.where(comes, debit[:, 1], credit[:, 1]) >> _16 & _M16
+    account_rows = chains[:, _ACCOUNT_ROWS]
+    debit, credit = (book.tables.accounts[side.astype(np.int64)] for side in (account_rows & _M32, account_rows >> _32))
+    # Share accounts are system accounts too, but they do not stand for another group.
+    is_incoming, is_outgoing = are_transit(debit), are_transit(credit)
+    peers = np.where(is_incoming, debit[:, 1], credit[:, 1]) >> _16 & _M16
     kinds = kinds_of(first_rows[:, 15])
-    # A leg of a longer chain may be reversed by a chain of its own whose coordinator runs neither side.
-    alike = np.stack((kinds, debit[:, _LEDGER] & _M32, comes, goes, np.where(comes | goes, peers, _0)), axis=1)
-    groups, of = np.unique(alike.astype(np.uint64), axis=0, return_inverse=True)
+    # One leg of a longer chain can be reversed by a separate transaction whose coordinator owns neither account.
+    keys = np.stack(
+        (kinds, debit[:, _LEDGER] & _M32, is_incoming, is_outgoing, np.where(is_incoming | is_outgoing, peers, _0)),
+        axis=1,
+    )
+    unique_keys, key_indexes = np.unique(keys.astype(np.uint64), axis=0, return_inverse=True)
     return [
-        [_batched_leg(_Alike(*fields), _sum(chains[of.reshape(-1) == number, 4:6]))]
-        for number, fields in enumerate(groups.tolist())
+        [_batched_leg(_Alike(*fields), _sum(chains[key_indexes.reshape(-1) == number, 4:6]))]
+        for number, fields in enumerate(unique_keys.tolist())
     ]
 
 
@@ -129,10 +152,13 @@ def _sum(amounts: Words) -> int:
 
 
 def transit_balances(machine: StateMachine, pending: dict[Pair, int]) -> list[TransitBalance]:
-    """Return every transit account of the group, by peer and ledger. On the apply thread."""
+    """Return the balance and pending amount of every transit account in the group, sorted by peer group and ledger.
+
+    Runs on the apply thread.
+    """
     rows = machine.book.account_rows()
-    own = rows[are_transit(rows)]
-    balances = {(int(row[1]) >> 16 & 0xFFFF, int(row[1]) >> 32): _balance(row) for row in own}
+    transit_rows = rows[are_transit(rows)]
+    balances = {(int(row[1]) >> 16 & 0xFFFF, int(row[1]) >> 32): _balance(row) for row in transit_rows}
     balances.update({pair: 0 for pair in pending if pair not in balances})
     return [
         TransitBalance(
@@ -143,7 +169,7 @@ def transit_balances(machine: StateMachine, pending: dict[Pair, int]) -> list[Tr
 
 
 def _moves(legs: Iterable[OwnLeg]) -> Iterator[tuple[Pair, int]]:
-    """Yield what each leg adds to a transit balance once it is posted."""
+    """Yield the amount that each leg will add to a transit balance when it is posted."""
     for leg in legs:
         if leg.kind in (Kind.POST, Kind.COMMIT, Kind.REVERSE):
             if isinstance(leg.credited, int):
@@ -153,52 +179,60 @@ def _moves(legs: Iterable[OwnLeg]) -> Iterator[tuple[Pair, int]]:
 
 
 def are_transit(rows: Words) -> npt.NDArray[np.bool_]:
-    """Return which account rows, shape (n, 16), are transit accounts, shape (n,)."""
-    found: npt.NDArray[np.bool_] = (rows[:, 0] == _ENGINES_OWN) & (rows[:, 1] & _M16 == _TRANSIT)
-    return found
+    """Return a mask, shape (n,), of the account rows, shape (n, 16), that are transit accounts."""
+    is_transit: npt.NDArray[np.bool_] = (rows[:, 0] == _ENGINES_OWN) & (rows[:, 1] & _M16 == _TRANSIT)
+    return is_transit
 
 
 def _balance(row: Words) -> int:
-    """Return credits less debits, posted, of a transit account's row."""
+    """Return the posted credits minus the posted debits of a transit account's row."""
     debits, credits = (int(row[word]) | int(row[word + 1]) << 64 for word in (2, 4))
     return signed(credits - debits)
 
 
-# Audit: a group's trial balance per ledger, its transit balances and its state hash, at one log index.
+# The Audit RPC: a group's trial balance per ledger, its transit balances and its state hash, all at one log index.
 
 COUNTERS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")
 
 
 async def audit(replica: Replica, request: AuditRequest, deadline_s: float) -> AuditResponse:
-    """Audit this replica's group, after a barrier."""
+    """Audit this replica's group with a linearizable read."""
     if request.groups and replica.place.group not in request.groups:
         return AuditResponse()
     return AuditResponse(groups=[await replica.read(LINEARIZABLE, deadline_s, lambda: _audit(replica))])
 
 
 def _audit(replica: Replica) -> GroupAudit:
-    """Add everything up. On the apply thread, so all of it is true at one log index."""
+    """Compute the group's audit. It runs as one job on the apply thread, so all totals refer to the same log index."""
     machine = replica.machine
-    moving, held = on_the_way(machine), reserved_totals(machine.book)
+    open_totals, reserved = on_the_way(machine), reserved_totals(machine.book)
     balances = {
-        one: held.get(one.ledger, 0) + moving.secured.get(one.ledger, 0) for one in trial_balances(machine.book)
+        trial_balance: reserved.get(trial_balance.ledger, 0) + open_totals.secured.get(trial_balance.ledger, 0)
+        for trial_balance in trial_balances(machine.book)
     }
     return GroupAudit(
         read_at=replica.read_point(),
         next_position=machine.book.next_position,
-        trial_balances=[trial_balance_message(one, explained) for one, explained in balances.items()],
-        transit_balances=transit_balances(machine, moving.pending),
-        open_chains=moving.chains,
+        trial_balances=[
+            trial_balance_message(trial_balance, explained) for trial_balance, explained in balances.items()
+        ],
+        transit_balances=transit_balances(machine, open_totals.pending),
+        open_chains=open_totals.chains,
         state_hash=machine.head.hash,
-        balanced=all(one.is_even and one.is_held_by(explained) for one, explained in balances.items()),
+        balanced=all(
+            trial_balance.is_even and trial_balance.is_held_by(explained)
+            for trial_balance, explained in balances.items()
+        ),
         replica=replica.place.replica.id,
         reused_ids=replica.reused_ids.said.reused_ids,
     )
 
 
 def trial_balance_message(one: TrialBalance, explained: int) -> LedgerTrialBalance:
-    """Write sums of any size: what they have above 128 bits stands apart. explained: what open reservations and chains
-    hold."""
+    """Convert a trial balance to its message. Any part of a sum above 128 bits goes into `carries`.
+
+    `explained` is the total that open reservations and open transactions have reserved.
+    """
     sums = {name: getattr(one, name) for name in COUNTERS} | {"reservations_remaining": explained}
     carries = {name: value // TURN for name, value in sums.items()}
     return LedgerTrialBalance(

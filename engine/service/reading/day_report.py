@@ -1,4 +1,4 @@
-"""ReportDay: this group's part of a closed business day."""
+"""ReportDay: builds this group's part of the report for a closed business day."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -53,13 +53,13 @@ from postingengine.v1.transfer_pb2 import TransferKind
 from postingengine.v1.types_pb2 import Consistency
 from postingengine.v1.types_pb2 import Ledger as LedgerMessage
 
-# How old the reservations were that were open when a business day ended.
+# The ages of the reservations that were open when a business day ended.
 
 T = TypeVar("T")
 
 NAMES_AT_ONCE: Final = 4096
-"""Ids that the apply thread looks up while posts wait."""
-_REPLACED: Final = "this replica is taking over a snapshot: ask again"
+"""Maximum ids that one job on the apply thread looks up, because posts wait while the job runs."""
+_REPLACED: Final = "this replica is installing a snapshot: retry shortly"
 
 
 async def reservation_ages(
@@ -69,90 +69,100 @@ async def reservation_ages(
     within: tuple[int, int],
     deadline_s: float,
 ) -> list[tuple[int, int]]:
-    """Return how many reservations this group had decided that were open at a cut, by least days of age.
+    """Count the reservations that this group decided and that were open at a day's cutoff, as (minimum age in days,
+    count) pairs.
 
-    still_open: positions of those that nothing ended yet, as they were when the journal ended where it is read to.
-    within: the cut, in ns, and that position. Raises `CallFailed`."""
+    `bounds` is (the cutoff in ns, the journal position at which to stop reading). `still_open` holds the positions of
+    the reservations that were still open at that journal position. Raises `CallFailed`.
+    """
     machine = replica.machine
-    (cut_ns, end), found = within, [still_open]
+    (cut_ns, end), position_chunks = within, [still_open]
     first = await _read_journal(statements, lambda journal: journal.position_behind(cut_ns))
-    piece: Followed | None = None
+    chunk: Followed | None = None
     while (
-        piece := await _read_journal(statements, partial(followed_after, after=piece, first=first, end=end))
+        chunk := await _read_journal(statements, partial(followed_after, after=chunk, first=first, end=end))
     ) is not None:
-        for start in range(0, len(piece.names), NAMES_AT_ONCE):
-            names: Words = piece.names[start : start + NAMES_AT_ONCE]
-            at = await replica.read(AS_IT_IS, deadline_s, partial(machine.loader.positions_of, names))
-            found.append(at[(at >= 0) & (at < first)].astype(np.uint64))
-    positions = np.concatenate(found)
+        for start in range(0, len(chunk.names), NAMES_AT_ONCE):
+            ids: Words = chunk.names[start : start + NAMES_AT_ONCE]
+            reserve_positions = await replica.read(AS_IT_IS, deadline_s, partial(machine.loader.positions_of, ids))
+            position_chunks.append(
+                reserve_positions[(reserve_positions >= 0) & (reserve_positions < first)].astype(np.uint64)
+            )
+    positions = np.concatenate(position_chunks)
     counts = await _read_journal(statements, lambda journal: ages_at(journal, machine.book, positions, cut_ns))
     return list(zip(AGES, counts, strict=True))
 
 
 async def _read_journal(statements: Statements, job: Callable[[Journal], T]) -> T:
-    """Read the journal on a thread of its own."""
+    """Run a job that reads the journal on a worker thread. Raises `CallFailed` while a snapshot is being installed."""
 
     def read(store: Store) -> tuple[T]:
         return (job(store.journal),)
 
-    found = await asyncio.to_thread(statements.read_store, read)
-    if found is None:
+    result = await asyncio.to_thread(statements.read_store, read)
+    if result is None:
         raise CallFailed(unavailable(Reason.NOT_READY, _REPLACED))
-    return found[0]
+    return result[0]
 
 
-# What reads about closed business days have in common: which day is meant, and whether all of it is decided.
+# Shared by all reads of closed business days: looking up the day, and waiting until all of its transfers are decided.
 
 
 def closed_day(days: Days, text: str, field: str) -> ClosedDay:
-    """Return a closed day; raises `CallFailed` for another."""
-    wanted = day_of(text, field)
-    for one in days.closed:
-        if one.day == wanted:
-            return one
-    last = f"the last one that is, is {day_text(days.closed[-1].day)}" if days.closed else "none is"
-    message = f"{day_text(wanted)} is not closed, {last}: see `posting-engine day list`"
+    """Look up a closed day by its ISO date. Raises `CallFailed` if the day is not closed."""
+    ordinal = day_of(text, field)
+    for day in days.closed:
+        if day.day == ordinal:
+            return day
+    last = f"the last closed day is {day_text(days.closed[-1].day)}" if days.closed else "no day is closed yet"
+    message = f"{day_text(ordinal)} is not closed ({last}): see `posting-engine day list`"
     raise CallFailed(refused(Reason.DAY_NOT_CLOSED, message)._replace(field=field))
 
 
 async def until_decided(replica: Replica, until_ns: int, deadline_s: float) -> None:
-    """Return once nothing that was reserved here until then waits for another group: that may have decided it in time.
-    Raises `CallFailed`, naming that group."""
-    opened = await replica.read(AS_IT_IS, deadline_s, lambda: reserved_until(replica.machine.book, until_ns))
-    await replica.chains_ended.ended(opened, deadline_s)
+    """Wait until every transaction that this group prepared up to `until_ns` has ended, because its coordinator may
+    have decided it before that time.
+
+    On a timeout, raises `CallFailed` with the group that it was waiting for.
+    """
+    open_transactions = await replica.read(AS_IT_IS, deadline_s, lambda: reserved_until(replica.machine.book, until_ns))
+    await replica.chains_ended.ended(open_transactions, deadline_s)
 
 
 async def report_day(
     replica: Replica, statements: Statements, request: ReportDayRequest, deadline_s: float
 ) -> ReportDayResponse:
-    """Report a day; raises `CallFailed`, also where it is not closed here."""
+    """Serve ReportDay for this group. Raises `CallFailed`, for example if this group has not closed the day."""
     if request.groups and replica.place.group not in request.groups:
         return ReportDayResponse()
     settings = await replica.read(Consistency(), deadline_s, replica.settings)
     day = closed_day(settings.days, request.date, "date")
-    known = closed_day(settings.days, request.known_at, "known_at") if request.known_at else day
-    if known.day < day.day:
-        message = f"{day_text(day.day)} was not over on {day_text(known.day)}: name a later day, or none"
+    known_at = closed_day(settings.days, request.known_at, "known_at") if request.known_at else day
+    if known_at.day < day.day:
+        message = f"{day_text(day.day)} was not over on {day_text(known_at.day)}: name a later day, or none"
         raise CallFailed(refused(Reason.DAY_NOT_CLOSED, message)._replace(field="known_at"))
-    before = [NEVER, *(one for one in settings.days.closed if one.day < day.day)]
-    window = Window(before[-1], day, known)
-    await until_decided(replica, known.cut_ns, deadline_s)
+    earlier_days = [NEVER, *(closed for closed in settings.days.closed if closed.day < day.day)]
+    window = Window(earlier_days[-1], day, known_at)
+    await until_decided(replica, known_at.cut_ns, deadline_s)
     accounts, reserved = await _copied(replica, day, deadline_s)
     read = partial(_read, replica=replica, settings=settings, accounts=accounts, window=window)
-    found: GroupDay = await statements.read_views(None, known.cut_ns, Consistency(), deadline_s, read)
+    report: GroupDay = await statements.read_views(None, known_at.cut_ns, Consistency(), deadline_s, read)
     ages = await reservation_ages(replica, statements, reserved, (day.cut_ns, accounts.position), deadline_s)
-    found.open_reservations.extend(ReservationAge(days=days, count=count) for days, count in ages if count)
-    return ReportDayResponse(groups=[found])
+    report.open_reservations.extend(ReservationAge(days=days, count=count) for days, count in ages if count)
+    return ReportDayResponse(groups=[report])
 
 
 async def _copied(replica: Replica, day: ClosedDay, deadline_s: float) -> tuple[Accounts, npt.NDArray[np.uint64]]:
-    """Copy the positions of reservations made until the day's end that are open, then the accounts: a little at a time,
-    as posts wait meanwhile. Whatever changes in between, the journal has until the accounts' last position."""
+    """Copy the accounts, and the positions of the open reservations that were made before the day's cutoff.
+
+    The copy is made in small jobs, because posts wait while a job runs. Changes between the jobs can be reconstructed
+    from the journal, up to the position of the last account chunk.
+    """
     reserved, parts, is_last = list[npt.NDArray[np.uint64]](), list[Accounts](), False
     while not is_last:
-        look = partial(still_open, replica.machine.book, day.cut_ns, len(reserved) * HOLDS_AT_ONCE)
-        found, is_last = await replica.read(AS_IT_IS, deadline_s, look)
-        reserved.append(found)
+        find_open = partial(still_open, replica.machine.book, day.cut_ns, len(reserved) * HOLDS_AT_ONCE)
+        positions, is_last = await replica.read(AS_IT_IS, deadline_s, find_open)
+        reserved.append(positions)
     while not parts or len(parts[-1].posted) == ACCOUNTS_AT_ONCE:
         copy = partial(accounts_of, replica.machine.book, len(parts) * ACCOUNTS_AT_ONCE)
         parts.append(await replica.read(AS_IT_IS, deadline_s, copy))
@@ -162,35 +172,35 @@ async def _copied(replica: Replica, day: ClosedDay, deadline_s: float) -> tuple[
 def _read(
     _: Views, _until_ns: int, replica: Replica, settings: Settings, accounts: Accounts, window: Window
 ) -> GroupDay:
-    """Add the day up. On a thread of the statements', while the store keeps its place."""
+    """Compute the day's totals. Runs on a statement thread, while the store cannot be replaced."""
     journal = replica.machine.store.journal
     day, book = window.day, replica.machine.book
     closing, ledgers = _closing(journal, settings, window)
-    numbers = [one.ledger for one in ledgers]
-    books = day_books(journal, book, accounts, window, numbers, book.first_own_position)
+    ledger_numbers = [ledger.ledger for ledger in ledgers]
+    totals = day_books(journal, book, accounts, window, ledger_numbers, book.first_own_position)
     is_own = book.tells(closing.header.first_position)
-    late, late_count = _items(journal, books.late)
-    later, later_count = _items(journal, books.later)
+    late, late_count = _items(journal, totals.late)
+    later, later_count = _items(journal, totals.later)
     return GroupDay(
         group=replica.place.group,
         begin=window.before.cut_ns,
         cut=day.cut_ns,
         log_index=closing.header.log_index if is_own else 0,
         state_hash=closing.header.hash if is_own else b"",
-        lines=map(_line, books.lines),
-        counts=_counts(books.counts),
+        lines=map(_line, totals.lines),
+        counts=_counts(totals.counts),
         late=late,
         late_count=late_count,
         later=later,
         later_count=later_count,
-        ledgers=[LedgerMessage(ledger=one.ledger, code=one.code, scale=one.scale) for one in ledgers],
-        duplicates=books.duplicates.transfers,
-        duplicates_partial=books.duplicates.is_partial,
+        ledgers=[LedgerMessage(ledger=ledger.ledger, code=ledger.code, scale=ledger.scale) for ledger in ledgers],
+        duplicates=totals.duplicates.transfers,
+        duplicates_partial=totals.duplicates.is_partial,
     )
 
 
 def _counts(found: Mapping[tuple[int, int, int], int]) -> list[DayCount]:
-    """Return counts by kind and outcome, each with those of the ledgers."""
+    """Return transfer counts by kind and outcome, each broken down by ledger."""
     return [
         DayCount(
             kind=cast("TransferKind", 0 if kind == Kind.EXPIRE else kind),
@@ -198,28 +208,29 @@ def _counts(found: Mapping[tuple[int, int, int], int]) -> list[DayCount]:
             count=sum(counts.values()),
             ledgers=[LedgerCount(ledger=ledger, count=count) for ledger, count in counts.items() if ledger],
         )
-        for (kind, outcome), alike in groupby(sorted(found.items()), lambda one: one[0][:2])
-        for counts in [{ledger: count for (_, _, ledger), count in alike}]
+        for (kind, outcome), entries in groupby(sorted(found.items()), lambda entry: entry[0][:2])
+        for counts in [{ledger: count for (_, _, ledger), count in entries}]
     ]
 
 
 def _closing(journal: Journal, settings: Settings, window: Window) -> tuple[Block, tuple[Ledger, ...]]:
-    """Return the block of the record that closed a day, and the ledgers as they were when the day until which later
-    bookings are told was closed."""
-    found = None
-    for block, behind in settings_behind(journal, (0, *settings.changes)):
-        if found is None and window.day in behind.days.closed[-1:]:
-            found = block
-        if found is not None and window.known in behind.days.closed[-1:]:
-            return found, behind.ledgers
-    raise CallFailed(refused(Reason.DAY_NOT_CLOSED, "the journal lacks the record that closed the day: run `verify`"))
+    """Return the journal block that closed the reported day, and the ledgers as of the close of the `known_at` day."""
+    closing_block = None
+    for block, settings_after in settings_behind(journal, (0, *settings.changes)):
+        if closing_block is None and window.day in settings_after.days.closed[-1:]:
+            closing_block = block
+        if closing_block is not None and window.known in settings_after.days.closed[-1:]:
+            return closing_block, settings_after.ledgers
+    raise CallFailed(
+        refused(Reason.DAY_NOT_CLOSED, "the journal is missing the record that closed the day: run `verify`")
+    )
 
 
 def _items(journal: Journal, positions: npt.NDArray[np.uint64]) -> tuple[list[LateTransfer], int]:
-    """Return transfers that this group decided, the first ones, and how many there are."""
+    """Return the first `ITEMS_MAX` transfers at `positions` that this group decided, and the total number of them."""
     rows = journal.rows_at(positions)
     rows = rows[np.isin(steps_of_rows(rows), DECIDED)]
-    found = [
+    transfers = [
         LateTransfer(
             id=event.id,
             kind=cast("TransferKind", event.kind),
@@ -233,7 +244,7 @@ def _items(journal: Journal, positions: npt.NDArray[np.uint64]) -> tuple[list[La
         )
         for event in unpack(rows[:ITEMS_MAX].tobytes())
     ]
-    return found, len(rows)
+    return transfers, len(rows)
 
 
 def _line(one: Line) -> DayLine:

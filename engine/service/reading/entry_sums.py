@@ -1,4 +1,6 @@
-"""SumEntries: what was posted to this group's accounts of one code until the end of a closed business day."""
+"""SumEntries: sums the entries posted to this group's accounts with one account code, up to the end of a closed
+business day.
+"""
 
 import asyncio
 import time
@@ -40,91 +42,94 @@ from postingengine.v1.entry_sums_pb2 import DatedSum, SumEntriesRequest, SumEntr
 from postingengine.v1.types_pb2 import Consistency
 
 PAGE_ACCOUNTS_MAX: Final = 1 << 15
-"""Of 64 bytes each."""
+"""Maximum accounts per page. Each account takes 64 bytes."""
 CELLS_MAX: Final = 1 << 22
-"""Dates by days of booking, in one answer."""
+"""Maximum number of (booking day, value date) combinations in one response."""
 KEPT_S: Final = 60.0
-"""So long the sums wait for the next page to be asked for; later, they are made again."""
+"""How long computed sums stay cached for the next page request. A later request recomputes them."""
 _EPOCH: Final = EPOCH.toordinal()
 _INT128_MAX: Final = 1 << 127
-_TOO_LARGE: Final = "a sum is too large to be told: ask with smaller weights"
+_TOO_LARGE: Final = "a sum is too large for the response: use smaller weights"
 
 
 class _Asked(NamedTuple):
-    """A request, read."""
+    """A validated SumEntries request."""
 
     ledger: int
     code: int
     closed: Calendar
-    """All days that are closed, or were over before the first of them,"""
+    """All closed business days, including the days before the first close."""
     calendar: Calendar
-    """and those until the last one that counts."""
+    """The business days up to and including the requested day."""
     first_date: int
-    """Days since 1970."""
+    """The first value date to report, in days since 1970."""
     last_date: int
     weights: Words
-    """Shape (dates,); shape (0,): sums by date are asked for."""
+    """One weight per date, shape (dates,). An empty array requests sums by date instead of by account."""
     paid_by: Words
-    """Shape (2,)."""
+    """The request's `paid_by` id as two words, shape (2,), or zeros."""
     apart: int
-    """How many of these days are told as one."""
+    """The number of leading booking days that are reported as a single total."""
 
     def behind(self, earlier: Calendar) -> "_Asked":
-        """Return the same with the days that were over before the first closed one."""
+        """Return a copy of the query with the days before the first close prepended to both calendars."""
         closed, calendar = (
-            Calendar(np.concatenate((earlier.cuts_ns, one.cuts_ns)), np.concatenate((earlier.dates, one.dates)))
-            for one in (self.closed, self.calendar)
+            Calendar(np.concatenate((earlier.cuts_ns, days.cuts_ns)), np.concatenate((earlier.dates, days.dates)))
+            for days in (self.closed, self.calendar)
         )
         return self._replace(closed=closed, calendar=calendar, apart=self.apart + len(earlier.dates))
 
 
 class _Seen(NamedTuple):
-    """The book, once all that counts was decided."""
+    """The number of accounts and the journal position, taken after all relevant transfers were decided."""
 
     accounts: int
     position: int
 
 
 class EntrySums:
-    """Answers page by page; the last answers are kept until they are fetched. On the event loop's thread."""
+    """Serves SumEntries page by page, caching the latest result until its last page is fetched.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, replica: Replica, statements: Statements) -> None:
         self._replica, self._statements = replica, statements
         self._kept: tuple[tuple[object, ...], Words, float] | None = None
         self._adding = asyncio.Lock()
-        """One at a time, as each may read the whole journal."""
+        """Allows one computation at a time, because each may read the whole journal."""
         folder = replica.machine.store.folder.parent
         self._folder, self._kept_sums, self._kept_accounts = folder, KeptSums(folder), KeptAccounts(folder)
         self._earlier: Calendar | None = None
-        """The days before the first closed one, once somebody has asked: they stay the same."""
+        """The business days before the first close. They never change, so they are cached on first use."""
 
     async def answer(self, request: SumEntriesRequest, deadline_s: float) -> SumEntriesResponse:
-        """Return a page; raises `CallFailed`, also where the day is not closed here."""
+        """Return one page of sums. Raises `CallFailed`, for example if this group has not closed the day."""
         if request.groups and self._replica.place.group not in request.groups:
             return SumEntriesResponse()
         settings = await self._replica.read(Consistency(), deadline_s, self._replica.settings)
-        asked = _read(request, settings)
-        asked = asked.behind(await self._days_before(settings, deadline_s))
-        if not len(asked.weights):
-            return SumEntriesResponse(dated=await self._dated(asked, deadline_s))
+        query = _read(request, settings)
+        query = query.behind(await self._days_before(settings, deadline_s))
+        if not len(query.weights):
+            return SumEntriesResponse(dated=await self._dated(query, deadline_s))
         arguments = arguments_of(request)
         first, digest = read_token(request.page_token, arguments) if request.page_token else (0, None)
         async with self._alone(deadline_s):
-            if not request.page_token:  # more may have been paid since somebody else began
+            if not request.page_token:  # More may have been paid since another caller cached this result.
                 self._kept = None
-            rows = await self._accounts(asked, arguments, deadline_s)
-        found = xxhash.xxh3_64_intdigest(rows.data)
-        if not isinstance(first, int) or digest not in (None, found):
-            message = "what was paid has changed since the first page: begin again without page_token"
+            rows = await self._accounts(query, arguments, deadline_s)
+        current_digest = xxhash.xxh3_64_intdigest(rows.data)
+        if not isinstance(first, int) or digest not in (None, current_digest):
+            message = "the paid amounts have changed since the first page: start again without page_token"
             raise CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token"))
         size = request.page_size if 0 < request.page_size < PAGE_ACCOUNTS_MAX else PAGE_ACCOUNTS_MAX
-        token = make_token(arguments, (first + size, found)) if first + size < len(rows) else ""
+        token = make_token(arguments, (first + size, current_digest)) if first + size < len(rows) else ""
         if not token:
             self._kept = None
         return SumEntriesResponse(accounts=rows[first : first + size].tobytes(), next_page_token=token)
 
     async def _days_before(self, settings: Settings, deadline_s: float) -> Calendar:
-        """Return the business days that nobody closed, as they were over before the first one that was."""
+        """Return the business days before the first closed day, which were never closed explicitly."""
         first = settings.days.closed[0]
 
         def find(_: Views, _until_ns: int) -> Calendar:
@@ -136,7 +141,7 @@ class EntrySums:
         return self._earlier
 
     async def _dated(self, asked: _Asked, deadline_s: float) -> list[DatedSum]:
-        """Return sums by date."""
+        """Return the sums by booking day and value date."""
         dates = asked.last_date - asked.first_date + 1
         days = len(asked.calendar.dates)
         weighing = Weighing(
@@ -156,29 +161,32 @@ class EntrySums:
         return list(_dated_sums(asked, sums.weighed.reshape(-1, dates, 3)))
 
     async def _accounts(self, asked: _Asked, arguments: tuple[object, ...], deadline_s: float) -> Words:
-        """Return the packed sums of accounts, shape (n, 8), in the order in which these were made."""
-        kept = self._kept
-        if kept is None or kept[0] != arguments or kept[2] < time.monotonic():
-            none = np.zeros(len(asked.weights), np.int64)
+        """Return the packed sums per account, shape (n, 8), in order of account creation."""
+        cached = self._kept
+        if cached is None or cached[0] != arguments or cached[2] < time.monotonic():
+            date_cells = np.zeros(len(asked.weights), np.int64)
             days = np.zeros(len(asked.calendar.dates), np.int64)
-            weighing = Weighing(asked.first_date, asked.weights, none, days, np.empty(0, np.int64), asked.paid_by)
+            weighing = Weighing(asked.first_date, asked.weights, date_cells, days, np.empty(0, np.int64), asked.paid_by)
             ids, sums = await self._sums(asked, weighing, 0, deadline_s)
-            counts = (sums.weighed.any(axis=1)) | (sums.paid.any(axis=1))
-            rows = np.concatenate((ids[counts], sums.weighed[counts], sums.paid[counts]), axis=1)
+            is_nonzero = (sums.weighed.any(axis=1)) | (sums.paid.any(axis=1))
+            rows = np.concatenate((ids[is_nonzero], sums.weighed[is_nonzero], sums.paid[is_nonzero]), axis=1)
         else:
-            rows = kept[1]
+            rows = cached[1]
         self._kept = arguments, rows, time.monotonic() + KEPT_S
         return rows
 
     async def _sums(self, asked: _Asked, weighing: Weighing, cells: int, deadline_s: float) -> tuple[Words, Sums]:
-        """Add up, once all that counts was decided; cells: how many there are, 0: one for each account."""
+        """Wait until all relevant transfers are decided, then compute the sums.
+
+        `cells` is the number of sums, or 0 for one sum per account.
+        """
         replica = self._replica
-        pays = bool(asked.paid_by.any())
+        has_payer = bool(asked.paid_by.any())
         now_ns = await replica.read(AS_IT_IS, deadline_s, lambda: replica.machine.book.last_timestamp_ns)
         cut_ns = int(asked.calendar.cuts_ns[-1])
-        await until_decided(replica, now_ns if pays else cut_ns, deadline_s)
-        seen = await replica.read(AS_IT_IS, deadline_s, self._look)
-        add = partial(self._add, asked=asked, seen=seen, weighing=weighing, cells=cells)
+        await until_decided(replica, now_ns if has_payer else cut_ns, deadline_s)
+        extent = await replica.read(AS_IT_IS, deadline_s, self._look)
+        add = partial(self._add, asked=asked, seen=extent, weighing=weighing, cells=cells)
         try:
             return await self._statements.read_views(None, cut_ns, Consistency(), deadline_s, add)
         except SumsTooLarge:
@@ -186,12 +194,14 @@ class EntrySums:
 
     @asynccontextmanager
     async def _alone(self, deadline_s: float) -> AsyncIterator[None]:
-        """Let nobody else add up within the block; raises `CallFailed`."""
+        """Hold the computation lock within the block. Raises `CallFailed` if the deadline passes first."""
         try:
             async with asyncio.timeout_at(deadline_s):
                 await self._adding.acquire()
         except TimeoutError:
-            raise CallFailed(deadline_passed("others have this node add up entries: ask again later")) from None
+            raise CallFailed(
+                deadline_passed("this node is busy summing entries for other requests: retry later")
+            ) from None
         try:
             yield
         finally:
@@ -204,35 +214,36 @@ class EntrySums:
     def _add(
         self, _: Views, _until_ns: int, asked: _Asked, seen: _Seen, weighing: Weighing, cells: int
     ) -> tuple[Words, Sums]:
-        """Add up; return the accounts' ids as well, shape (n, 2). On a thread of the statements'."""
+        """Compute the sums, and return them with the accounts' ids, shape (n, 2). Runs on a statement thread."""
         machine = self._replica.machine
         rows = accounts_of_code(machine.book, seen.accounts, asked.ledger, asked.code)
-        cell_of = np.full(seen.accounts, -1, np.int64)
-        cell_of[rows] = 0 if cells else np.arange(len(rows))
-        weighing = weighing._replace(of_accounts=cell_of)
+        cell_by_account = np.full(seen.accounts, -1, np.int64)
+        cell_by_account[rows] = 0 if cells else np.arange(len(rows))
+        weighing = weighing._replace(of_accounts=cell_by_account)
         journal, book = machine.store.journal, machine.book
         ids, label = book.tables.accounts[rows, :2], asked.ledger << 16 | asked.code
         if not cells:
-            asked_accounts = Asked(label, ids, asked.calendar, weighing)
-            return ids, self._kept_accounts.until(journal, book, seen.position, asked_accounts)
-        kept, first = self._kept_sums.until(journal, book, seen.accounts, seen.position, asked.closed)
+            account_query = Asked(label, ids, asked.calendar, weighing)
+            return ids, self._kept_accounts.until(journal, book, seen.position, account_query)
+        cached, first = self._kept_sums.until(journal, book, seen.accounts, seen.position, asked.closed)
         sums = sum_entries(journal, book, (first, seen.position), cells, asked.calendar, weighing)
-        add_kept(kept, label, asked.calendar, weighing, sums.weighed)
-        if asked.paid_by.any() and (np.diff(asked.calendar.dates) > 1).any():  # else each date is a business day
-            keeping = KeptSums(self._folder, asked.paid_by)
-            paid = keeping.until(journal, book, seen.accounts, first, asked.closed)[0]
+        add_kept(cached, label, asked.calendar, weighing, sums.weighed)
+        # Without gaps in the calendar, every date is a business day and needs no correction.
+        if asked.paid_by.any() and (np.diff(asked.calendar.dates) > 1).any():
+            payment_cache = KeptSums(self._folder, asked.paid_by)
+            paid = payment_cache.until(journal, book, seen.accounts, first, asked.closed)[0]
             add_kept({key: -sum_ for key, sum_ in paid.items()}, label, asked.calendar, weighing, sums.weighed)
             add_kept(paid, label, asked.calendar, weighing, sums.weighed, keeps_dates=True)
         return ids, sums
 
 
 def _read(request: SumEntriesRequest, settings: Settings) -> _Asked:
-    """Check a request; raises `CallFailed`."""
+    """Validate a SumEntries request and convert it to a query. Raises `CallFailed`."""
     day = closed_day(settings.days, request.date, "date")
-    closed = [one for one in settings.days.closed if one.day <= day.day]
+    closed = [closed_entry for closed_entry in settings.days.closed if closed_entry.day <= day.day]
     first = day_of(request.first_date, "first_date") if request.first_date else closed[0].day
     if first > day.day:
-        raise _out_of_range("first_date", f"{day_text(first)} is behind {day_text(day.day)}")
+        raise _out_of_range("first_date", f"{day_text(first)} is after {day_text(day.day)}")
     dates = day.day - first + 1
     if request.weights and len(request.weights) != dates:
         message = f"there are {len(request.weights)} weights for the {dates} dates from first_date until date"
@@ -256,13 +267,13 @@ def _read(request: SumEntriesRequest, settings: Settings) -> _Asked:
 
 
 def _apart(request: SumEntriesRequest, settings: Settings, closed: list[ClosedDay]) -> int:
-    """Return how many closed days are told as one."""
+    """Return the number of closed days that are reported as a single total: those up to and including `apart_from`."""
     if not request.apart_from:
         return len(closed)
-    apart = closed_day(settings.days, request.apart_from, "apart_from")
-    if apart.day >= closed[-1].day:
-        raise _out_of_range("apart_from", f"{day_text(apart.day)} is not before {day_text(closed[-1].day)}")
-    return closed.index(apart) + 1
+    last_merged_day = closed_day(settings.days, request.apart_from, "apart_from")
+    if last_merged_day.day >= closed[-1].day:
+        raise _out_of_range("apart_from", f"{day_text(last_merged_day.day)} is not before {day_text(closed[-1].day)}")
+    return closed.index(last_merged_day) + 1
 
 
 def _out_of_range(field: str, message: str) -> CallFailed:
@@ -270,7 +281,10 @@ def _out_of_range(field: str, message: str) -> CallFailed:
 
 
 def _dated_sums(asked: _Asked, sums: Words) -> Iterator[DatedSum]:
-    """Yield what is not zero of sums of shape (days, dates, 3). Raises `CallFailed` for what 128 bits do not hold."""
+    """Yield the non-zero entries of `sums`, shape (days, dates, 3).
+
+    Raises `CallFailed` if a sum does not fit in 128 bits.
+    """
     dates = asked.calendar.dates.tolist()
     for day, date in np.argwhere(sums.any(axis=2)).tolist():
         total = int.from_bytes(sums[day, date].tobytes(), "little", signed=True)

@@ -1,4 +1,4 @@
-"""ListOpen: what is open in one group, a page at a time: cross-group transactions, then reservations, oldest first."""
+"""ListOpen: pages through a group's open cross-group transactions and then its open reservations, oldest first."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -32,119 +32,137 @@ _POSITION: Final = 12
 _NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
 LINEARIZABLE: Final = Consistency(linearizable=Consistency.Linearizable())
 ROWS_PER_JOB_MAX: Final = 1 << 17
-"""Of the table of reservations: with more, a page is found by several jobs, as posts wait for each."""
+"""Maximum rows of the reservation table that one job scans.
+
+A larger table is scanned in several jobs, because posts wait while a job runs.
+"""
 _OPEN: Final = 15
 DUE_NS_MAX: Final = 3 * 10**9
-"""A group that is well tells another one of an expiry sooner."""
+"""A healthy coordinator reports an expiry to the other groups within this time."""
 
 
 WaitsFor = Callable[[bytes], frozenset[int]]
-"""By chain id: the groups that did not answer the recovery worker when it drove the chain last."""
+"""A function that maps a transaction id to the groups that did not respond to the recovery worker's latest attempt."""
 
 
 class _Page(NamedTuple):
-    """A part of the list."""
+    """One page of open transactions and reservations, as copied on the apply thread."""
 
     chains: list[OpenChain]
     reservations: Words
     next: tuple[int, int] | None
-    """Where the next page goes on: which of the lists, behind which position; None at the end."""
+    """Where the next page starts, as (list, last journal position returned), or None on the last page."""
     read_at: ReadPoint
     wanted: tuple[int, int] | None = None
-    """Where the reservations are yet to be found: behind which position, and how many."""
+    """If the reservations still have to be scanned: the position to start after, and how many to find."""
 
 
 async def list_open(
     replica: Replica, waits_for: WaitsFor, request: ListOpenRequest, deadline_s: float
 ) -> ListOpenResponse:
-    """Read a page; raises `CallFailed` on a token of other arguments."""
+    """Serve one page of ListOpen. Raises `CallFailed` if the page token belongs to other arguments."""
     group, arguments = replica.place.group, tuple(sorted(request.groups))
     size = page_size_of(request.page_size)
-    begin = _place(read_token(request.page_token, arguments)) if request.page_token else (CHAINS, -1)
+    cursor = _place(read_token(request.page_token, arguments)) if request.page_token else (CHAINS, -1)
     if request.groups and group not in request.groups:
         return ListOpenResponse()
     await until_expired(replica, await replica.read(LINEARIZABLE, deadline_s, partial(_just_due, replica)), deadline_s)
-    page = await replica.read(AS_IT_IS, deadline_s, lambda: _page(replica, *begin, size))
+    page = await replica.read(AS_IT_IS, deadline_s, lambda: _page(replica, *cursor, size))
     if page.wanted is not None:
         page = await _with_reservations(replica, page, *page.wanted, deadline_s)
-    bodies = await _bodies(replica, page.reservations[:, _POSITION], deadline_s)
+    reserve_events = await _bodies(replica, page.reservations[:, _POSITION], deadline_s)
     now_ns = time.time_ns()
     response = ListOpenResponse(
         reservations=[
-            _reservation(row, body, group, now_ns) for row, body in zip(page.reservations, bodies, strict=True)
+            _reservation(row, reserve_event, group, now_ns)
+            for row, reserve_event in zip(page.reservations, reserve_events, strict=True)
         ],
-        chains=[_chain(opened, group, waits_for, now_ns) for opened in page.chains],
+        chains=[_chain(transaction, group, waits_for, now_ns) for transaction in page.chains],
         next_page_token="" if page.next is None else make_token(arguments, page.next),
         read_at=[page.read_at],
         placement_epoch=replica.placement_epoch,
     )
-    legs = (leg for one in response.chains for leg in one.legs)
+    legs = (leg for open_transaction in response.chains for leg in open_transaction.legs)
     await tell_texts(replica, (*response.reservations, *legs), deadline_s)
     return response
 
 
 def _just_due(replica: Replica) -> OpenAt:
-    """Return the holds that another group has just let expire; none while older ones show that a group is away. On the
-    apply thread."""
+    """Return the reservations that have just expired and that another group coordinates. Runs on the apply thread.
+
+    The result is empty if some have been overdue for longer, because a group is then unavailable and waiting would not
+    help.
+    """
     machine, now_ns = replica.machine, replica.now_ns()
     return machine.overdue(0 if machine.book.has_far_due(now_ns - DUE_NS_MAX) else now_ns)
 
 
 def _page(replica: Replica, which: int, after: int, size: int) -> _Page:
-    """Copy the `size` oldest entries behind a place. On the apply thread."""
-    chains: list[OpenChain] = []
+    """Copy the `size` oldest open items after a cursor. Runs on the apply thread."""
+    transactions: list[OpenChain] = []
     if which == CHAINS:
-        chains = _within_legs(replica.machine.open_chains(after, size + 1), size)
-        if chains and replica.machine.open_chains(chains[-1].logged.position, 1):
-            return _Page(chains, _NO_ROWS, (CHAINS, chains[-1].logged.position), replica.read_point())
+        transactions = _within_legs(replica.machine.open_chains(after, size + 1), size)
+        if transactions and replica.machine.open_chains(transactions[-1].logged.position, 1):
+            return _Page(transactions, _NO_ROWS, (CHAINS, transactions[-1].logged.position), replica.read_point())
         after = -1
-    left = size - len(chains)
+    room = size - len(transactions)
     if int(replica.machine.book.tables.counters[RESERVATION_HIGH]) > ROWS_PER_JOB_MAX:
-        return _Page(chains, _NO_ROWS, None, replica.read_point(), (after, left))
-    rows = holds_behind(replica.machine.book, after, left + 1)
-    chosen = rows[:left]
-    going_on = (RESERVATIONS, int(chosen[-1, _POSITION]) if left else -1) if len(rows) > left else None
-    return _Page(chains, chosen, going_on, replica.read_point())
+        return _Page(transactions, _NO_ROWS, None, replica.read_point(), (after, room))
+    rows = holds_behind(replica.machine.book, after, room + 1)
+    chosen = rows[:room]
+    next_cursor = (RESERVATIONS, int(chosen[-1, _POSITION]) if room else -1) if len(rows) > room else None
+    return _Page(transactions, chosen, next_cursor, replica.read_point())
 
 
 async def _with_reservations(replica: Replica, page: _Page, after: int, count: int, deadline_s: float) -> _Page:
-    """Add the `count` oldest reservations behind a position: they were there when the page was asked for, but for those
-    that have ended since."""
-    found, first = np.empty((2, 0), np.int64), 0
+    """Add the `count` oldest reservations after a journal position to the page, scanning the table in several jobs.
+
+    Reservations that end during the scan are omitted.
+    """
+    oldest, first = np.empty((2, 0), np.int64), 0
     while True:
         job = partial(_oldest_among, replica.machine.book, first, after, count + 1)
         part, is_last = await replica.read(AS_IT_IS, deadline_s, job)
-        found = np.concatenate((found, part), axis=1)
-        found = found[:, np.argsort(found[0], kind="stable")[: count + 1]]
+        oldest = np.concatenate((oldest, part), axis=1)
+        oldest = oldest[:, np.argsort(oldest[0], kind="stable")[: count + 1]]
         first += ROWS_PER_JOB_MAX
         if is_last:
             break
-    chosen = found[:, :count]
+    chosen = oldest[:, :count]
     rows = await replica.read(AS_IT_IS, deadline_s, partial(_still_open, replica.machine.book, chosen))
-    going_on = (RESERVATIONS, int(chosen[0, -1]) if count else -1) if found.shape[1] > count else None
-    return page._replace(reservations=rows, next=going_on, wanted=None)
+    next_cursor = (RESERVATIONS, int(chosen[0, -1]) if count else -1) if oldest.shape[1] > count else None
+    return page._replace(reservations=rows, next=next_cursor, wanted=None)
 
 
 def _oldest_among(book: Book, first: int, after: int, count: int) -> tuple[npt.NDArray[np.int64], bool]:
-    """Return positions and rows, shape (2, n), of the oldest reservations behind a position among some rows of the
-    table, and whether these are the last ones. On the apply thread."""
+    """Scan one chunk of the reservation table for the `count` oldest reservations after a journal position.
+
+    Returns their positions and row indexes, shape (2, n), and whether this chunk was the last. Runs on the apply
+    thread.
+    """
     high = int(book.tables.counters[RESERVATION_HIGH])
     table = book.tables.reservations[first : min(first + ROWS_PER_JOB_MAX, high)]
-    which = np.flatnonzero((table[:, _POSITION] >= np.uint64(after + 1)) & (table[:, _OPEN] != 0))
-    positions = table[which, _POSITION].astype(np.int64)
+    matches = np.flatnonzero((table[:, _POSITION] >= np.uint64(after + 1)) & (table[:, _OPEN] != 0))
+    positions = table[matches, _POSITION].astype(np.int64)
     oldest = np.argsort(positions, kind="stable")[:count]
-    return np.stack((positions[oldest], which[oldest] + first)), first + ROWS_PER_JOB_MAX >= high
+    return np.stack((positions[oldest], matches[oldest] + first)), first + ROWS_PER_JOB_MAX >= high
 
 
 def _still_open(book: Book, found: npt.NDArray[np.int64]) -> Words:
-    """Copy those of these reservations, by positions and rows, that are open still. On the apply thread."""
+    """Copy the reservations in `candidates`, given as positions and row indexes, that are still open.
+
+    Runs on the apply thread.
+    """
     rows: Words = book.tables.reservations[found[1] % len(book.tables.reservations)]
-    still: Words = rows[(rows[:, _POSITION].astype(np.int64) == found[0]) & (rows[:, _OPEN] != 0)]
-    return still
+    open_rows: Words = rows[(rows[:, _POSITION].astype(np.int64) == found[0]) & (rows[:, _OPEN] != 0)]
+    return open_rows
 
 
 async def _bodies(replica: Replica, positions: Words, deadline_s: float) -> Iterator[Event]:
-    """Read the RESERVEs at ascending positions, by several jobs: the apply thread has records to apply in between."""
+    """Read the RESERVE events at ascending journal positions.
+
+    This takes several jobs, so that log records can be applied in between.
+    """
     rows = [_NO_ROWS]
     for first in range(0, len(positions), IDS_PER_JOB_MAX):
         part = positions[first : first + IDS_PER_JOB_MAX]
@@ -154,8 +172,11 @@ async def _bodies(replica: Replica, positions: Words, deadline_s: float) -> Iter
 
 
 def _within_legs(chains: list[OpenChain], size: int) -> list[OpenChain]:
-    """Cut a page before it has more legs than it may have entries; one chain alone may."""
-    legs = np.cumsum([opened.logged.chain.legs for opened in chains])
+    """Truncate a page to `size` transactions and `PAGE_SIZE_MAX` legs in total.
+
+    The first transaction is kept even if it has more legs.
+    """
+    legs = np.cumsum([transaction.logged.chain.legs for transaction in chains])
     return chains[: max(1, int(np.searchsorted(legs, PAGE_SIZE_MAX, "right")))][:size]
 
 
@@ -197,7 +218,7 @@ def _leg(event: Event, side: Side, amount: int) -> OpenLeg:
 
 def _reservation(row: Words, body: Event, group: int, now_ns: int) -> OpenReservation:
     identities = row[0:6].tobytes()
-    decider = int(row[14]) >> 32 & 0xFFFF
+    coordinator = int(row[14]) >> 32 & 0xFFFF
     return OpenReservation(
         id=identities[0:16],
         debit_account=identities[16:32],
@@ -210,7 +231,7 @@ def _reservation(row: Words, body: Event, group: int, now_ns: int) -> OpenReserv
         age_ns=max(0, now_ns - int(row[_TIMESTAMP])),
         group=group,
         position=int(row[_POSITION]),
-        decider=decider - 1 if decider else group,
+        decider=coordinator - 1 if coordinator else group,
         code=body.code,
         reference=id_if_any(body.reference),
     )
@@ -218,7 +239,7 @@ def _reservation(row: Words, body: Event, group: int, now_ns: int) -> OpenReserv
 
 def _place(state: list[object]) -> tuple[int, int]:
     if len(state) == 2:
-        which, position = state
-        if isinstance(which, int) and isinstance(position, int):
-            return which, position
+        list_kind, position = state
+        if isinstance(list_kind, int) and isinstance(position, int):
+            return list_kind, position
     raise not_ours()

@@ -1,4 +1,4 @@
-"""ListEntries for long statements: the journal's rows as they are, no object for any of them."""
+"""Packed ListEntries for long statements. It returns journal rows as bytes, without a Python object per entry."""
 
 from typing import Final
 
@@ -24,7 +24,10 @@ _CODE_AND_KIND: Final = np.uint64(0xFFFFFF)
 async def list_packed(
     replica: Replica, statements: Statements, request: ListEntriesRequest, deadline_s: float
 ) -> ListEntriesResponse:
-    """Read a page of a statement by time of booking; raises `CallFailed`. Page tokens are those of `list_entries`."""
+    """Read one packed page of a statement in booking order.
+
+    The page tokens also work with `list_entries`. Raises `CallFailed`.
+    """
     account, size = account_of(request.account), page_size_of(request.page_size)
     arguments = (account, int(Basis.BOOKED), request.from_time, request.to_time)
     resume = resume_of(request.page_token, arguments)
@@ -34,13 +37,13 @@ async def list_packed(
 
     until_ns = (request.to_time or TIME_MAX) - 1
     page = await statements.read_views(account, until_ns, request.consistency, deadline_s, read)
-    said = dict[bytes, Said]()
-    if names := names_in(page.rows):
-        said = await replica.read(AS_IT_IS, deadline_s, lambda: replica.machine.store.texts.said(names))
+    texts_by_key = dict[bytes, Said]()
+    if keys := names_in(page.rows):
+        texts_by_key = await replica.read(AS_IT_IS, deadline_s, lambda: replica.machine.store.texts.said(keys))
     covered = page.covered
     response = ListEntriesResponse(
         packed=_as_told(page.rows).tobytes(),
-        texts=[_text(name, said[name]) for name in names if name in said],
+        texts=[_text(key, texts_by_key[key]) for key in keys if key in texts_by_key],
         next_page_token="" if page.resume is None else make_token(arguments, (page.resume.pack(),)),
         read_at=ReadPoint(group=replica.place.group, log_index=covered.log_index, as_of=covered.timestamp_ns),
     )
@@ -49,13 +52,15 @@ async def list_packed(
 
 
 def _as_told(rows: Words) -> Words:
-    """Return rows, shape (n, 16), with what entries tell alone."""
-    told = rows.copy()
-    told[:, LEDGER] &= _LEDGER_ALONE
-    told[:, LAST] &= _CODE_AND_KIND
-    return told
+    """Return a copy of the rows, shape (n, 16), with the fields that are not part of a statement entry cleared."""
+    entries = rows.copy()
+    entries[:, LEDGER] &= _LEDGER_ALONE
+    entries[:, LAST] &= _CODE_AND_KIND
+    return entries
 
 
 def _text(name: bytes, said: Said) -> PackedText:
-    given = b"" if said.reference_text or said.reference == NO_ID else said.reference
-    return PackedText(key=name, reference=given, reference_text=said.reference_text, description=said.description)
+    raw_reference = b"" if said.reference_text or said.reference == NO_ID else said.reference
+    return PackedText(
+        key=name, reference=raw_reference, reference_text=said.reference_text, description=said.description
+    )

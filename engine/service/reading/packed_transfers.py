@@ -1,7 +1,7 @@
-"""Stored transfers as messages of the contract, written in protobuf's format by one compiled loop.
+"""Encodes stored transfers in the protobuf wire format with one compiled loop.
 
-To build them field by field takes many times as long, and the event loop, which does it, has posts to answer. What only
-reservations have is added by the caller.
+Building the messages field by field in Python takes many times longer, and would block the event loop that also answers
+posts. The caller adds the amounts that only reservations have.
 """
 
 from pathlib import Path
@@ -40,7 +40,7 @@ from postingengine.v1.transfer_pb2 import ChainState, ReservationState, StoredTr
 Bytes = npt.NDArray[np.uint8]
 
 BYTES_MAX: Final = 256
-"""Of one transfer, without what only reservations have."""
+"""Maximum encoded size of one transfer, excluding the amounts that only reservations have."""
 
 _ZERO, _ONE, _SEVEN, _EIGHT = np.uint64(0), np.uint64(1), np.uint64(7), np.uint64(8)
 _LOW_7, _BYTE, _GOES_ON = np.uint64(0x7F), np.uint64(0xFF), np.uint64(0x80)
@@ -62,37 +62,40 @@ _ENDINGS: Final = {
     Ended.EXPIRED: ReservationState.RESERVATION_STATE_EXPIRED,
 }
 _RESERVATION_STATES: Final = np.array([_ENDINGS[ended] for ended in range(len(_ENDINGS))], np.uint64)
-"""By how a reservation ended."""
+"""The protobuf reservation state for each `Ended` value."""
 
 _entry: Final = entries_kept_in(cache_folder([Path(__file__)]))
 
 
 class Columns(NamedTuple):
-    """What is known of m stored transfers, in arrays of their own."""
+    """The data of m stored transfers, with one array per attribute."""
 
     rows: Words
-    """Shape (m, 16), with the amounts that moved."""
+    """The transfer rows, shape (m, 16), holding the amounts that actually moved."""
     requested: Words
-    """Shape (m, 2): the amounts asked for."""
+    """The requested amounts, shape (m, 2)."""
     reversed: Words
-    """Shape (m, 2): what was reversed of each."""
+    """The amount of each transfer that has been reversed, shape (m, 2)."""
     positions: npt.NDArray[np.uint64]
     deciders: npt.NDArray[np.uint16]
-    """Shape (m,): the groups that decide."""
+    """The coordinator group of each transfer, shape (m,)."""
     states: npt.NDArray[np.uint8]
-    """Shape (m,): the `State` that this group logged of each one's cross-group transaction; NONE for local ones."""
+    """The `State` that this group logged for each transfer's cross-group transaction, shape (m,).
+
+    It is NONE for a local transfer.
+    """
     chain_last: npt.NDArray[np.bool_]
-    """Shape (m,): whether it is the last leg of its chain, or alone."""
+    """Whether each transfer is the last leg of its chain or a single transfer, shape (m,)."""
     ended: npt.NDArray[np.uint8]
-    """Shape (m,): see `engine.core.batch_io.Ended`."""
+    """How each reservation ended, shape (m,). See `engine.core.batch_io.Ended`."""
 
 
-# -- the format: a field begins with its number, and in the lowest three bits how it is written
+# -- Protobuf encoding. A field starts with a tag: the field number, and the wire type in the lowest three bits.
 
 
 @helper
 def _varint(out: Bytes, at: int, number: np.uint64) -> int:
-    """Write a number, seven bits a byte; return where to go on."""
+    """Write a varint, seven bits per byte, and return the offset after it."""
     while number > _LOW_7:
         out[at] = np.uint8((number & _LOW_7) | _GOES_ON)
         number >>= _SEVEN
@@ -103,7 +106,7 @@ def _varint(out: Bytes, at: int, number: np.uint64) -> int:
 
 @helper
 def _number(out: Bytes, at: int, field: int, number: np.uint64) -> int:
-    """Write a field, unless it is 0."""
+    """Write a varint field, unless its value is 0."""
     if number == _ZERO:
         return at
     out[at] = np.uint8(field << 3)
@@ -119,7 +122,7 @@ def _word(out: Bytes, at: int, word: np.uint64) -> int:
 
 @helper
 def _fixed(out: Bytes, at: int, field: int, word: np.uint64) -> int:
-    """Write a field of 64 bits, unless it is 0."""
+    """Write a fixed64 field, unless its value is 0."""
     if word == _ZERO:
         return at
     out[at] = np.uint8(field << 3 | 1)
@@ -128,7 +131,7 @@ def _fixed(out: Bytes, at: int, field: int, word: np.uint64) -> int:
 
 @helper
 def _name(out: Bytes, at: int, field: int, low: np.uint64, high: np.uint64) -> int:
-    """Write an id."""
+    """Write a 16-byte id field."""
     out[at], out[at + 1] = np.uint8(field << 3 | 2), np.uint8(16)
     return _word(out, _word(out, at + 2, low), high)
 
@@ -140,7 +143,7 @@ def _name_if_any(out: Bytes, at: int, field: int, low: np.uint64, high: np.uint6
 
 @helper
 def _amount(out: Bytes, at: int, field: int, low: np.uint64, high: np.uint64) -> int:
-    """Write a Uint128."""
+    """Write a Uint128 message field."""
     end = _fixed(out, _fixed(out, at + 2, 1, low), 2, high)
     out[at], out[at + 1] = np.uint8(field << 3 | 2), np.uint8(end - at - 2)
     return end
@@ -148,7 +151,10 @@ def _amount(out: Bytes, at: int, field: int, low: np.uint64, high: np.uint64) ->
 
 @helper
 def _close(out: Bytes, begin: int, field: int, end: int) -> int:
-    """Write what is before a message, for which three bytes were left: its length takes two, needed or not."""
+    """Write the tag and length of a nested message into the three bytes left free at `begin`.
+
+    The length is always padded to two bytes.
+    """
     length = np.uint64(end - begin - 3)
     out[begin], out[begin + 1] = np.uint8(field << 3 | 2), np.uint8((length & _LOW_7) | _GOES_ON)
     out[begin + 2] = np.uint8(length >> _SEVEN)
@@ -157,7 +163,7 @@ def _close(out: Bytes, begin: int, field: int, end: int) -> int:
 
 @helper
 def _flags(out: Bytes, at: int, field: int, flags: np.uint64) -> int:
-    """Write each bit that is set as a number of its own: none is above the seventh."""
+    """Write a bit mask as a packed repeated field, with one value per set bit. Only the lowest seven bits are used."""
     if flags == _ZERO:
         return at
     end = at + 2
@@ -170,12 +176,12 @@ def _flags(out: Bytes, at: int, field: int, flags: np.uint64) -> int:
     return end
 
 
-# -- what is told
+# -- The messages
 
 
 @helper
 def _asked(out: Bytes, at: int, row: npt.NDArray[np.uint64], low: np.uint64, high: np.uint64) -> int:
-    """Write a Transfer as it was asked for, of that amount."""
+    """Write the Transfer message as it was requested, with the amount given by `low` and `high`."""
     last = row[LAST]
     kind, end = (last >> KIND_SHIFT) & _BYTE, at + 3
     end = _name(out, end, 1, row[ID], row[ID + 1])
@@ -194,9 +200,9 @@ def _asked(out: Bytes, at: int, row: npt.NDArray[np.uint64], low: np.uint64, hig
 
 @helper
 def _outcome(stored: np.uint64, state: np.uint8, decides: bool) -> np.uint64:
-    """Return how a transfer ended as far as this group knows; 0 if it does not.
+    """Return a transfer's outcome as far as this group knows it, or 0 if it is undecided.
 
-    What another group decides it says only to be refused: that one may know an earlier reason.
+    A participant reports any refusal as CHAIN_FAILED, because the coordinator may know an earlier reason.
     """
     if decides or state == _STATE_NONE:
         return stored
@@ -207,7 +213,10 @@ def _outcome(stored: np.uint64, state: np.uint8, decides: bool) -> np.uint64:
 
 @helper
 def _chain_state(outcome: np.uint64, took_effect: bool | np.bool_, is_alone: bool | np.bool_) -> np.uint64:
-    """Of a chain all legs took effect, or none did."""
+    """Return the protobuf chain state of a transfer.
+
+    One leg determines it, because either all legs of a chain take effect or none does.
+    """
     if outcome == _ZERO:
         return _CHAIN_OPEN
     if is_alone:
@@ -235,36 +244,38 @@ def _write(
     group: np.uint16,
     out: Bytes,
 ) -> int:
-    """Write each transfer as a StoredTransfer, in field 1 of the message around them; return how many bytes that is."""
+    """Write each transfer as a StoredTransfer in field 1 of the enclosing message, and return the number of bytes
+    written.
+    """
     end = 0
-    for at in range(len(rows)):
-        last, begin, decides = rows[at, LAST], end, deciders[at] == group
+    for index in range(len(rows)):
+        last, begin, is_coordinator = rows[index, LAST], end, deciders[index] == group
         kind, leg = (last >> KIND_SHIFT) & _BYTE, (last >> LEG_SHIFT) & _LEG_MASK
-        outcome = _outcome((last >> OUTCOME_SHIFT) & _SIXTEEN_BITS, states[at], decides)
+        outcome = _outcome((last >> OUTCOME_SHIFT) & _SIXTEEN_BITS, states[index], is_coordinator)
         took_effect = outcome != _ZERO and outcome <= _EFFECT_MAX
-        is_alone = chain_last[at] and leg == _ZERO and (last >> FLAGS_SHIFT) & _LINKED == _ZERO
-        # What was reversed of a POST or COMMIT is known to the group that decided it, and to no other one.
-        is_known = decides or kind not in (_POST, _COMMIT) or (outcome != _ZERO and not took_effect)
-        moved = rows[at, AMOUNT : AMOUNT + 2]
-        end = _asked(out, end + 3, rows[at], requested[at, 0], requested[at, 1])
+        is_alone = chain_last[index] and leg == _ZERO and (last >> FLAGS_SHIFT) & _LINKED == _ZERO
+        # Only the coordinator of a POST or COMMIT knows how much of it was reversed.
+        is_known = is_coordinator or kind not in (_POST, _COMMIT) or (outcome != _ZERO and not took_effect)
+        moved = rows[index, AMOUNT : AMOUNT + 2]
+        end = _asked(out, end + 3, rows[index], requested[index, 0], requested[index, 1])
         end = _amount(out, end, 2, moved[0] if took_effect else _ZERO, moved[1] if took_effect else _ZERO)
         end = _number(out, end, 3, outcome)
-        end = _fixed(out, end, 4, rows[at, TIMESTAMP])
+        end = _fixed(out, end, 4, rows[index, TIMESTAMP])
         end = _number(out, end, 5, np.uint64(group))
-        end = _number(out, end, 6, positions[at])
+        end = _number(out, end, 6, positions[index])
         end = _number(out, end, 7, leg)
         end = _number(out, end, 8, _chain_state(outcome, took_effect, is_alone))
         if kind == _RESERVE and took_effect:
-            end = _number(out, end, 9, reservation_states[ended[at]])
+            end = _number(out, end, 9, reservation_states[ended[index]])
         if is_known:
-            end = _amount(out, end, 10, reversed_[at, 0], reversed_[at, 1])
+            end = _amount(out, end, 10, reversed_[index, 0], reversed_[index, 1])
         out[end] = np.uint8(13 << 3)
-        end = _close(out, begin, 1, _varint(out, end + 1, np.uint64(deciders[at])))
+        end = _close(out, begin, 1, _varint(out, end + 1, np.uint64(deciders[index])))
     return end
 
 
 def stored_transfers(columns: Columns, group: int) -> list[StoredTransfer]:
-    """Return what `group` tells of each."""
+    """Return the StoredTransfer messages that `group` reports for the transfers in `columns`."""
     out = np.empty(BYTES_MAX * len(columns.rows), np.uint8)
     end = _write(
         columns.rows,

@@ -1,4 +1,4 @@
-"""ListTransfers and ListAccounts: found by the read models, told as by their ids."""
+"""ListTransfers and ListAccounts: find matching ids in the read models, then read each item as a lookup by id would."""
 
 from collections.abc import Callable
 from functools import partial
@@ -41,41 +41,45 @@ from postingengine.v1.types_pb2 import ReadPoint
 
 CODES_MAX: Final = 1024
 CODE_MAX: Final = 0xFFFF
-NO_NAME: Final = "name an account, or a reference, whose transfers to find"
+NO_NAME: Final = "name an account or a reference to search for"
 _SIDES: Final = frozenset(EntrySide.values())
-NO_ACCOUNT: Final = "side and open_holds are an account's: name one"
+NO_ACCOUNT: Final = "side and open_holds require an account: name one"
 
 
 async def list_transfers(
     replica: Replica, statements: Statements, request: ListTransfersRequest, deadline_s: float, moment_ns: int = 0
 ) -> ListTransfersResponse:
-    """Read a page; raises `CallFailed`. One that goes until now, or until a moment that a router has just taken for
-    now, tells its transfers as they stood then: nothing has followed them that a list until then lacks."""
+    """Serve one page of ListTransfers. Raises `CallFailed`.
+
+    If the time range extends to the present, or to the router's `moment_ns`, each transfer is reported as it stood at
+    that time. A transfer therefore never shows the effect of a dependent transfer that is missing from the list.
+    """
     forms = settle_reference(request)
-    wanted = wanted_of(request)._replace(reference_forms=forms)
-    del request.in_place_of[:]  # other groups may be away when the next page is asked for
+    criteria = wanted_of(request)._replace(reference_forms=forms)
+    # Exclude this field from the page token, because other groups may be unavailable when the next page is requested.
+    del request.in_place_of[:]
     arguments = arguments_of(request)
-    stretch = Stretch(request.newest_first, page_size_of(request.page_size))
+    page_range = Stretch(request.newest_first, page_size_of(request.page_size))
     if request.page_token:
         time_ns, position = place_in(read_token(request.page_token, arguments), 2)
-        stretch = stretch._replace(behind=(time_ns, position))
-    account = None if wanted.is_by_reference else wanted.account
-    read = partial(_find, wanted=wanted, stretch=stretch)
-    found, until_ns = await statements.read_views(account, wanted.to_ns - 1, request.consistency, deadline_s, read)
-    covered = found.covered
+        page_range = page_range._replace(behind=(time_ns, position))
+    account = None if criteria.is_by_reference else criteria.account
+    read = partial(_find, wanted=criteria, stretch=page_range)
+    matches, until_ns = await statements.read_views(account, criteria.to_ns - 1, request.consistency, deadline_s, read)
+    covered = matches.covered
     point = ReadPoint(group=replica.place.group, log_index=covered.log_index, as_of=covered.timestamp_ns)
     statements.tell_age(point, request.consistency)
-    is_now = bool(moment_ns) or until_ns < wanted.to_ns - 1  # never of a stale read
+    is_now = bool(moment_ns) or until_ns < criteria.to_ns - 1  # This is never true for a stale read.
     point.as_of = until_ns if is_now else point.as_of
     return ListTransfersResponse(
-        transfers=await _stored(replica, found, wanted, until_ns if is_now else TIME_MAX, deadline_s),
-        next_page_token="" if found.behind is None else make_token(arguments, found.behind),
+        transfers=await _stored(replica, matches, criteria, until_ns if is_now else TIME_MAX, deadline_s),
+        next_page_token="" if matches.behind is None else make_token(arguments, matches.behind),
         read_at=[point],
     )
 
 
 def wanted_of(request: ListTransfersRequest) -> Wanted:
-    """Read what to find; raises `CallFailed` (INVALID_ARGUMENT)."""
+    """Validate a ListTransfers request and return its search criteria. Raises `CallFailed` (INVALID_ARGUMENT)."""
     fault = _fault_in(request)
     if fault is not None:
         raise CallFailed(fault)
@@ -97,7 +101,7 @@ def wanted_of(request: ListTransfersRequest) -> Wanted:
 
 
 def codes_fault(codes: "list[int]") -> Fault | None:
-    """Return what is wrong with the codes to find, if anything."""
+    """Return the fault for an invalid `codes` filter, or None if it is valid."""
     if len(codes) > CODES_MAX or any(code > CODE_MAX for code in codes):
         message = f"codes may name up to {CODES_MAX} codes, each from 0 to {CODE_MAX}"
         return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="codes")
@@ -105,23 +109,25 @@ def codes_fault(codes: "list[int]") -> Fault | None:
 
 
 def name_fault(name: bytes, field: str) -> Fault | None:
-    """Return what is wrong with an id that may be left out, if anything."""
+    """Return the fault for an invalid optional id, or None if the id is valid or absent."""
     if name and (len(name) != ID_BYTES or not any(name)):
-        message = f"{field} has {len(name)} bytes, or is all zeros; it has {ID_BYTES}, or is left out"
+        message = f"{field} must be omitted, or be {ID_BYTES} bytes and not all zeros; got {len(name)} bytes"
         return invalid(Reason.ID_LENGTH_INVALID, message, field=field)
     return None
 
 
 def place_in(state: list[object], words: int) -> list[int]:
-    """Return the place that a page token of ours holds in so many numbers; raises `CallFailed`."""
-    numbers = [one for one in state if isinstance(one, int) and one < 1 << 64]
+    """Return the cursor in a page token's state, which must consist of `length` integers. Raises `CallFailed`."""
+    numbers = [value for value in state if isinstance(value, int) and value < 1 << 64]
     if len(numbers) == len(state) == words:
         return numbers
     raise not_ours()
 
 
 def still_listing(error: StillListing) -> CallFailed:
-    """Return what a caller is told while an older engine's transfers are being indexed."""
+    """Return the error for a search that arrives while transfers stored by an earlier release are still being
+    indexed.
+    """
     return CallFailed(unavailable(Reason.NOT_READY, str(error)))
 
 
@@ -133,7 +139,7 @@ def _fault_in(request: ListTransfersRequest) -> Fault | None:
     if request.side not in _SIDES:
         return invalid(Reason.VALUE_OUT_OF_RANGE, f"side {request.side} is unknown", field="side")
     if not TRANSFER_KINDS.issuperset(request.kinds):
-        return invalid(Reason.VALUE_OUT_OF_RANGE, "kinds names one that no transfer has", field="kinds")
+        return invalid(Reason.VALUE_OUT_OF_RANGE, "kinds contains a value that is not a transfer kind", field="kinds")
     return (
         name_fault(request.account, "account")
         or name_fault(request.reference, "reference")
@@ -142,11 +148,13 @@ def _fault_in(request: ListTransfersRequest) -> Fault | None:
 
 
 def _find(views: Views, moment_ns: int, wanted: Wanted, stretch: Stretch) -> tuple[Found, int] | None:
-    """Find a page of what is final, and say until when that is: nothing is booked before it any more, which the next
-    page would lack."""
+    """Find one page of transfers booked up to `final_ns`, and return it with that time.
+
+    Nothing more can be booked before that time, so paging cannot skip a transfer.
+    """
     try:
-        found = views.find(wanted._replace(to_ns=min(wanted.to_ns, moment_ns + 1)), stretch)
-        return None if found is None else (found, moment_ns)
+        matches = views.find(wanted._replace(to_ns=min(wanted.to_ns, moment_ns + 1)), stretch)
+        return None if matches is None else (matches, moment_ns)
     except StillListing as error:
         raise still_listing(error) from error
 
@@ -154,47 +162,60 @@ def _find(views: Views, moment_ns: int, wanted: Wanted, stretch: Stretch) -> tup
 async def _stored(
     replica: Replica, listed: Found, wanted: Wanted, moment_ns: int, deadline_s: float
 ) -> list[StoredTransfer]:
-    """Return transfers as they stood at a moment, or stand now, each with the time at which it is booked; without
-    refusals under ids that were on record before, and were sent again in another chain."""
+    """Return the matching transfers as they stood at `moment_ns`, each with its booking time.
+
+    A refusal is omitted if its id was already on record and was only sent again in another chain.
+    """
     rows = listed.rows
     if not len(rows):
         return []
     steps = steps_of_rows(rows)
-    known = Known(np.where(steps == Step.NONE, listed.positions.astype(np.int64), -1), listed.stored)
+    preloaded = Known(np.where(steps == Step.NONE, listed.positions.astype(np.int64), -1), listed.stored)
     ids = np.ascontiguousarray(rows[:, ID : ID + 2])
-    told, points = await read_transfers(replica, ids, AS_IT_IS, deadline_s, known)
-    read = [(one, points[at // IDS_PER_JOB_MAX].as_of) for at, one in enumerate(told) if one is not None]
-    await transfers_at(replica, read, moment_ns, deadline_s)
-    found, tells = list[StoredTransfer](), {replica.place.group, *wanted.in_place_of}
-    refused_at = np.where((outcomes_of(rows[:, LAST]) > EFFECT_MAX) & (steps != Step.RELEASE), listed.positions, 0)
-    for one, booked_ns, position in zip(told, rows[:, TIMESTAMP].tolist(), refused_at.tolist(), strict=True):
-        if one is None or position > one.position:
+    transfers, points = await read_transfers(replica, ids, AS_IT_IS, deadline_s, preloaded)
+    with_read_times = [
+        (transfer, points[index // IDS_PER_JOB_MAX].as_of)
+        for index, transfer in enumerate(transfers)
+        if transfer is not None
+    ]
+    await transfers_at(replica, with_read_times, moment_ns, deadline_s)
+    results, reported_groups = list[StoredTransfer](), {replica.place.group, *wanted.in_place_of}
+    refusal_positions = np.where(
+        (outcomes_of(rows[:, LAST]) > EFFECT_MAX) & (steps != Step.RELEASE), listed.positions, 0
+    )
+    for transfer, booked_ns, position in zip(
+        transfers, rows[:, TIMESTAMP].tolist(), refusal_positions.tolist(), strict=True
+    ):
+        if transfer is None or position > transfer.position:
             continue
-        if wanted.open_holds and one.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
+        if wanted.open_holds and transfer.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
             continue
-        if one.transfer.kind == RELEASE and not wanted.amount_min <= unsigned(one.moved) <= wanted.amount_max:
+        if transfer.transfer.kind == RELEASE and not wanted.amount_min <= unsigned(transfer.moved) <= wanted.amount_max:
             continue
-        one.timestamp = booked_ns
-        if not wanted.in_place_of or one.coordinator in tells:
-            found.append(one)
-    return found
+        transfer.timestamp = booked_ns
+        if not wanted.in_place_of or transfer.coordinator in reported_groups:
+            results.append(transfer)
+    return results
 
 
-# ListAccounts: by reference from the read models, else from the book's table, which only grows.
+# ListAccounts. A search by reference uses the read models, and a search by name uses the name index. Any other search
+# scans the account table, which only grows.
 #
-# The accounts found are then told as GetAccounts tells them.
+# The matching accounts are then read as GetAccounts reads them.
 
 ROWS_MAX: Final = 1 << 20
-"""Of the table, looked at for one page."""
+"""Maximum rows of the account table that are scanned for one page."""
 ROWS_PER_LOOK: Final = 1 << 14
 ANY: Final = "*"
-"""At the end of a name: whatever follows."""
+"""The wildcard that ends a name to make it a prefix search."""
 _LOWER: Final = np.uint64(0xFFFFFFFF)
 _SIXTEEN_BITS: Final = np.uint64(0xFFFF)
 
 
 class _Found(NamedTuple):
-    """Where accounts were created, and behind which position or row to go on, if there may be more."""
+    """The journal positions at which the matching accounts were created, and the position or row to resume after, if
+    there may be more.
+    """
 
     positions: npt.NDArray[np.uint64]
     behind: int | None
@@ -212,8 +233,10 @@ class _NameCursor(NamedTuple):
 async def list_accounts(
     replica: Replica, statements: Statements, request: ListAccountsRequest, deadline_s: float, moment_ns: int = 0
 ) -> ListAccountsResponse:
-    """Read a page; with a moment, of all accounts that there were by then, with the balances that they had. Raises
-    `CallFailed`."""
+    """Serve one page of ListAccounts. Raises `CallFailed`.
+
+    If `moment_ns` is set, the page covers all accounts that existed at that time, with their balances at that time.
+    """
     forms = settle_reference(request)
     fault = name_fault(request.reference, "reference") or codes_fault(list(request.codes))
     if fault is not None:
@@ -225,23 +248,25 @@ async def list_accounts(
     if request.name and not request.reference:
         job = partial(_find_by_name, replica, request, _name_cursor(state), page_size_of(request.page_size))
     else:
-        (behind,) = place_in(state, 1) if state else (-1,)
-        job = partial(_find_accounts, replica, request, forms, behind, page_size_of(request.page_size))
+        (after,) = place_in(state, 1) if state else (-1,)
+        job = partial(_find_accounts, replica, request, forms, after, page_size_of(request.page_size))
     await advance(replica, moment_ns, deadline_s)
-    ids, following = await statements.read_views(None, TIME_MAX - 1, request.consistency, deadline_s, job)
+    ids, next_cursor = await statements.read_views(None, TIME_MAX - 1, request.consistency, deadline_s, job)
     response = ListAccountsResponse()
-    if following is not None:
-        response.next_page_token = make_token(arguments, (following,) if isinstance(following, int) else (*following,))
+    if next_cursor is not None:
+        response.next_page_token = make_token(
+            arguments, (next_cursor,) if isinstance(next_cursor, int) else (*next_cursor,)
+        )
     if ids:
         is_stale = request.consistency.WhichOneof("level") == "stale"
         consistency = request.consistency if is_stale else AS_IT_IS
-        asked = GetAccountsRequest(ids=ids, consistency=consistency)
-        told = (
-            accounts_at(replica, asked, moment_ns, deadline_s)
+        lookup = GetAccountsRequest(ids=ids, consistency=consistency)
+        pending_response = (
+            accounts_at(replica, lookup, moment_ns, deadline_s)
             if moment_ns
-            else get_accounts(replica, asked, deadline_s)
+            else get_accounts(replica, lookup, deadline_s)
         )
-        response.accounts.extend((await told).accounts)
+        response.accounts.extend((await pending_response).accounts)
     return response
 
 
@@ -254,21 +279,25 @@ def _find_accounts(
     views: Views,
     _: int,
 ) -> tuple[list[bytes], int | None]:
-    """Return the ids of some accounts, and behind which place to go on. On a thread of the statements'."""
+    """Return the ids on one page of a search by reference or a table scan, and the cursor to resume after.
+
+    Runs on a statement thread.
+    """
     if request.reference:
         try:
-            found = _Found(*views.find_accounts((request.reference, *forms), behind, limit)[:2])
+            matches = _Found(*views.find_accounts((request.reference, *forms), behind, limit)[:2])
         except StillListing as error:
             raise still_listing(error) from error
     else:
-        end = replica.machine.store.journal.recent.end  # first: what is made from now on is behind it
-        found = _scan(replica.machine.book, request, behind, limit, end)
-    rows = replica.machine.store.rows_at(found.positions)
+        # Read the journal's end before the scan, so that accounts created from now on lie after it.
+        end = replica.machine.store.journal.recent.end
+        matches = _scan(replica.machine.book, request, behind, limit, end)
+    rows = replica.machine.store.rows_at(matches.positions)
     rows = np.ascontiguousarray(rows[_passes(rows, request, forms)][:, ID : ID + 2])
     packed = rows[_are_at_home(replica.machine.book, rows)].tobytes()
-    ids = [packed[at : at + ID_BYTES] for at in range(0, len(packed), ID_BYTES)]
-    beside = replica.machine.store.beside.of(ids)
-    return [one for one in ids if _fits(beside.get(one), request)], found.behind
+    ids = [packed[offset : offset + ID_BYTES] for offset in range(0, len(packed), ID_BYTES)]
+    metadata = replica.machine.store.beside.of(ids)
+    return [account_id for account_id in ids if _fits(metadata.get(account_id), request)], matches.behind
 
 
 def _find_by_name(
@@ -278,38 +307,41 @@ def _find_by_name(
 
     An account is returned if its name matched when the search began and still matches now.
     """
-    book, beside = replica.machine.book, replica.machine.store.beside
-    name, begins = request.name.removesuffix(ANY), request.name.endswith(ANY)
+    book, metadata_store = replica.machine.book, replica.machine.store.beside
+    name, is_prefix = request.name.removesuffix(ANY), request.name.endswith(ANY)
     # `read_views` has saved every acknowledged rename, unless the read is stale.
     log_index = replica.machine.synced_log_index if cursor.log_index is None else cursor.log_index
-    ids, following = beside.find(name, begins=begins, behind=cursor.key, count=limit, log_index=log_index)
-    words, known = words_of_ids(ids), beside.of(ids)
-    placed = book.place_accounts(words)
-    here = (placed >= 0) & _are_at_home(book, words)  # none whose creation was refused
-    rows = book.account_rows()[placed]
+    ids, next_key = metadata_store.find(name, begins=is_prefix, behind=cursor.key, count=limit, log_index=log_index)
+    id_words, metadata = words_of_ids(ids), metadata_store.of(ids)
+    row_indexes = book.place_accounts(id_words)
+    is_match = (row_indexes >= 0) & _are_at_home(book, id_words)  # This also drops accounts whose creation was refused.
+    rows = book.account_rows()[row_indexes]
     if request.ledger:
-        here &= rows[:, 13] & _LOWER == request.ledger
+        is_match &= rows[:, 13] & _LOWER == request.ledger
     if request.codes:
-        here &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
-    found = [ids[number] for number in np.flatnonzero(here).tolist()]
-    next_cursor = _NameCursor(following, log_index) if following else None
-    return [account for account in found if _fits(known.get(account), request)], next_cursor
+        is_match &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
+    matches = [ids[number] for number in np.flatnonzero(is_match).tolist()]
+    next_cursor = _NameCursor(next_key, log_index) if next_key else None
+    return [account for account in matches if _fits(metadata.get(account), request)], next_cursor
 
 
 def _are_at_home(book: Book, ids: Words) -> npt.NDArray[np.bool_]:
-    """Tell which of the accounts that a journal has created are this group's: others went to a new group, or never came
-    to this one, though it may have buckets of them."""
+    """Return a mask of the ids whose home is this group.
+
+    After resharding, the journal also holds the creation of accounts that another group owns. This group may still have
+    buckets of those accounts.
+    """
     return np.ones(len(ids), np.bool_) if book.relaid is None else book.tables.slot_is_ours[book.slots_of(ids)]
 
 
 def _fits(beside: Beside | None, request: ListAccountsRequest) -> bool:
-    """Whether an account is wanted, by what stands beside it."""
+    """Return whether an account's metadata passes the request's name filter and its `with_kept` filter."""
     name = "" if beside is None else beside.name
     if request.name.endswith(ANY):
-        is_named = name.startswith(request.name.removesuffix(ANY))
+        name_matches = name.startswith(request.name.removesuffix(ANY))
     else:
-        is_named = not request.name or name == request.name
-    return is_named and (beside is None or not beside.kept_by or request.with_kept or bool(request.reference))
+        name_matches = not request.name or name == request.name
+    return name_matches and (beside is None or not beside.kept_by or request.with_kept or bool(request.reference))
 
 
 def _name_cursor(state: list[object]) -> _NameCursor:
@@ -325,29 +357,40 @@ def _name_cursor(state: list[object]) -> _NameCursor:
 
 
 def _scan(book: Book, request: ListAccountsRequest, behind: int, limit: int, end_position: int) -> _Found:
-    """Look through the table from the row after `behind` on: what is there never changes its ledger or code.
-    end_position: where the journal ends; the newest accounts may be behind that for a moment."""
-    count, tables = book.account_count, book.tables  # in this order: the table grows meanwhile, and has them all
-    found, at, end = list[npt.NDArray[np.uint64]](), behind + 1, min(count, behind + 1 + ROWS_MAX)
-    while at < end:
-        rows = tables.accounts[at : min(at + ROWS_PER_LOOK, end)]
-        chosen = (rows[:, 0] != FULL) & (rows[:, 15] < np.uint64(end_position))  # not the engine's own
+    """Scan the account table from the row that follows `after`. This is safe off the apply thread, because a row's
+    ledger and code never change.
+
+    Accounts created at or after `end_position`, the journal's end, are skipped, because their rows may not be in the
+    journal yet.
+    """
+    # Read the count first. The table may grow concurrently, and the later table contains at least that many rows.
+    count, tables = book.account_count, book.tables
+    position_chunks, row_index, end = list[npt.NDArray[np.uint64]](), behind + 1, min(count, behind + 1 + ROWS_MAX)
+    while row_index < end:
+        rows = tables.accounts[row_index : min(row_index + ROWS_PER_LOOK, end)]
+        is_match = (rows[:, 0] != FULL) & (rows[:, 15] < np.uint64(end_position))  # Skip system accounts.
         if request.ledger:
-            chosen &= rows[:, 13] & _LOWER == request.ledger
+            is_match &= rows[:, 13] & _LOWER == request.ledger
         if request.codes:
-            chosen &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
-        numbers = np.flatnonzero(chosen)[:limit]
-        found.append(rows[numbers, 15])
-        limit -= len(numbers)
+            is_match &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
+        matches = np.flatnonzero(is_match)[:limit]
+        position_chunks.append(rows[matches, 15])
+        limit -= len(matches)
         if not limit:
-            at += int(numbers[-1]) + 1
+            row_index += int(matches[-1]) + 1
             break
-        at += len(rows)
-    return _Found(np.concatenate(found) if found else np.empty(0, np.uint64), at - 1 if at < count else None)
+        row_index += len(rows)
+    return _Found(
+        np.concatenate(position_chunks) if position_chunks else np.empty(0, np.uint64),
+        row_index - 1 if row_index < count else None,
+    )
 
 
 def _passes(rows: Words, request: ListAccountsRequest, forms: tuple[bytes, ...]) -> npt.NDArray[np.bool_]:
-    """Tell which rows created accounts that are wanted: a split one's buckets in other groups were made otherwise."""
+    """Return a mask of the journal rows that create an account matching the request.
+
+    Buckets of split accounts never match, because other row kinds create them.
+    """
     passes: npt.NDArray[np.bool_] = kinds_of(rows[:, LAST]) == Kind.CREATE_ACCOUNT
     if request.ledger:
         passes &= rows[:, LEDGER] & _LOWER == request.ledger

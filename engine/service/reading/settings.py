@@ -1,4 +1,4 @@
-"""How the group's settings came about, read out of its journal."""
+"""Reads a group's settings and their change history from its journal."""
 
 from collections import deque
 from collections.abc import Iterator
@@ -22,90 +22,111 @@ from postingengine.v1.admin_service_pb2 import ReadSettingsResponse, Setting, Se
 from postingengine.v1.types_pb2 import Consistency
 
 HISTORY_MAX: Final = 10_000
-"""Lines of an answer: the newest."""
+"""Maximum number of history entries in a response. The newest entries are kept."""
 LINES_AT_ONCE: Final = 64
-"""Posts wait while so many are read."""
+"""Number of history entries read per job on the apply thread, because posts wait while a job runs."""
 
 
 async def read_settings(replica: Replica, deadline_s: float) -> ReadSettingsResponse:
     """Return the settings and their history; raises `CallFailed`."""
 
     def begin() -> tuple[ReadSettingsResponse, Iterator[SettingChange]]:
-        settings, kept, group = replica.settings(), replica.machine.book.places, replica.place.group
-        places = {f"subscription {one.subscription}": f"at position {one.position} of group {group}" for one in kept}
-        held = [Setting(name=name, value=value) for name, value in (described(settings) | places).items()]
-        return ReadSettingsResponse(read_at=replica.read_point(), settings=held), _history(replica, settings)
+        settings, cursors, group = replica.settings(), replica.machine.book.places, replica.place.group
+        cursor_settings = {
+            f"subscription {cursor.subscription}": f"at position {cursor.position} of group {group}"
+            for cursor in cursors
+        }
+        current = [Setting(name=name, value=value) for name, value in (described(settings) | cursor_settings).items()]
+        return ReadSettingsResponse(read_at=replica.read_point(), settings=current), _history(replica, settings)
 
-    answer, history = await replica.read(Consistency(), deadline_s, begin)
-    newest, as_it_is = deque[SettingChange](maxlen=HISTORY_MAX), Consistency(stale=Consistency.Stale())
-    while part := await replica.read(as_it_is, deadline_s, lambda: list(islice(history, LINES_AT_ONCE))):
+    response, history = await replica.read(Consistency(), deadline_s, begin)
+    newest, stale_read = deque[SettingChange](maxlen=HISTORY_MAX), Consistency(stale=Consistency.Stale())
+    while part := await replica.read(stale_read, deadline_s, lambda: list(islice(history, LINES_AT_ONCE))):
         newest.extend(part)
-    answer.history.extend(newest)
-    return answer
+    response.history.extend(newest)
+    return response
 
 
 def _history(replica: Replica, settings: Settings) -> Iterator[SettingChange]:
-    """Yield what each record changed, on the apply thread. The first row of a journal marks the first settings."""
-    for one in settings_changed(replica.machine.store.journal, (0, *settings.changes)):
-        callers = callers_of(one.block.preamble)
-        for name, before, after in one.lines:
+    """Yield every change of a setting, starting with the initial settings at journal position 0.
+
+    Iterate only on the apply thread.
+    """
+    for change in settings_changed(replica.machine.store.journal, (0, *settings.changes)):
+        callers = callers_of(change.block.preamble)
+        for name, before, after in change.lines:
             yield SettingChange(
-                timestamp=one.block.header.timestamp_ns,
+                timestamp=change.block.header.timestamp_ns,
                 changed_by=callers[0].identity if callers else "",
                 name=name,
                 before=before,
                 after=after,
-                log_index=one.block.header.log_index,
+                log_index=change.block.header.log_index,
             )
 
 
-# What events say of changed settings: the same as `posting-engine settings`.
+# Descriptions of settings events for subscribers. They show the same changes as `posting-engine settings`.
 
 FIRST: Final = "the first settings, of cluster.yml"
 
 
 class SettingsTold:
-    """Of one group. Each record is read once: what it changed depends on all before it. Any thread."""
+    """Describes the settings events of one group.
+
+    The descriptions are cached, because each change is computed from all earlier settings records. Thread-safe.
+    """
 
     def __init__(self) -> None:
         self._lock = Lock()
         self._told: dict[int, str] = {}
-        """By journal position, ascending."""
+        """The description of each settings record, by ascending journal position."""
         self._behind: Settings | None = None
-        """The settings behind the last of them."""
+        """The settings in effect after the last cached record."""
 
     def add(self, found: Events, journal: Journal, settings: Settings | None) -> Events:
-        """Return events with a description where they tell of settings; `settings`: those that the group has now."""
+        """Return the events with a description added to each SETTINGS event.
+
+        `settings` are the group's current settings.
+        """
         if settings is None or Kind.SETTINGS not in found.kinds:
             return found
-        which = np.flatnonzero(kinds_of(as_words(found.packed)[:, 15]) == Kind.SETTINGS).tolist()
+        indexes = np.flatnonzero(kinds_of(as_words(found.packed)[:, 15]) == Kind.SETTINGS).tolist()
         with self._lock:
             self._read_on(journal, settings)
-            described = [(at, "", self._told.get(int(found.positions[at]), "")) for at in which]
-        return found._replace(texts=tuple(sorted((*found.texts, *described))))
+            descriptions = [(index, "", self._told.get(int(found.positions[index]), "")) for index in indexes]
+        return found._replace(texts=tuple(sorted((*found.texts, *descriptions))))
 
     def _read_on(self, journal: Journal, settings: Settings) -> None:
-        positions = [one for one in (0, *settings.changes) if one not in self._told]
-        for position, one in zip(positions, settings_changed(journal, positions, self._behind), strict=False):
+        positions = [candidate for candidate in (0, *settings.changes) if candidate not in self._told]
+        for position, change in zip(positions, settings_changed(journal, positions, self._behind), strict=False):
             lines = (
-                f"{name}: {f'{before} -> ' if before else ''}{after or 'none'}" for name, before, after in one.lines
+                f"{name}: {f'{before} -> ' if before else ''}{after or 'none'}" for name, before, after in change.lines
             )
             self._told[position] = "; ".join(lines) if position else FIRST
-            self._behind = one.behind
+            self._behind = change.behind
 
 
 _LIMITS: Final = [f"{side}{span}-max" for side in ("", "credit-") for span in ("payment", "day", "month")]
 
 
 def with_limits_told(found: Events, settings: Settings | None) -> Events:
-    """Return events with a description of updates, which have no other, that says which limits over time they name."""
+    """Return the events with a description added to each account update that sets velocity limits.
+
+    Updates have no description of their own.
+    """
     if settings is None or not found.limiting:
         return found
-    scales, texts = {one.ledger: one.scale for one in settings.ledgers}, list(found.texts)
-    for at, command in found.limiting:
+    scales, texts = {ledger.ledger: ledger.scale for ledger in settings.ledgers}, list(found.texts)
+    for index, command in found.limiting:
         if command.kind == Kind.UPDATE_ACCOUNT:
-            named = [(name, most) for name, most in zip(_LIMITS, limits_in(command), strict=True) if most is not None]
+            limits = [
+                (name, maximum)
+                for name, maximum in zip(_LIMITS, limits_in(command), strict=True)
+                if maximum is not None
+            ]
             scale = scales.get(command.ledger, 0)
-            words = (f"{name} {'none' if most == NO_LIMIT else amount_text(most, scale)}" for name, most in named)
-            texts.append((at, "", ", ".join(words)))
+            phrases = (
+                f"{name} {'none' if maximum == NO_LIMIT else amount_text(maximum, scale)}" for name, maximum in limits
+            )
+            texts.append((index, "", ", ".join(phrases)))
     return found._replace(texts=tuple(sorted(texts)))

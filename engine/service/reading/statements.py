@@ -1,12 +1,16 @@
-"""ListEntries, GetBalanceAt and other reads of the read models.
+"""Serves ListEntries, GetBalanceAt and the other reads that use the read models.
 
-The read models follow what is saved. So a read that must be fresh first has the apply thread save what it has applied,
-then waits until the models cover it. They are closed and opened anew when a snapshot replaces the store.
+The read models are built from the saved journal. A fresh read therefore first makes the apply thread save its applied
+records, and then waits until the read models cover them. The read models are closed and reopened when a snapshot
+replaces the store.
 
-A moment is final for an account once the group's time is past it and no transfer between groups that was reserved there
-until then is under way: whatever comes later is booked later, on both sides. Reads but stale ones answer as of such a
-moment, the one asked for or that of the call: what they tell is never changed, and at any past moment the accounts of
-all groups add up."""
+A point in time is *final* for an account when two conditions hold: the group's time has passed it, and no cross-group
+transaction that was prepared on the account up to that time is still open. Every later transfer is then booked after
+that time, on both sides.
+
+Unless a read is stale, it responds as of a final time: the requested time, or the time of the call. Its result
+therefore never changes, and the accounts of all groups balance at every past time.
+"""
 
 import asyncio
 import contextlib
@@ -57,113 +61,126 @@ from postingengine.v1.types_pb2 import Consistency, ReadPoint
 T = TypeVar("T")
 
 THREADS: Final = 4
-"""Statements read at a time; each waits for disk or for the read models."""
+"""Number of threads that read statements. Each thread may block on the disk or wait for the read models."""
 READS_MAX: Final = 256
-"""Statements asked for and not yet answered."""
+"""Maximum number of statement reads in progress, including those that wait for a thread."""
 SLICE_S: Final = 0.25
-"""The longest that a read keeps a snapshot from being installed."""
+"""Maximum time that a read waits for the read models in one go, so that waiting does not block the installation of a
+snapshot for longer.
+"""
 NS_PER_MS: Final = 10**6
-_TOO_MANY: Final = "too many statements are being read; ask again later"
-_LATE: Final = "the read models did not get that far before the deadline; retry with a longer one"
+_TOO_MANY: Final = "too many statements are being read; retry later"
+_LATE: Final = "the read models did not catch up before the deadline; retry with a longer deadline"
 
 
 class _Asked(NamedTuple):
-    """Whose entries, and until when."""
+    """The account and the time range that a read needs to be final."""
 
     account: bytes | None
-    """None: nobody's in particular."""
+    """The account to read, or None if the read is not about one account."""
     basis: Basis
     until_ns: int
-    """The last moment; it may be yet to come."""
+    """The inclusive end of the time range. It may be in the future."""
     reserved_ns: int = TIME_MAX - 1
-    """By value: what was reserved later is not waited for."""
+    """For reads by value date: transactions prepared after this time are not waited for."""
 
 
 class _Final(NamedTuple):
-    """What the read models must cover to tell what is final, and until when that is."""
+    """A final point in time, and the log index that the read models must reach before they can be read at that time."""
 
     log_index: int
-    """It is saved."""
+    """The log index that the read models must cover. The store has already saved it."""
     moment_ns: int
 
 
 class _Looked(NamedTuple):
-    """A look at an account."""
+    """The result of checking whether a point in time is final for an account."""
 
     under_way: OpenAt
-    """What keeps the moment from being final:"""
+    """The open transactions that keep the time from being final."""
     reserved_ns: int
-    """all that was reserved until then."""
+    """The check covered the transactions that were prepared up to this time."""
     final: _Final
 
 
 class Statements:
-    """The read models of one replica. On the event loop's thread, but for `suspend` and `resume`."""
+    """Owns the read models of one replica, and serves reads from them.
+
+    Use it on the event loop, unless a method says otherwise.
+    """
 
     def __init__(self, replica: Replica, folder: Path) -> None:
-        """Nothing is opened before `resume`."""
+        """Create the reader. The read models stay closed until `resume` is called."""
         self._replica, self._folder = replica, folder
         self._views: Views | None = None
         self._access = StoreAccess()
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="statements")
         self._reads = 0
 
-    # -- for the owner of the store
+    # -- Lifecycle, called by the owner of the store
 
     def resume(self) -> None:
-        """Open the read models of the store as it is now. Any thread."""
+        """Open the read models on the current store. Safe to call from any thread."""
         machine = self._replica.machine
-        bound = self._replica.place.config.limits.store_map_bytes_max
-        views = Views(self._folder, machine.store, machine.book, map_bytes_max=bound)
+        map_bytes_max = self._replica.place.config.limits.store_map_bytes_max
+        views = Views(self._folder, machine.store, machine.book, map_bytes_max=map_bytes_max)
         views.start()
         self._views = views
         self._access.open()
 
     def suspend(self) -> None:
-        """Let go of the store, once the reads that use it have ended. Any thread."""
+        """Close the read models after the reads in progress have ended, so that the store can be replaced.
+
+        Safe to call from any thread.
+        """
         self._access.close()
         views, self._views = self._views, None
         if views is not None:
             views.stop()
 
     def close(self) -> None:
-        """End for good, before the store is closed."""
+        """Close the read models and stop the reader threads. Call this before closing the store."""
         self.suspend()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def wake(self) -> None:
-        """The store saved something. Any thread."""
+        """Notify the read models that the store has saved new records. Safe to call from any thread."""
         views = self._views
         if views is not None:
             views.wake()
 
     def lag(self) -> int:
-        """Return how many journal positions the read models are behind; all while they are closed."""
+        """Return how many journal positions the read models lag.
+
+        While they are closed, this is the length of the journal.
+        """
         views, end = self._views, self._replica.machine.book.next_position
         return end if views is None else max(0, end - views.covered.position)
 
     def read_store(self, job: Callable[[Store], T]) -> T | None:
-        """Run a job that reads the store, which keeps its place meanwhile; None while it has none. On a thread of the
-        caller's."""
+        """Run `job` on the calling thread while the store cannot be replaced.
+
+        Returns None if the store is being replaced.
+        """
         with self._using() as views:
             return None if views is None else job(self._replica.machine.store)
 
-    # -- for callers
+    # -- Reads
 
     async def list_entries(self, request: ListEntriesRequest, deadline_s: float) -> ListEntriesResponse:
-        """Read a page of a statement; raises `CallFailed`."""
+        """Read one page of an account's statement. Raises `CallFailed`."""
         account, basis = account_of(request.account), _basis_of(request.basis)
         arguments = (account, int(basis), request.from_time, request.to_time)
         resume = resume_of(request.page_token, arguments)
         size = page_size_of(request.page_size)
 
-        asked = _Asked(account, basis, (request.to_time or TIME_MAX) - 1)
+        scope = _Asked(account, basis, (request.to_time or TIME_MAX) - 1)
 
         def read(views: Views, moment_ns: int) -> ListEntriesResponse | None:
             page = views.list_entries(account, basis, request.from_time, moment_ns + 1, size, resume)
             return None if page is None else self._page(account, page, arguments)
 
-        response = await self._read(asked, request.consistency, deadline_s, read)
+        response = await self._read(scope, request.consistency, deadline_s, read)
         self.tell_age(response.read_at, request.consistency)
         await tell_texts(self._replica, response.entries, deadline_s)
         return response
@@ -171,24 +188,26 @@ class Statements:
     async def balance_at(
         self, request: GetBalanceAtRequest, deadline_s: float, known_ns: int = 0
     ) -> GetBalanceAtResponse:
-        """Read a balance of the past, by value date without what was booked after `known_ns`, if that is a moment;
-        raises `CallFailed`."""
+        """Read an account's balance at a past time. Raises `CallFailed`.
+
+        If `known_ns` is set, a balance by value date excludes the entries that were booked after that time.
+        """
         account, basis = account_of(request.account), _basis_of(request.basis)
 
         def read(views: Views, moment_ns: int) -> GetBalanceAtResponse | None:
-            found = views.balance_at(account, basis, moment_ns)
-            if found is None:
+            result = views.balance_at(account, basis, moment_ns)
+            if result is None:
                 return None
-            is_asked = request.with_reserved and basis is Basis.BOOKED
-            return self._balance(*found, views.held_at(account, moment_ns) if is_asked else None)
+            wants_reserved = request.with_reserved and basis is Basis.BOOKED
+            return self._balance(*result, views.held_at(account, moment_ns) if wants_reserved else None)
 
-        asked = _Asked(account, basis, min(request.time, TIME_MAX - 1))
+        scope = _Asked(account, basis, min(request.time, TIME_MAX - 1))
         await advance(self._replica, known_ns, deadline_s)
         is_known = 0 < known_ns <= self._replica.machine.book.last_timestamp_ns
-        response = await self._read(asked, request.consistency, deadline_s, read)
+        response = await self._read(scope, request.consistency, deadline_s, read)
         if basis is Basis.VALUE and is_known:
-            later = await booked_after(self._replica, [account], known_ns, deadline_s)
-            leave_out(later[account], asked.until_ns, response.balance, response.read_at)
+            later_changes = await booked_after(self._replica, [account], known_ns, deadline_s)
+            leave_out(later_changes[account], scope.until_ns, response.balance, response.read_at)
             response.read_at.as_of = known_ns
         self.tell_age(response.read_at, request.consistency)
         return response
@@ -201,25 +220,31 @@ class Statements:
         deadline_s: float,
         read: Callable[[Views, int], T | None],
     ) -> T:
-        """Read something about an account, if it names one. `read` is told until when that is final: until the time
-        asked for, or until now. Raises `CallFailed`, also where it finds no account and returns None."""
-        asked = _Asked(account, Basis.BOOKED, until_ns)
-        return await self._read(asked, consistency, deadline_s, read)
+        """Call `read` on a statement thread once the time range is final for `account`, which may be None.
+
+        `read` receives the read models and the final time, which is `until_ns` or the present, whichever is earlier.
+        Raises `CallFailed`, for example if `read` returns None because the account does not exist.
+        """
+        scope = _Asked(account, Basis.BOOKED, until_ns)
+        return await self._read(scope, consistency, deadline_s, read)
 
     def tell_age(self, point: ReadPoint, consistency: Consistency) -> None:
-        """Say of a stale answer how old it may be: the read models may lack what this replica has applied."""
+        """Set `stale_ms` in the read point of a stale read.
+
+        The age includes the lag of the read models behind this replica.
+        """
         replica = self._replica
         since_s = replica.true_since_s(consistency)
         if since_s is None:
             return
         age_ns = int((time.monotonic() - since_s) * NS_PER_S)
-        lacking = replica.machine.store.journal.recent.after(point.log_index)
-        if lacking is None or lacking:
-            first_ns = decode_header(lacking[0].data).timestamp_ns if lacking else point.as_of
+        unindexed_blocks = replica.machine.store.journal.recent.after(point.log_index)
+        if unindexed_blocks is None or unindexed_blocks:
+            first_ns = decode_header(unindexed_blocks[0].data).timestamp_ns if unindexed_blocks else point.as_of
             age_ns = max(age_ns, replica.now_ns() - first_ns)
         point.stale_ms = -(-age_ns // NS_PER_MS)
 
-    # -- within
+    # -- Internals
 
     async def _read(
         self,
@@ -228,7 +253,7 @@ class Statements:
         deadline_s: float,
         read: Callable[[Views, int], T | None],
     ) -> T:
-        """Wait until the moment is final and the read models are that far, then read on a thread of their own."""
+        """Wait until the time range is final and the read models cover it, then run `read` on a statement thread."""
         if self._reads >= READS_MAX:
             raise CallFailed(overloaded(_TOO_MANY))
         self._reads += 1
@@ -238,57 +263,70 @@ class Statements:
                 final = await self._final(asked, consistency, deadline_s)
             loop = asyncio.get_running_loop()
             until_s = time.monotonic() + max(0.0, deadline_s - loop.time())
-            found: T | None = await loop.run_in_executor(self._threads, partial(self._read_at, final, until_s, read))
+            result: T | None = await loop.run_in_executor(self._threads, partial(self._read_at, final, until_s, read))
         except JournalDamaged as damaged:
             raise self._replica.found_damaged(damaged) from damaged
-        except EngineStopped as stopped:  # the read models failed; money goes on moving
+        # A failure of the read models must not stop the replica, because posting still works.
+        except EngineStopped as stopped:
             raise CallFailed(unavailable(Reason.NOT_READY, str(stopped))) from stopped
         finally:
             self._reads -= 1
-        if found is None or self._is_elsewhere(asked.account):
+        if result is None or self._is_elsewhere(asked.account):
             raise CallFailed(await self._unknown(asked.account or NO_ID, deadline_s))
-        return found
+        return result
 
     def _is_elsewhere(self, account: bytes | None) -> bool:
-        """Whether an account has gone to another group, which tells of it from the first day on: asked for behind the
-        answer, which may have left out all of that (`Book.adopt_settings`)."""
+        """Return whether the account has moved to another group, which then serves its whole history.
+
+        Check this after reading, because a cutover during the read may have left the result incomplete.
+        """
         return account is not None and bool(self._replica.machine.book.place_accounts(words_of_ids([account])) < -1)
 
     async def _final(self, asked: "_Asked", consistency: Consistency, deadline_s: float) -> "_Final":
-        """Return once the moment asked for is final for the account, or that of the call if it is yet to come."""
+        """Wait until the requested time is final for the account.
+
+        If that time is in the future, the time of the call is used instead.
+        """
         replica = self._replica
         if await advance(replica, asked.until_ns, deadline_s):
-            consistency = AS_IT_IS  # a record of its own has told what a barrier would
+            consistency = AS_IT_IS  # The record that was just logged serves as a read barrier.
         while True:
             machine = replica.machine
-            is_short = machine.synced_log_index >= machine.applied_index  # else it may have to save
-            looked = await replica.read(consistency, deadline_s, partial(self._look, asked), is_short=is_short)
-            if not len(looked.under_way):
-                return looked.final
-            await replica.chains_ended.ended(looked.under_way, deadline_s)
+            # Otherwise the job may have to save the store, which is slow.
+            is_short = machine.synced_log_index >= machine.applied_index
+            check = await replica.read(consistency, deadline_s, partial(self._look, asked), is_short=is_short)
+            if not len(check.under_way):
+                return check.final
+            await replica.chains_ended.ended(check.under_way, deadline_s)
             consistency = AS_IT_IS
             if asked.basis is Basis.VALUE:
-                asked = asked._replace(reserved_ns=looked.reserved_ns)  # nothing later: that would never end
-            elif asked.until_ns > looked.final.moment_ns:
-                decided_ns = replica.machine.book.last_timestamp_ns  # all of it was by then
+                # Ignore transactions prepared later, or the wait on a busy account would never end.
+                asked = asked._replace(reserved_ns=check.reserved_ns)
+            elif asked.until_ns > check.final.moment_ns:
+                # All the awaited transactions were decided by this time.
+                decided_ns = replica.machine.book.last_timestamp_ns
                 asked = asked._replace(until_ns=min(asked.until_ns, decided_ns))
 
     def _look(self, asked: "_Asked") -> "_Looked":
-        """Tell what keeps a moment from being final; if nothing does, save all that is in it. On the apply thread."""
+        """Find the transactions that keep the requested time from being final.
+
+        If there are none, save the applied records. Runs on the apply thread.
+        """
         machine = self._replica.machine
         now_ns = machine.book.last_timestamp_ns
-        moment_ns, reserved_ns = asked.until_ns, min(asked.reserved_ns, now_ns)
+        final_ns, reserved_ns = asked.until_ns, min(asked.reserved_ns, now_ns)
         if asked.basis is Basis.BOOKED:
-            moment_ns = reserved_ns = min(asked.until_ns, now_ns)
+            final_ns = reserved_ns = min(asked.until_ns, now_ns)
         accounts = [] if asked.account is None else [asked.account]
-        under_way = machine.chains_on(machine.book.find_accounts(words_of_ids(accounts)))
-        under_way = under_way[under_way[:, RESERVED_NS] <= reserved_ns]
-        if not len(under_way) and machine.synced_log_index < machine.applied_index:
-            machine.save()  # else it would only merge and write checkpoints, while a caller waits
-        return _Looked(under_way, reserved_ns, _Final(machine.applied_index, moment_ns))
+        undecided = machine.chains_on(machine.book.find_accounts(words_of_ids(accounts)))
+        undecided = undecided[undecided[:, RESERVED_NS] <= reserved_ns]
+        if not len(undecided) and machine.synced_log_index < machine.applied_index:
+            # Save only if records are unsaved. Otherwise the caller would wait for merges and checkpoints for nothing.
+            machine.save()
+        return _Looked(undecided, reserved_ns, _Final(machine.applied_index, final_ns))
 
     def _read_at(self, final: "_Final", until_s: float, read: Callable[[Views, int], T | None]) -> T | None:
-        """Read once the models are so far. On a thread of ours."""
+        """Wait until the read models cover `final`, then run `read`. Runs on a statement thread."""
         while True:
             with self._using() as views:
                 if views is not None and views.wait(final.log_index, min(until_s, time.monotonic() + SLICE_S)):
@@ -298,16 +336,19 @@ class Statements:
 
     @contextlib.contextmanager
     def _using(self) -> Iterator[Views | None]:
-        """Keep the read models open within the block; None if they are closed for longer than a slice."""
+        """Keep the read models open within the block.
+
+        Yields None if they stay closed for longer than `WAIT_SLICE_S`.
+        """
         with self._access.reading(SLICE_S) as is_open:
             yield self._views if is_open else None
 
     async def _unknown(self, account: bytes, deadline_s: float) -> Fault:
-        """Tell an account that is not there from one that is somewhere else."""
+        """Return the fault for an account that was not found: either it does not exist, or another group owns it."""
         replica, ids = self._replica, words_of_ids([account])
         stale = Consistency(stale=Consistency.Stale())
-        placed = await replica.read(stale, deadline_s, lambda: replica.machine.book.place_accounts(ids))
-        if placed[0] < -1:
+        row_indexes = await replica.read(stale, deadline_s, lambda: replica.machine.book.place_accounts(ids))
+        if row_indexes[0] < -1:
             return not_here(replica.place.group, "account")
         return Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, f"there is no account {UUID(bytes=account)}", field="account")
 
@@ -353,9 +394,9 @@ class Statements:
 
 
 def account_of(account: bytes) -> bytes:
-    """Return the id of an account that has to be named; raises `CallFailed` for what is none."""
+    """Validate and return a required account id. Raises `CallFailed`."""
     if len(account) != ID_BYTES or account == NO_ID:
-        message = f"account has {len(account)} bytes, or is all zeros; an id has {ID_BYTES}"
+        message = f"account must be {ID_BYTES} bytes and not all zeros; got {len(account)} bytes"
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="account"))
     return account
 
@@ -367,7 +408,7 @@ def _basis_of(basis: int) -> Basis:
 
 
 def resume_of(token: str, arguments: tuple[object, ...]) -> Resume | None:
-    """Return where a list of these arguments goes on, None at its beginning; raises `CallFailed`."""
+    """Return the statement cursor in a page token, or None for the first page. Raises `CallFailed`."""
     if not token:
         return None
     state = read_token(token, arguments)
