@@ -1,5 +1,5 @@
 # This file describes a whole cluster. `posting-engine up` starts all of its processes on this machine.
-# The initial settings (cluster_id, hash_seed, ledgers and the slots) are written to each group's log at its first start.
+# The initial settings (cluster_id, hash_seed, ledgers, slots) are written to each group's log at its first start.
 # If you change them here later, the engine reports the difference and keeps using the logged values.
 
 # Choose 32 lower-case hexadecimal digits. Processes reject data folders and peers that have another cluster id.

@@ -95,7 +95,7 @@ def _within(node: Any, seen: set[int]) -> Iterator[str]:
             yield from _within(child, seen)
     elif node.tag.endswith(":int") and _OTHER_BASE.fullmatch(node.value):
         line, parsed_value = node.start_mark.line + 1, yaml.safe_load(node.value)
-        yield f"line {line}: YAML reads {node.value} as the number {parsed_value}; write the one you mean in plain digits"
+        yield f"line {line}: YAML reads {node.value} as the number {parsed_value}; write it in plain digits"
 
 
 CONFIG_BYTES_MAX: Final = 1 << 20
@@ -478,11 +478,9 @@ class ClusterConfig(_Section, frozen=True):
     hot_accounts: HotAccountsConfig = HotAccountsConfig()
     """When an account counts as hot, and whether it is split automatically. Every key has a default."""
     begun: bool = False
-    """Whether the cluster has been bootstrapped.
-
-    Set it to true after all groups have served for the first time. A single-replica group then refuses to start from
-    scratch with an empty data folder, which usually means that its disk is not mounted.
-    """
+    """Whether the cluster has been bootstrapped. `posting-engine up` sets it. Otherwise, set it to true after all
+    groups have served for the first time. A single-replica group then refuses to start from scratch with an empty data
+    folder, which usually means that its disk is not mounted."""
     standby: str | None = None
     """The archive folder of a primary cluster.
 

@@ -286,8 +286,8 @@ def in_use(settings: Settings) -> list[LedgerSetting]:
 def unfinished(settings: Settings) -> list[str]:
     """Return a warning for each ledger that is announced but not open yet."""
     return [
-        f"ledger {ledger.ledger} ({ledger.code}) is not in use, as some group may not know it yet: if this lasts, repeat "
-        f"`posting-engine ledgers add {ledger.code}:{ledger.scale}`"
+        f"ledger {ledger.ledger} ({ledger.code}) is not in use, as some group may not know it yet: "
+        f"if this lasts, repeat `posting-engine ledgers add {ledger.code}:{ledger.scale}`"
         for ledger in settings.ledgers
         if ledger.ledger in settings.announced
     ]

@@ -136,7 +136,7 @@ test("transfers are found by reference and account, holds while they are open", 
     named.push([id, balance.posted]);
   }
   assert.deepEqual(named, [[customer, 0n]]);
-  await assert.rejects(moved({}), /name an account, or a reference/);
+  await assert.rejects(moved({}), /name an account or a reference/);
   await assert.rejects(moved({ referense: reference } as Search), /no field referense/);
 });
 

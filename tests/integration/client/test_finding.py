@@ -154,7 +154,7 @@ async def test_an_older_server_is_named_as_that() -> None:
 
 
 def test_what_cannot_be_searched_is_named(client: Client) -> None:
-    with pytest.raises(InvalidRequest, match="name an account, or a reference") as refused:
+    with pytest.raises(InvalidRequest, match="name an account or a reference") as refused:
         list(client.find_transfers())
     assert refused.value.__context__ is None, "a traceback shows nothing of the client's own"
     with pytest.raises(ValueError, match="codes"):

@@ -62,7 +62,7 @@ def test_security_that_no_port_would_give_is_refused_and_not_ignored() -> None:
 
 def test_aliases_that_stand_for_ever_more_are_refused() -> None:
     merged = (f"a{n}: &a{n} {{<<: [*a{n - 1}, *a{n - 1}]}}" for n in range(1, 20))
-    assert "its aliases stand for more than" in refused("\n".join(["a0: &a0 {x: 1}", *merged]))
+    assert "YAML aliases expand to more than" in refused("\n".join(["a0: &a0 {x: 1}", *merged]))
 
 
 @pytest.mark.parametrize("deep", ["a: " + "[" * 100_000, "- " * 100_000 + "a", "{a: " * 100_000])
@@ -111,10 +111,10 @@ def test_an_unknown_key_is_named() -> None:
         ("ledger: 1,", "ledger: 036,", "line 13: YAML reads 036 as the number 30"),
         ("queue_age_ms_max: 2000", "queue_age_ms_max: 1:30", "YAML reads 1:30 as the number 90"),
         ("code: EUR", "code: NO", "put it in quotes"),
-        ("folder: data/group-0/a", "folder: ~/a", "folder ~/a: nothing replaces ~ or $ here"),
-        ("folder: data/group-0/a", 'folder: "${HOME}/a"', "folder ${HOME}/a: nothing replaces"),
+        ("folder: data/group-0/a", "folder: ~/a", "folder ~/a: ~ and $ are not expanded"),
+        ("folder: data/group-0/a", 'folder: "${HOME}/a"', "folder ${HOME}/a: ~ and $ are not expanded"),
         ('"127.0.0.1:7000"', '"tcp://127.0.0.1:7000"', "leave out the scheme"),
-        ('"127.0.0.1:7000"', '"::1:7400"', "an IPv6 host stands in brackets"),
+        ('"127.0.0.1:7000"', '"::1:7400"', "put an IPv6 host in brackets"),
     ],
 )
 def test_a_wrong_value_is_named(old: str, new: str, told: str) -> None:
@@ -167,7 +167,7 @@ def test_roles_that_nobody_can_be_asked_for_are_told() -> None:
     config = parse(TEXT)
     enforced = msgspec.structs.replace(initial_settings(config), roles=Roles(1, Policy.ENFORCED))
     (told,) = settings_differences(config, enforced)
-    assert told.startswith("roles count for nothing")
+    assert told.startswith("roles are not enforced")
     assert settings_differences(msgspec.structs.replace(config, security=SecurityConfig()), enforced) == []
 
 

@@ -240,7 +240,7 @@ REFUSED: Final = [
     ({"description": "two\nlines"}, "description", "control character"),
     ({"description": "\x1b[31mred"}, "description", "control character"),
     ({"reference_text": "one\u2028two"}, "reference_text", "control character"),
-    ({"reference": KEY, "reference_text": "invoice 17"}, "reference", "give one of them"),
+    ({"reference": KEY, "reference_text": "invoice 17"}, "reference", "give only one of them"),
 ]
 
 

@@ -96,7 +96,7 @@ def test_an_account_that_there_is_not_is_said(posting_engine: Engine, how: list[
     typo = events(posting_engine, "--account", "name:typo", *how)
     assert isinstance(typo.exception, EngineStopped), typo.output
     assert str(typo.exception).startswith("account name:typo (")
-    assert "there is no account of that id" in str(typo.exception)
+    assert "there is no account with that id" in str(typo.exception)
 
 
 def test_a_bad_beginning_is_one_sentence(posting_engine: Engine) -> None:

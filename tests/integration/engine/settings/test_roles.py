@@ -66,8 +66,8 @@ async def test_administrators_are_real_and_the_last_one_stays(config: ClusterCon
         assert "first make yourself the administrator" in await ask(config, "alice", policy="enforced")
         assert "first make yourself the administrator" in await ask(config, "alice", grant=[bob])
         assert await ask(config, "alice", grant=[me]) == ""
-        assert "bob is no administrator" in await ask(config, "bob", grant=[me])
-        assert "nobody takes the role admin from themselves" in await ask(config, "alice", revoke=[alice])
+        assert "bob is not an administrator" in await ask(config, "bob", grant=[me])
+        assert "you cannot revoke your own admin role" in await ask(config, "alice", revoke=[alice])
         assert await ask(config, "alice", grant=[bob], policy="enforced") == ""
         assert await ask(config, "bob", revoke=[alice]) == ""
         assert "lacks the role admin" in await ask(config, "alice", policy="off")
@@ -174,5 +174,5 @@ async def roles_at(config: ClusterConfig, address: str) -> Roles:
 
 async def test_a_plain_cluster_has_no_roles(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
-        with pytest.raises(grpc.aio.AioRpcError, match="whoever calls this port proves none: first secure"):
+        with pytest.raises(grpc.aio.AioRpcError, match="this port does not authenticate them: first secure"):
             await cluster.node.admin.ChangeRoles(ChangeRolesRequest(policy="enforced"), timeout=WAIT_S)

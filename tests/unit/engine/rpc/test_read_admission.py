@@ -45,7 +45,7 @@ async def test_a_read_that_takes_long_leaves_its_place_and_who_waits_too_long_he
     monkeypatch.setattr(lines, "WAIT_S_MAX", 0.0)
     line = Line(1)
     slow = await line.enter()
-    with pytest.raises(CallFailed, match="too many reads were asked for at once") as failed:
+    with pytest.raises(CallFailed, match="too many reads at once") as failed:
         await line.enter()
     assert (failed.value.fault.reason, failed.value.fault.retry_after_ms) == (Reason.OVERLOADED, lines.COME_AGAIN_MS)
     slow._timer._run()  # as after `HELD_S_MAX`

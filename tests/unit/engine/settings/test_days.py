@@ -163,7 +163,7 @@ async def live(seed: int) -> None:
     assert len({one.days for one in groups.settings}) == 1, seed
 
 
-@pytest.mark.parametrize(("answering_s", "words"), [(3600, "the time of group 0 is behind"), (-1, AWAY.message)])
+@pytest.mark.parametrize(("answering_s", "words"), [(3600, "the clock of group 0 is behind"), (-1, AWAY.message)])
 async def test_a_deadline_that_passes_while_a_group_s_time_is_waited_for_says_so(
     monkeypatch: pytest.MonkeyPatch, answering_s: float, words: str
 ) -> None:
@@ -191,11 +191,11 @@ async def test_whatever_falls_silent_no_group_closes_another_day_than_the_first(
 @pytest.mark.parametrize(
     ("day", "words"),
     [
-        ("2026-12-19", "2026-12-19 is no business day: what is booked then belongs to 2026-12-21"),
-        ("2026-12-17", "2026-12-17 was over before 2026-12-18, which is closed"),
-        ("2026-12-22", "first close 2026-12-21: days are closed in their order"),
-        ("2026-12-21", "2026-12-21 goes on until 2026-12-21T17:00:00Z: close it then"),
-        ("2026-13-01", "'2026-13-01' is no date that a business day can have"),
+        ("2026-12-19", "2026-12-19 is not a business day: its bookings belong to 2026-12-21"),
+        ("2026-12-17", "2026-12-17 ended before 2026-12-18, which is closed"),
+        ("2026-12-22", "first close 2026-12-21: days must be closed in order"),
+        ("2026-12-21", "2026-12-21 is open until 2026-12-21T17:00:00Z: close it then"),
+        ("2026-13-01", "'2026-13-01' is not a valid business date"),
     ],
 )
 async def test_a_day_that_is_not_the_next_or_not_over_is_refused(day: str, words: str) -> None:
@@ -211,13 +211,13 @@ async def test_a_day_that_is_not_the_next_or_not_over_is_refused(day: str, words
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({"time_zone": "Europe/Berlim"}, "no time zone 'Europe/Berlim' is known here"),
-        ({"time_zone": "../../etc/passwd"}, "no time zone '../../etc/passwd' is known here"),
-        ({"time_zone": ""}, "no time zone '' is known here"),
-        ({"ends": 0}, "1 to 1440 minutes behind midnight, not 0"),
-        ({"weekend": [1, 2, 3, 4, 5, 6, 7]}, "leaves at least one of them for business"),
+        ({"time_zone": "Europe/Berlim"}, "time zone 'Europe/Berlim' is unknown on this server"),
+        ({"time_zone": "../../etc/passwd"}, "time zone '../../etc/passwd' is unknown on this server"),
+        ({"time_zone": ""}, "time zone '' is unknown on this server"),
+        ({"ends": 0}, "1 to 1440 minutes after midnight, not 0"),
+        ({"weekend": [1, 2, 3, 4, 5, 6, 7]}, "leave at least one business day"),
         ({"weekend": [8]}, "ISO weekdays, 1 to 7"),
-        ({"holidays": ["25.12.2026"]}, "'25.12.2026' is no date"),
+        ({"holidays": ["25.12.2026"]}, "'25.12.2026' is not a valid business date"),
         ({"holidays": ["2026-12-25"] * 2001}, "at most 2000 holidays"),
     ],
     ids=lambda value: str(value)[:20],
@@ -236,7 +236,7 @@ async def test_a_calendar_by_which_the_next_day_could_not_be_closed_is_refused()
     groups.now_ns = NOON + DAY_NS
     await groups.close("2026-12-21")
     early = BusinessCalendar(time_zone="Pacific/Kiritimati", ends=30)
-    with pytest.raises(CallFailed, match="2026-12-22 would end by it at 2026-12-21T10:30:00Z, before the day"):
+    with pytest.raises(CallFailed, match="2026-12-22 would end at 2026-12-21T10:30:00Z, before the last closed day"):
         await groups.changes().change_calendar(ChangeCalendarRequest(calendar=early))
     found = await groups.changes().read()
     assert (found.calendar.time_zone, found.next.date) == ("UTC", "2026-12-22")
@@ -263,7 +263,7 @@ async def test_no_calendar_frees_limits_over_time_twice(before, after, refused_a
     await groups.changes().change_calendar(first)
     groups.with_limits = with_limits
     if refused_as and with_limits is not None:
-        with pytest.raises(CallFailed, match=f"it would be {refused_as} now"):
+        with pytest.raises(CallFailed, match=f"business day would be {refused_as}, but"):
             await groups.changes().change_calendar(second)
         assert (await groups.changes().read()).calendar == first.calendar
     else:

@@ -36,7 +36,7 @@ async def test_both_kinds_of_callers_are_served_at_every_port(tmp_path: Path, pl
         await cluster.node.admin.AddLedger(AddLedgerRequest(code="GBP", scale=2), timeout=WAIT_S)
         history = (await cluster.node.admin.ReadSettings(ReadSettingsRequest(), timeout=WAIT_S)).history
         assert "ipv4:127.0.0.1:" in history[-1].changed_by, "the log keeps where callers in plain text are"
-        with pytest.raises(grpc.aio.AioRpcError, match="whoever calls this port proves none"):
+        with pytest.raises(grpc.aio.AioRpcError, match="this port does not authenticate them"):
             change = ChangeRolesRequest(grant=[RoleGrant(role="admin")])
             await cluster.node.admin.ChangeRoles(change, timeout=WAIT_S)
 

@@ -48,7 +48,9 @@ def test_an_account_with_the_share_and_the_rate_for_long_enough_is_to_be_split_a
 
 def test_a_limited_account_is_told_what_its_split_costs() -> None:
     (advice,) = said(window(counted(1, 4000)), flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
-    assert advice.reason.endswith("each bucket will hold a part of its money, and a short one pulls from the others")
+    assert advice.reason.endswith(
+        "each bucket will hold a part of its money, and an underfunded bucket draws on the others"
+    )
 
 
 @pytest.mark.parametrize(
@@ -66,7 +68,12 @@ def test_a_limited_account_is_told_what_its_split_costs() -> None:
             2,
             "it has 50 transfers a second, less than transfers_per_s_min 100",
         ),
-        (window(counted(1, 4000)), 1, 2, "it has been hot for 1 of the 2 windows on end that windows_min asks for"),
+        (
+            window(counted(1, 4000)),
+            1,
+            2,
+            "it has been hot for 1 of the 2 consecutive windows that windows_min requires",
+        ),
         (window(counted(1, 4000)), 9, 1, "the cluster has one group, in which a hot account costs nothing extra"),
     ],
 )
@@ -82,13 +89,13 @@ def test_what_is_split_already_or_internal_is_left() -> None:
     share = Counted(share_id(0, 7), 4000, 0, 4000, 0)
     (advice,) = said(window(share))
     assert not advice.split
-    assert advice.reason.startswith("leave it: it is the engine's own")
+    assert advice.reason.startswith("leave it: it is a system account")
 
 
 def test_no_more_accounts_are_to_be_split_than_the_policy_allows_the_hottest_first() -> None:
     found = said(window(counted(1, 4000), counted(2, 3000), counted(3, 2000)))
     assert [one.split for one in found] == [True, True, False]
-    assert found[2].reason == "leave it: 2 hotter accounts of this group are as many as accounts_max 2 allows"
+    assert found[2].reason == "leave it: 2 hotter accounts of this group already reach the limit of accounts_max 2"
 
 
 def test_a_window_in_which_nothing_happened_has_no_hot_accounts() -> None:
