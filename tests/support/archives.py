@@ -1,4 +1,4 @@
-"""Archives made of stores in this process, without a cluster."""
+"""Builds backup archives from in-process stores, without running a cluster."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,18 +11,18 @@ from engine.storage.state_machine import StateMachine
 
 CLUSTER: Final = "0" * 32
 PAGE_BYTES: Final = 3000
-"""Pages end within blocks."""
+"""Journal page size, small enough that pages end in the middle of a block."""
 PART_BYTES: Final = 20_000
 
 
 def page_of(machine: StateMachine, place: Place, bytes_max: int) -> bytes:
-    """Return what a replica sends of its journal."""
+    """Return the journal page that a replica would send for this cursor."""
     with open_page(machine.store.journal, place, bytes_max) as page:
         return b"".join(page.blocks)
 
 
 def add_all(archive: ArchiveWriter, machines: Mapping[int, StateMachine]) -> Manifest:
-    """Copy what is new of the groups' journals."""
+    """Copy the new part of each group's journal into the archive, and commit the archive."""
     for group, machine in machines.items():
         machine.save()
         writer = archive.group(group)
@@ -32,6 +32,6 @@ def add_all(archive: ArchiveWriter, machines: Mapping[int, StateMachine]) -> Man
 
 
 def back_up(folder: Path, machines: Mapping[int, StateMachine]) -> Manifest:
-    """Add to an archive, or begin it."""
+    """Back up the groups' journals to the archive in `folder`, creating the archive if necessary."""
     with open_archive(folder, CLUSTER, PART_BYTES) as archive:
         return add_all(archive, machines)

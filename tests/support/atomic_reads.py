@@ -9,7 +9,7 @@ from tests.support.peer_groups import Groups
 
 
 async def decide(groups: Groups, chain: Chain, state: State = State.POSTED) -> int:
-    """Let group 1 decide what group 0 has reserved; when it did."""
+    """Make group 1 decide a transaction that group 0 has prepared, and return the decision's timestamp."""
     (logged,) = await groups.send(1, Order(Step.DECIDE, 1, chain, (5,)))
     assert logged is not None
     assert logged.state is state

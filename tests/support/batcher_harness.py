@@ -1,4 +1,4 @@
-"""A batcher on a scripted log, for tests of either queue; a batcher that breaks fails the test."""
+"""Test harness that runs a batcher on a scripted log and fails the test if the batcher stops unexpectedly."""
 
 import asyncio
 from collections.abc import Iterator
@@ -13,11 +13,17 @@ NOW_NS = 1_700_000_000_000_000_000
 SETTLE_TURNS = 5
 
 _failures: list[EngineStopped] = []
-"""Of all benches of the test that runs: raised within a callback of the loop they would be logged, and forgotten."""
+"""Fatal batcher errors of the current test.
+
+They are collected here because the event loop would only log an exception raised in a callback.
+"""
 
 
 class BatcherBench:
-    """The test plays callers and commits; subclasses say what they post, and what is answered."""
+    """Base harness in which the test acts as the callers and commits log records.
+
+    Subclasses define the requests to post and the responses to return.
+    """
 
     def __init__(self, **limits: int) -> None:
         self.log = ScriptedLog()
@@ -32,13 +38,13 @@ class BatcherBench:
         )
 
     async def settle(self) -> None:
-        """Let the loop turn until nothing more happens by itself."""
+        """Run a few iterations of the event loop, so that pending callbacks finish."""
         for _ in range(SETTLE_TURNS):
             await asyncio.sleep(0)
 
 
 def expected_failures() -> list[EngineStopped]:
-    """Return why batchers have ended their processes, and take it as meant."""
+    """Return and clear the recorded fatal batcher errors, so that they do not fail the test."""
     taken = _failures.copy()
     _failures.clear()
     return taken
@@ -46,7 +52,7 @@ def expected_failures() -> list[EngineStopped]:
 
 @contextmanager
 def no_batcher_fails() -> Iterator[None]:
-    """Assert at the end of a test that no batcher ended its process but those that were expected to."""
+    """Assert at the end of a test that no batcher reported an unexpected fatal error."""
     _failures.clear()
     yield
     assert expected_failures() == []

@@ -1,4 +1,4 @@
-"""Benchmarks run in this process, with the options of a command line: what they print, and how they end."""
+"""Runs benchmarks in the test process with command-line options, and captures their output and exit code."""
 
 import signal
 import sys
@@ -17,13 +17,13 @@ MAINS: Final = {
     "bench.secure": "bench.secure",
     "bench.smoke": "bench.smoke",
 }
-"""Where `main` is, by the name that a benchmark is run by."""
+"""Maps each benchmark's `python -m` name to the module that defines its `main`."""
 RunBenchmark = Callable[..., "CompletedProcess[str]"]
 
 
 @pytest.fixture
 def bench_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> RunBenchmark:
-    """Run `python -m MODULE OPTIONS...`, without a process of its own."""
+    """Return a function that runs the equivalent of `python -m MODULE OPTIONS...` in the test process."""
 
     def run(module: str, *options: str) -> "CompletedProcess[str]":
         main, code = import_module(MAINS[module]).main, 0

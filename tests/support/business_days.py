@@ -13,7 +13,7 @@ SOME_DAY = date(2026, 1, 1)
 
 
 async def closed_at(cluster: Running, group: int, cut_ns: int, day: date = SOME_DAY) -> int:
-    """Close a day in one group; return its last cut."""
+    """Ask one group to close a business day, and return the cutoff of its last closed day."""
     request = ChangeLedgersRequest(cluster_id=cluster.config.cluster_id, group=group)
     request.change = encode_change(CloseDay(ClosedDay(day.toordinal(), cut_ns)))
     until_s = asyncio.get_running_loop().time() + CALL_S
@@ -23,7 +23,7 @@ async def closed_at(cluster: Running, group: int, cut_ns: int, day: date = SOME_
 
 
 async def close_now(cluster: Running, cut_ns: int, day: date = SOME_DAY, pause_s: float = 0.0) -> None:
-    """Close a day at any moment, in one group after the other."""
+    """Close a business day at an arbitrary cutoff time, in one group after the other."""
     for group in (0, 1):
         while await closed_at(cluster, group, cut_ns, day) != cut_ns:
             await asyncio.sleep(0.01)

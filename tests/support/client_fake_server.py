@@ -1,4 +1,4 @@
-"""A fake posting service on an event loop of its own, for blocking clients."""
+"""Runs a fake posting service on a separate event loop, for tests of blocking clients."""
 
 import asyncio
 import threading
@@ -14,7 +14,7 @@ WAIT_S_MAX = 30.0
 
 
 class Served:
-    """A fake with streams behind a proxy, on an event loop of a thread of their own."""
+    """A fake streaming posting service behind a proxy, served by an event loop on a background thread."""
 
     def __init__(self, tells: tuple[tuple[str, str], ...] = ()) -> None:
         self.fake = FakePosting()
@@ -41,7 +41,7 @@ class Served:
         asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(WAIT_S_MAX)
 
     def call(self, act: Callable[[], None]) -> None:
-        """Act on the loop's thread."""
+        """Call a function on the event loop's thread and wait for it to finish."""
 
         async def acted() -> None:
             act()

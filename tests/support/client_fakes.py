@@ -1,4 +1,4 @@
-"""A posting service without an engine: real gRPC on a real port, every call recorded, every failure on command."""
+"""A fake posting service that serves real gRPC, records every call and injects failures on demand."""
 
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -23,30 +23,33 @@ TIMESTAMP = 1_700_000_000_000_000_000
 
 
 class FakePosting(posting_service_pb2_grpc.PostingServiceServicer):
-    """Posts everything, once per id; `refuse`, `item_faults` and `call_faults` say otherwise."""
+    """Fake servicer that posts each id once, unless `refuse`, `item_faults` or `call_faults` injects a failure."""
 
     def __init__(self) -> None:
         self.batches: list[list[bytes]] = []
         """The records of each PostTransfers call, in order."""
         self.attempts: list[int] = []
         self.shared: list[bool] = []
-        """Of each batch, whether it said that it is of several callers."""
+        """For each batch, whether the request was marked as combining several callers' transfers."""
         self.stored: dict[bytes, int] = {}
         self.refuse: dict[bytes, Outcome] = {}
         self.item_faults: dict[bytes, deque[Fault]] = {}
-        """By id: the faults of its next attempts."""
+        """Faults to return for the next attempts of each transfer, keyed by transfer id."""
         self.call_faults: deque[Fault | None] = deque()
-        """Of the next calls; None: the call is carried out, and its answer lost."""
+        """Faults to return for the next calls. `None` means that the call is executed but its response is lost."""
         self.ledger_calls = 0
         self.calls_now = self.calls_at_once = 0
         self.gate: Callable[[], Any] | None = None
-        """Awaited by each PostTransfers call before it answers."""
+        """Optional hook that each PostTransfers call awaits before it responds."""
         self.first: set[bytes] = set()
-        """Ids whose results come before the others of their batch, if it is of a stream, and before the gate."""
+        """Ids whose results a stream sends early, before `gate` is awaited and before the rest of their batch."""
         self.timeouts_ms: list[int] = []
-        """Of each batch that came by a stream."""
+        """The timeout of each batch that arrived on a stream."""
         self.streams_opened = self.streams_ended = 0
-        """By their callers, or `Streams.end`; broken ones do not count."""
+        """Counts of streams opened and ended.
+
+        A stream counts as ended only if its caller or `Streams.end` closed it cleanly.
+        """
 
     async def PostTransfers(  # noqa: N802 - the contract names it
         self, request: posting_service_pb2.PostTransfersRequest, context: Any
@@ -63,7 +66,7 @@ class FakePosting(posting_service_pb2_grpc.PostingServiceServicer):
             self.calls_now -= 1
 
     async def by_stream(self, streams: Streams, context: Context) -> None:
-        """Serve StreamTransfers as the engine does."""
+        """Serve StreamTransfers with the engine's own stream handling."""
         self.streams_opened += 1
 
         async def post_one(numbered: NumberedBatch) -> bytes:
@@ -130,14 +133,14 @@ class FakePosting(posting_service_pb2_grpc.PostingServiceServicer):
 
 
 class _InStream:
-    """A batch of a stream has no call of its own."""
+    """Stands in for the gRPC context of a streamed batch, which has no call of its own."""
 
     async def abort(self, *_: Any) -> None:
         raise CallFailed(faults.fate_unknown("connection lost"))
 
 
 class ServingStreams:
-    """A server of the engine's with StreamTransfers; `async with` starts it and stops it at once."""
+    """A gRPC server that supports StreamTransfers. `async with` starts it, and stops it without a grace period."""
 
     def __init__(
         self,
@@ -145,7 +148,7 @@ class ServingStreams:
         by_stream: Callable[[Context], Awaitable[None]] | None = None,
         tells: tuple[tuple[str, str], ...] = (),
     ) -> None:
-        """`by_stream`: what serves streams instead; `tells`: more initial metadata of theirs."""
+        """Create the server. `by_stream` replaces the stream handler, and `tells` adds initial stream metadata."""
         calls = Calls(100)
         self.streams = Streams(calls, 16, lambda: tells)
         self.PostTransfers, self.ListLedgers = fake.PostTransfers, fake.ListLedgers
@@ -166,7 +169,7 @@ class ServingStreams:
 
 @asynccontextmanager
 async def serving(fake: FakePosting, address: str = "127.0.0.1:0") -> AsyncIterator[str]:
-    """Serve a fake; yields host:port."""
+    """Serve a fake posting service and yield its host:port."""
     server = grpc.aio.server(options=(("grpc.so_reuseport", 0),))
     posting_service_pb2_grpc.add_PostingServiceServicer_to_server(fake, server)
     port = server.add_insecure_port(address)

@@ -1,4 +1,4 @@
-"""The console in this process for tests, and what a browser would send it."""
+"""Runs the web console in the test process and sends it HTTP requests, as a browser would."""
 
 import asyncio
 import http.client
@@ -24,21 +24,21 @@ class Answer(NamedTuple):
 
 
 class Served:
-    """Asked over a socket."""
+    """An HTTP client for a running console."""
 
     def __init__(self, port: int, tls: ssl.SSLContext | None = None) -> None:
-        """tls: what the browser shows, and trusts."""
+        """Create the client. `tls` holds the client certificate and the trusted authorities."""
         self.port, self._tls = port, tls
 
     def shown(self, tls: ssl.SSLContext) -> "Served":
-        """The same, as another browser sees it."""
+        """Return a client for the same console that uses a different TLS context."""
         return Served(self.port, tls)
 
     async def get(self, path: str, method: str = "GET", **headers: str) -> Answer:
         return await asyncio.to_thread(self._asked, path, method, headers)
 
     async def until(self, path: str, words: str) -> None:
-        """Wait until a page says something."""
+        """Poll a page until it contains the expected text."""
         for _ in range(int(ANSWER_S_MAX / LOOK_S)):
             if words in (answer := await self.get(path)).text:
                 return
@@ -60,7 +60,7 @@ class Served:
 
 @asynccontextmanager
 async def console(folder: Path, *, only_health: bool = False) -> AsyncIterator[Served]:
-    """Show the cluster of a folder until the block ends."""
+    """Serve the console for the cluster in `folder` until the block exits."""
     lifetime, is_up, port = Lifetime(), asyncio.Event(), free_port()
     place = Place(LOOPBACK, port, {LOOPBACK, "localhost"})
     target = Target(None, folder, 1.0, None, None, None, None)

@@ -13,7 +13,7 @@ GRANTED = {
     "dollars": {"read": 2, "audit": 2},
     "nobody": {},
 }
-"""Who may do what, in which ledger. The console itself asks as the operator."""
+"""Maps each client name to its roles and the ledger of each role. The console itself connects as the operator."""
 
 
 async def grant_roles(cluster: Running) -> None:

@@ -13,12 +13,15 @@ from tests.support.core_steps import FAR, OURS, FarStory
 
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 SHOP = ELSEWHERE[0]
-"""An account whose home is another group."""
+"""An account whose home is in another group."""
 FAR_SHARE = share_id(FAR, 7)
 
 
 class Buckets(FarStory):
-    """Group 0 with Bob's ordinary account, and buckets of Alice's, at home here, and of the shop's, elsewhere."""
+    """Scenario in which group 0 holds buckets of two split accounts, in addition to ordinary accounts.
+
+    Alice's home is this group, and the shop's home is another group.
+    """
 
     def __init__(self, flags: int = LIMITED) -> None:
         Story.__init__(self)
@@ -36,7 +39,7 @@ class Buckets(FarStory):
         return found
 
     def short(self, *events: Event) -> tuple[int, Outcome] | None:
-        """Return the leg and the reason for which all of a unit is SHORT."""
+        """Apply a transfer or chain, and return the failing leg and the reason if it is underfunded (SHORT)."""
         found = {
             (r.outcome, r.flags, r.position, r.timestamp) for r in self.twins.apply(list(events), self.now).results
         }
@@ -44,7 +47,7 @@ class Buckets(FarStory):
         return (leg, Outcome(reason)) if (outcome, flags) == (0, ResultFlag.SHORT) else None
 
     def move(self, amount: int, *, to: bytes | None = None, out_of: bytes | None = None) -> Chain:
-        """Return a pull between an own share account and another group's."""
+        """Build a funding transaction between a share account of this group and one of another group."""
         if to is not None:
             event = self.event(Kind.POST, FAR_SHARE, self.model.accounts[to].partner, amount)
             return self.chain(event, sides=((FAR, OURS),))
@@ -52,6 +55,6 @@ class Buckets(FarStory):
         return self.chain(event, sides=((OURS, FAR),))
 
     def bring(self, account: bytes, amount: int) -> None:
-        """Let money come from another group's share account."""
+        """Fund the account's bucket from another group's share account."""
         chain = self.move(amount, to=account)
         assert self.states(Order(Step.DECIDE, OURS, chain, (amount,))) == [State.POSTED]

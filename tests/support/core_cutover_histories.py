@@ -1,5 +1,8 @@
-"""Random histories of one group, behind which accounts move: the group gives them away, or a copy of it becomes the new
-group, or another group gives away accounts that it has holds with."""
+"""Random histories of one group that end in resharding cutovers.
+
+Three cases are covered: the group gives up accounts, a copy of the group becomes the new group, or another group gives
+up accounts that share reservations with this one.
+"""
 
 import pickle
 from random import Random
@@ -34,17 +37,17 @@ HOLDS_MAX: Final = 12
 TIMEOUTS: Final = (0, 1, 5, 200)
 _LEDGER: Final = 14
 _DECIDED_BY: Final = np.uint64((1 << 48) - 1)
-"""Of a hold's ledger and groups: without the other group, which nobody asks for."""
+"""Mask for a reservation's ledger-and-groups word. It drops the counterpart group, which is never read."""
 
 
 def far_slots() -> set[int]:
-    """Return the slots of the accounts that other groups have in these histories."""
+    """Return the slots of the accounts that belong to other groups in these histories."""
     both = [one for far in FAR_ACCOUNTS for one in (far, far[:-1] + b"c")]
     return {slot_of(one, SEED) for one in both} - {slot_of(one, SEED) for one in HERE}
 
 
 def placed() -> Settings:
-    """Return settings by which those accounts are group 1's."""
+    """Return settings that assign the remote accounts to group 1."""
     owners = np.full(SLOTS, OURS)
     owners[[*far_slots(), *range(SLOTS - 600, SLOTS)]] = FAR
     starts = np.flatnonzero(np.diff(owners, prepend=-1)).tolist()
@@ -55,7 +58,7 @@ def placed() -> Settings:
 
 
 class CutTwins(Twins):
-    """Model and kernel of a group, and of a copy of it that becomes a new one, and then a newer one."""
+    """Runs model and kernel for a source group, and for a copy that becomes a new group in up to two cutovers."""
 
     def __init__(self, **bounds: int) -> None:
         super().__init__(**bounds)
@@ -64,7 +67,7 @@ class CutTwins(Twins):
         self.copied: CutModel | None = None
 
     def cut(self, cut: Cut, time_ns: int) -> bool:
-        """Let a cut take effect on both; return whether it did."""
+        """Apply a cutover to the source group and to its copy, and return whether it took effect."""
         if self.copied is None:
             self.copied = pickle.loads(pickle.dumps(self.model))
             self.copied.becomes = (NEW, NEWER)
@@ -80,7 +83,7 @@ class CutTwins(Twins):
         return is_made
 
     def pass_time(self, time_ns: int) -> None:
-        """Let holds end whose time has come."""
+        """Advance time so that reservations past their deadline expire."""
         assert self.copied is not None
         for model, book in ((self.model, self.book), (self.copied, self.replayed)):
             answer = model.apply(b"", time_ns)
@@ -89,7 +92,7 @@ class CutTwins(Twins):
             self.compare(model, book)
 
     def compare(self, model: CutModel, book: Book) -> None:
-        """Compare all state, as it is and as a start would find it."""
+        """Compare the model with the kernel's state, both as it is and after a save and restore."""
         check_balanced(model)
         scalars, chunks = book.scalars(), [book.account_rows().copy()]
         restored = Book.restore(
@@ -104,8 +107,7 @@ class CutTwins(Twins):
 
 
 def check_shared(before: dict[bytes, tuple[int, ...]], source: CutModel, new: CutModel) -> None:
-    """Check that each account has all that it had in one of two groups, and nothing in the other, and that these owe
-    each other the same."""
+    """Check that a cutover left each account's counters in exactly one group, and that the transit accounts agree."""
     for account, counters in before.items():
         if not is_own_account(account):
             here, there = (new, source) if source.is_away(account) and not new.is_away(account) else (source, new)
@@ -119,15 +121,18 @@ def check_shared(before: dict[bytes, tuple[int, ...]], source: CutModel, new: Cu
 
 
 def holds(rows: Words) -> list[list[int]]:
-    """Return holds in order, without what nobody asks for."""
+    """Return the reservation rows sorted by position, without the unused counterpart group."""
     rows = rows.copy()
     rows[:, _LEDGER] &= _DECIDED_BY
     return by_position(rows)
 
 
 def run_cut_history(random: Random, records: int, drawn: type[StepHistory] = StepHistory) -> tuple[int, int]:
-    """Play one random history on both, and let accounts move twice; return how often they did, and how many holds were
-    open. Raises AssertionError at the first difference."""
+    """Run one random history on model and kernel, followed by two attempted cutovers.
+
+    Returns the number of cutovers that took effect and the number of reservations open before them. Raises
+    AssertionError at the first difference.
+    """
     twins = CutTwins(expiries_per_record_max=1 << 16)
     history = drawn(random, twins.model)
     twins.settings(placed(), history.next_time())
@@ -148,7 +153,7 @@ def run_cut_history(random: Random, records: int, drawn: type[StepHistory] = Ste
 
 
 def _hold(twins: CutTwins, history: StepHistory) -> None:
-    """Let there be holds of all sorts: of this group alone, and over groups, decided by any of them."""
+    """Create random local and cross-group reservations, with various coordinators."""
     random, accounts = history.random, twins.model.accounts
     names = [account for account, one in accounts.items() if one.ledger == 1 and not is_own_account(account)]
     for _ in range(random.randint(0, HOLDS_MAX)):
@@ -173,13 +178,13 @@ def _hold(twins: CutTwins, history: StepHistory) -> None:
 
 
 def _end_chains(twins: CutTwins, history: StepHistory) -> None:
-    """Accounts move once nothing waits for another group."""
+    """Release all prepared transactions, because a cutover requires that none is waiting for another group."""
     for logged in [one for one in twins.model.states.values() if one.state is State.RESERVED]:
         twins.apply_steps(steps_of([Order(Step.RELEASE, OURS, logged.chain)]), history.next_time())
 
 
 def _slots(random: Random, model: CutModel, source: int) -> tuple[tuple[int, int], ...]:
-    """Return some of a group's slots, mostly without those of split accounts."""
+    """Return a random subset of a group's slots, usually excluding the slots of split accounts."""
     heads = {slot_of(account, SEED) for account, one in model.accounts.items() if one.flags & AccountFlag.BUCKET}
     heads = set() if random.random() < 0.05 else heads
     owned = [slot for slot, group in enumerate(model.owners) if group == source and slot not in heads]

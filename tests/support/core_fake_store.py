@@ -1,4 +1,4 @@
-"""A stand-in for the store, for tests of core: remembers every journal row in dicts and builds `Known` from them."""
+"""An in-memory fake store for core tests, which keeps every journal row and builds `Known` from the rows."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -26,7 +26,7 @@ Indexes = npt.NDArray[np.int64]
 
 @dataclass
 class Chain:
-    """One cross-group transaction on record."""
+    """The recorded state of one cross-group transaction."""
 
     digest: bytes
     decider: int
@@ -59,7 +59,7 @@ def number(words: Words) -> int:
 
 
 class KnownIds:
-    """Every row ever stored, and what follows from them."""
+    """Holds every stored journal row and the indexes derived from the rows."""
 
     def __init__(self) -> None:
         self.rows: list[Row] = []
@@ -71,7 +71,7 @@ class KnownIds:
         self.by_digest: dict[bytes, Chain] = {}
 
     def add(self, applied: Applied | AppliedSteps) -> None:
-        """Remember what one log record stored."""
+        """Record the rows that one log record stored."""
         requested = applied.rows[:, AMOUNT].copy()
         requested[applied.requested_index] = applied.requested_amount
         chains, sides, back = self._chains(applied)
@@ -81,7 +81,7 @@ class KnownIds:
             self._add(Row(words.copy(), requested[at], last, chains[at], sides[at], back[at]))
 
     def _chains(self, applied: Applied | AppliedSteps) -> tuple[list[Chain | None], list[tuple[int, int]], Words]:
-        """Return the chain and the sides of each row, and what it gives back of a hold."""
+        """Return each row's cross-group transaction, its debit and credit groups, and its released amount."""
         count = len(applied.rows)
         back = np.zeros((count, 2), np.uint64)
         if not isinstance(applied, AppliedSteps) or not applied.extra:
@@ -95,7 +95,7 @@ class KnownIds:
         return chains, [(0, 0)] * expired + [(int(debit), int(credit)) for debit, credit in record.sides], back
 
     def _chain(self, entry: np.void, row: Words) -> Chain:
-        """Return the chain that a step is for, with its state as it is now."""
+        """Return the cross-group transaction that a step belongs to, with its state updated for the step."""
         step, digest, outcome = Step(int(entry["step"])), bytes(entry["digest"]), meta(row)[2]
         if step in FIRST_WORDS:
             refused = step is not Step.ABORT and not took_effect(outcome)
@@ -134,7 +134,7 @@ class KnownIds:
             self.ended.setdefault(original, Ended.RELEASED if kind == Kind.RELEASE else Ended.EXPIRED)
 
     def known(self, batch: Words) -> Known:
-        """Build what the kernel asks for, each stored row once."""
+        """Build the `Known` lookup results that the kernel needs for a batch, listing each stored row once."""
         used: dict[int, int] = {}
 
         def row_of(position: int | None) -> int:

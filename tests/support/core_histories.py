@@ -1,4 +1,4 @@
-"""Random histories for tests of core, dense in collisions: few ids and accounts, edge amounts, a jumping clock."""
+"""Random histories for core tests, with few ids and accounts, boundary amounts and a clock that jumps."""
 
 from collections.abc import Callable
 from datetime import date
@@ -42,7 +42,7 @@ def name(number: int) -> bytes:
 
 
 def settings(ledgers: int = 2, *, slots_of_group_1: int = 600, epoch: int = 1) -> Settings:
-    """Two groups; group 0 owns all but the last slots."""
+    """Return settings for two groups, in which group 0 owns all but the last slots."""
     first = 4096 - slots_of_group_1
     return Settings(
         cluster_id="c" * 32,
@@ -65,7 +65,7 @@ def names_here(count: int, *, elsewhere: bool = False) -> list[bytes]:
 
 
 YESTERDAY: Final = Days(closed=(ClosedDay(date(1970, 1, 2).toordinal(), 1),))
-"""Closed so early that half of the transfers are dated in it, or about it:"""
+"""A business day closed so early that about half of the transfers are dated in it or near its cutoff."""
 DATES: Final = (1, 1, DAY_NS, 2 * DAY_NS)
 BALANCING: Final = Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT
 OF_LIMITS: Final = (
@@ -73,13 +73,16 @@ OF_LIMITS: Final = (
     Outcome.ACCOUNT_IS_SPLIT,
     Outcome.ACCOUNT_HAS_LIMITS,
 )
-"""Only histories with limits over time come upon these: `tests/property/test_core_limits_model_equals_kernel.py`."""
+"""Outcomes that only histories with velocity limits reach.
+
+The model-versus-kernel test of velocity limits covers them.
+"""
 HERE: Final = names_here(9)
 ELSEWHERE: Final = names_here(2, elsewhere=True)
 
 
 class History:
-    """Draws one record's events after another, with an eye on the model's state to get far."""
+    """Generates random events record by record, using the model's state so that many of them succeed."""
 
     def __init__(self, random: Random, model: Model) -> None:
         self.random = random
@@ -87,7 +90,7 @@ class History:
         self.units: list[list[Event]] = []
         self.ids = random.choice((5, 20, 60))
         self.splits = random.random() < 0.35
-        """Whether accounts are split."""
+        """Whether this history includes split accounts."""
         self.fresh = 0
         self.time = 1_000 * SECOND
 
@@ -95,13 +98,13 @@ class History:
         return self.random.random() < 1 / one_in
 
     def next_time(self) -> int:
-        """Mostly forward by little; now and then far, or back."""
+        """Return the next timestamp, which usually advances a little but sometimes jumps forward or back."""
         step = self.random.choice((0, 1, 1000, SECOND, SECOND, 3 * SECOND, 20 * SECOND, -5 * SECOND))
         self.time = max(1, self.time + step)
         return self.time
 
     def batch(self) -> list[Event]:
-        """Return the events of one record: valid and invalid ones."""
+        """Return a mix of valid and invalid events for one log record."""
         events: list[Event] = []
         for _ in range(self.random.randint(0, 9)):
             self.units.append(self.unit())
@@ -109,7 +112,7 @@ class History:
         return events
 
     def opening(self) -> list[Event]:
-        """Return the events that make most accounts."""
+        """Return the events that create most of the accounts."""
         split = [self.bucket() for _ in range(6)] if self.splits else []
         return [self.creation(account) for account in HERE[:8]] + split
 
@@ -130,7 +133,9 @@ class History:
         return linked + unit[-1:]
 
     def again(self, unit: list[Event]) -> list[Event]:
-        """Return an earlier unit: the same, with a field changed, or with legs of its chain missing or new."""
+        """Repeat an earlier transfer or chain, either unchanged, with one field changed, or with a leg added or
+        removed.
+        """
         unit = list(unit)
         at = self.random.randrange(len(unit))
         choice = self.random.randrange(8)
@@ -181,7 +186,7 @@ class History:
         return name(2_000_000 + self.fresh)
 
     def transfer(self) -> Event:
-        """Return one transfer, mostly sensible; followers mostly follow something that can be followed."""
+        """Return a random transfer that is usually valid. A dependent transfer usually names a suitable original."""
         kind = self.random.choice(TRANSFER_KINDS)
         event = self.in_one_ledger(
             Event(
@@ -203,7 +208,7 @@ class History:
         return self.spoiled(event) if self.chance(40) else event
 
     def in_one_ledger(self, event: Event) -> Event:
-        """Choose both accounts from one ledger, mostly."""
+        """Assign the event's ledger and accounts, usually choosing both accounts from that ledger."""
         ledger = self.random.choice((1, 1, 1, 2))
         event = event._replace(ledger=self.random.randint(0, 4) if self.chance(40) else ledger)
         if self.chance(12):
@@ -224,7 +229,7 @@ class History:
         return Flag.KEEP_REST if kind == Kind.COMMIT and self.chance(2) else 0
 
     def following(self, event: Event) -> Event:
-        """Name something to follow, with its accounts and ledger; now and then something else."""
+        """Point the event at an original transfer, usually copying the original's accounts and ledger."""
         wanted = FOLLOWABLE[Kind(event.kind)]
         stored = [
             old.event
@@ -245,7 +250,7 @@ class History:
         return event._replace(debit=event.credit, credit=event.debit) if self.chance(15) else event
 
     def spoiled(self, event: Event) -> Event:
-        """Return the event with something that validation must find, or the rules must judge."""
+        """Return the event with one field corrupted, to exercise validation and the posting rules."""
         return event._replace(
             **self.random.choice(
                 (
@@ -278,12 +283,12 @@ class History:
         )
 
     def bucket(self) -> Event:
-        """Return a BUCKET, as routers send it: for accounts at home here, and elsewhere."""
+        """Return a BUCKET event as a router sends it, for an account whose home is this group or another."""
         names = (*HERE[:4], *HERE[:4], *ELSEWHERE, *ELSEWHERE, HERE[8], RESERVED_ACCOUNT)
         account_id = self.random.choice((*names, *self.model.accounts))
         account = self.model.accounts.get(account_id)
         limits = LIMIT_FLAGS[1 + 2 * ELSEWHERE.index(account_id)] if account_id in ELSEWHERE else 0
-        if account is not None:  # on which side it is limited never changes
+        if account is not None:  # An account's limited side never changes.
             limits = account.flags & (LIMIT_FLAGS[1] | LIMIT_FLAGS[3])
         ledger = self.random.randint(1, 4) if self.chance(20) else account.ledger if account else 1
         return Event(
@@ -297,7 +302,7 @@ class History:
         )
 
     def account_command(self) -> Event:
-        """Return a creation or an update; the version is right, mostly."""
+        """Return an account creation or update. An update usually carries the correct version."""
         if self.chance(3):
             event = self.creation(self.account())
             return self.spoiled_command(event) if self.chance(6) else event
@@ -336,7 +341,7 @@ class History:
         )
 
     def settings(self, epoch: int) -> Settings:
-        """Return settings that may follow: more ledgers, other slots, a business day closed."""
+        """Return a valid later version of the settings, which may add a ledger, move slots or close a business day."""
         ledgers = self.random.choice((2, 3)) if len(self.model.ledgers) < 3 else 3
         found = settings(ledgers, slots_of_group_1=self.random.choice((600, 600, 2500)), epoch=epoch)
         return found if epoch % 2 else msgspec.structs.replace(found, days=YESTERDAY)

@@ -11,7 +11,7 @@ NOTHING = Outcome.UNSPECIFIED
 
 
 class Doubts(FarStory):
-    """Alice has 10 and cannot overdraw."""
+    """Scenario in which Alice has a balance of 10 and cannot overdraw."""
 
     def reserve(self, chain: Chain) -> None:
         assert self.states(Order(Step.RESERVE, OURS, chain)) == [State.RESERVED]
@@ -20,7 +20,7 @@ class Doubts(FarStory):
         return self.post(ALICE, BOB, amount)
 
     def in_doubt(self, event: Event) -> tuple[int, int, int]:
-        """Post what is in doubt; return (leg, reason, rows stored)."""
+        """Post an event, assert that it is in doubt, and return (leg, reason, number of rows stored)."""
         before = self.model.next_position
         (result,) = self.twins.apply([event], self.now).results
         assert (result.flags, result.outcome) == (ResultFlag.IN_DOUBT, NOTHING)

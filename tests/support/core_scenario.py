@@ -1,4 +1,4 @@
-"""Short words for stories about one group, told to model and kernel at once."""
+"""Helpers for concise single-group scenarios that run on both the model and the kernel."""
 
 from collections.abc import Sequence
 from typing import Any, Final
@@ -16,7 +16,7 @@ BEGIN: Final = 1_000 * SECOND
 
 
 class Story:
-    """One group with two ledgers; time stands still unless `wait` moves it."""
+    """A scenario for one group with two ledgers. Time advances only through `wait`."""
 
     def __init__(self, **bounds: int) -> None:
         self.twins = Twins(**bounds)
@@ -33,7 +33,7 @@ class Story:
         return name(5_000_000 + self.used)
 
     def new_account(self, *, elsewhere: bool = False, prefix: bytes = b"") -> bytes:
-        """Return an unused account id of this group, or of the other."""
+        """Return an unused account id that belongs to this group, or to the other group if `elsewhere` is set."""
         while True:
             account_id = prefix + self.new_id()[len(prefix) :]
             if (slot_of(account_id, SEED) >= 4096 - 600) == elsewhere:
@@ -43,7 +43,7 @@ class Story:
         self.now += int(seconds * SECOND)
 
     def tell(self, *events: Event) -> list[Outcome]:
-        """Apply one log record; return its outcomes. Invalid events have none."""
+        """Apply one log record and return its outcomes. Invalid events are dropped and have no outcome."""
         return [Outcome(result.outcome) for result in self.twins.apply(list(events), self.now).results]
 
     def create(self, *accounts: bytes, **fields: Any) -> list[Outcome]:
@@ -71,14 +71,14 @@ class Story:
         return self.tell(self.event(Kind.POST, debit, credit, amount, **fields))[0]
 
     def give(self, account: bytes, amount: int) -> None:
-        """Credit an account from one without limits."""
+        """Credit an account from a new account that has no limits."""
         source = self.new_account()
         self.create(source, ledger=self.model.accounts[account].ledger)
         ledger = self.model.accounts[account].ledger
         assert self.post(source, account, amount, flags=Flag.FORCE, ledger=ledger) == Outcome.POSTED
 
     def take(self, account: bytes, amount: int) -> None:
-        """Debit an account, limits or not."""
+        """Debit an account, bypassing its limits."""
         sink, ledger = self.new_account(), self.model.accounts[account].ledger
         self.create(sink, ledger=ledger)
         assert self.post(account, sink, amount, flags=Flag.FORCE, ledger=ledger) == Outcome.POSTED

@@ -1,5 +1,7 @@
-"""Random steps of cross-group transactions for one group, among EVENTS: mostly sensible ones, and late, repeated,
-reordered or wrong ones."""
+"""Random histories for one group that mix cross-group transaction steps with EVENTS records.
+
+Most steps are valid. The others are late, repeated, reordered or wrong.
+"""
 
 import pickle
 from random import Random
@@ -27,13 +29,15 @@ STEPS_A_RECORD_MAX: Final = 14
 TRIES: Final = 4
 FAR_ACCOUNTS: Final = tuple(name(77_000_000 + number) for number in range(3))
 SIDES: Final = ((0, 1), (0, 1), (1, 0), (1, 0), (0, 2), (2, 0), (1, 2), (0, 0))
-"""0 stands for our group, 1 and 2 for the first two of those that are far."""
+"""Possible (debit group, credit group) pairs. 0 is the group under test, and 1 and 2 are the first two remote
+groups.
+"""
 FOLLOWERS_IN_ORDER: Final = (Kind.COMMIT, Kind.RELEASE, Kind.REVERSE)
 ENDS: Final = (Step.COMMIT, Step.HOLD, Step.RELEASE)
 
 
 class StepHistory(History):
-    """Draws STEPS records beside those of EVENTS."""
+    """Generates STEPS records in addition to EVENTS records."""
 
     def __init__(self, random: Random, model: StepModel) -> None:
         super().__init__(random, model)
@@ -42,10 +46,10 @@ class StepHistory(History):
         self.sent: list[Order] = []
         self.far: tuple[int, ...] = FAR
 
-    # ---- chains ----
+    # ---- cross-group transactions ----
 
     def chain(self) -> Chain:
-        """Return a cross-group transaction, valid by itself; mostly new."""
+        """Return a well-formed cross-group transaction, which is usually new."""
         if self.chains and self.chance(4):
             return self.random.choice(self.chains)
         while True:
@@ -71,12 +75,12 @@ class StepHistory(History):
         return chain
 
     def again_laid_out(self, chain: Chain) -> Chain:
-        """Return the chain's body under another plan, or another body under its id."""
+        """Return a transaction with the same transfers but a newly drawn plan."""
         sides, decider = chain.plan.sides, self.random.choice((OURS, *self.far))
         if self.chance(2):
             sides = tuple(self.side() for _ in chain.plan.sides)
             inner = inner_originals(chain.rows)
-            sides = tuple(sides[inner.get(leg, leg)] for leg in range(len(sides)))  # no peer accepts another plan
+            sides = tuple(sides[inner.get(leg, leg)] for leg in range(len(sides)))  # Peers reject any other plan.
             decider = self.random.choice((chain.decider, sides[-1].credit))
         other = chain_of(chain.rows, Plan(sides, decider))
         return other if OURS in other.groups else chain
@@ -87,7 +91,7 @@ class StepHistory(History):
         return Side(groups[debit], groups[credit])
 
     def move(self) -> tuple[Event, Side, int | None]:
-        """Return a leg from share account to share account, mostly in the groups that these name."""
+        """Return a leg between two share accounts, usually planned in the groups that their ids encode."""
         own = [name for name, account in self.model.accounts.items() if account.flags & AccountFlag.SHARE]
         here, far = self.random.choice(own or [share_id(OURS, 1)]), share_id(self.random.choice(self.far), 7)
         side = Side(OURS, group_of_share(far)) if self.chance(2) else Side(group_of_share(far), OURS)
@@ -97,7 +101,7 @@ class StepHistory(History):
         return event, self.side() if self.chance(6) else side, None
 
     def leg(self, alone: bool) -> tuple[Event, Side, int | None]:
-        """Return a leg, its side, and the coordinator of what it follows."""
+        """Return a leg, its debit and credit groups, and the coordinator of its original transfer, if any."""
         if self.splits and self.chance(5):
             return self.move()
         event = self.transfer()
@@ -117,7 +121,7 @@ class StepHistory(History):
         return event._replace(credit=event.credit if side.credit == OURS else far[:-1] + b"c"), side, decider
 
     def follower_of(self, leg: tuple[Event, Side, int | None]) -> tuple[Event, Side, int | None]:
-        """Return a leg that follows an earlier one of its own chain, mostly as it may be followed."""
+        """Return a leg that depends on an earlier leg of the same chain, usually with a kind that is allowed for it."""
         event, side, decider = leg
         kinds = (Kind.COMMIT, Kind.RELEASE) if event.kind == Kind.RESERVE else (Kind.REVERSE,)
         kind = self.random.choice(FOLLOWERS_IN_ORDER if self.chance(8) else kinds)
@@ -129,12 +133,12 @@ class StepHistory(History):
     # ---- steps ----
 
     def steps(self) -> StepRecord:
-        """Return the steps of one record."""
+        """Return the random steps of one log record."""
         found = [self.step() for _ in range(self.random.randint(0, 7))]
         return join_steps(found)._replace(compact=len(found) % 2 == 1)
 
     def step(self) -> StepRecord:
-        """Return one step: again, for a chain as it should go on, or just any."""
+        """Return one step, which is a repeat, the natural next step of a transaction, or an arbitrary step."""
         if self.sent and self.chance(6):
             order = self.random.choice(self.sent)
         else:
@@ -149,7 +153,9 @@ class StepHistory(History):
         return self.spoiled_step(record) if order.step not in WHOLE and self.chance(20) else record
 
     def spoiled_step(self, record: StepRecord) -> StepRecord:
-        """Return the step with a row that is not the one on record: another body, sides or leg."""
+        """Corrupt a row of the step, so that its transfer fields, groups or leg number differ from the recorded
+        ones.
+        """
         rows, sides = record.rows.copy(), record.sides.copy()
         choice = self.random.randrange(4)
         if choice == 0:
@@ -163,7 +169,7 @@ class StepHistory(History):
         return record._replace(rows=rows, sides=sides)
 
     def open_chain(self) -> Chain:
-        """Return a chain that is under way, if there is one."""
+        """Return an open cross-group transaction, or a random one if none is open."""
         under_way = (State.RESERVED, State.HELD)
         found = [logged.chain for logged in self.steps_model.states.values() if logged.state in under_way]
         return self.random.choice(found) if found else self.chain()
@@ -193,7 +199,7 @@ class StepHistory(History):
         return Order(step, OURS, chain)
 
     def fitting_step(self, chain: Chain, logged: ChainState | None) -> Step:
-        """Return what could come next."""
+        """Return a step that could plausibly come next in the transaction's current state."""
         if logged is None:
             first = Step.DECIDE if chain.decider == OURS else Step.RESERVE
             return Step.ABORT if chain.decider == OURS and self.chance(6) else first
@@ -204,14 +210,14 @@ class StepHistory(History):
         return self.random.choice(tuple(Step)[1:])
 
     def decided(self, chain: Chain, amounts: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the amounts, or less of the only leg, if that is balancing."""
+        """Return the amounts for a decision. A single balancing leg is sometimes given a smaller amount."""
         balancing = chain.legs == 1 and self.event_of(chain, 0).flags & BALANCING
         if balancing and self.chance(4) and amounts[0]:
             return (self.random.randint(0, min(amounts[0], 12)),)
         return amounts
 
     def of_hold(self, chain: Chain, leg: int, amount: int) -> int:
-        """Return what a coordinator can say of a COMMIT: no more than what is left."""
+        """Return a leg's amount, usually capped for a COMMIT at the reservation's remaining amount."""
         event = self.event_of(chain, leg)
         original = self.steps_model.history.get(event.followed)
         if event.kind != Kind.COMMIT or original is None or self.chance(20):
@@ -241,13 +247,16 @@ class StepHistory(History):
 
 
 class HistoryOfLives(StepHistory):
-    """Draws records in which chains live from their first step to the last: each step goes on from what those before
-    it in the same record leave, mostly among groups that this one has not met before."""
+    """Generates records that can contain a transaction's whole life cycle.
+
+    Each step continues from the state that earlier steps of the same record leave. The remote groups are usually ones
+    that this group has not dealt with before.
+    """
 
     def steps(self) -> StepRecord:
         self.far = tuple(self.random.sample(range(1, OTHERS_MAX), len(FAR)))
         now = self.steps_model
-        self.model = self.steps_model = pickle.loads(pickle.dumps(now))  # a fifth of what deepcopy takes
+        self.model = self.steps_model = pickle.loads(pickle.dumps(now))  # Five times faster than deepcopy.
         found = []
         for _ in range(self.random.randint(1, STEPS_A_RECORD_MAX)):
             found.append(self.step())
@@ -256,7 +265,7 @@ class HistoryOfLives(StepHistory):
         return join_steps(found)._replace(compact=len(found) % 3 > 0)
 
     def transfer(self) -> Event:
-        """Return mostly one that can succeed: a chain takes effect only if each of its legs does."""
+        """Return a transfer that is likely to succeed, because a chain takes effect only if all of its legs do."""
         for _ in range(TRIES):
             event = super().transfer()
             follows = event.kind not in FOLLOWERS or event.followed in self.model.history
@@ -266,7 +275,7 @@ class HistoryOfLives(StepHistory):
 
 
 def run_step_history(random: Random, records: int, drawn: type[StepHistory] = StepHistory) -> Twins:
-    """Play one random history of EVENTS and STEPS on both; raises AssertionError at the first difference."""
+    """Run one random history of EVENTS and STEPS on model and kernel. Raises AssertionError if they differ."""
     twins = Twins(expiries_per_record_max=random.choice((1, 2, 1 << 16)))
     history = drawn(random, twins.model)
     twins.settings(settings(), history.next_time())
@@ -287,7 +296,7 @@ def run_step_history(random: Random, records: int, drawn: type[StepHistory] = St
 
 
 def check_balanced(model: StepModel) -> None:
-    """Check that the book sums to zero, transit accounts included, and that nothing in it is below zero."""
+    """Check that each ledger sums to zero, including transit accounts, and that no counter is negative."""
     check_books(model)
     counters = [side for account in model.accounts.values() for side in (account.debits, account.credits)]
     assert all(side.posted >= 0 and side.reserved >= 0 for side in counters)
@@ -295,7 +304,7 @@ def check_balanced(model: StepModel) -> None:
 
 
 def check_pools(model: StepModel) -> None:
-    """Check that no bucket's pool is below zero (I5), but by what was forced, or by a chain that no router lays out."""
+    """Check that no bucket's pool is negative (I5), except after a forced transfer or a plan that no router builds."""
     events = [old.event for old in model.history.values()]
     excepted = {end for event in events if event.flags & Flag.FORCE for end in (event.debit, event.credit)}
     excepted |= moved_and_posted(model)
@@ -306,10 +315,11 @@ def check_pools(model: StepModel) -> None:
 
 
 def moved_and_posted(model: StepModel) -> set[bytes]:
-    """Return the accounts of which one chain has legs on the head and on the share account.
+    """Return the split accounts for which one transaction has legs on both the head and the share account.
 
-    Moves are chains of their own. In one chain a later leg could spend from the head what an earlier
-    one brings to the share account; each row's net is secured by itself, so the pool lacks it until the chain ends.
+    Routers fund buckets in separate transactions. Within a single transaction, a later leg could spend from the head
+    the money that an earlier leg brings to the share account. Each row's net amount is prepared separately, so the pool
+    is missing that money until the transaction ends.
     """
     booked: dict[bytes, set[bytes]] = {}
     for old in model.history.values():

@@ -16,7 +16,7 @@ STRANGER = b"an account far a"
 
 
 class FarStory(Story):
-    """Group 0, which takes part by steps."""
+    """A scenario in which group 0 takes part in cross-group transactions."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -28,11 +28,11 @@ class FarStory(Story):
         return chain_of(rows, Plan(tuple(Side(*side) for side in sides), sides[-1][1] if decider is None else decider))
 
     def out(self, amount: int, kind: Kind = Kind.POST, **fields: object) -> Chain:
-        """Return a batched chain from Alice to another group, which decides it."""
+        """Build a cross-group transaction from Alice to an account in another group, which coordinates it."""
         return self.chain(self.event(kind, ALICE, STRANGER, amount, **fields), sides=((OURS, FAR),))
 
     def incoming(self, amount: int, kind: Kind = Kind.POST, **fields: object) -> Chain:
-        """Return a batched chain from another group to Bob, which this group decides."""
+        """Build a cross-group transaction from another group to Bob, which this group coordinates."""
         return self.chain(self.event(kind, STRANGER, BOB, amount, **fields), sides=((FAR, OURS),))
 
     def run(self, *orders: Order, time_ns: int = 0) -> StepAnswer:

@@ -1,12 +1,14 @@
-"""What a disk may hold after the power went: rebuilt from a trace of writes, syncs and changes of names.
+"""Builds the possible contents of a disk after a power failure from a trace of writes, syncs and renames.
 
-The rules, as POSIX gives them and no kinder. An operation is *certain* at a cut if a sync that covers it began after
-the operation had ended and itself ended by the cut; every other one that had begun is *open*: it may be there, not
-there, or, for a write, there in part, in units of a sector. A sync of a file covers its bytes and its size, not its
-name; a sync of a folder covers the names in it. Open operations are kept or left out one by one, in any combination.
+The model assumes only what POSIX guarantees. An operation is *certain* at the crash time if a sync that covers it began
+after the operation ended, and finished before the crash. Every other operation that had begun is *open*: it may be
+present or absent, and a write may be partly present, in whole sectors. Open operations are kept or dropped
+independently, in any combination.
 
-Two sources make traces: `tests.support.memory_disk.MemoryDisk`, in process, and
-`tests.support.processes.recorded_writes`, from a real one.
+Syncing a file covers its bytes and its size, but not its name. Syncing a folder covers the names in the folder.
+
+Traces come from `tests.support.memory_disk.MemoryDisk` (in process) and from `tests.support.processes.recorded_writes`
+(a real process).
 """
 
 import random
@@ -16,14 +18,14 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 SECTOR_BYTES: Final = 512
-"""The unit that a disk writes whole."""
+"""The size that a disk writes atomically."""
 SPARSE_BYTES: Final = 64 << 10
 KEEP_CHANCES: Final = (0.0, 0.1, 0.5, 0.9, 1.0)
-"""Images lean to one side or the other: all lost, few kept, half, few lost, nothing lost."""
+"""Probabilities of keeping an unsynced operation. Each random image uses one, from losing all to losing none."""
 
 
 class Write(NamedTuple):
-    """Bytes at an offset of a file; `durable` if it was opened so that each write is synced (O_DSYNC)."""
+    """A write at a file offset. `durable` is set if the file was opened with O_DSYNC."""
 
     file: int
     offset: int
@@ -32,7 +34,7 @@ class Write(NamedTuple):
 
 
 class Resize(NamedTuple):
-    """A new length: allocated, or cut off (`shrink`)."""
+    """A change of file length, by allocation or, if `shrink` is set, by truncation."""
 
     file: int
     length: int
@@ -40,7 +42,7 @@ class Resize(NamedTuple):
 
 
 class Name(NamedTuple):
-    """A file appears under a path: created, or renamed from `old`."""
+    """The creation of a file at a path, or its rename from `old`."""
 
     file: int
     path: Path
@@ -48,7 +50,7 @@ class Name(NamedTuple):
 
 
 class Remove(NamedTuple):
-    """A name goes."""
+    """The removal of a file name."""
 
     path: Path
 
@@ -69,8 +71,7 @@ Operation = Write | Resize | Name | Remove | Sync | SyncFolder
 
 
 class Event(NamedTuple):
-    """An operation with the moments of its begin and end, in any unit that grows (an operation under way has no
-    end)."""
+    """An operation with its start and end times, in any increasing unit. An unfinished operation has no end time."""
 
     began: int
     ended: int | None
@@ -78,17 +79,17 @@ class Event(NamedTuple):
 
 
 Chooser = Callable[[Event], bool]
-"""Whether an open operation is there."""
+"""A function that decides whether an unsynced operation survives the crash."""
 
 
 @dataclass
 class Image:
-    """One state of the disk: contents by path."""
+    """One state of the disk, as file contents keyed by path."""
 
     files: dict[Path, bytes] = field(default_factory=dict)
 
     def write_below(self, folder: Path, original: Path) -> None:
-        """Put every file of the folder `original` into `folder`; holes where it is zero."""
+        """Write the image's files under `original` into `folder`, as sparse files."""
         for path, content in self.files.items():
             if path.is_relative_to(original):
                 target = folder / path.relative_to(original)
@@ -97,8 +98,7 @@ class Image:
 
 
 class Trace:
-    """Events in the order of their begin, and the contents from which they started: file `n` is the n-th path of
-    them."""
+    """Disk events ordered by start time, and the image they started from. File `n` is that image's n-th path."""
 
     def __init__(self, base: Image | None = None) -> None:
         self.base = base or Image()
@@ -106,15 +106,19 @@ class Trace:
 
     @property
     def now(self) -> int:
-        """The moment after everything added by `add`."""
+        """The time at which the last operation recorded by `add` ended."""
         return 2 * len(self.events)
 
     def add(self, operation: Operation) -> None:
-        """Add an operation that ended before the next one begins; one moment lies within it."""
+        """Record an operation that ends before the next one begins. It spans two ticks, so a crash can interrupt it."""
         self.events.append(Event(self.now, self.now + 2, operation))
 
     def image(self, cut: int, choose: Chooser, tear: random.Random | None = None) -> Image:
-        """The disk after a crash at `cut`: what is certain, and of the rest what `choose` keeps, torn by `tear`."""
+        """Return the disk contents after a crash at time `cut`.
+
+        The image holds all certain operations and the open operations that `choose` keeps. If `tear` is given, open
+        writes may be torn.
+        """
         begun = [event for event in self.events if event.began < cut]
         disk = _Contents(self.base)
         for event, certain in zip(begun, _certain(begun, cut), strict=True):
@@ -126,7 +130,7 @@ class Trace:
         return disk.image()
 
     def random_image(self, cut: int, seed: int) -> Image:
-        """An image at `cut` whose losses follow from the seed."""
+        """Return the disk contents after a crash at time `cut`, with losses chosen by the seed."""
         source = random.Random(seed)
         chance = source.choice(KEEP_CHANCES)
         tear = source if source.random() < 0.5 else None
@@ -134,7 +138,7 @@ class Trace:
 
 
 class _Contents:
-    """Names and bytes while events are applied."""
+    """The file names and contents of a disk while a trace is replayed."""
 
     def __init__(self, base: Image) -> None:
         self._names = {path: file for file, path in enumerate(base.files)}
@@ -170,7 +174,7 @@ class _Contents:
 
 
 def _certain(begun: list[Event], cut: int) -> Iterator[bool]:
-    """Whether each event is covered by a sync that began after it had ended, and was over by the cut."""
+    """Yield, for each event, whether a sync made it durable before the crash."""
     files: dict[int, int] = {}
     folders: dict[Path, int] = {}
     for event in begun:
@@ -191,7 +195,7 @@ def _covered(operation: Operation, ended: int, cut: int, files: dict[int, int], 
         case Resize(file=file):
             return files.get(file, -1) >= ended
         case Name(path=path, old=old):
-            # Both folders of a rename: where only one was synced, the old name may still be there.
+            # A rename needs both folders synced. If only one was synced, the old name may still exist.
             return all(folders.get(at.parent, -1) >= ended for at in (path, old) if at is not None)
         case Remove(path=path):
             return folders.get(path.parent, -1) >= ended
@@ -199,7 +203,7 @@ def _covered(operation: Operation, ended: int, cut: int, files: dict[int, int], 
 
 
 def _pieces(operation: Operation, tear: random.Random | None) -> Iterable[Operation]:
-    """The operation whole, or a write without some of its sectors: each by itself, or all behind one."""
+    """Return the whole operation, or a torn write that keeps a prefix or a random subset of its sectors."""
     if not isinstance(operation, Write) or tear is None or tear.random() < 0.5:
         return [operation]
     sectors = list(_sectors(operation))

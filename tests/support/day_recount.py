@@ -1,5 +1,7 @@
-"""A program of its own that counts a business day's figures out of what the public client tells: nothing of the engine,
-or of the command that reports days, is used."""
+"""Independently recomputes a business day's report from the events that the public client returns.
+
+It shares no code with the engine or with the day report command.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
@@ -20,7 +22,7 @@ class Day(NamedTuple):
 
     date: date
     begin_ns: int
-    """The last moment of the one before."""
+    """The cutoff of the previous business day."""
     cut_ns: int
 
     def had(self, event: Event) -> bool:
@@ -28,12 +30,12 @@ class Day(NamedTuple):
 
 
 def age(days: int) -> str:
-    """The column that something so old is in."""
+    """Return the report's age column for an age in days."""
     return next((name for name, most in AGES.items() if days <= most), OLDEST)
 
 
 def recount(day: Day, events: Iterable[Event]) -> dict[str, object]:
-    """Return the figures under the names that the report has for them."""
+    """Return the day's totals, keyed by the names that the report uses."""
     all_ = sorted(events, key=lambda event: event.timestamp)
     within = [event for event in all_ if day.had(event)]
     asked = [event for event in within if event.kind in ASKED]
@@ -51,7 +53,7 @@ def recount(day: Day, events: Iterable[Event]) -> dict[str, object]:
 
 
 def late(day: Day, before: Day | None, events: Iterable[Event]) -> int:
-    """Count what was booked in the day, and dated in an earlier one."""
+    """Count the transfers that were booked during the day but dated in an earlier day."""
     return sum(before is not None and day.had(one) and _moves(one) and _is_dated(one, before) for one in events)
 
 
@@ -60,7 +62,7 @@ def _moves(event: Event) -> bool:
 
 
 def _is_dated(event: Event, before: Day) -> bool:
-    """Whether its caller gave it a date in a day that was over."""
+    """Return whether the caller dated the event in a business day that was already closed."""
     at = datetime.fromtimestamp(event.effective_at // _SECOND_NS, UTC)
     if event.effective_at == event.timestamp:
         return False
@@ -69,7 +71,7 @@ def _is_dated(event: Event, before: Day) -> bool:
 
 
 def _reserved(day: Day, events: Iterable[Event]) -> list[str]:
-    """The ages of reservations that were open when the day ended."""
+    """Return the age column of each reservation that was open at the day's cutoff."""
     left: dict[bytes, Event] = {}
     for event in events:
         if event.timestamp > day.cut_ns or not (event.posted or event.kind is EventKind.EXPIRE):
@@ -84,7 +86,7 @@ def _reserved(day: Day, events: Iterable[Event]) -> list[str]:
 
 
 def balances(day: Day, events: Iterable[Event]) -> dict[tuple[int, int], tuple[int, int, int]]:
-    """By ledger and account code: what was debited and credited in the day, and the balance at its end."""
+    """Return the day's debits, credits and closing balance, keyed by ledger and account code."""
     codes: dict[bytes, int] = {}
     found: dict[tuple[int, int], list[int]] = defaultdict(lambda: [0, 0, 0])
     every = [*events]
@@ -104,7 +106,10 @@ def balances(day: Day, events: Iterable[Event]) -> dict[tuple[int, int], tuple[i
 def unmatched(
     day: date, ours: Mapping[str, tuple[int, date]], theirs: Mapping[str, tuple[int, date]]
 ) -> tuple[dict[str, int], int]:
-    """Of money that came in, by reference, as we and the bank have it: ages of what differs, and by how much in all."""
+    """Compare our incoming payments with the bank's by reference.
+
+    Returns the number of differences per age column and the total amount of the differences.
+    """
     ages, amount = Counter[str](dict.fromkeys([*AGES, OLDEST], 0)), 0
     for reference in {*ours, *theirs}:
         here, there = ours.get(reference, (0, None)), theirs.get(reference, (0, None))

@@ -8,7 +8,7 @@ BATCHES = 10
 
 
 def flip(path: Path) -> None:
-    """Change one byte where a transfer with the marked reference stands."""
+    """Flip one bit in the first occurrence of the marked transfer reference in a file."""
     at = path.read_bytes().index(MARKED)
     with path.open("r+b") as file:
         file.seek(at)

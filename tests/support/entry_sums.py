@@ -14,13 +14,13 @@ CODE = 7
 
 
 async def ask(cluster: Running, **fields: Any) -> SumEntriesResponse:
-    """All pages joined."""
+    """Call SumEntries and merge all pages into one response."""
     request, found = SumEntriesRequest(**{"ledger": 1, "code": CODE, **fields}), SumEntriesResponse()
     until_s = time.monotonic() + CALL_S
     while True:
         try:
             page = await cluster.node.admin.SumEntries(request, timeout=CALL_S)
-        except grpc.aio.AioRpcError as error:  # on a busy machine a group may be silent for a moment
+        except grpc.aio.AioRpcError as error:  # On a busy machine, a group may be briefly unresponsive.
             if error.code() is not grpc.StatusCode.UNAVAILABLE or time.monotonic() > until_s:
                 raise
             await asyncio.sleep(0.1)

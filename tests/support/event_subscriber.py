@@ -7,11 +7,11 @@ from postingengine import AsyncClient, new_id
 WAIT_S_MAX = 120.0
 CALLERS = 16
 POSTS_BETWEEN = 200
-"""After each kill, acknowledged."""
+"""The number of acknowledged posts to wait for after each kill."""
 
 
 class Load:
-    """Posts until it is told to stop; keeps the ids that were acknowledged."""
+    """Posts transfers until it is stopped, and records the acknowledged ids."""
 
     def __init__(self, client: AsyncClient) -> None:
         self.client, self.accounts = client, (new_id(), new_id())
@@ -28,7 +28,7 @@ class Load:
             self.posted[result.id] = result.position
 
     async def go_on(self) -> None:
-        """Return when some more were acknowledged."""
+        """Wait until another `POSTS_BETWEEN` transfers have been acknowledged."""
         enough = len(self.posted) + POSTS_BETWEEN
         while len(self.posted) < enough:
             await asyncio.sleep(0.01)

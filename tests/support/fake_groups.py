@@ -1,7 +1,7 @@
-"""Shard groups in memory, for the router's tests: the protocol model's group behind the bytes of the wire.
+"""In-memory groups for router tests, which run the protocol model on wire-format rows.
 
-The model knows its requests beforehand; here they are learned from the orders that arrive. Accounts and ids are names
-of up to 16 letters, padded with zeros.
+The protocol model normally knows its requests in advance. Here it learns them from the commands that arrive. Accounts
+and ids are names of up to 16 letters, padded with zeros.
 """
 
 import struct
@@ -17,33 +17,34 @@ from tests.model.setup import Group, Scenario, Setup
 
 
 def id_of(name: str) -> bytes:
-    """The 16 bytes of a name."""
+    """Return the 16-byte id for a name."""
     return name.encode().ljust(16, b"\0")
 
 
 def name_of(data: bytes) -> str:
-    """The name in 16 bytes."""
+    """Return the name that a 16-byte id encodes."""
     return data.rstrip(b"\0").decode()
 
 
 class FakeGroups:
-    """Groups 0..n-1, with all their accounts known from the start."""
+    """In-memory groups numbered 0 to n-1, whose accounts all exist from the start."""
 
     def __init__(self, groups: int, accounts: dict[tuple[int, str], Account]) -> None:
-        """accounts: by (group, name)."""
+        """Create the groups. `accounts` is keyed by (group, name)."""
         self.setup = Setup(Scenario("router", accounts, (), groups))
         self.groups: list[Group] = list(self.setup.start)
         self.chains: dict[bytes, Chain] = {}
-        """Every chain that was ever named, by digest."""
+        """Every transaction seen so far, keyed by digest."""
         self.steps = 0
-        """How many steps changed what a group has on record."""
+        """The number of steps that changed a group's recorded state."""
 
-    # ---- what arrives ----
+    # ---- incoming commands ----
 
     def run(self, at: int, order: Order) -> tuple[ChainState | None, bool]:
-        """One step for group `at`, of one of `self.chains`; return its state, and whether that was there before.
+        """Apply one step in group `at`, and return the transaction's state and whether it was already recorded.
 
-        A group that knows what a leg follows, laid out otherwise, logs nothing and answers with its state for that.
+        The transaction must be in `self.chains`. If the group knows a leg's original transfer under a different plan,
+        it logs nothing and returns the state of that original.
         """
         if order.step is Step.ASK:
             return self.state_of_id(at, name_of(order.chain.chain_id)), True
@@ -55,7 +56,7 @@ class FakeGroups:
         return logged or self._original_elsewhere(at, order), logged is before
 
     def state_of_id(self, at: int, name: str) -> ChainState | None:
-        """The group's state for any id: of a chain, or of one of its legs."""
+        """Return the group's state for the id of a transaction or of one of its legs."""
         for found in self.setup.by_id.get(name, ()):
             logged = self.groups[at].states[found.request]
             if logged is not None and name in self.setup.ids[logged.chain]:
@@ -63,7 +64,9 @@ class FakeGroups:
         return None
 
     def chain(self, rows: bytes, plan: Plan) -> Chain:
-        """The one object for these rows and this plan, made known to the model."""
+        """Return the canonical transaction for these rows and this plan, and register it with the model if it
+        is new.
+        """
         chain = chain_of(rows, plan)
         if chain.digest not in self.chains:
             self.chains[chain.digest] = chain
@@ -71,21 +74,21 @@ class FakeGroups:
         return self.chains[chain.digest]
 
     def local(self, rows: bytes, at: int) -> Chain:
-        """A chain that lies in one group whole."""
+        """Return a transaction whose legs all lie in one group."""
         return self.chain(rows, Plan((Side(at, at),) * (len(rows) // RECORD_BYTES), at))
 
-    # ---- what happens by itself ----
+    # ---- timers ----
 
     def expire(self) -> None:
-        """Let every hold that can expire do so at its coordinator."""
+        """Expire every reservation that can expire, at its coordinator."""
         for at in range(len(self.groups)):
             for request, order in due(self.setup, at, self.groups[at]):
                 self.groups[at] = apply(self.setup, at, self.groups[at], request, order)
 
-    # ---- what tests look at ----
+    # ---- inspection by tests ----
 
     def open_states(self) -> Iterable[tuple[int, ChainState]]:
-        """Every state that waits for its coordinator's, or reserves for a hold."""
+        """Return the (group, state) pairs that await a coordinator's decision or hold an open reservation."""
         return [
             (at, logged)
             for at, group in enumerate(self.groups)
@@ -94,11 +97,11 @@ class FakeGroups:
         ]
 
     def account(self, at: int, name: str) -> Account:
-        """An account as it stands."""
+        """Return the current state of an account."""
         return self.groups[at].accounts[self.setup.slots[at][name]]
 
     def unbalanced(self) -> list[int]:
-        """The groups whose debits and credits, posted or reserved, are not equal."""
+        """Return the groups whose posted or reserved debits and credits differ."""
         return [
             at
             for at, group in enumerate(self.groups)
@@ -106,7 +109,7 @@ class FakeGroups:
             or sum(one.debits_reserved - one.credits_reserved for one in group.accounts)
         ]
 
-    # ---- learning ----
+    # ---- registering transactions with the model ----
 
     def _learn(self, chain: Chain) -> None:
         setup, legs = self.setup, tuple(_leg(chain.rows[at:][:RECORD_BYTES]) for at in _offsets(chain))
@@ -129,7 +132,7 @@ class FakeGroups:
         return setup.index[name]
 
     def _original_elsewhere(self, at: int, order: Order) -> ChainState | None:
-        """As the model's group has it: it knows what a leg follows, laid out otherwise."""
+        """Return the state of a leg's original transfer if the group recorded it under a different plan."""
         for leg, side in enumerate(order.chain.plan.sides):
             original = self.setup.original(order.chain, leg)
             logged = self.groups[at].states[original.request] if original else None

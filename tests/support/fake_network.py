@@ -1,4 +1,4 @@
-"""The way from routers to shard groups in memory: bytes that are late, lost, or there twice, by a seeded generator."""
+"""An in-memory network between routers and groups that delays, drops and duplicates messages, driven by a seed."""
 
 import asyncio
 import random
@@ -38,12 +38,12 @@ HASH_SEED = 7
 
 
 def group_of_slot(groups: int) -> np.ndarray:  # type: ignore[type-arg]
-    """Equal shares of the slots."""
+    """Return a slot-to-group table that divides the slots equally."""
     return (np.arange(SLOTS) * groups // SLOTS).astype(np.uint16)
 
 
 def names_in(group: int, groups: int, count: int, prefix: str) -> list[str]:
-    """Names of accounts whose home is that group."""
+    """Return account names whose home is the given group."""
     homes = group_of_slot(groups)
     named = (f"{prefix}{number}" for number in range(10_000))
     found = (name for name in named if homes[slot_of(id_of(name), HASH_SEED)] == group)
@@ -52,7 +52,7 @@ def names_in(group: int, groups: int, count: int, prefix: str) -> list[str]:
 
 @dataclass
 class Weather:
-    """How bad the network is: probabilities of one message, and how late it may be."""
+    """Network fault settings: the probabilities of loss and duplication per message, and the maximum delay."""
 
     lost: float = 0.0
     answer_lost: float = 0.0
@@ -61,21 +61,21 @@ class Weather:
 
 
 class FakeNetwork:
-    """Groups, and the senders of one router to them."""
+    """Connects routers to fake groups over an unreliable simulated network."""
 
     def __init__(self, groups: FakeGroups, seed: int, weather: Weather) -> None:
-        """The same seed gives the same weather."""
+        """Create the network. The same seed produces the same faults."""
         self.groups, self.weather = groups, weather
         self.down: set[int] = set()
         self.split: list[str] = []
-        """The directory: the accounts that were split, in this order."""
+        """The directory of split accounts, in the order in which they were split."""
         self.requests: list[tuple[int, int]] = []
-        """(group, steps) of every request that was sent."""
+        """The (group, number of steps) of every request that was sent."""
         self._random = random.Random(seed)
         self._late: set[asyncio.Task[None]] = set()
 
     def router(self, split: Sequence[str] = ()) -> Network:
-        """What one router posts by: senders of its own, and a map of the accounts that were split, in this order."""
+        """Return a new router's view of the network, with its own senders and a map of the given split accounts."""
         count = len(self.groups.groups)
         senders = {at: StepSender(at, self._sender(at)) for at in range(count)}
         splits = self._splits(split)
@@ -88,7 +88,7 @@ class FakeNetwork:
             raise AssertionError("every bucket is there, and none is ever short")
 
         async def there(*_: object) -> None:
-            """Every bucket is."""
+            """Do nothing, because every bucket already exists."""
 
         async def find(*_: object) -> SplitMap:
             return known if list(split) == self.split else _map(self.split)
@@ -97,12 +97,12 @@ class FakeNetwork:
         return Splits(known, Funds(never, never), there, find, never)
 
     async def settle(self) -> None:
-        """Wait for what is late."""
+        """Wait until all delayed duplicate messages have been delivered."""
         while self._late:
             await asyncio.wait(self._late)
 
     def heal(self) -> None:
-        """Let every group's recovery worker drive what is open, until nothing changes."""
+        """Run every group's recovery worker on its open transactions until nothing changes."""
         for overdue in (False, True):
             for _ in range(64):
                 before = list(self.groups.groups)
@@ -111,7 +111,7 @@ class FakeNetwork:
                 if self.groups.groups == before:
                     break
 
-    # ---- the wire ----
+    # ---- message delivery ----
 
     def _sender(self, at: int):  # type: ignore[no-untyped-def]
         async def send(record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
@@ -123,7 +123,7 @@ class FakeNetwork:
         return send
 
     async def post_local(self, at: int, words: Words, deadline_s: float, _: int = 0) -> LocalAnswers:
-        """Rows that lie in one group whole."""
+        """Post rows whose accounts all belong to one group."""
         results = await self._deliver(at, lambda: self._posted(at, words), deadline_s)
         return LocalAnswers(results, [], 1)
 
@@ -153,7 +153,7 @@ class FakeNetwork:
         self._late.add(task)
         task.add_done_callback(self._late.discard)
 
-    # ---- the groups' side ----
+    # ---- request handling in the groups ----
 
     def _stepped(self, at: int, rows: bytes, payload: bytes) -> bytes:
         record, said = decode_steps(rows, payload), []

@@ -22,7 +22,7 @@ NAMES = {groups: [names_in(at, groups, 4, "account") for at in range(groups)] fo
 
 
 def world(groups: int = 2, weather: Weather = FINE, seed: int = 1) -> FakeNetwork:
-    """Two limited and two unlimited accounts in each group."""
+    """Return a fake network with two limited and two unlimited accounts in each group."""
     accounts = {
         (at, name): Account(credits=FUNDS, flags=DEBITS_LIMITED) if number < 2 else Account(credits=FUNDS)
         for at in range(groups)

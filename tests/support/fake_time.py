@@ -1,4 +1,4 @@
-"""Time that passes when a test says so, and not otherwise."""
+"""Lets a test advance or freeze the event loop's clock."""
 
 import asyncio
 from collections.abc import Iterator
@@ -6,7 +6,10 @@ from contextlib import contextmanager
 
 
 def let_pass(seconds: float) -> None:
-    """Set the running loop's clock forward: what is due by then is due at once. Others' clocks, as gRPC's, stay."""
+    """Advance the running loop's clock, so that timers due by then fire.
+
+    Other clocks, such as gRPC's, do not change.
+    """
     loop = asyncio.get_running_loop()
     before = loop.time
     loop.time = lambda: before() + seconds  # type: ignore[method-assign]
@@ -14,7 +17,7 @@ def let_pass(seconds: float) -> None:
 
 @contextmanager
 def standing_still() -> Iterator[None]:
-    """Stop the running loop's clock within the block: no timer is due there."""
+    """Freeze the running loop's clock inside the block, so that no further timer becomes due."""
     loop = asyncio.get_running_loop()
     before, now_s = loop.time, loop.time()
     loop.time = lambda: now_s  # type: ignore[method-assign]

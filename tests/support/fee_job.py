@@ -15,7 +15,7 @@ from tests.support.running_cluster import Running
 async def charge(
     cluster: Running, to: bytes, *more: str, code: int = 7, month: str = "2026-01"
 ) -> tuple[dict[str, Any], str]:
-    """Run the job; what it prints, and how it ends."""
+    """Run the fee job, and return its JSON output and its error message, which is empty on success."""
     told = ("--month", month, "--ledger", "EUR", "--code", str(code), "--to", id_text(to), "--json")
     asked = ["job", "run", "fees", *told, *more, "--server", cluster.node.address]
     done = await asyncio.to_thread(CliRunner().invoke, posting_engine, asked)

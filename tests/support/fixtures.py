@@ -13,7 +13,7 @@ ATTEMPT_S_MAX = 300.0
 
 @pytest.fixture
 def make_bench() -> Iterator[Callable[..., Bench]]:
-    """Make benches of one real `RaftLog`, which are put away after the test."""
+    """Yield a factory of harnesses around a real `RaftLog`, and close the harnesses after the test."""
     made: list[Bench] = []
 
     def make(**options: object) -> Bench:
@@ -27,7 +27,7 @@ def make_bench() -> Iterator[Callable[..., Bench]]:
 
 @pytest.fixture
 def patient_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client that gives up no attempt and leaves no stream while this machine stands still."""
+    """Raise the client's attempt and stream timeouts, so that a stalled test machine does not trigger retries."""
     for module in ("sending.coalescer", "sending.retry"):
         monkeypatch.setattr(f"postingengine.{module}.ATTEMPT_S_MAX", ATTEMPT_S_MAX)
     for module in ("sending.endpoints", "sending.stream"):
@@ -36,6 +36,6 @@ def patient_client(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def no_failures() -> Iterator[None]:
-    """For tests of batchers: one that breaks ends its process, and so fails the test."""
+    """Fail the test if a batcher reports an unexpected fatal error."""
     with no_batcher_fails():
         yield

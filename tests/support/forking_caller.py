@@ -1,8 +1,9 @@
-"""A program that forks between its posts, as gunicorn and Celery do: `python -m tests.support.forking_caller ADDRESS
-HOW`.
+"""A client program that forks between posts, as gunicorn and Celery do.
 
-Prints a line for each post: who posted, and its outcome, or the fault's reason. `HOW` is the client that is open at the
-fork: `client`, with threads that post meanwhile, or `async-client`.
+Usage: `python -m tests.support.forking_caller ADDRESS HOW`. `HOW` selects the client that is open during the fork:
+`client` (with threads posting concurrently) or `async-client`.
+
+For each post, the program prints the caller and the outcome or fault reason.
 """
 
 import asyncio

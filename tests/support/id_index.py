@@ -13,11 +13,14 @@ from engine.storage.ids.run_store import RunStore
 from engine.storage.read_ahead import mapped_at
 
 TINY = IdLimits(newest_entries=64, part_bytes=256, filter_keys=128)
-"""Runs of 64 entries in parts of 16: a few hundred rows make runs, merges of merges and filter segments."""
+"""Limits so small that a few hundred rows produce runs, repeated merges and filter segments.
+
+Runs have 64 entries, in parts of 16.
+"""
 
 
 class Ids:
-    """`IdempotencyIndex` over an environment of its own, with what it should answer."""
+    """An `IdempotencyIndex` in its own LMDB environment, with a copy of the rows that were added."""
 
     def __init__(self, folder: Path, limits: IdLimits = TINY) -> None:
         self.folder, self.limits = folder, limits
@@ -86,7 +89,7 @@ def rows_of(
 
 
 def flip_bit(folder: Path, address: int) -> None:
-    """Alter what lies there in the data file, as a disk may."""
+    """Flip one bit of the data file at a mapped memory address, to simulate disk corruption."""
     with (folder / DATA_FILE).open("r+b") as data:
         at = address - mapped_at(folder)[0]
         data.seek(at)

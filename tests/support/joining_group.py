@@ -15,7 +15,7 @@ from tests.support.running_node import WAIT_S_MAX
 
 @asynccontextmanager
 async def joining(config: ClusterConfig) -> AsyncIterator[None]:
-    """The second group serves, and begins to take over."""
+    """Run the second group, which starts taking over its slots, until the block exits."""
     lifetime = Lifetime()
     serving = asyncio.create_task(serve_node(Place(config, 1, config.groups[1].replicas[0]), lifetime))
     try:
@@ -28,6 +28,6 @@ async def joining(config: ClusterConfig) -> AsyncIterator[None]:
 async def has_joined(cluster: Running) -> bool:
     request = DescribeClusterRequest(
         return_partial_success=True
-    )  # on a busy machine replicas may be silent for a second
+    )  # On a busy machine, replicas may be briefly unresponsive.
     answer = await cluster.node.admin.DescribeCluster(request, timeout=WAIT_S_MAX)
     return any(one.group == 1 and one.slots for one in answer.groups)

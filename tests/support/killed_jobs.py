@@ -1,8 +1,7 @@
-"""Jobs that are killed at one of their steps: `python -m tests.support.killed_jobs` forks one for each line that it
-reads.
+"""Runs jobs that kill themselves at a chosen write.
 
-Each is `posting-engine` with the arguments of the line, and kills itself at its nth write: before that is sent, or once
-it was answered.
+`python -m tests.support.killed_jobs` forks one job per input line. Each job runs `posting-engine` with that line's
+arguments and kills itself at its n-th write, either before sending the request or after receiving the response.
 """
 
 import importlib
@@ -27,20 +26,20 @@ KILLED: Final = -signal.SIGKILL
 
 
 class Ended(NamedTuple):
-    """How a job ended."""
+    """The exit code and output of a job."""
 
     code: int
     said: str
 
 
 class Jobs:
-    """Runs one job at a time."""
+    """Runs jobs one at a time through the forking helper process."""
 
     def __init__(self, process: "subprocess.Popen[str]") -> None:
         self._process = process
 
     def run(self, arguments: Sequence[str], writes: int, *, sends: bool) -> Ended:
-        """Run a job that dies at a write; at none if it has fewer."""
+        """Run a job that kills itself at the write after the first `writes` writes, if it gets that far."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         print(json.dumps([arguments, writes, sends]), file=self._process.stdin, flush=True)
@@ -49,7 +48,7 @@ class Jobs:
 
 @contextmanager
 def dying_jobs() -> Iterator[Jobs]:
-    """Have a process that forks them until the block ends."""
+    """Run the helper process that forks jobs until the block exits."""
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen([sys.executable, "-m", __name__], **pipes) as process:
         yield Jobs(process)

@@ -17,7 +17,7 @@ ids = count(1)
 
 
 def lines(*told: tuple[int, int, str], text: str = "") -> list[Stored]:
-    """Day, amount and reference of each."""
+    """Build statement lines from (day, amount, reference) tuples."""
     found = [Line(date(2027, 1, day), amount, (ref,) if ref else (), text) for day, amount, ref in told]
     return new_lines(BANK, [Statement("S", "", None, None, found)], [], EURO)
 

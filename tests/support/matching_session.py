@@ -49,12 +49,12 @@ def next_day(amount: str, reference: str, opening: str, closing: str) -> str:
 
 
 def statement(number: int, day: int, opening: int, *amounts: int, text: str = "") -> str:
-    """Whole euros, without references."""
+    """Return an MT940 statement with amounts in whole euros and no references."""
     told = "".join(f":61:2701{day:02}{'CD'[one < 0]}{abs(one)},NTRFNONREF\n:86:{text}\n" for one in amounts)
     told += f":62F:C2701{day:02}EUR{opening + sum(amounts)},\n"
     return f":20:S\n:25:NL1\n:28C:{number}\n:60F:C2701{day:02}EUR{opening},\n{told}"
 
 
 def again_of(session: Session) -> Session:
-    """Return what another command begins with."""
+    """Return a fresh session for the same account, as a later command would create."""
     return Session(session._server, session._client, session._chosen)

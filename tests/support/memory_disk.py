@@ -1,7 +1,6 @@
-"""A disk in memory, like the real one until `crash`; then it remembers what was synced, and some more.
+"""An in-memory disk that can simulate a crash, which keeps synced data and a random part of unsynced data.
 
-It takes the place of `engine.replication.wal.disk.Disk`, synchronously and deterministically, and traces what is
-written.
+It is a synchronous, deterministic replacement for `engine.replication.wal.disk.Disk`, and it traces every write.
 """
 
 import random
@@ -14,10 +13,14 @@ from tests.support.crash_images import Image, Name, Operation, Remove, Resize, S
 
 
 class MemoryDisk(Disk):
-    """Descriptors are numbers of its own. Every change goes through `trace`; `before` sees it first and may raise."""
+    """An in-memory `Disk` that records every change in `trace`.
+
+    The `before` hook sees each change first and may raise to inject a failure. Descriptors are not real file
+    descriptors.
+    """
 
     def __init__(self, image: Image | None = None, salt: int = 0x5EED) -> None:
-        """Starts with the contents of an image, all of it durable."""
+        """Create a disk that durably holds the contents of `image`."""
         self.before: Callable[[Operation], None] = lambda _: None
         self.salt = salt
         self.capacity_bytes: int | None = None
@@ -28,51 +31,51 @@ class MemoryDisk(Disk):
         self.put_back(image or Image())
 
     def put_back(self, image: Image) -> None:
-        """Let the disk hold this image and nothing else, all of it durable; no file is open."""
+        """Replace the disk's contents with a durable image. No file may be open."""
         self.trace = Trace(image)
         self._names: dict[Path, int] = {path: file for file, path in enumerate(image.files)}
         self._bytes = {file: bytearray(content) for file, content in enumerate(image.files.values())}
         self._next_file = len(self._names)
 
     def lose(self, path: Path) -> None:
-        """A file is gone, if it was there; no process did it."""
+        """Remove a file if it exists, to simulate its loss outside the process."""
         if self._names.pop(path, None) is not None:
             self.trace.add(Remove(path))
 
     @property
     def paths(self) -> list[Path]:
-        """All files."""
+        """The paths of all files, sorted."""
         return sorted(self._names)
 
     def crash(self, source: random.Random) -> "MemoryDisk":
-        """The disk that the next start finds; this one is not used any more."""
+        """Return the disk as a restart would find it after a power failure. Do not use this instance afterwards."""
         return MemoryDisk(self.trace.random_image(self.trace.now, source.getrandbits(32)), source.getrandbits(32))
 
     def close_all(self) -> None:
-        """The process is gone: its descriptors and locks with it, what it wrote is there."""
+        """Simulate a process exit, which drops descriptors and locks but keeps all written data."""
         self._open.clear()
         self._locks.clear()
         self._locked.clear()
 
     def content(self, path: Path) -> bytearray:
-        """The live bytes of a file: change them, and the disk is damaged."""
+        """Return the mutable bytes of a file, so that a test can corrupt them."""
         return self._bytes[self._names[path]]
 
     def image(self) -> Image:
-        """Everything as a process that reads the files would see it."""
+        """Return the current contents of all files, including unsynced writes."""
         return Image({path: bytes(self._bytes[file]) for path, file in self._names.items()})
 
-    # -- what `Disk` does
+    # -- The `Disk` interface
 
     def make_folder(self, folder: Path) -> None:
-        """Folders need no making here."""
+        """Do nothing, because this disk does not model folders."""
 
     def names(self, folder: Path) -> list[str]:
-        """See `Disk`."""
+        """Return the sorted file names in a folder."""
         return sorted(path.name for path in self._names if path.parent == folder)
 
     def lock(self, path: Path) -> int:
-        """See `Disk`."""
+        """Open and lock a file. Raises EngineStopped if the file is already locked."""
         if path in self._locked:
             raise EngineStopped(ExitCode.FOLDER_IN_USE, f"another process has the log in {path.parent} open")
         descriptor = self.open(path, create=True)
@@ -81,7 +84,7 @@ class MemoryDisk(Disk):
         return descriptor
 
     def open(self, path: Path, *, create: bool = False) -> int:
-        """See `Disk`."""
+        """Open a file, optionally creating it, and return its descriptor."""
         if path not in self._names:
             if not create:
                 raise EngineStopped(ExitCode.FAILED, f"cannot open {path}: no such file")
@@ -94,16 +97,16 @@ class MemoryDisk(Disk):
         return self._next_descriptor
 
     def close(self, descriptor: int) -> None:
-        """See `Disk`."""
+        """Close a descriptor and release its lock, if any."""
         del self._open[descriptor]
         self._locked.discard(self._locks.pop(descriptor, Path()))
 
     def size(self, descriptor: int) -> int:
-        """See `Disk`."""
+        """Return the size of a file in bytes."""
         return len(self._bytes[self._open[descriptor]])
 
     def allocate(self, descriptor: int, length: int) -> None:
-        """See `Disk`; DISK_FULL beyond `capacity_bytes`."""
+        """Extend a file with zeros. Raises EngineStopped (DISK_FULL) if that would exceed `capacity_bytes`."""
         file = self._open[descriptor]
         used = sum(len(self._bytes[named]) for named in self._names.values())
         if self.capacity_bytes is not None and used + length > self.capacity_bytes:
@@ -112,11 +115,11 @@ class MemoryDisk(Disk):
         self._bytes[file].extend(bytes(max(0, length - len(self._bytes[file]))))
 
     def pread(self, descriptor: int, length: int, offset: int) -> bytes:
-        """See `Disk`."""
+        """Read up to `length` bytes at an offset."""
         return bytes(memoryview(self._bytes[self._open[descriptor]])[offset : offset + length])
 
     def pwrite(self, descriptor: int, buffers: Sequence[Bytes], offset: int) -> None:
-        """See `Disk`."""
+        """Write the buffers at an offset, extending the file if necessary."""
         file, data = self._open[descriptor], b"".join(buffers)
         self._trace(Write(file, offset, data))
         content = self._bytes[file]
@@ -124,25 +127,25 @@ class MemoryDisk(Disk):
         content[offset : offset + len(data)] = data
 
     def sync(self, descriptor: int) -> None:
-        """See `Disk`."""
+        """Record a file sync in the trace."""
         self._trace(Sync(self._open[descriptor]))
 
     def sync_folder(self, folder: Path) -> None:
-        """See `Disk`."""
+        """Record a folder sync in the trace."""
         self._trace(SyncFolder(folder))
 
     def rename(self, old: Path, new: Path) -> None:
-        """See `Disk`."""
+        """Rename a file, replacing any file at the new path."""
         self._trace(Name(self._names[old], new, old))
         self._names[new] = self._names.pop(old)
 
     def remove(self, path: Path) -> None:
-        """See `Disk`."""
+        """Remove a file."""
         self._trace(Remove(path))
         del self._names[path]
 
     def random_u32(self) -> int:
-        """Always the same, so that a seed decides everything."""
+        """Return the fixed salt, so that runs are deterministic."""
         return self.salt
 
     def _trace(self, operation: Operation) -> None:

@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from engine.config import ClusterConfig
 
 Figures = dict[tuple[str, ...], float]
-"""By name and label values."""
+"""Metric values, keyed by metric name and label values."""
 
 
 def with_metrics(config: ClusterConfig, address: str | int) -> ClusterConfig:
@@ -19,13 +19,13 @@ def with_metrics(config: ClusterConfig, address: str | int) -> ClusterConfig:
 
 
 async def fetch(address: str, request: bytes = b"GET /metrics HTTP/1.1\r\n\r\n") -> tuple[str, str]:
-    """The status line and the body."""
+    """Send a raw HTTP request, and return the status line and the body of the response."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(request)
     try:
         answer = (await asyncio.wait_for(reader.read(), 30)).decode()
-    except ConnectionResetError:  # closed before all of the request was read
+    except ConnectionResetError:  # The server closed the connection before reading the whole request.
         answer = ""
     writer.close()
     head, _, body = answer.partition("\r\n\r\n")

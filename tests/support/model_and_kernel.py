@@ -1,4 +1,4 @@
-"""The plain model and the compiled kernel side by side on one history, compared after every record."""
+"""Runs the reference model and the compiled kernel on the same history, and compares them after every record."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -34,11 +34,11 @@ from tests.support.core_histories import BALANCING, History, settings
 
 LOW = (1 << 64) - 1
 ACCOUNT_WORDS = Struct("<14Q")
-"""A row of the account table behind its id."""
+"""The layout of an account table row after its id."""
 
 
 class Twins:
-    """Model and kernel of one group; each record goes to both."""
+    """The model and the kernel of one group. Each record is applied to both, and the results are compared."""
 
     def __init__(self, *, expiries_per_record_max: int = 1 << 16) -> None:
         self.model = StepModel(0, expiries_per_record_max=expiries_per_record_max)
@@ -48,7 +48,7 @@ class Twins:
         self.outcomes: Counter[int] = Counter()
         self.faults: Counter[int] = Counter()
         self.events: Counter[str] = Counter()
-        """What happened, told by the journal rows and the answers."""
+        """Counts of the situations covered so far, derived from the journal rows and the results."""
 
     def settings(self, changed: Settings, timestamp_ns: int) -> None:
         answer = self.model.apply_settings(changed, timestamp_ns)
@@ -63,7 +63,7 @@ class Twins:
         self._compare(answer, applied)
 
     def apply(self, events: list[Event], timestamp_ns: int) -> Answer:
-        """Apply the valid ones of the events, and compare everything."""
+        """Apply the valid events to model and kernel, and compare results and state."""
         batch = as_words(b"".join(map(pack, events)))
         faults = faults_of(batch)
         self.faults.update(faults.tolist())
@@ -71,7 +71,7 @@ class Twins:
         return self._apply(batch[(faults == Fault.NONE) | sent_by_routers].copy(), timestamp_ns)
 
     def apply_in_order(self, events: list[Event], timestamp_ns: int, runs: Sequence[range]) -> Answer:
-        """Apply valid events of which some runs are kept in order."""
+        """Apply valid events, keeping the events within each of `runs` in order."""
         return self._apply(as_words(b"".join(map(pack, events))).copy(), timestamp_ns, runs)
 
     def apply_unchecked(self, events: list[Event], timestamp_ns: int) -> list[int]:
@@ -97,7 +97,8 @@ class Twins:
         self.model.rules = rules
         answer = self.model.apply_steps(record, timestamp_ns)
         mine, known = record._replace(rows=record.rows.copy()), self.known.known(record.rows)
-        outline = outline_of(mine, encode_steps(mine)) if record.compact else None  # as a replica has it, and without
+        # Covers both paths: with an outline, as on a replica, and without.
+        outline = outline_of(mine, encode_steps(mine)) if record.compact else None
         applied = apply_steps(self.book, mine, known, timestamp_ns, outline, rules)
         if len(applied.rows):
             replay_steps(self.replayed, applied.rows, applied.extra, applied.timestamp_ns, rules, applied.origins)
@@ -111,7 +112,7 @@ class Twins:
         return answer
 
     def restore(self) -> None:
-        """Save the book and build it anew."""
+        """Save the kernel's ledger state and restore it, as a restart would."""
         chunks = [self.book.account_chunk(0)[:3].copy(), self.book.account_chunk(0)[3:].copy()]
         bound = self.book.expiries_per_record_max
         scalars, reservations, open_chains = self.book.scalars(), self.book.open_reservations(), self.book.open_chains()
@@ -145,10 +146,10 @@ class Twins:
 
 
 def compare_answers(record: StepRecord, answer: StepAnswer, applied: AppliedSteps) -> None:
-    """Compare what is answered; storage completes the answers of ignored steps."""
+    """Compare the model's and the kernel's step results. Results of ignored steps are completed later by storage."""
     assert applied.changed.tolist() == [one.logged is not None for one in answer.answers]
     steps = record.steps["step"].tolist()
-    words = [  # what an EXPIRE leaves of a word is for storage to tell
+    words = [  # Storage, not the kernel, reports the amounts that remain after an EXPIRE.
         one._replace(logged=one.logged._replace(amounts=(), given_back=()))
         if one.logged and step == Step.EXPIRE
         else one
@@ -163,7 +164,7 @@ def compare_answers(record: StepRecord, answer: StepAnswer, applied: AppliedStep
 
 
 def told_of_steps(record: StepRecord, answer: StepAnswer) -> Iterator[str]:
-    """Say what one STEPS record did: which state each step led to, and which was ignored."""
+    """Yield coverage labels for a STEPS record: the state that each step reached, or why it had no effect."""
     for entry, one in zip(record.steps, answer.answers, strict=True):
         step = Step(int(entry["step"])).name
         if one.logged is None:
@@ -178,7 +179,7 @@ def told_of_steps(record: StepRecord, answer: StepAnswer) -> Iterator[str]:
 
 
 def told(answer: Answer) -> Iterator[str]:
-    """Say what one record's rows and answers show: which kinds took effect, and which were taken back in a chain."""
+    """Yield coverage labels for a record, such as the kinds that took effect or were rolled back in a chain."""
     rows = [next(unpack(row)) for row in answer.rows]
     for row in rows:
         if took_effect(row.outcome):
@@ -205,14 +206,14 @@ def told(answer: Answer) -> Iterator[str]:
 
 
 def chains(rows: list[Event]) -> Iterator[list[Event]]:
-    """Cut stored rows into chains: each begins at leg 0."""
+    """Split stored rows into chains, each of which begins at leg 0."""
     starts = [at for at, row in enumerate(rows) if row.leg == 0] + [len(rows)]
     for start, end in pairwise(starts):
         yield rows[start:end]
 
 
 def account_rows(model: Model) -> bytes:
-    """Return the account table that the model's accounts make up."""
+    """Return the model's accounts in the layout of the kernel's account table."""
     numbers, rows = row_numbers(model), []
     for account_id, account in model.accounts.items():
         amounts = (*account.counters, account.given_back if account.flags & AccountFlag.SHARE else account.overdraft)
@@ -231,14 +232,14 @@ def row_numbers(model: Model) -> dict[bytes, int]:
 
 
 def reservation_rows(model: Model) -> Words:
-    """Return the open reservations of the model in the book's layout."""
+    """Return the model's open reservations in the kernel's layout."""
     return np.array([reservation_row(model, old) for old in stored_by(model) if old.is_open], np.uint64).reshape(
         -1, RECORD_WORDS
     )
 
 
 def reservation_row(model: Model, old: Stored) -> list[int]:
-    """Return one open reservation, local or the hold of a cross-group transaction."""
+    """Return the table row of one open reservation, either local or cross-group."""
     event, numbers = old.event, row_numbers(model)
     words = [int(word) for word in np.frombuffer(event.id + event.debit + event.credit, "<u8")]
     amount = old.held.amount if old.held else event.amount
@@ -265,7 +266,7 @@ def stored_by(model: Model) -> list[Stored]:
 
 
 def chain_rows(model: StepModel) -> list[list[int]]:
-    """Return the open chains of the model in the book's layout."""
+    """Return the model's prepared cross-group transactions in the kernel's layout."""
     numbers, rows = row_numbers(model), []
     for logged in model.states.values():
         if logged.state is State.RESERVED:
@@ -284,14 +285,14 @@ def chain_rows(model: StepModel) -> list[list[int]]:
 
 
 def holds_noted(model: StepModel, chain: Chain) -> list[int]:
-    """Hash the holds that a chain commits or releases, as the book notes them."""
+    """Hash the ids of the reservations that a transaction commits or releases, as the kernel records them."""
     words = [np.frombuffer(name, "<u8") for name in model.holds_taken(chain)]
     hashes = [int(hash_id(low, high, np.uint64(model.settings.hash_seed))) or 1 for low, high in words]
     return [*hashes[:2], (1 << 64) - 1] if len(hashes) > HOLDS_NOTED else (hashes + [0] * HOLDS_NOTED)[:HOLDS_NOTED]
 
 
 def body_kept(model: StepModel, chain: Chain) -> int:
-    """Hash the body and the sides of a chain that is one POST of a given amount, as the book keeps it."""
+    """Hash the fields and groups of a single fixed-amount POST as the kernel does. Return 0 for other transactions."""
     words = np.frombuffer(chain.rows, "<u8").tolist()
     meta, (debit, credit) = words[15] & 0xFFFF_FFFF, chain.plan.sides[0]
     if chain.legs > 1 or meta >> 16 & 0xFF != Kind.POST or meta >> 24 & BALANCING:
@@ -304,13 +305,13 @@ def body_kept(model: StepModel, chain: Chain) -> int:
 
 
 def by_position(rows: Words) -> list[list[int]]:
-    """Sort reservations: their place in the table means nothing."""
+    """Sort reservations by journal position, because their order in the table is arbitrary."""
     ordered: list[list[int]] = rows[np.argsort(rows[:, 12])].tolist()
     return ordered
 
 
 def check_books(model: Model) -> None:
-    """Check that every ledger's book sums to zero (I1), what is reserved too: modulo 2^128, as transit accounts do."""
+    """Check that each ledger's posted and reserved amounts sum to zero (I1), modulo 2^128 as transit accounts wrap."""
     for ledger in model.ledgers:
         book = [account for account in model.accounts.values() if account.ledger == ledger]
         assert sum(a.debits.posted - a.credits.posted for a in book) % (1 << 128) == 0
