@@ -1,4 +1,4 @@
-"""A cluster is backed up while callers pay, and restored as of two moments: each time it is what it was then."""
+"""Tests that a cluster backed up under load can be restored to its exact state at earlier points in time."""
 
 import time
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What must not get into a group of three: each is refused, or stops, in one sentence that says what to do."""
+"""Tests that a three-replica group rejects invalid input and damaged or foreign data folders with a clear error."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""The benchmark beside other systems: PostgreSQL's ledger keeps the rules, and a short run measures real servers."""
+"""Tests the comparison benchmark against real servers, and that its PostgreSQL ledger enforces the ledger rules."""
 
 import asyncio
 import json

@@ -1,6 +1,6 @@
-"""`chaos --start` breaks a whole cluster in every way that it has to survive; then its books and replicas are judged.
+"""Tests that a cluster passes validation after `chaos --start` injects every fault that it must survive.
 
-`AT_LENGTH` makes it ten minutes. What cannot be broken here is skipped by the command itself.
+Set `AT_LENGTH` for a ten-minute run. The command skips faults that it cannot inject on this machine.
 """
 
 import os

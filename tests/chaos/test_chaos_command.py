@@ -1,4 +1,4 @@
-"""A tester kills the leader under the load of `posting-engine chaos`, and has the run judged."""
+"""Tests that a `posting-engine chaos` run passes validation when the leader is killed under load."""
 
 import signal
 import time

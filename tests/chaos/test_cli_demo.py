@@ -1,4 +1,4 @@
-"""The demonstration, run as a user runs it."""
+"""Tests the demo command end to end, as a user runs it."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""A replica that lost its disk: refused under its old name, replaced by one command, whole again."""
+"""Tests that a replica that lost its disk is rejected under its old name and can be replaced with one command."""
 
 import shutil
 

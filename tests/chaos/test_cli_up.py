@@ -1,4 +1,4 @@
-"""`posting-engine up`: it serves, starts fallen processes again, and stops clean."""
+"""Tests that `posting-engine up` starts a cluster, restarts crashed processes and shuts down cleanly."""
 
 import json
 import os

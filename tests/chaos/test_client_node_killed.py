@@ -1,4 +1,4 @@
-"""A node that is killed under the client's posts costs time, and nothing else."""
+"""Tests that every post gets exactly one outcome when a node is killed while the client is posting."""
 
 import asyncio
 import os

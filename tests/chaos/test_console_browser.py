@@ -1,4 +1,4 @@
-"""The console in a real browser, while one group is frozen and a replica of the other is dead."""
+"""Tests the console in a real browser while one group is frozen and a replica of the other group is down."""
 
 import itertools
 import os

@@ -1,7 +1,8 @@
-"""SIGKILL of a node or a router at each failpoint in turn, under load over three groups: every chain ends, whole.
+"""Tests that cross-group transactions stay atomic when a node or router is killed at each failpoint in turn.
 
-By default a few failpoints; CRASHPOINTS=all, or a comma-separated list, for others, and `make crashpoints` for all of
-them. What is asked crosses groups mostly: posts, chains, holds that are committed, released or expire, reversals.
+The load spans three groups and includes posts, chains, reversals, and reservations that are committed, released or
+expire. A few failpoints run by default. Set CRASHPOINTS to a comma-separated list for others. Set CRASHPOINTS=all or
+run `make crashpoints` for all of them.
 """
 
 import asyncio

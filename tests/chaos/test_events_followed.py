@@ -1,5 +1,7 @@
-"""Whoever follows a group misses nothing and gets nothing twice, though every process that tells is killed in turn; and
-whoever asks again, of whatever replica, is told the same."""
+"""Tests that a subscriber receives each event exactly once while the publishing processes are killed in turn.
+
+Every replica must return the same events.
+"""
 
 import asyncio
 

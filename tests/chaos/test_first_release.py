@@ -1,4 +1,4 @@
-"""Clusters that earlier versions filled open: every id has its outcome, and every account what it was and held."""
+"""Tests that data stored by earlier releases opens with every outcome, account and balance intact."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""A follower stopped until the log is compacted past it: a snapshot brings it up while load goes on."""
+"""Tests that a follower catches up from a snapshot under load after the log was compacted past its position."""
 
 import asyncio
 import os

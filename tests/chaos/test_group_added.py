@@ -1,4 +1,4 @@
-"""A group is added while callers post, and processes of both groups are killed: no call fails, no money is lost."""
+"""Tests that no call fails and no money is lost when a group is added under load while processes are killed."""
 
 import asyncio
 import json

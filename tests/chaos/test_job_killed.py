@@ -1,4 +1,4 @@
-"""A payroll whose process is killed again and again, and the group's leader with it, pays everybody once."""
+"""Tests that a payroll job pays each employee once although the job and the leader are killed repeatedly."""
 
 import asyncio
 import subprocess

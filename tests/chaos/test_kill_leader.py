@@ -1,8 +1,7 @@
-"""SIGKILL of the leader of three replicas under load, SIGSTOP of one, then SIGKILL of all three: nothing acknowledged
-is lost.
+"""Tests that no acknowledged transfer is lost when leaders are killed or paused, or all three replicas are killed.
 
-KILLS=20 in the environment for the long run; a few by default. The time from each kill to the next acknowledged
-post is printed, never judged: machines are noisy, and a figure belongs into a report.
+A few kills run by default. Set KILLS=20 for the long run. The time from each kill to the next acknowledged post is
+printed but not asserted, because timing varies between machines.
 """
 
 import asyncio

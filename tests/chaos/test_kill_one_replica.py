@@ -1,6 +1,6 @@
-"""SIGKILL of the only replica under load: what was acknowledged is there once, and `verify` is green each time.
+"""Tests that acknowledged transfers are stored once and `verify` passes after each SIGKILL of the only replica.
 
-KILLS=50 in the environment (`make chaos`) for the long run; a few by default.
+A few kills run by default. Set KILLS=50 (`make chaos`) for the long run.
 """
 
 import asyncio

@@ -1,4 +1,6 @@
-"""Who leads a group: the replica that an operator names, and none whose disk is full while another has room."""
+"""Tests that an operator can choose the leader, and that a replica with a full disk does not lead if another
+has space.
+"""
 
 import json
 

@@ -1,4 +1,4 @@
-"""A ledger is added to a running cluster whose replicas are killed: each of them has it in the end, and its money."""
+"""Tests that a ledger added while replicas are being killed reaches every replica, together with its balances."""
 
 import json
 from typing import Any

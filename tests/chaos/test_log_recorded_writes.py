@@ -1,4 +1,4 @@
-"""Crash images rebuilt from the writes that a real process made, in its log and in LMDB."""
+"""Tests that acknowledged writes survive in crash images rebuilt from a real process's log and LMDB writes."""
 
 import random
 from pathlib import Path

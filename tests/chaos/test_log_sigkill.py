@@ -1,4 +1,4 @@
-"""SIGKILL of a process with the log under load: whatever it told is there at the next start."""
+"""Tests that the log keeps every acknowledged record after its process is killed under load."""
 
 import random
 import time

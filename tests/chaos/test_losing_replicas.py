@@ -1,4 +1,4 @@
-"""What docs/operating/recover.md says of replicas that are away, done step by step."""
+"""Tests the procedures in docs/operating/recover.md for unavailable replicas, step by step."""
 
 import json
 import shutil

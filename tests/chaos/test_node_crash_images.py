@@ -1,9 +1,8 @@
-"""The power goes off under a real node: every acknowledged transfer is in every image that the disk may hold then.
+"""Tests that every acknowledged transfer survives a simulated power failure of a real node.
 
-The node's writes (log and LMDB) are recorded with their syncs; images are rebuilt at random moments of the load, with
-any write that was not yet synced left out or torn. Each image is started, rolled forward, and verified.
-
-IMAGES=200 in the environment (`make chaos`) for the long run.
+The test records the node's log and LMDB writes with their syncs. It rebuilds disk images at random points in the load,
+dropping or tearing unsynced writes. Each image is started, rolled forward and verified. Set IMAGES=200 (`make chaos`)
+for the long run.
 """
 
 import asyncio

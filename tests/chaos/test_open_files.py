@@ -1,4 +1,4 @@
-"""As many callers as there are files to open, and more: no process of a cluster ends of it."""
+"""Tests that no cluster process crashes when more callers connect than the open-file limit allows."""
 
 import socket
 from contextlib import ExitStack

@@ -1,4 +1,4 @@
-"""Three real processes: the leader is killed under load; nothing acknowledged is lost, and there is one order."""
+"""Tests that three Raft processes keep every acknowledged record, in the same order, when leaders are killed."""
 
 import json
 import subprocess

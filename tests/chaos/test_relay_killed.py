@@ -1,5 +1,8 @@
-"""Whatever is killed while money moves, PostgreSQL has each transfer once afterwards, and the engine's balances; a
-broker has each of them, in order."""
+"""Tests that relays survive process kills under load.
+
+PostgreSQL must hold each transfer once and match the engine's balances, and a broker must receive every transfer in
+order.
+"""
 
 import itertools
 import json

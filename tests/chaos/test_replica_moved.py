@@ -1,4 +1,4 @@
-"""Replicas lose their machines one by one, and come back at other addresses: nobody is restarted, no call fails."""
+"""Tests that replicas can return at new addresses without a failed call or a restart of other processes."""
 
 import asyncio
 import json

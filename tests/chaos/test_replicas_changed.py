@@ -1,4 +1,4 @@
-"""One replica becomes three, and one of them another machine's, while callers post: no call fails."""
+"""Tests that no call fails while a group grows from one replica to three and then replaces a replica."""
 
 import asyncio
 

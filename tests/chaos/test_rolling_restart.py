@@ -1,4 +1,4 @@
-"""Replicas and routers restarted one by one under load: no call fails, and a leader hands over before it stops."""
+"""Tests that no call fails during a rolling restart, and that a leader transfers leadership before it stops."""
 
 import asyncio
 import re

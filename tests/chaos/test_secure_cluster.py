@@ -1,4 +1,4 @@
-"""A secure cluster of two groups posts, replicates, and survives the death of each process that leads or may."""
+"""Tests that a two-group cluster with TLS posts, replicates and survives process crashes."""
 
 import os
 import signal

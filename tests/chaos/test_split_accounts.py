@@ -1,4 +1,4 @@
-"""Split accounts on real processes: spent to exactly zero by many callers, read as one, merged, frozen and closed."""
+"""Tests spending, reading, merging, freezing and closing split accounts on real processes."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Splitting and merging in a loop, under load, while leaders are killed: nothing is created, lost or overdrawn."""
+"""Tests that no money is created, lost or overdrawn when accounts split and merge while leaders are killed."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""A standby follows the archive of a cluster that callers pay in, and takes its place."""
+"""Tests that a standby follows the archive of a cluster under load and can take over from that cluster."""
 
 import json
 import time

@@ -1,5 +1,7 @@
-"""The power goes off under a store that saves steps of cross-group chains, and limits over time: every image opens at a
-saved moment, goes on to the same hash, and is verified from genesis."""
+"""Tests that a store with cross-group transactions and velocity limits survives a simulated power failure.
+
+Each image must open at a saved state, reach the same hash and verify from genesis.
+"""
 
 import os
 import pickle

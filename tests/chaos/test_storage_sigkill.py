@@ -1,4 +1,4 @@
-"""SIGKILL at any moment of a save: what was reported as saved is there, and applying goes on to the same state."""
+"""Tests that a store killed during a save keeps all data that it reported as saved, and reaches the same state."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""A named subscription goes on in another process after the first one and the group's leader were killed."""
+"""Tests that another process resumes a named subscription after the subscriber and the leader are killed."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A loaded cluster is switched over from plain text to TLS, one process after the other, and no call fails."""
+"""Tests that no call fails while a cluster under load switches from plaintext to TLS, one process at a time."""
 
 import asyncio
 

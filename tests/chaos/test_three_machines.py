@@ -1,7 +1,7 @@
-"""Three replicas on machines of their own, as docs/operating/deploy.md has it: the leader's cable is cut.
+"""Tests failover when the leader is disconnected in the three-machine layout of docs/operating/deploy.md.
 
-Nothing resets a connection then, which no test on the loopback shows. Cut are both ways, or one. Needs root and
-iproute2. How long callers waited is printed, never judged.
+The network fails in one or both directions without resetting connections, which loopback tests cannot reproduce. The
+tests need root and iproute2. Callers' waiting times are printed but not asserted.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""An operator moves leadership to the replica of his choice, and is told who leads then."""
+"""Tests that an operator can transfer leadership to a chosen replica, and that the new leader is reported."""
 
 import grpc
 import pytest

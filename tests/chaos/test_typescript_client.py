@@ -1,4 +1,4 @@
-"""The TypeScript client, built and run by node against a running cluster."""
+"""Tests the TypeScript client by building it and running it with Node.js against a live cluster."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""`up` takes a replica back that was replaced, at other addresses too, without being started again."""
+"""Tests that a running `up` starts a replaced replica, even at new addresses, without being restarted."""
 
 import contextlib
 import json

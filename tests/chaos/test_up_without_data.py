@@ -1,4 +1,4 @@
-"""`up` begins no group anew that had data, of which nothing is left."""
+"""Tests that `up` refuses to bootstrap a group again after the group has lost all of its data."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""An operator upgrades a cluster whose processes something else than `up` keeps running, by one command under load."""
+"""Tests that one command upgrades a cluster under load when a supervisor other than `up` runs its processes."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""What befalls a cluster in years, by chance: `ROUNDS` and `SEED` choose how much of it, and what."""
+"""Tests that a cluster keeps its guarantees through a random sequence of events that stands for years of operation.
+
+Set `ROUNDS` to choose the length of the sequence and `SEED` to choose its events.
+"""
 
 import os
 from pathlib import Path

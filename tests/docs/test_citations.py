@@ -1,4 +1,4 @@
-"""Whatever a file of the project cites is in the project: a page, a heading of it, a numbered flaw."""
+"""Tests that every page, heading and numbered flaw that a project file cites exists in the project."""
 
 import re
 import subprocess

@@ -1,4 +1,4 @@
-"""What the pages of the manual tell their reader to write or run works."""
+"""Tests that the configuration and code examples in the manual work."""
 
 import re
 from pathlib import Path

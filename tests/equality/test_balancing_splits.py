@@ -1,4 +1,4 @@
-"""What balances a split account moves what the account has, whatever its buckets have, and `verify` judges it alike."""
+"""Tests that a balancing transfer uses the total balance of a split account, and that `verify` agrees."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Answers stay true, and come, where a router has not heard what changed, or groups are slow or away."""
+"""Tests that reads stay correct and complete when a router's placement is stale or groups are slow or unavailable."""
 
 import asyncio
 import math

@@ -1,4 +1,4 @@
-"""A chain that needs in one bucket of a split account what it frees in another is never told that money is lacking."""
+"""Tests that a chain that frees money in one bucket and needs it in another is not refused for insufficient funds."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Chains that have reserved each other's money: one of them ends, and the others go on."""
+"""Tests that a deadlock between cross-group transactions is resolved by ending one of them so that the others
+proceed.
+"""
 
 import asyncio
 

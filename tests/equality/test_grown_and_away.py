@@ -1,4 +1,4 @@
-"""A group that is away while others change where accounts are keeps no payment from taking place once it is back."""
+"""Tests that payments complete after a group returns that was unavailable while account placement changed."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""An archive of a cluster to which a group was added makes a whole one again."""
+"""Tests that the archive of a cluster that gained a group restores to a complete cluster."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Nobody can tell that a group was added: random histories go on over it as if nothing had happened."""
+"""Tests that adding a group in the middle of a random history changes no response."""
 
 import pytest
 

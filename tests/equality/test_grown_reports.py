@@ -1,4 +1,4 @@
-"""What was booked before a group was added is told as it was before."""
+"""Tests that reads and reports of earlier transfers do not change after a group is added."""
 
 from typing import TypeAlias
 

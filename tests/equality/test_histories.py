@@ -1,4 +1,4 @@
-"""Random histories end the same way wherever their accounts live."""
+"""Tests that random histories produce the same results regardless of which groups hold the accounts."""
 
 import pytest
 

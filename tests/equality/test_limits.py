@@ -1,4 +1,4 @@
-"""Limits over time in whole clusters: many callers at once, days that end, groups that come, split accounts."""
+"""Tests velocity limits in full clusters, with concurrent callers, day boundaries, added groups and split accounts."""
 
 import asyncio
 import logging

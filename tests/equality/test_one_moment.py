@@ -1,4 +1,4 @@
-"""What several groups tell together was true at one moment, however busy the accounts are, and whatever the clocks."""
+"""Tests that a read across groups reflects a single point in time, despite busy accounts and clock skew."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""A caller waits longer than one call: what a group has to pay that is away for some seconds is not refused."""
+"""Tests that a payment is not refused when a group is unavailable for longer than one call but within the deadline."""
 
 import asyncio
 

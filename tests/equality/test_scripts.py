@@ -1,4 +1,4 @@
-"""Small histories with the right answers written in them, wherever their accounts live."""
+"""Tests short scripted histories against their expected responses under different account placements."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Whatever callers look at is told as one group would, by pages too, while groups are slow, and while others come."""
+"""Tests that reads, including paged reads, match those of a single group while groups are slow or being added."""
 
 import pytest
 

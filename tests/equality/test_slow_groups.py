@@ -1,4 +1,4 @@
-"""Whatever changes the books succeeds where any one group is slow, if its caller waits three times as long."""
+"""Tests that every write succeeds despite one slow group if the caller's timeout is three times the group's delay."""
 
 import asyncio
 import math

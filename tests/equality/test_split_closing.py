@@ -1,4 +1,4 @@
-"""A split account is closed if and only if it is empty, whatever moves between its buckets meanwhile."""
+"""Tests that a split account closes if and only if it is empty, even while money moves between its buckets."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Random histories of split accounts end as if nothing was ever split, and nobody waits for long."""
+"""Tests that random histories finish, with the same results, whether or not their accounts are split."""
 
 import pytest
 

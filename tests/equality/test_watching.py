@@ -1,4 +1,4 @@
-"""Who reads while others post finds nothing half done, wherever the accounts live."""
+"""Tests that concurrent readers never see a partly applied payment, regardless of account placement."""
 
 import asyncio
 

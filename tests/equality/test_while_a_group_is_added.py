@@ -1,4 +1,4 @@
-"""A group is added between two calls that a router makes for one caller."""
+"""Tests requests during which a group is added between two of the router's calls to groups."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

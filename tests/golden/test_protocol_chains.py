@@ -1,4 +1,4 @@
-"""The life of cross-group transactions, as scripts that the model plays with the engine's own driver and lifecycles."""
+"""Tests the lifecycle of cross-group transactions with scripts that the model plays through the engine's driver."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The image of deploy/Containerfile is built on a new Debian, and a transfer is posted in a container of it."""
+"""Tests that the image in deploy/Containerfile builds on a fresh Debian and that its container can post a transfer."""
 
 import os
 import shutil

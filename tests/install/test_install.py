@@ -1,5 +1,7 @@
-"""One `pip install`, from a wheel or from a git URL, then a transfer: in empty environments, beside a service whose
-folders are called as ours are."""
+"""Tests that one `pip install` from a wheel or git URL is enough to post a transfer in an empty environment.
+
+The install must also work next to a service whose folders have the same names as the engine's.
+"""
 
 import re
 import subprocess

@@ -1,4 +1,4 @@
-"""The files under deploy/ are what the programs take that read them, and say what the manual and the code say."""
+"""Tests that the files under deploy/ are valid for their tools and agree with the manual and the code."""
 
 import re
 import shlex

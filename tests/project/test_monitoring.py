@@ -1,4 +1,4 @@
-"""What `monitoring/` ships: the rules fire in an outage and at no other time, and all that is asked for is there."""
+"""Tests that the alert rules in `monitoring/` fire only in outages, and that every metric used there exists."""
 
 import asyncio
 import json

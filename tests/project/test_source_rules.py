@@ -1,4 +1,4 @@
-"""The rules for every source file that a machine can check."""
+"""Tests the coding rules that can be checked automatically for every source file."""
 
 import ast
 import re

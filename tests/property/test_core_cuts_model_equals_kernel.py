@@ -1,4 +1,4 @@
-"""When accounts move to a new group, books are left as the plain model says, on random histories; and no money goes."""
+"""Tests that the kernel matches the model and conserves money when accounts move to a new group."""
 
 from collections.abc import Callable
 from random import Random

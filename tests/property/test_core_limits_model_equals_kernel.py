@@ -1,5 +1,7 @@
-"""Limits over time: the kernel does what the model says, and so does a book that is rolled forward, over years of days;
-and what they count is what the history adds up to."""
+"""Tests that the kernel, the model and a replayed ledger state agree on velocity limits over years of simulated days.
+
+The counted usage must equal the sum of the history.
+"""
 
 from collections import Counter
 from datetime import UTC, datetime

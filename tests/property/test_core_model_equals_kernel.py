@@ -1,4 +1,4 @@
-"""The compiled kernel does what the plain model says, on random histories dense in collisions (I11)."""
+"""Tests that the compiled kernel matches the model on random histories with many collisions (I11)."""
 
 from random import Random
 

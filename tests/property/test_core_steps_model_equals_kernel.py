@@ -1,4 +1,4 @@
-"""The compiled loop over steps does what the plain model says, on random histories of EVENTS and STEPS."""
+"""Tests that the compiled step loop matches the model on random histories of EVENTS and STEPS records."""
 
 from collections import Counter
 from random import Random

@@ -1,6 +1,7 @@
-"""What is told to those who follow all groups: every transfer once, in an order that replays to the balances.
+"""Tests that subscribers to all groups receive each transfer once, in an order that replays to the right balances.
 
-The journals are those of random histories between groups, whose steps are late, repeated and sent by several."""
+The journals come from random cross-group histories with delayed and duplicated steps.
+"""
 
 from collections import Counter
 

@@ -1,4 +1,4 @@
-"""Whatever the power leaves of the log's writes, the log comes back as it once was, with all that it had confirmed."""
+"""Tests that the log recovers from any power failure to an earlier state that includes every confirmed record."""
 
 import random
 from bisect import bisect_right

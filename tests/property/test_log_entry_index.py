@@ -1,4 +1,4 @@
-"""The compact index of the log's entries answers as a plain list would."""
+"""Tests that the compact index of log entries behaves like a plain list."""
 
 from hypothesis import given
 from hypothesis import strategies as st

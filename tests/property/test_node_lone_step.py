@@ -1,4 +1,4 @@
-"""A step by itself is read, checked and logged as one among thousands."""
+"""Tests that a single step is parsed, validated and logged in the same way as a step in a large batch."""
 
 import numpy as np
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""The hand-written reading of batches equals the generated classes', on anything."""
+"""Tests that the hand-written batch parser agrees with the generated protobuf classes on arbitrary input."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""Moves between the buckets of a split account: few, never undone, and enough."""
+"""Tests that moves between the buckets of a split account are few, sufficient and never undone."""
 
 import itertools
 from collections import defaultdict

@@ -1,4 +1,6 @@
-"""A transfer by itself between two groups ends as one of thousands does, whatever the network and the groups do."""
+"""Tests that a single cross-group transfer gets the same outcome as a batched one, despite network and group
+failures.
+"""
 
 import asyncio
 from typing import Any

@@ -1,4 +1,4 @@
-"""What two collections prove of a split account was so, whatever its buckets do while they are read (I6)."""
+"""Tests that a funds proof from two reads of all buckets is sound, even if the buckets change during the reads (I6)."""
 
 from collections.abc import Iterator
 from random import Random

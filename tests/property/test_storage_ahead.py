@@ -1,4 +1,4 @@
-"""Loading records ahead, and packing them apart, changes nothing: no answer, no row, no hash, no look-up later on."""
+"""Tests that preloading records and packing them separately changes no response, row, hash or later lookup."""
 
 import numpy as np
 import pytest

@@ -1,7 +1,6 @@
-"""A store that saves, restarts, merges and checkpoints at any moment answers as the plain model, whose memory is whole.
+"""Tests that a store matches the in-memory model despite random saves, restarts, merges and checkpoints.
 
-At the end its folder is verified from genesis: every row, balance, reservation, id and checkpoint is what the rules
-give.
+At the end, the data folder is verified from genesis.
 """
 
 import numpy as np

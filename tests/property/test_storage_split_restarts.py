@@ -1,7 +1,7 @@
-"""A group that was split, the new one and those beside them, restarted at any moment, go on as if they never were.
+"""Tests that random restarts change nothing in a cluster that was resharded.
 
-What is on its way between two groups is the same in the books of both, and every folder is verified from genesis by the
-plain model."""
+Groups must agree on in-flight transfers, and every data folder is verified from genesis.
+"""
 
 from contextlib import ExitStack
 

@@ -1,5 +1,7 @@
-"""A store of a group among others, restarted at any moment, goes on as one that never was: hashes, answers, words and
-what it knows of ids. At the end its folder is verified from genesis by the plain model."""
+"""Tests that random restarts change no hash, response or known id in a store that applies cross-group steps.
+
+At the end, the data folder is verified from genesis.
+"""
 
 import numpy as np
 import pytest

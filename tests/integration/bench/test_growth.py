@@ -1,4 +1,4 @@
-"""The benchmark of a growing ledger goes on where it ended, and knows every balance of earlier runs."""
+"""Tests that the ledger growth benchmark resumes from its last run and checks the balances of earlier runs."""
 
 import argparse
 import os

@@ -1,4 +1,4 @@
-"""The benchmark beside other systems: what callers send and when, how it judges, and what TigerBeetle is told."""
+"""Tests the comparison benchmark's workloads, pacing, result validation and requests to TigerBeetle."""
 
 import asyncio
 import ctypes

@@ -1,4 +1,4 @@
-"""The judge finds a fault that is planted into the engine itself."""
+"""Tests that the chaos history validator detects a bug that is planted in the engine itself."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Whatever state a cluster is in, an operator's command works, or refuses and says why."""
+"""Tests that each operator command either works or explains its refusal in every cluster state."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""A real cluster of which a part is down, asked by commands: through its router, and without one."""
+"""Tests commands against a partly unavailable cluster, with and without a router."""
 
 import asyncio
 import json

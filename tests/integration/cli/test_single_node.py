@@ -1,6 +1,6 @@
-"""A node asked in place of a router: its group's part is never shown as if it were all, and a follower names who leads.
+"""Tests commands that connect directly to a node.
 
-Nodes know their own group alone.
+One group's data must never be presented as the whole cluster's, and a follower must name its leader.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Descriptions and references as text, at the command line."""
+"""Tests text descriptions and references on the command line."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Both Python clients take certificates as paths or as bytes, and say at once what no server would accept."""
+"""Tests that both Python clients accept certificates as paths or bytes, and reject unusable certificates early."""
 
 import asyncio
 import os

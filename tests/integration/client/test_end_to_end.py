@@ -1,4 +1,4 @@
-"""The client against a real engine: one replica and a router, as people's own test suites start it."""
+"""Tests the client against the real engine, with one replica and one router, that users' test suites start."""
 
 import asyncio
 import uuid

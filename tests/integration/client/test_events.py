@@ -1,4 +1,4 @@
-"""Events as programs get them, against a real engine."""
+"""Tests event subscriptions through the client against a real engine."""
 
 import asyncio
 import gc

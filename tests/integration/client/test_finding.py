@@ -1,4 +1,4 @@
-"""The clients and the command line find transfers, holds and accounts of a real engine."""
+"""Tests searching for transfers, reservations and accounts through the clients and the command line."""
 
 import asyncio
 import json

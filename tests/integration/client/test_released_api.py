@@ -1,5 +1,4 @@
-"""Programs and scripts that were written for the first release go on: what they saw of the client and the command
-line is there, and what they did with its values works."""
+"""Tests that programs and scripts written for the first release still work with the client and the command line."""
 
 import base64
 import copy

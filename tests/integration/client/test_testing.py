@@ -1,4 +1,4 @@
-"""How long an engine for tests may take to start: as long as it says what it does."""
+"""Tests that the test engine's startup times out only if the engine stops reporting progress."""
 
 from pathlib import Path
 from typing import Any

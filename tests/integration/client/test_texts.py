@@ -1,4 +1,4 @@
-"""Descriptions and references as text, from Python: as they were given, whichever way the posts go."""
+"""Tests that descriptions and references sent from Python are returned unchanged on every posting path."""
 
 import asyncio
 import uuid

@@ -1,5 +1,4 @@
-"""What callers write beside transfers and accounts comes back wherever these are told of, within a group and between
-two, and is part of what a retry must repeat."""
+"""Tests that texts on transfers and accounts are returned everywhere, and that a retry must repeat the same texts."""
 
 import asyncio
 import random

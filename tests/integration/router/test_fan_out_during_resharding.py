@@ -1,5 +1,4 @@
-"""While a group takes accounts over, whoever asks all groups is answered by one placement: nothing twice, nothing not
-at all."""
+"""Tests that reads across all groups neither repeat nor omit data during resharding."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,4 +1,4 @@
-"""A router lets its successor listen at its ports, and nobody before it is asked to."""
+"""Tests that a router shares its ports with a successor process, and only after it is asked to."""
 
 import select
 import signal

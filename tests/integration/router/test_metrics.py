@@ -1,4 +1,4 @@
-"""What a router tells of its callers' requests: counts of what became of them, and a line for each that it failed."""
+"""Tests that a router counts requests by result and logs the requests that fail."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""A hold between two groups that is past its time: once anybody was told so, nobody is told that it holds money."""
+"""Tests that no read shows a cross-group reservation as holding money after a read reported it expired."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Transfers and accounts are found through a router over two groups, each once, wherever its accounts live."""
+"""Tests that searches through a router return each transfer and account once, regardless of account placement."""
 
 import asyncio
 import itertools

@@ -1,4 +1,4 @@
-"""The whole life of a transfer, told by all groups that had a part in it."""
+"""Tests that a transfer's history combines the events from every group that took part in the transfer."""
 
 import asyncio
 import re

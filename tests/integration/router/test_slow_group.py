@@ -1,4 +1,4 @@
-"""Every plain question is answered, and rightly, where one of three groups answers late: real nodes and sockets."""
+"""Tests that ordinary requests get correct responses when one of three real groups responds slowly."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""Subscribe through a router, over two groups: each transfer once, wherever its accounts live."""
+"""Tests that a subscription through a router delivers each transfer once, regardless of account placement."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,6 @@
-"""Callers who cannot hold a certificate show a token, and get no further than its name does."""
+"""Tests that callers can authenticate with a token instead of a certificate, and get only the roles of the token's
+name.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A group that hangs: connections to it are open, and nothing comes. Callers hear which one it is, and get the rest."""
+"""Tests that callers get partial results, and the name of the group, when a group accepts connections but hangs."""
 
 import asyncio
 import time

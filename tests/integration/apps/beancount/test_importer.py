@@ -1,4 +1,4 @@
-"""Ledgers imported into a running cluster, edited, and imported again: what is right is what Beancount computes."""
+"""Tests that balances match Beancount's own after a ledger file is imported, edited and imported again."""
 
 import asyncio
 import json

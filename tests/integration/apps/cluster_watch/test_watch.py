@@ -1,4 +1,4 @@
-"""Looking at a cluster again and again while parts of it come and go."""
+"""Tests repeated polling of a cluster's status while parts of the cluster stop and return."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""What the console's pages say of a real cluster, and of one of which a part is away."""
+"""Tests the content of the console's pages for a healthy cluster and a partly unavailable cluster."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""The console changes nothing, serves nobody else's pages, and lets no user's text become markup."""
+"""Tests that the console is read-only, serves only its own host name and escapes user-supplied text."""
 
 import json
 import subprocess

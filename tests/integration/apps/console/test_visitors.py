@@ -1,4 +1,4 @@
-"""The console of a secure cluster asks who comes, and shows them what their roles allow."""
+"""Tests that the console of a secure cluster authenticates visitors and shows only the data that their roles allow."""
 
 import json
 import ssl

@@ -1,4 +1,4 @@
-"""Jobs pay everybody once, whatever dies on the way, and whoever starts them again."""
+"""Tests that bulk jobs pay each account exactly once, despite crashes and restarts."""
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Iterable

@@ -1,4 +1,4 @@
-"""Entries in PostgreSQL are in the order of statements, in whatever order groups tell what happened."""
+"""Tests that entries in PostgreSQL are in statement order, regardless of the order in which groups publish events."""
 
 import itertools
 from collections.abc import Iterator

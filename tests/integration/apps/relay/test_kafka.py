@@ -1,4 +1,4 @@
-"""`posting-engine relay kafka`, against the brokers that Kafka's client library brings for tests."""
+"""Tests `posting-engine relay kafka` against the mock brokers of the Kafka client library."""
 
 import json
 import logging

@@ -1,4 +1,4 @@
-"""`posting-engine relay nats`, against a real server with JetStream."""
+"""Tests `posting-engine relay nats` against a real NATS server with JetStream."""
 
 import time
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""`posting-engine relay parquet`: files that have each event once, whenever the relay was killed."""
+"""Tests that `posting-engine relay parquet` writes each event exactly once, even if the relay is killed."""
 
 import json
 from collections import Counter

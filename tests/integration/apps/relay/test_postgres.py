@@ -1,4 +1,4 @@
-"""`posting-engine relay postgres`: what PostgreSQL has afterwards is what the engine has."""
+"""Tests that `posting-engine relay postgres` produces a copy that matches the engine's data."""
 
 import itertools
 import json

@@ -1,4 +1,4 @@
-"""`posting-engine relay webhook`: every event arrives, signed and in order, or is on the list of what was refused."""
+"""Tests that `posting-engine relay webhook` delivers each event signed and in order, or lists the event as rejected."""
 
 import json
 import subprocess

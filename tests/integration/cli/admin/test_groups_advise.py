@@ -1,4 +1,4 @@
-"""What makes transfers cross groups, as `posting-engine groups advise` counts it."""
+"""Tests how `posting-engine groups advise` finds the accounts that cause cross-group transfers."""
 
 import json
 from pathlib import Path

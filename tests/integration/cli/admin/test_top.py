@@ -1,4 +1,4 @@
-"""`posting-engine top`: a cluster at a glance, also while a part of it is silent."""
+"""Tests the cluster overview of `posting-engine top`, including its display of unresponsive groups."""
 
 import asyncio
 import io

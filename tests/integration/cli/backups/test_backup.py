@@ -1,4 +1,4 @@
-"""A backup of a running node goes on where the last one ended, or says why it cannot."""
+"""Tests that a backup of a running node resumes from the previous backup, or explains why it cannot."""
 
 import asyncio
 import shutil

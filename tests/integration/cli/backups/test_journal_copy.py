@@ -1,4 +1,4 @@
-"""What is copied of a cluster whose replicas are lost, replaced, or only about to begin."""
+"""Tests copying the journals of a cluster whose replicas are lost, replaced or still bootstrapping."""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""`verify` on a copy that cannot be written."""
+"""Tests that `verify` can check a read-only copy of a data folder without changing the copy."""
 
 import json
 import os

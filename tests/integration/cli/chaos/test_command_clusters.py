@@ -1,5 +1,6 @@
-"""`posting-engine chaos` finds out whom it asks before it writes a word: a part of a cluster, or another one, would be
-judged as broken."""
+"""Tests that `posting-engine chaos` checks the cluster's identity before writing, because a partial or different
+cluster would be reported as broken.
+"""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`up` beside a cluster that runs, and where it cannot write."""
+"""Tests how `up` handles an already running cluster, a configuration reload and a disk that it cannot write to."""
 
 import asyncio
 import errno

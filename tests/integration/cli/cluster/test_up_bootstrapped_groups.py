@@ -1,4 +1,4 @@
-"""What `up` remembers of groups that had data, and which starts it does not refuse for it."""
+"""Tests that `up` remembers which groups had data, without blocking legitimate fresh starts."""
 
 from pathlib import Path
 

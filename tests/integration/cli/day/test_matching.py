@@ -1,4 +1,4 @@
-"""A day's report tells what did not match with banks' statements when the day ended, and never anything else."""
+"""Tests that a day's report always lists the bank statement items that were unmatched at the end of that day."""
 
 import json
 import time

@@ -1,4 +1,4 @@
-"""The report of a closed day adds up to what was posted, and is the same bytes whatever happens later."""
+"""Tests that the report of a closed day matches the posted transfers and stays byte-identical afterwards."""
 
 import csv
 import io

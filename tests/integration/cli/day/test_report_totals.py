@@ -1,4 +1,4 @@
-"""Each figure of a day's report is what another program counts out of the public client's answers."""
+"""Tests that each total in a day's report matches an independent calculation that uses the public client."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The bank's own postings and customers' limits over time, in a cluster of two groups."""
+"""Tests that the bank's own postings can be exempt from customers' velocity limits in a two-group cluster."""
 
 import time
 from collections.abc import AsyncIterator, Iterator

@@ -1,4 +1,4 @@
-"""Fees are charged once, of those who can pay, on the terms of the first start."""
+"""Tests that the fee job charges each account once, when the account can pay, using the terms of the first run."""
 
 import time
 from datetime import date

@@ -1,5 +1,6 @@
-"""Thirty business days with interest, its jobs killed at each step and started again: an independent program finds each
-account credited to the cent."""
+"""Tests that 30 business days of interest match an independent calculation although the jobs are killed at each
+step.
+"""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""Days that were over before the first one that was ever closed earn interest as if each had been closed."""
+"""Tests that days before the first day close earn interest as if each of them had been closed."""
 
 import time
 from datetime import UTC, date, datetime, timedelta

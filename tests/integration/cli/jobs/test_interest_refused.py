@@ -1,4 +1,4 @@
-"""Interest of a day that was refused is booked by who runs the same again, also where later days are in the books."""
+"""Tests that rerunning the interest job books refused interest, even after later days have been booked."""
 
 import time
 from datetime import UTC, datetime, timedelta

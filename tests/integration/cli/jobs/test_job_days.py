@@ -1,4 +1,4 @@
-"""Jobs of closed days: a mistyped one is refused before anything is posted, and what was begun goes on."""
+"""Tests that a job for a mistyped closed day is refused before it posts, and that an already started job can resume."""
 
 import asyncio
 import re

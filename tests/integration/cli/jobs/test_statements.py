@@ -1,4 +1,4 @@
-"""Customers' statements of a month: exact, the same bytes each time, and read back by our own reader."""
+"""Tests that monthly customer statements are exact, reproducible and readable by the project's statement reader."""
 
 import csv
 import io

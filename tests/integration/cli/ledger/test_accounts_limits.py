@@ -1,4 +1,4 @@
-"""Limits over time at the command line, and in the Python client."""
+"""Tests velocity limits through the command line and the Python client."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Books whose sums pass 128 bits are audited and reconciled like others."""
+"""Tests that audit and reconciliation work on ledgers whose totals exceed 128 bits."""
 
 import json
 from pathlib import Path

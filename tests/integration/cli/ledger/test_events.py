@@ -1,4 +1,4 @@
-"""`posting-engine events`, run as people run it."""
+"""Tests the output and options of `posting-engine events` against a running cluster."""
 
 import json
 

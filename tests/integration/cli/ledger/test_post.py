@@ -1,4 +1,4 @@
-"""`post` where no outcome comes back, and `transfer`, which tells it later."""
+"""Tests the messages of `post` when no outcome arrives, and the later lookup of the outcome with `transfer`."""
 
 import asyncio
 import json

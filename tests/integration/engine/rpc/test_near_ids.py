@@ -1,4 +1,4 @@
-"""Accounts that pay each other all day can live together: their ids are made so."""
+"""Tests generating account ids that share a slot with another account, so that both accounts are in the same group."""
 
 import uuid
 from pathlib import Path

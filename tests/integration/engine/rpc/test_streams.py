@@ -1,4 +1,6 @@
-"""StreamTransfers at a server: each batch counts as a call; a server that stops ends its streams, not their batches."""
+"""Tests the StreamTransfers RPC. Each batch counts as a call, and a stopping server ends streams but finishes their
+batches.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable

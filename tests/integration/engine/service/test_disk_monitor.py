@@ -1,4 +1,4 @@
-"""Old journal and log are read again beside the posts: a byte that changed is told before anybody needs it."""
+"""Tests that background scrubbing of the journal and log reports corruption while the replica serves requests."""
 
 import asyncio
 from pathlib import Path

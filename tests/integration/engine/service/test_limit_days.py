@@ -1,4 +1,6 @@
-"""Time zones of limits at the command line and in the Python client, and hosts that lack a zone."""
+"""Tests the time zones of velocity limits in the command line and the client, including hosts that are missing
+a zone.
+"""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""A business day is closed in a running cluster of two groups: nothing is booked into it any more, in either."""
+"""Tests that neither group of a running cluster books into a business day after the day is closed."""
 
 import asyncio
 import json

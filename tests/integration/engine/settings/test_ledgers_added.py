@@ -1,4 +1,4 @@
-"""Ledgers are added to two groups that run: known to both before either uses them, and the same in both."""
+"""Tests that a ledger added to a running cluster is defined identically in both groups before either group uses it."""
 
 import asyncio
 import json

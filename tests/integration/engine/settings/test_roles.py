@@ -1,4 +1,4 @@
-"""Roles are granted by administrators, by the log, and never so that nobody could grant one any more."""
+"""Tests that administrators grant roles through the log, and that the last administrator cannot be removed."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""What the first engines wrote opens whole: their accounts keep their places, and their ids are found again."""
+"""Tests that data folders from the earliest versions open with their account placement and ids intact."""
 
 import asyncio
 import struct

@@ -1,4 +1,6 @@
-"""Two transfers under one id that are on their way at the same time, between quite other groups: one of them posts."""
+"""Tests that only one of several concurrent transfers with the same id is posted, even if they involve different
+groups.
+"""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Whatever is split or merged between a first try and its retry, on real nodes, the retry meets it; and bad input."""
+"""Tests that a retry finds its first attempt after a split or merge, and that invalid splits are refused."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Split accounts on real nodes behind a real router: moves are few and explained, hot accounts split by themselves."""
+"""Tests bucket moves and the automatic splitting of hot accounts, with real nodes and a real router."""
 
 import asyncio
 import json

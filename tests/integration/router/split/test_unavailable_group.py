@@ -1,4 +1,4 @@
-"""A split account while one of its groups is away: what the others have of it can be spent."""
+"""Tests that a split account can spend the money in its reachable buckets while one group is unavailable."""
 
 from contextlib import AsyncExitStack
 from pathlib import Path

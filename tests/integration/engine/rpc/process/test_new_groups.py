@@ -1,4 +1,4 @@
-"""Processes that run learn of a group that was added to cluster.yml, and go on as before by any other change."""
+"""Tests that running processes pick up a group added to cluster.yml and ignore other changes to the file."""
 
 import asyncio
 import logging

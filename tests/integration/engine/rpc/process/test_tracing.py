@@ -1,4 +1,4 @@
-"""Traces: one request through routers, groups and their logs, as a real collector gets it."""
+"""Tests that a real collector receives one trace for a request that passes through routers, groups and their logs."""
 
 import asyncio
 import os

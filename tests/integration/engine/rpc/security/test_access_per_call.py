@@ -1,4 +1,4 @@
-"""Each call needs its role, at the router and at the nodes, and in the ledger that it is about."""
+"""Tests that routers and nodes require the right role for each call, in the ledger that the call concerns."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""One caller's storm leaves room for the others, and costs no more memory however many callers there are."""
+"""Tests that per-caller limits stop one caller from starving others, and that their memory use is bounded."""
 
 import asyncio
 from functools import partial

@@ -1,4 +1,6 @@
-"""A caller is who its certificate says: in any company's way of naming services, and in this cluster only."""
+"""Tests that a caller's identity comes from its certificate, supports company naming schemes and is tied to one
+cluster.
+"""
 
 import asyncio
 import datetime

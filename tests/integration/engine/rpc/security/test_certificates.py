@@ -1,4 +1,4 @@
-"""A secure cluster serves who has a certificate of its authority, and nobody else, on any port."""
+"""Tests that every port of a secure cluster serves only callers with a certificate from the cluster's authority."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Certificates and their authority are exchanged while a cluster serves."""
+"""Tests replacing certificates and their authority while a cluster serves requests."""
 
 import asyncio
 import shutil

@@ -1,4 +1,4 @@
-"""A certificate that was revoked opens nothing any more, nor keeps open what it had opened."""
+"""Tests that revoking a certificate blocks new connections and closes existing connections."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""While a cluster is switched over, each port serves callers with and without a certificate, and says so."""
+"""Tests that each port accepts both TLS and plaintext during the switch to TLS, and that this state is reported."""
 
 from pathlib import Path
 

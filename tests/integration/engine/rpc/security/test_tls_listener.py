@@ -1,4 +1,4 @@
-"""A port that speaks TLS keeps little of those who do not agree on it, and its callers are served meanwhile."""
+"""Tests that a TLS listener bounds unfinished handshakes and keeps serving other callers."""
 
 import asyncio
 import socket

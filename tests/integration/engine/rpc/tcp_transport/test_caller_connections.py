@@ -1,4 +1,4 @@
-"""A router's links to callers: bounded in all that one of them can do, and under the same rules as gRPC."""
+"""Tests that callers' binary transport connections have bounded resources and follow the same rules as gRPC."""
 
 import asyncio
 import struct

@@ -1,4 +1,4 @@
-"""Two groups of one replica each, without a router: their buckets of a split account, made and read by rpc."""
+"""Tests creating and reading a split account's buckets by RPC, on two single-replica groups without a router."""
 
 import time
 from pathlib import Path

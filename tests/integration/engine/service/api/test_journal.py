@@ -1,4 +1,4 @@
-"""A node gives its saved journal to those who back it up, from any byte on, and only to who means its group."""
+"""Tests that a node serves its saved journal from any byte offset, and only to callers that request its group."""
 
 from pathlib import Path
 

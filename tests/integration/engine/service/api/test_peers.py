@@ -1,5 +1,4 @@
-"""Two groups of one replica each, without a router: steps by rpc, and the recovery workers that end what nobody
-drives."""
+"""Tests cross-group steps by RPC and the recovery of abandoned transactions, on two groups without a router."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""Callers at a leader's own port: served as by a router, but only where the leader has all accounts of the cluster."""
+"""Tests that a leader serves clients directly only if its group holds all accounts of the cluster."""
 
 import asyncio
 from pathlib import Path

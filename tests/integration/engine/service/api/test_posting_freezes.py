@@ -1,4 +1,4 @@
-"""Two groups of one replica each: once a freeze is answered, nothing is booked on the account any more."""
+"""Tests that no transfer is booked on an account after its freeze is acknowledged, in a two-group cluster."""
 
 import asyncio
 import time

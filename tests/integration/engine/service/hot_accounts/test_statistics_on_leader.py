@@ -1,4 +1,4 @@
-"""A node measures its group's hot accounts while it leads, and reports them."""
+"""Tests that a leader measures and reports its group's hot accounts."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A node tells Prometheus of itself over HTTP, on the address that the file names and nowhere else."""
+"""Tests the Prometheus metrics that a node serves over HTTP, on the configured address only."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""Two groups of one replica each: reads see a transfer between them whole on both sides, or not yet, at one time."""
+"""Tests that reads see a cross-group transfer either on both sides or on neither side."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""SumEntries tells what each account held and for how long, whichever group has its entries, and for ever the same."""
+"""Tests that SumEntries returns stable time-weighted balances, regardless of which group holds an account's entries."""
 
 import random
 import time

@@ -1,4 +1,4 @@
-"""Whose a reservation is: what callers said of it when they made it, in each group that holds a part."""
+"""Tests that each group lists its open reservations with the code and reference that the caller supplied."""
 
 from pathlib import Path
 

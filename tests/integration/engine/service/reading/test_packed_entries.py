@@ -1,4 +1,4 @@
-"""A long statement comes as the journal's rows, and tells the same as one message for each entry."""
+"""Tests that a statement returned as packed journal rows equals the statement returned as one message per entry."""
 
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

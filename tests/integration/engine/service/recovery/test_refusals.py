@@ -1,4 +1,4 @@
-"""What a group refuses to reserve is told by its coordinator, though no router carried it there."""
+"""Tests that a participant's refusal to reserve reaches the coordinator even if no router delivers it."""
 
 import asyncio
 from collections import Counter

@@ -1,4 +1,4 @@
-"""A new group's copy of another one's journal goes on by another replica where one has it damaged, or is behind."""
+"""Tests that a new group continues its journal copy from another replica if the first is damaged or lagging."""
 
 import asyncio
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""What a replica of a group that is to split another one does before it has accounts."""
+"""Tests the behavior of a new group's replica before the cutover gives the group any accounts."""
 
 import asyncio
 from collections.abc import Callable

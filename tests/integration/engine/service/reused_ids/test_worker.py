@@ -1,4 +1,6 @@
-"""Two transfers under one id that share no group: leaders find them, `reconcile` names them, reads show both."""
+"""Tests that an id used by two transfers in disjoint groups is detected, reported by `reconcile` and visible in
+reads.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Named subscriptions: their places are logged state, and whoever follows next goes on there."""
+"""Tests that the cursors of named subscriptions are replicated state, from which the next subscriber resumes."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Subscribe of a running node: what is told, from where, and what is refused."""
+"""Tests the Subscribe RPC of a running node, including starting positions and rejected requests."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""A group's time by its replicas' clocks: what is followed, what is not, and who is told."""
+"""Tests how a group derives its time from its replicas' clocks, and how it bounds and reports clock differences."""
 
 import asyncio
 import time

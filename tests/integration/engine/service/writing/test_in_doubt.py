@@ -1,4 +1,4 @@
-"""What a node answers while it cannot know yet whether the money is there: another group has to decide first."""
+"""Tests a node's responses when available funds depend on a decision that another group has yet to make."""
 
 import asyncio
 from pathlib import Path
