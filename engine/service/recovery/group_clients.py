@@ -1,5 +1,4 @@
-"""The groups as a recovery worker reaches them: the others by their leaders' rpc, its own without leaving the
-process."""
+"""The recovery worker's clients: RPC to the leaders of other groups, and direct calls to its own group."""
 
 import asyncio
 import time
@@ -25,15 +24,23 @@ from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
 
 CALL_S: Final = 2.0
-"""A group that has not answered a recovery worker by then is left alone until the next scan, and is late."""
+"""Base timeout for the recovery worker's requests.
+
+It adapts to slow groups, and the next scan retries a request that timed out.
+"""
 LOOK_AROUND_S: Final = 60.0
-"""How often each group is asked where its replicas serve: one may move at a time, and be missed by nobody."""
+"""Interval between refreshes of each group's replica addresses, so that replicas can move one at a time without being
+lost.
+"""
 AGAIN: Final = 2
-"""Some router tried before: what it got done is mostly on record."""
+"""Attempt number sent with recovery steps.
+
+It marks them as retries, because a router has usually logged some already.
+"""
 
 
 class Neighbours:
-    """Ways to send steps, one for each group; connections are opened when they are first needed."""
+    """Holds one client per group for sending protocol steps. Connections are opened on first use."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -45,26 +52,26 @@ class Neighbours:
         self._looking: asyncio.Task[None] | None = None
 
     def way_to(self, group: int) -> Send:
-        """Return how steps get to a group."""
+        """Return the function that sends steps to a group."""
         return partial(self._send, group)
 
     def client(self, group: int) -> GroupClient:
-        """Return what calls a group's leader; raises `CallFailed` if cluster.yml has no such group."""
+        """Return the client for a group's leader. Raises `CallFailed` if cluster.yml has no such group."""
         if group not in self._clients:
             try:
                 section = group_config(self._replica.place.config, group)
-            except EngineStopped as unknown:
-                raise CallFailed(unavailable(Reason.GROUP_UNKNOWN, str(unknown))) from unknown
-            place = self._replica.place
-            self._clients[group] = client_of(place.config, section, place.security)
+            except EngineStopped as error:
+                raise CallFailed(unavailable(Reason.GROUP_UNKNOWN, str(error))) from error
+            identity = self._replica.place
+            self._clients[group] = client_of(identity.config, section, identity.security)
         return self._clients[group]
 
     def start(self) -> None:
-        """Keep track of where the other groups' replicas serve, also while nothing is sent there."""
+        """Start refreshing the replica addresses of other groups, including groups that receive no requests."""
         self._looking = begun(self._look_around(), "keeping track of the other groups' replicas")
 
     async def stop(self) -> None:
-        """Look no more."""
+        """Stop refreshing replica addresses."""
         await ended(self._looking)
 
     async def _look_around(self) -> None:
@@ -78,25 +85,25 @@ class Neighbours:
         await asyncio.gather(*(client.close() for client in self._clients.values()))
 
     async def _send(self, group: int, record: StepRecord) -> StepAnswers:
-        begun_s, lateness = time.monotonic(), self._lateness[group]
+        started_s, adaptive_timeout = time.monotonic(), self._lateness[group]
         try:
-            answers = await self._answers(group, record, begun_s + lateness.patience_s(CALL_S))
+            responses = await self._answers(group, record, started_s + adaptive_timeout.patience_s(CALL_S))
         except CallFailed:
-            lateness.missed(time.monotonic() - begun_s)
+            adaptive_timeout.missed(time.monotonic() - started_s)
             raise
-        lateness.answered(time.monotonic() - begun_s)
-        return answers
+        adaptive_timeout.answered(time.monotonic() - started_s)
+        return responses
 
     async def _answers(self, group: int, record: StepRecord, deadline_s: float) -> StepAnswers:
-        place = self._replica.place
-        if group == place.group:
+        identity = self._replica.place
+        if group == identity.group:
             return (await step(self._replica, record, self._caller, deadline_s, looks_first=True)).answers
         await self._give_texts(group, record, deadline_s)
         client = self.client(group)
-        return (await send_steps(client, place.config.cluster_id, record, self._sent_as, deadline_s)).answers
+        return (await send_steps(client, identity.config.cluster_id, record, self._sent_as, deadline_s)).answers
 
     async def _give_texts(self, group: int, record: StepRecord, deadline_s: float) -> None:
-        """Let a group have what steps refer to: whoever sent them here may not have come so far."""
+        """Send a group the texts that the steps refer to, because the router may have crashed before it did."""
         names = names_in(record.rows)
         if names:
             replica = self._replica

@@ -1,8 +1,8 @@
-"""The recovery worker's way to one group: orders that wait for it go together, one request at a time.
+"""Batches the recovery worker's commands for one group, with one request in flight, and detects deadlocks.
 
-A group that does not answer is tried with a few orders at most until it does, so that the chains that touch it keep
-nobody else waiting. One whose disk is nearly full answers: it refuses what reserves, and takes what frees. So these two
-never share a request. What it refuses for some step in it is sent again in halves, until that step fails alone.
+An unresponsive group gets only a few probe commands until it responds, so that its transactions delay no others.
+Commands that reserve money never share a request with other commands, because a group with a nearly full disk refuses
+only the former. If a group rejects a request because of one step, the request is halved until that step fails alone.
 """
 
 import asyncio
@@ -21,82 +21,91 @@ from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, AnswersDamag
 from engine.failpoints import Failpoint
 from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault, Reason
 
-# Transactions that wait for each other's money are found here, so that one of each circle can end.
+# Deadlock detection: finds transactions that wait for each other's reserved money, so that one of them can be aborted.
 #
-# A group that cannot judge a step yet, as other transactions have reserved what it needs, tells the worker that sent it
-# the greatest digest on the way from there: of those transactions, and of what they wait for in turn, as far as this
-# group's own worker has heard. Whoever hears its own digest waits for itself, and is the greatest of its circle:
+# If a group cannot validate a step because other transactions have reserved the money, it returns the greatest digest
+# among those transactions and the transactions that they wait for, as far as its own worker knows. A transaction that
+# gets back its own digest is waiting for itself, and has the greatest digest in the cycle. For example, with x < y:
 #
-#     group A cannot decide x, as y has reserved the money; group B cannot decide y, as x has. Say x < y.
-#     A's worker drives y, and hears from B: x.   B's worker drives x, and hears from A: y.
-#     A's worker drives y again, and hears from B: y, for x waits for that.   So y ends, and x goes on.
+# 1. Group A cannot decide x because y has reserved the money. Group B cannot decide y because x has.
+# 2. A's worker drives y and receives x from B. B's worker drives x and receives y from A.
+# 3. A's worker drives y again and receives y from B, because x waits for y. So y is aborted and x proceeds.
 #
-# A transaction that waits for a group that is down is in no circle by that, and goes on waiting. Nor is who waits on
-# one of its accounts: what it gives back may be enough.
+# Waiting for an unavailable group is not a deadlock, so such a transaction keeps waiting. The same holds for a
+# transaction that waits on one of its accounts, because the money that it releases may be enough.
 
 HEARD_MAX: Final = 4096
-"""Transactions remembered at a time."""
+"""Maximum number of transactions whose blocker the deadlock detector remembers."""
 HEARD_FOR_NS: Final = 2_000_000_000
-"""A worker asks again several times within it;"""
+"""Minimum lifetime of a remembered blocker. The worker retries several times within this period."""
 HEARD_TIMES: Final = 3
-"""or within so many times as long as a slow group took to answer."""
+"""Lifetime of a remembered blocker as a multiple of the response time, which applies if a group is slow."""
 CLOSED_FOR_NS: Final = 1_000_000_000
-"""So long a transaction must wait for itself before it ends: what it heard may have been over already."""
+"""How long a transaction must wait for itself before it is aborted, because a single report may be outdated."""
 HOPS_MAX: Final = 16
-"""What is told on more often than that may long be over."""
+"""Maximum number of times that a blocker is forwarded. After more hops, it may have finished long ago."""
 DIGEST_BYTES: Final = 16
 
 
 class Ahead(NamedTuple):
-    """The greatest transaction that another one waits for, and how often that was told on."""
+    """The greatest digest among the transactions that one transaction waits for, and how often it has been
+    forwarded.
+    """
 
     digest: bytes
     hops: int
 
 
 class _Heard(NamedTuple):
+    """The latest blocker reported for a transaction, and the time at which that report expires."""
+
     ahead: Ahead
     until_ns: int
     closed_ns: int
-    """Since when it waits for itself; 0: it does not."""
+    """The time since which the transaction has been waiting for itself, or 0 if it is not."""
 
 
 class Circles:
-    """What one group's worker has heard. On the event loop's thread."""
+    """Detects deadlocks from the blockers reported to one group's recovery worker. Use it only on the event loop."""
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
-        """Nothing is heard yet."""
+        """Start with no known blockers. `clock_ns` returns the group's time."""
         self._clock_ns = clock_ns
         self._heard: dict[bytes, _Heard] = {}
         self.waited_for: Callable[[bytes], frozenset[int]] = lambda _: frozenset()
-        """The worker's: the silent groups that a transaction waits for, by its id."""
+        """Returns the unresponsive groups that a transaction is waiting for, given its id.
+
+        The recovery worker sets this callback.
+        """
 
     def hear(self, digest: bytes, ahead: Ahead, took_ns: int = 0) -> None:
-        """Take in what a transaction waits for, which took so long to find out."""
-        now_ns, before = self._clock_ns(), self._fresh(digest)
-        if before is None and len(self._heard) >= HEARD_MAX:
-            self._heard = {one: heard for one, heard in self._heard.items() if self._is_fresh(heard)}
+        """Record the blocker of the transaction `digest`. `latency_ns` is how long the response took."""
+        now_ns, previous = self._clock_ns(), self._fresh(digest)
+        if previous is None and len(self._heard) >= HEARD_MAX:
+            self._heard = {key: report for key, report in self._heard.items() if self._is_fresh(report)}
             if len(self._heard) >= HEARD_MAX:
                 return
-        closed_ns = (before.closed_ns if before else 0) or now_ns if ahead.digest == digest else 0
-        self._heard[digest] = _Heard(ahead, now_ns + max(HEARD_FOR_NS, HEARD_TIMES * took_ns), closed_ns)
+        cycle_since_ns = (previous.closed_ns if previous else 0) or now_ns if ahead.digest == digest else 0
+        self._heard[digest] = _Heard(ahead, now_ns + max(HEARD_FOR_NS, HEARD_TIMES * took_ns), cycle_since_ns)
 
     def ahead(self, blocking: Iterable[bytes]) -> Ahead | None:
-        """Return the greatest of these, and of what they wait for."""
-        found = [Ahead(digest, 0) for digest in blocking]
-        known = (self._fresh(one.digest) for one in list(found))
-        further = (heard.ahead for heard in known if heard is not None)
-        found += [Ahead(one.digest, one.hops + 1) for one in further if one.hops < HOPS_MAX]
-        return max(found, key=lambda one: (one.digest, -one.hops), default=None)
+        """Return the greatest digest among the `blocking` transactions and the transactions that they wait for."""
+        candidates = [Ahead(digest, 0) for digest in blocking]
+        reports = (self._fresh(candidate.digest) for candidate in list(candidates))
+        indirect = (report.ahead for report in reports if report is not None)
+        candidates += [
+            Ahead(candidate.digest, candidate.hops + 1) for candidate in indirect if candidate.hops < HOPS_MAX
+        ]
+        return max(candidates, key=lambda candidate: (candidate.digest, -candidate.hops), default=None)
 
     def is_closed(self, digest: bytes) -> bool:
-        """Whether a transaction waits for itself, and is the one of its circle to end."""
-        heard = self._fresh(digest)
-        return heard is not None and 0 < heard.closed_ns <= self._clock_ns() - CLOSED_FOR_NS
+        """Return whether a transaction is deadlocked and is the member of its cycle that must be aborted."""
+        report = self._fresh(digest)
+        return report is not None and 0 < report.closed_ns <= self._clock_ns() - CLOSED_FOR_NS
 
     def _fresh(self, digest: bytes) -> _Heard | None:
-        heard = self._heard.get(digest)
-        return heard if heard is not None and self._is_fresh(heard) else None
+        report = self._heard.get(digest)
+        return report if report is not None and self._is_fresh(report) else None
 
     def _is_fresh(self, heard: _Heard) -> bool:
         return heard.until_ns >= self._clock_ns()
@@ -106,88 +115,101 @@ LOG: Final = logging.getLogger(__name__)
 
 REQUEST_ORDERS_MAX: Final = 1024
 REQUEST_ROWS_MAX: Final = 8190
-"""A request is closed before more rows; one chain alone may have as many."""
+"""Maximum number of rows per request. A single transaction can be this large."""
 PROBE_ORDERS_MAX: Final = 16
-"""Orders that a group gets at a time while it has not answered the last ones."""
+"""Maximum number of commands per request to a group that did not respond to the previous request."""
 
 Send = Callable[[StepRecord], Awaitable[StepAnswers]]
-"""Sends steps to the group and returns its answers; raises `CallFailed`."""
+"""Sends steps to one group and returns its responses. Raises `CallFailed`."""
 
 
 class Hindrance(NamedTuple):
-    """Why a group has logged nothing, and must be asked again."""
+    """The reason why a group could not process a step yet. The group logged nothing, so the step must be retried."""
 
     short: bool
-    """Its bucket of a split account is short."""
+    """Whether the group's bucket of a split account is underfunded."""
     ahead: Ahead | None
-    """What others have reserved would do; the greatest of those that are waited for."""
+    """The blocking transaction with the greatest digest, if money reserved by other transactions would cover
+    the step.
+    """
 
 
 class Errand(NamedTuple):
-    """An order, and who waits for the group's state."""
+    """A queued protocol command, with the callbacks that receive its response or failure."""
 
     order: Order
     time_ns: int
-    """Of the step: see `engine.core.cross_group.step_record.STEP`."""
+    """The timestamp to send with the step. See `engine.core.cross_group.step_record.STEP`."""
     learn: Callable[["Errand", ChainState | None, "Hindrance | None"], None]
     fail: Callable[["Errand"], None]
 
 
 class Outbox:
-    """Orders for one group. On the event loop's thread."""
+    """Queues and batches the recovery worker's commands for one group. Use it only on the event loop."""
 
     def __init__(self, group: int, send: Send) -> None:
         self.group, self._send = group, send
         self._waiting: deque[Errand] = deque()
         self._reserving: deque[Errand] = deque()
-        """What reserves takes turns with what frees, which goes first: to a slow group there is always more of that."""
+        """Commands that reserve money.
+
+        They alternate with the other commands, because a slow group always has more of those waiting and would
+        otherwise starve this queue.
+        """
         self._orders_max = {False: REQUEST_ORDERS_MAX, True: REQUEST_ORDERS_MAX}
-        """Of the next request, by whether it reserves: halved by one that is refused, doubled by one that is taken."""
+        """Size limit of the next request, keyed by whether it reserves.
+
+        It halves after a rejection and doubles after a success.
+        """
         self._sending: asyncio.Task[None] | None = None
         self.answers = True
-        """Whether the group answered the last request."""
+        """Whether the group responded to the last request."""
 
     def put(self, errand: Errand) -> None:
-        """Let an order wait for the next request; it fails at once while the group does not answer and has enough."""
+        """Queue a command for the next request.
+
+        It fails immediately if the group is unresponsive and enough probes are queued.
+        """
         queue = self._reserving if errand.order.step is Step.RESERVE else self._waiting
         if not self.answers and len(queue) >= PROBE_ORDERS_MAX:
             errand.fail(errand)
             return
         queue.append(errand)
         if self._sending is None or self._sending.done():
-            self._sending = asyncio.create_task(self._send_all(), name=f"orders for group {self.group}")
+            self._sending = asyncio.create_task(self._send_all(), name=f"recovery commands for group {self.group}")
 
     def close(self) -> None:
-        """Send nothing more."""
+        """Cancel the request in flight and stop sending."""
         if self._sending is not None:
             self._sending.cancel()
 
     async def _send_all(self) -> None:
-        await asyncio.sleep(0)  # what else is put in this turn of the loop goes along
+        await asyncio.sleep(0)  # let commands queued in this event loop iteration join the request
         first, second = self._waiting, self._reserving
         while queue := first or second:
             first, second = second if queue is first else first, queue
-            together, reserves = self._next_request(queue), queue is self._reserving
+            batch, reserves = self._next_request(queue), queue is self._reserving
             try:
-                answered = await self._words(together)
-            except (CallFailed, AnswersDamaged, ChainDamaged) as failed:
-                is_silent = isinstance(failed, CallFailed) and failed.fault.group is not None  # the log has that once
-                level = logging.DEBUG if is_silent else logging.INFO
-                LOG.log(level, "group %d did not answer the recovery worker: %s", self.group, failed)
-                if isinstance(failed, CallFailed) and failed.fault.reason == Reason.DISK_NEARLY_FULL:
-                    self._fail(together, queue)
-                elif isinstance(failed, CallFailed) and _is_of_some(failed.fault):
-                    self._halve(together, queue)
+                responses = await self._words(batch)
+            except (CallFailed, AnswersDamaged, ChainDamaged) as error:
+                # The group client already logs an unresponsive group once.
+                is_unresponsive = isinstance(error, CallFailed) and error.fault.group is not None
+                level = logging.DEBUG if is_unresponsive else logging.INFO
+                LOG.log(level, "the recovery worker's request to group %d failed: %s", self.group, error)
+                if isinstance(error, CallFailed) and error.fault.reason == Reason.DISK_NEARLY_FULL:
+                    self._fail(batch, queue)
+                elif isinstance(error, CallFailed) and _is_of_some(error.fault):
+                    self._halve(batch, queue)
                 else:
-                    self._give_up(together)
+                    self._give_up(batch)
                 continue
-            except Exception:  # whatever it was, the chains of this request must not stay in flight for ever
+            except Exception:  # after any error, the transactions of this request must not stay in flight forever
                 LOG.exception("steps for group %d could not be sent", self.group)
-                self._give_up(together)
+                self._give_up(batch)
                 continue
             self.answers, self._orders_max[reserves] = True, min(2 * self._orders_max[reserves], REQUEST_ORDERS_MAX)
-            for errand, (logged, hindrance) in zip(together, answered, strict=True):
-                errand.learn(errand, logged, hindrance)
+            for pending, (logged, blocker) in zip(batch, responses, strict=True):
+                pending.learn(pending, logged, blocker)
 
     def _halve(self, together: list[Errand], queue: deque[Errand]) -> None:
         self.answers, self._orders_max[queue is self._reserving] = True, max(1, len(together) // 2)
@@ -197,43 +219,43 @@ class Outbox:
             self._fail(together)
 
     def _give_up(self, together: list[Errand]) -> None:
-        """What waits longer would wait in vain."""
+        """Mark the group as unresponsive, and fail this batch and every queued command."""
         self.answers = False
         self._fail(together, self._waiting, self._reserving)
 
     def _fail(self, together: list[Errand], *queues: deque[Errand]) -> None:
-        failed = [*together, *(errand for queue in queues for errand in queue)]
+        failed = [*together, *(pending for queue in queues for pending in queue)]
         for queue in queues:
             queue.clear()
-        for errand in failed:
-            errand.fail(errand)
+        for pending in failed:
+            pending.fail(pending)
 
     def _next_request(self, queue: deque[Errand]) -> list[Errand]:
-        orders_max = self._orders_max[queue is self._reserving] if self.answers else PROBE_ORDERS_MAX
-        together = [queue.popleft()]
-        rows = together[0].order.chain.legs
-        while queue and len(together) < orders_max:
+        commands_max = self._orders_max[queue is self._reserving] if self.answers else PROBE_ORDERS_MAX
+        batch = [queue.popleft()]
+        rows = batch[0].order.chain.legs
+        while queue and len(batch) < commands_max:
             rows += queue[0].order.chain.legs
             if rows > REQUEST_ROWS_MAX:
                 break
-            together.append(queue.popleft())
-        return together
+            batch.append(queue.popleft())
+        return batch
 
     async def _words(self, together: list[Errand]) -> list[tuple[ChainState | None, Hindrance | None]]:
-        orders = [errand.order for errand in together]
+        commands = [pending.order for pending in together]
         failpoints.reach(Failpoint.COURIER_BEFORE_SENT)
-        answers = await self._send(steps_of(orders, [errand.time_ns for errand in together]))
+        responses = await self._send(steps_of(commands, [pending.time_ns for pending in together]))
         failpoints.reach(Failpoint.COURIER_AFTER_SENT)
-        if len(answers.answers) != len(orders):
-            raise AnswersDamaged(f"{len(orders)} steps got {len(answers.answers)} answers")
-        hindrances = map(_hindrance, answers.answers)
+        if len(responses.answers) != len(commands):
+            raise AnswersDamaged(f"sent {len(commands)} steps but received {len(responses.answers)} responses")
+        blockers = map(_hindrance, responses.answers)
         return list(
-            zip(answered_states(answers, [order.chain for order in orders], self.group), hindrances, strict=True)
+            zip(answered_states(responses, [command.chain for command in commands], self.group), blockers, strict=True)
         )
 
 
 def _is_of_some(fault: Fault) -> bool:
-    """Whether a group may take the other steps of a request that it has refused so."""
+    """Return whether a fault may concern only some steps of a request, so that the group could accept the others."""
     return fault.code == INVALID_ARGUMENT or fault.reason == Reason.PLACEMENT_STALE
 
 

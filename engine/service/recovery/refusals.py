@@ -1,13 +1,16 @@
-"""Refusals of this group that their coordinators have not heard of are carried there, whoever should have.
+"""Delivers this group's refusals of cross-group transactions to coordinators that have not received them.
 
-Nearly all are known there within milliseconds, by their routers. So the leader asks the coordinators by the thousand,
-which costs them no log record, and has the recovery worker drive what they do not know. It sends what any router would
-that finds the refusal on record, however late (`engine.core.cross_group.driver`), and asks again until they know.
+Routers deliver nearly every refusal within milliseconds. The leader therefore first looks the ids up at each
+coordinator in bulk, which logs nothing there, and passes only the unknown ones to the recovery worker. The worker sends
+the same steps as a router that finds the refusal on record (`engine.core.cross_group.driver`). The check repeats until
+the coordinator knows the id.
 
-A few stay without an outcome until their callers ask again: of those that no router carried, what more than `KEPT_MAX`
-newer refusals, or a start of all replicas, came behind while the coordinator was away; one in thousands, as a group may
-take a strange id for known; and what follows a transfer that its coordinator alone knows, as an account was split
-since: sent again, that is posted.
+In three cases an undelivered refusal has no outcome until its caller retries:
+
+* The coordinator was unavailable while more than `KEPT_MAX` newer refusals arrived or all replicas restarted.
+* The id lookup returned a false positive, which affects one id in thousands.
+* The refused transfer depends on an original transfer that only the coordinator knows, because an account was split in
+  between. A retry posts that transfer.
 """
 
 import asyncio
@@ -33,17 +36,23 @@ LOG: Final = logging.getLogger(__name__)
 
 EVERY_S: Final = 1.0
 DRIVEN_MAX: Final = 512
-"""Chains that are driven for one coordinator at a time."""
+"""Maximum number of refusals delivered to one coordinator per check."""
 JOB_CHAINS_MAX: Final = 64
-"""Read by one job of the apply thread."""
+"""Maximum number of transactions read per apply-thread job."""
 _FOLLOWED: Final = slice(64, 80)
 
 
 class Refusals:
-    """One per replica: all note what is refused, and the leader sees to it."""
+    """Tracks refusals that their coordinators may not know.
+
+    Every replica records them, and the leader delivers them.
+    """
 
     def __init__(self, replica: Replica, groups: Groups, drive: Callable[[Iterable[OpenChain]], None]) -> None:
-        """To be made before the replica starts. drive: begins to drive chains."""
+        """Subscribe to applied rows, which must happen before the replica starts.
+
+        `drive` starts recovery of transactions.
+        """
         self._replica, self._groups, self._drive = replica, groups, drive
         self._grace_ns = replica.place.config.limits.courier_grace_ms * MILLISECOND_NS
         self._refused, machine = RefusedSteps(), replica.machine
@@ -53,11 +62,11 @@ class Refusals:
         self._turns = Turns()
 
     def start(self) -> None:
-        """Begin to look."""
-        self._running = begun(self._run(), "telling other groups what this one refused")
+        """Start the periodic check for undelivered refusals."""
+        self._running = begun(self._run(), "delivering refusals to their coordinators")
 
     async def stop(self) -> None:
-        """Look no more."""
+        """Stop checking, and cancel the lookups in progress."""
         await ended(self._running)
         await self._turns.stop()
 
@@ -68,56 +77,65 @@ class Refusals:
                 if self._replica.is_leader:
                     await self.look()
             except Exception:
-                LOG.exception("a look at what this group refused failed; the next one follows")
+                LOG.exception("the check for undelivered refusals failed and will be repeated")
 
     async def look(self) -> None:
-        """Ask each coordinator for what has had its grace."""
-        places, entries, deciders = await self._replica.applier.run(self._due)
-        groups = np.unique(deciders).tolist()
-        await self._turns.take(groups, lambda one: self._ask(one, places[deciders == one], entries[deciders == one]))
+        """Check every refusal past its grace period with its coordinator."""
+        indexes, entries, coordinators = await self._replica.applier.run(self._due)
+        groups = np.unique(coordinators).tolist()
+        await self._turns.take(
+            groups, lambda group: self._ask(group, indexes[coordinators == group], entries[coordinators == group])
+        )
 
     def _due(self) -> tuple[Places, Words, Places]:
-        """Return what is not known to have been heard, and who decides it: the home of the last credit account, unless
-        it was looked up."""
+        """Return the indexes, entries and coordinators of the unconfirmed refusals that are past their grace period.
+
+        Until a refusal's coordinator has been read from the journal, it is assumed to be the home group of the last
+        credit account.
+        """
         book = self._replica.machine.book
-        places, entries = self._refused.since(book.first_own_position, self._replica.now_ns() - self._grace_ns)
-        deciders = entries[:, DECIDER].astype(np.int64) - 1
-        if (deciders < 0).any() and book.settings is not None:
+        indexes, entries = self._refused.since(book.first_own_position, self._replica.now_ns() - self._grace_ns)
+        coordinators = entries[:, DECIDER].astype(np.int64) - 1
+        if (coordinators < 0).any() and book.settings is not None:
             homes = np.array(group_of_slots(book.settings))[book.slots_of(entries[:, 2:4])]
-            deciders = np.where(deciders < 0, homes, deciders)
-        return places, entries, deciders
+            coordinators = np.where(coordinators < 0, homes, coordinators)
+        return indexes, entries, coordinators
 
     async def _ask(self, decider: int, places: Places, entries: Words) -> bool:
-        known, run = np.zeros(len(places), np.bool_), self._replica.applier.run
+        is_known, run = np.zeros(len(places), np.bool_), self._replica.applier.run
         try:
             for first in range(0, len(places) if decider != self._replica.place.group else 0, IDS_MAX):
                 ids = np.ascontiguousarray(entries[first : first + IDS_MAX, :2])
-                known[[first + index for index in await self._groups.find_ids(decider, ids)]] = True
-            if known.any():
-                await run(partial(self._refused.forget, places[known], entries[known]))
-            places, entries = places[~known][:DRIVEN_MAX], entries[~known][:DRIVEN_MAX]
+                is_known[[first + index for index in await self._groups.find_ids(decider, ids)]] = True
+            if is_known.any():
+                await run(partial(self._refused.forget, places[is_known], entries[is_known]))
+            places, entries = places[~is_known][:DRIVEN_MAX], entries[~is_known][:DRIVEN_MAX]
             for first in range(0, len(places), JOB_CHAINS_MAX):
                 part = slice(first, first + JOB_CHAINS_MAX)
-                found = await run(partial(self._read, decider, places[part], entries[part]))
-                self._drive([one for one in found if not await self._may_be_posted(one.logged)])
-        except CallFailed as failed:
-            LOG.debug("group %d did not say which refusals it knows: %s", decider, failed)
-        return False  # the rest is for the next look
+                transactions = await run(partial(self._read, decider, places[part], entries[part]))
+                self._drive(
+                    [transaction for transaction in transactions if not await self._may_be_posted(transaction.logged)]
+                )
+        except CallFailed as error:
+            LOG.debug("could not check which refusals group %d knows: %s", decider, error)
+        return False  # the next check handles the remaining refusals
 
     def _read(self, decider: int, places: Places, entries: Words) -> list[OpenChain]:
-        """Return the chains that a group decides indeed; of the others it is noted who does."""
-        found = []
-        for place, one in zip(places.tolist(), entries, strict=True):
-            logged = self._replica.machine.loader.chain_states.state_at(int(one[POSITION]))
-            self._refused.is_decided_by(place, one, logged.chain.decider)
+        """Load refused transactions and record their actual coordinators. Return those that `coordinator` decides."""
+        transactions = []
+        for index, entry in zip(places.tolist(), entries, strict=True):
+            logged = self._replica.machine.loader.chain_states.state_at(int(entry[POSITION]))
+            self._refused.is_decided_by(index, entry, logged.chain.decider)
             if logged.chain.decider == decider and logged.state is State.REFUSED:
-                found.append(OpenChain(int(one[POSITION]), 0, logged))
-        return found
+                transactions.append(OpenChain(int(entry[POSITION]), 0, logged))
+        return transactions
 
     async def _may_be_posted(self, logged: ChainState) -> bool:
-        """Whether this group lacks what the chain follows, and its coordinator has it."""
+        """Return whether a retry could succeed, because the coordinator has the original transfer that this group is
+        missing.
+        """
         if logged.reason != Outcome.FOLLOWED_MISSING:
             return False
         leg = logged.chain.rows[logged.leg * RECORD_BYTES :]
-        found = await self._groups.transfers(logged.chain.decider, [leg[_FOLLOWED]])
-        return any(one.outcome <= EFFECT_MAX for one in found.values())
+        originals = await self._groups.transfers(logged.chain.decider, [leg[_FOLLOWED]])
+        return any(original.outcome <= EFFECT_MAX for original in originals.values())

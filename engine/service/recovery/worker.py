@@ -1,9 +1,9 @@
-"""The recovery worker: each leader drives the open chains of its own log to their end, whatever died.
+"""The recovery worker, with which each leader finishes the open cross-group transactions in its own log.
 
-It scans the chains that its group still reserves for, oldest first, a page at a time, and lets the pure driver that
-routers use say what to send: reserve where that is missing, decide, tell the others. A router that lives is faster;
-so it has a grace period for each. Nothing is remembered between two scans but which groups did not answer, and what
-buckets of split accounts were short for: what is open is in the log, and every step may be repeated.
+The worker scans the transactions that its group has prepared, oldest first and one page at a time. The pure driver that
+routers use chooses the steps: prepare the missing participants, decide, and deliver the decision. Each transaction
+first gets a grace period, because a live router is faster. Between scans the worker remembers only unresponsive groups
+and underfunded buckets, because open transactions are in the log and every step is idempotent.
 """
 
 import asyncio
@@ -29,20 +29,24 @@ from engine.storage.cross_group.open_transactions import OpenChain as Found
 LOG: Final = logging.getLogger(__name__)
 
 SCAN_EVERY_S: Final = 0.1
-"""Between two scans of all that is open."""
+"""Interval between scans of the open transactions."""
 PAGE_CHAINS_MAX: Final = 512
-"""Chains read in one go."""
+"""Maximum number of transactions read per page."""
 ACTIVE_CHAINS_MAX: Final = 4096
-"""Chains driven at a time."""
+"""Maximum number of transactions that are recovered concurrently."""
 DRIVES_A_TURN_MAX: Final = 64
-"""Chains begun before the event loop may do something else."""
+"""Number of transactions examined before the worker yields to the event loop."""
 SHORT_AGAIN_S: Final = 0.5
-"""Between two tries of a chain that a bucket of a split account is short for."""
+"""Delay before retrying a transaction for which a split account's bucket was underfunded."""
 SHORT_ENDS_AFTER_S: Final = 5.0
-"""So long a bucket may stay short for a chain, from when the recovery worker first heard of it, and until the chain's
-own deadline, as routers may be bringing money from slow groups; if it is short still, the chain is aborted. So long,
-too, a chain may stay in doubt while it keeps this group from logging a cut: this group takes no step of a plan with the
-new one before, and that may be what the chain waits for."""
+"""How long a bucket may stay underfunded for a transaction before the worker aborts the transaction.
+
+The time counts from when the worker first saw the shortfall. The worker also waits for the transaction's own deadline,
+because routers may be funding the bucket from slow groups.
+
+The same limit applies to an in-doubt transaction that keeps this group from logging a cutover. This group accepts no
+step that involves the new group until then, and the transaction may be waiting for exactly such a step.
+"""
 NONE_BEFORE: Final = -1
 _NS_PER_S: Final = 1_000_000_000
 
@@ -50,31 +54,39 @@ _Key = tuple[Step, int, bytes, int]
 
 
 class OpenChain(NamedTuple):
-    """A chain that waits for its coordinator here, or a hold of it that is past its deadline."""
+    """A cross-group transaction that awaits its coordinator's decision, or that has an overdue reservation."""
 
     position: int
-    """Journal position that pages go by: the next one is behind the last of this one."""
+    """The transaction's journal position, which also serves as the paging cursor."""
     deadline_ns: int
-    """RESERVED: after which this group may ask the coordinator to abort; 0: never. HELD: of the hold."""
+    """In state RESERVED, the time after which this group may request an abort (0 means never).
+
+    In state HELD, the reservation's deadline.
+    """
     logged: ChainState
-    """This group's."""
+    """The transaction's state as this group has logged it."""
 
 
 ReadPage = Callable[[int, int, Set[int]], Awaitable[Sequence[OpenChain]]]
-"""Reads up to so many open chains behind a position, in order of position, as this replica has applied them; of those
-that silent groups decide, it may tell but a few."""
+"""Reads a page of open transactions after a journal position, in position order, from this replica's applied state.
+
+The arguments are the position, the page size and the unresponsive groups. The page may include only a few of the
+transactions that those groups coordinate.
+"""
 
 
 class _Short(NamedTuple):
-    """Since when, and when last, a bucket was short for a chain; ns."""
+    """The first and the latest time, in ns, at which a bucket was underfunded for a transaction."""
 
     since_ns: int
     heard_ns: int
 
 
 class _Drive:
-    """One chain on its way: the states that are known, and what was sent. Each order is sent once; the next scan
-    may."""
+    """One attempt to finish a transaction: the known state of each group and the commands sent so far.
+
+    Each command is sent once per attempt. The next scan may send it again.
+    """
 
     __slots__ = ("begun_ns", "facts", "opened", "outstanding", "sent", "states", "unheard", "waits_for")
 
@@ -85,31 +97,34 @@ class _Drive:
         self.outstanding = 0
         self.waits_for: set[int] = set()
         self.unheard: set[int] = set()
-        """Groups that are asked, and whose answer or silence everything else waits for."""
+        """Groups whose status query must be answered or fail before any other command is sent."""
 
     def asks_first(self) -> list[Order]:
-        """Return the questions before an abort by deadline: the others may all have reserved, and then it is none."""
+        """Return the status queries to send before aborting an overdue transaction.
+
+        If all participants have prepared, the transaction is decided normally instead.
+        """
         logged = self.opened.logged
         others = logged.chain.others if self.facts.overdue and logged.state is State.RESERVED else ()
         return [Order(Step.ASK, group, logged.chain) for group in others if group not in self.states]
 
     def new_orders(self) -> list[Order]:
-        """Return what the driver says now and was not sent before."""
+        """Return the driver's next commands that this attempt has not sent yet, and mark them as sent."""
         fresh = []
-        for order in () if self.unheard else next_steps(self.opened.logged.chain, self.states, self.facts):
-            key = (order.step, order.group, order.chain.digest, order.leg)
+        for command in () if self.unheard else next_steps(self.opened.logged.chain, self.states, self.facts):
+            key = (command.step, command.group, command.chain.digest, command.leg)
             if key not in self.sent:
                 self.sent.add(key)
-                fresh.append(order)
+                fresh.append(command)
         return fresh
 
     def time_of(self, order: Order) -> int:
-        """Return the time that a step carries."""
+        """Return the timestamp to send with a command."""
         return time_carried(order, self.states, self.opened.deadline_ns)
 
 
 class RecoveryWorker:
-    """Drives open chains while `is_leader` says so. On the event loop's thread."""
+    """Finishes open cross-group transactions while this replica is the leader. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -123,8 +138,12 @@ class RecoveryWorker:
         circles: Circles | None = None,
         lacks_cut: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`pages` read one sort of what is open each; `senders` gives the way to a group, the own one included;
-        `lacks_cut` tells whether accounts have moved, and this group is still to log that."""
+        """Set up the worker for `group`.
+
+        Each of `pages` reads one kind of open transaction. `senders` returns the send function for a group, including
+        this one. `is_missing_cutover` reports whether accounts have moved in a cutover that this group has not logged
+        yet.
+        """
         self._lacks_cut = lacks_cut
         self._group, self._pages, self._senders = group, pages, senders
         self._is_leader, self._clock_ns, self._grace_ns = is_leader, clock_ns, grace_ns
@@ -132,41 +151,44 @@ class RecoveryWorker:
         self._circles.waited_for = self.waited_for
         self._outboxes: dict[int, Outbox] = {}
         self._tried, self._tried_before = set[int](), set[int]()
-        """Groups for which there were orders since this scan began, and in the one before."""
+        """The groups that were sent commands during the current scan and during the previous scan."""
         self._active: dict[bytes, _Drive] = {}
         self._moved = asyncio.Event()
         self._scanning: asyncio.Task[None] | None = None
         self.driven = 0
-        """Chains driven as far as they would go, since the start."""
+        """Number of recovery attempts since startup in which every contacted group responded."""
         self.waits_for: dict[bytes, frozenset[int]] = {}
-        """By chain id: the groups that did not answer when it was driven last; at most `ACTIVE_CHAINS_MAX`."""
+        """The groups that did not respond in the last attempt, by transaction id.
+
+        Holds at most `ACTIVE_TRANSACTIONS_MAX` entries.
+        """
         self._short: dict[bytes, _Short] = {}
-        """By chain id; at most `ACTIVE_CHAINS_MAX`."""
+        """Bucket shortfalls by transaction id. Holds at most `ACTIVE_TRANSACTIONS_MAX` entries."""
 
     def start(self) -> None:
-        """Begin to scan."""
+        """Start the periodic scan."""
         self._scanning = asyncio.create_task(self._scan_for_ever(), name="courier")
 
     def stop(self) -> None:
-        """Send nothing more; what is open is for the next leader."""
+        """Stop scanning and sending. The next leader finishes the transactions that remain open."""
         if self._scanning is not None:
             self._scanning.cancel()
         for outbox in self._outboxes.values():
             outbox.close()
 
     def waited_for(self, chain_id: bytes) -> frozenset[int]:
-        """Return the groups that did not answer when a chain was driven last."""
+        """Return the groups that did not respond during the last attempt to finish a transaction."""
         return self.waits_for.get(chain_id, frozenset())
 
     async def scan(self) -> None:
-        """Begin to drive everything that is open and has had its grace, page after page."""
-        found = set[bytes]()
+        """Start recovery of every open transaction whose grace period has passed."""
+        open_ids = set[bytes]()
         self._tried, self._tried_before = set(), self._tried
         for read_page in self._pages:
-            await self._scan_pages(read_page, found)
-        for chain_id in [one for one in self.waits_for if one not in found]:
-            del self.waits_for[chain_id]  # open no more: it waits for nobody
-        for chain_id in [one for one in self._short if one not in found]:
+            await self._scan_pages(read_page, open_ids)
+        for chain_id in [tracked_id for tracked_id in self.waits_for if tracked_id not in open_ids]:
+            del self.waits_for[chain_id]  # the transaction has finished
+        for chain_id in [tracked_id for tracked_id in self._short if tracked_id not in open_ids]:
             del self._short[chain_id]
 
     async def _scan_pages(self, read_page: ReadPage, found: set[bytes]) -> None:
@@ -181,19 +203,24 @@ class RecoveryWorker:
 
     @property
     def _silent(self) -> set[int]:
-        """The groups that do not answer, though they are tried: else what waits for one of them might never try it."""
+        """The groups that were contacted recently and did not respond.
+
+        Older failures do not count, because a group that is skipped forever would never be seen to recover.
+        """
         tried = self._tried | self._tried_before
         return {group for group, outbox in self._outboxes.items() if not outbox.answers and group in tried}
 
     def drive_now(self, chains: Iterable[OpenChain]) -> None:
-        """Begin to drive chains that somebody waits for, however young they are, as far as there is room."""
-        for opened in chains:
-            chain_id = opened.logged.chain.chain_id
+        """Start recovery of transactions that a request is waiting for, ignoring the grace period, as capacity
+        allows.
+        """
+        for transaction in chains:
+            chain_id = transaction.logged.chain.chain_id
             if chain_id not in self._active and len(self._active) < ACTIVE_CHAINS_MAX and not self._pauses(chain_id):
-                self._drive(opened)
+                self._drive(transaction)
 
     async def at_rest(self) -> None:
-        """Wait until nothing is being driven."""
+        """Wait until no recovery attempt is in progress."""
         while self._active:
             self._moved.clear()
             await self._moved.wait()
@@ -206,59 +233,65 @@ class RecoveryWorker:
             except asyncio.CancelledError:
                 raise
             except Exception:
-                LOG.exception("a scan of the open chains failed; the next one follows")
+                LOG.exception("the scan of open cross-group transactions failed and will be repeated")
 
     def _had_grace(self, opened: OpenChain) -> bool:
         return opened.logged.timestamp_ns + self._grace_ns <= self._clock_ns()
 
     async def _begin(self, page: Sequence[OpenChain]) -> None:
-        for number, opened in enumerate(page):
+        for number, transaction in enumerate(page):
             while len(self._active) >= ACTIVE_CHAINS_MAX:
                 self._moved.clear()
                 await self._moved.wait()
-            chain_id = opened.logged.chain.chain_id
-            if chain_id not in self._active and self._had_grace(opened) and not self._pauses(chain_id):
-                self._drive(opened)
+            chain_id = transaction.logged.chain.chain_id
+            if chain_id not in self._active and self._had_grace(transaction) and not self._pauses(chain_id):
+                self._drive(transaction)
             if number % DRIVES_A_TURN_MAX == DRIVES_A_TURN_MAX - 1:
                 await asyncio.sleep(0)
 
     def _pauses(self, chain_id: bytes) -> bool:
-        """Whether a bucket was short for it just now: each try is a log record over there."""
-        short = self._short.get(chain_id)
-        return short is not None and self._clock_ns() < short.heard_ns + int(SHORT_AGAIN_S * _NS_PER_S)
+        """Return whether a transaction recently hit an underfunded bucket.
+
+        Retries are delayed because each one costs the other group a log record.
+        """
+        shortfall = self._short.get(chain_id)
+        return shortfall is not None and self._clock_ns() < shortfall.heard_ns + int(SHORT_AGAIN_S * _NS_PER_S)
 
     def _drive(self, opened: OpenChain) -> None:
-        now_ns, ends = self._clock_ns(), self._circles.is_closed(opened.logged.chain.digest)
-        drive = _Drive(opened, Facts(self._group, 0 < opened.deadline_ns <= now_ns, ends), self._group, now_ns)
-        self._active[opened.logged.chain.chain_id] = drive
-        asks = drive.asks_first()
-        drive.unheard = {one.group for one in asks if self._outbox(one.group).answers}
-        self._advance(drive, asks)
+        now_ns, is_deadlocked = self._clock_ns(), self._circles.is_closed(opened.logged.chain.digest)
+        attempt = _Drive(
+            opened, Facts(self._group, 0 < opened.deadline_ns <= now_ns, is_deadlocked), self._group, now_ns
+        )
+        self._active[opened.logged.chain.chain_id] = attempt
+        queries = attempt.asks_first()
+        attempt.unheard = {query.group for query in queries if self._outbox(query.group).answers}
+        self._advance(attempt, queries)
 
     def _advance(self, drive: _Drive, asks: Sequence[Order] = ()) -> None:
-        orders = [*asks, *drive.new_orders()]
-        drive.outstanding += len(orders)
-        for order in orders:
-            self._outbox(order.group).put(
+        commands = [*asks, *drive.new_orders()]
+        drive.outstanding += len(commands)
+        for command in commands:
+            self._outbox(command.group).put(
                 Errand(
-                    order,
-                    drive.time_of(order),
-                    lambda errand, logged, hindrance: self._learned(drive, errand, logged, hindrance),
-                    lambda errand: self._failed(drive, errand),
+                    command,
+                    drive.time_of(command),
+                    lambda pending, logged, blocker: self._learned(drive, pending, logged, blocker),
+                    lambda pending: self._failed(drive, pending),
                 )
             )
         self._end_if_idle(drive)
 
     def _learned(self, drive: _Drive, errand: Errand, logged: ChainState | None, hindrance: Hindrance | None) -> None:
-        is_astray = logged is not None and is_followed(logged.chain, errand.order.chain)  # the group will never take it
-        may_stay = hindrance is not None and (hindrance.short or self._lacks_cut())
-        is_short = may_stay and self._stays_short(errand.order.chain.chain_id, drive)
-        if is_short or (is_astray and drive.facts.overdue):
+        # The group has a dependent transaction on record instead, so it will never accept this one.
+        is_superseded = logged is not None and is_followed(logged.chain, errand.order.chain)
+        may_stay_blocked = hindrance is not None and (hindrance.short or self._lacks_cut())
+        must_abort = may_stay_blocked and self._stays_short(errand.order.chain.chain_id, drive)
+        if must_abort or (is_superseded and drive.facts.overdue):
             drive.facts = drive.facts._replace(short=True)
         if hindrance is not None and hindrance.ahead is not None:
             self._circles.hear(errand.order.chain.digest, hindrance.ahead, self._clock_ns() - drive.begun_ns)
         drive.waits_for.discard(errand.order.group)
-        if logged is not None and not is_astray:
+        if logged is not None and not is_superseded:
             drive.states[errand.order.group] = logged
         self._go_on(drive, errand)
 
@@ -267,15 +300,17 @@ class RecoveryWorker:
         drive.unheard.discard(errand.order.group)
         try:
             self._advance(drive)
-        except Exception:  # one chain that cannot be driven must not hold up the others of its request
-            LOG.exception("chain %s cannot be driven", drive.opened.logged.chain.chain_id.hex())
+        except Exception:  # one failing transaction must not block the others in the same request
+            LOG.exception("recovery of cross-group transaction %s failed", drive.opened.logged.chain.chain_id.hex())
             self._end_if_idle(drive)
 
     def _stays_short(self, chain_id: bytes, drive: _Drive) -> bool:
-        """Note that a bucket is short for a chain just now; return whether that ends it."""
-        now_ns, known = self._clock_ns(), self._short.get(chain_id)
-        since_ns = known.since_ns if known else now_ns
-        if known is not None or len(self._short) < ACTIVE_CHAINS_MAX:
+        """Record that a bucket is underfunded for a transaction, and return whether the transaction must now be
+        aborted.
+        """
+        now_ns, shortfall = self._clock_ns(), self._short.get(chain_id)
+        since_ns = shortfall.since_ns if shortfall else now_ns
+        if shortfall is not None or len(self._short) < ACTIVE_CHAINS_MAX:
             self._short[chain_id] = _Short(since_ns, now_ns)
         return now_ns >= max(since_ns + int(SHORT_ENDS_AFTER_S * _NS_PER_S), drive.opened.deadline_ns)
 
@@ -284,7 +319,10 @@ class RecoveryWorker:
         self._go_on(drive, errand)
 
     def _end_if_idle(self, drive: _Drive) -> None:
-        """Let go of a chain for which nothing is on its way: it has ended, or waits for a group, or a deadline."""
+        """End a recovery attempt that has no commands in flight.
+
+        The transaction has finished, or is waiting for a group or a deadline.
+        """
         chain_id = drive.opened.logged.chain.chain_id
         if drive.outstanding or self._active.get(chain_id) is not drive:
             return
@@ -302,42 +340,50 @@ class RecoveryWorker:
         return self._outboxes[group]
 
 
-# How long a recovery worker leaves open chains to the routers that drive them: longer than those take under load.
+# The grace period: how long the recovery worker leaves an open transaction to its router.
 #
-# A recovery worker that drives what a live router is driving doubles the work just where there is too much of it
-# already: then chains take longer still, and more of them have had their grace. So each look notes the oldest chain
-# that is still the routers'. If it is gone at the next look, it took so long, and the others may take twice that,
-# within bounds.
+# Recovering a transaction that a live router is still driving doubles the work, typically under overload. Transactions
+# then take even longer, and more of them exceed the grace period. Each scan therefore notes the oldest transaction that
+# is still within its grace period. If that transaction has finished by the next scan, the grace period becomes twice
+# its duration, within bounds.
 
 TIMES: Final = 2
-"""How much longer than the slowest chain of late another one may take before a recovery worker drives it."""
+"""The grace period as a multiple of the duration of the slowest recent transaction."""
 GRACES_MAX: Final = 2
-"""The bound, in graces: a router that died under load keeps its chains open for no longer."""
+"""Longest grace period, as a multiple of the configured one.
+
+It bounds the recovery delay after a router crashes under load.
+"""
 STANDSTILL_NS: Final = 1_000_000_000
-"""If the oldest chain that has had the least grace is open for so long still, nobody drives it."""
+"""How long the oldest transaction may stay open past the minimum grace period before it is presumed abandoned."""
 LOOKS_APART_NS_MAX: Final = 500_000_000
-"""With more time between two looks, the first says nothing of when a chain ended: none was open, or another led."""
+"""Longest gap between two scans that still gives a usable duration.
+
+A longer gap means that nothing was open or that another replica was the leader.
+"""
 REMEMBERED_NS: Final = 5_000_000_000
-"""For how long one slow chain makes a recovery worker more patient."""
+"""How long one slow transaction keeps the grace period extended."""
 POSITION: Final = 0
 TIMESTAMP: Final = 1
-"""Of an open chain, as a look sees it (`engine.storage.cross_group.open_transactions.ages_of`)."""
+"""Column of the timestamp in the array from `engine.storage.cross_group.open_transactions.ages_of`."""
 
 
 class GracePeriod:
-    """The grace of one group's open chains. Used by one thread."""
+    """Adapts a group's recovery grace period to how long routers currently need. Use it from one thread only."""
 
     def __init__(self, grace_ns: int) -> None:
-        """`grace_ns`: the least."""
+        """Start at `grace_ns`, which is also the minimum grace period."""
         self._least_ns = grace_ns
         self._watched: tuple[int, int] | None = None
         self._oldest, self._oldest_since_ns = -1, 0
         self._slowest_ns, self._noted_ns, self._looked_ns = 0, 0, 0
         self.grace_ns = grace_ns
-        """How old a chain must be to be driven."""
+        """The age that a transaction must reach before the recovery worker takes it over."""
 
     def look(self, rows: Words, now_ns: int) -> None:
-        """Take in what is open now: position and time of each chain, shape (n, 2), in any order."""
+        """Update the grace period from the position and timestamp of each open transaction, shape (n, 2), in
+        any order.
+        """
         if now_ns - self._looked_ns > LOOKS_APART_NS_MAX:
             self._watched = None
         self._looked_ns = now_ns
@@ -351,7 +397,7 @@ class GracePeriod:
         self._watched = self._oldest_left(rows, now_ns)
 
     def _stands_still(self, rows: Words, now_ns: int) -> bool:
-        """Whether the oldest of the chains that have had the least grace has been that for long."""
+        """Return whether the same transaction has been the oldest one past the minimum grace period for `STALL_NS`."""
         overdue = rows[rows[:, TIMESTAMP].astype(np.int64) <= now_ns - self._least_ns]
         oldest = int(overdue[:, POSITION].min()) if len(overdue) else -1
         if oldest != self._oldest:
@@ -363,27 +409,31 @@ class GracePeriod:
             self._slowest_ns, self._noted_ns = age_ns, now_ns
 
     def _oldest_left(self, rows: Words, now_ns: int) -> tuple[int, int] | None:
-        """Return position and time of the oldest chain that is not for the recovery worker yet."""
-        left = rows[rows[:, TIMESTAMP].astype(np.int64) > now_ns - self.grace_ns]
-        if not len(left):
+        """Return the position and timestamp of the oldest transaction that is still within its grace period."""
+        within_grace = rows[rows[:, TIMESTAMP].astype(np.int64) > now_ns - self.grace_ns]
+        if not len(within_grace):
             return None
-        oldest = left[left[:, POSITION].argmin()]
+        oldest = within_grace[within_grace[:, POSITION].argmin()]
         return int(oldest[POSITION]), int(oldest[TIMESTAMP])
 
 
-# What a recovery worker scans: pages of what is open in its group, read on the apply thread.
+# Paged reads of the group's open transactions, which run on the apply thread.
 
 JOB_CHAINS_MAX: Final = 64
-"""Chains read by one job of the apply thread, which has records to apply in between."""
+"""Maximum number of transactions read per apply-thread job, so that records can be applied between jobs."""
 HOLDS_EVERY_S: Final = 0.5
-"""Between two looks through all reservations: there may be many, and their deadlines are in seconds."""
+"""Interval between scans for overdue reservations.
+
+It is long because there may be many reservations, and their timeouts are whole seconds.
+"""
 _NOTHING: Final[OpenAt] = np.empty((0, OPEN_AT_WORDS), np.int64)
 
 
 class OpenPages:
-    """Readers of the chains that wait for their coordinators, and of holds that are past their deadline.
+    """Reads pages of transactions that await their coordinator, and of reservations that are past their deadline.
 
-    Each scan looks once where all of it is, and page by page what it is."""
+    The first page of a scan lists the positions of all candidates. Each page then loads the details of its own entries.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -392,14 +442,14 @@ class OpenPages:
         self._waiting = self._overdue = _NOTHING
 
     async def chains(self, after: int, count: int, silent: Set[int]) -> Sequence[OpenChain]:
-        """Read up to `count` chains that have had their grace, behind a position."""
+        """Read up to `count` transactions past their grace period, starting after the position `after`."""
         if after == NONE_BEFORE:
             is_any = self._replica.machine.book.open_chain_count
             self._waiting = _probing(await self._replica.applier.run(self._look), silent) if is_any else _NOTHING
         return await self._page(self._waiting, after, count, silent)
 
     async def overdue_holds(self, after: int, count: int, silent: Set[int]) -> Sequence[OpenChain]:
-        """Read the chains of up to `count` overdue holds behind a position."""
+        """Read the transactions of up to `count` overdue reservations, starting after the position `after`."""
         if after == NONE_BEFORE:
             now_ns, machine, self._overdue = self._replica.now_ns(), self._replica.machine, _NOTHING
             if now_ns >= self._holds_again_ns and machine.book.open_reservation_count:
@@ -408,31 +458,38 @@ class OpenPages:
         return await self._page(self._overdue, after, count, silent)
 
     def _look(self) -> OpenAt:
-        """Find only chains that have had their grace: with routers at work, nearly all are younger."""
+        """List the open transactions that are past their grace period.
+
+        While routers are healthy, nearly all are younger.
+        """
         machine, now_ns = self._replica.machine, self._replica.now_ns()
         self._grace.look(machine.open_ages(), now_ns)
         return machine.waiting(now_ns - self._grace.grace_ns)
 
     async def _page(self, opened: OpenAt, after: int, count: int, silent: Set[int]) -> Sequence[OpenChain]:
-        left = opened[np.searchsorted(opened[:, OPEN_POSITION], after, "right") :]
+        remaining = opened[np.searchsorted(opened[:, OPEN_POSITION], after, "right") :]
         if after != NONE_BEFORE and silent:
-            left = left[~np.isin(left[:, DECIDER], list(silent))]
-        found: list[Found] = []
-        while len(found) < count and len(left):
-            part, left = np.split(left, [min(JOB_CHAINS_MAX, count - len(found))])
-            found += await self._replica.applier.run(partial(self._replica.machine.told, part))
-        return [OpenChain(one.position, one.deadline_ns, one.logged) for one in found]
+            remaining = remaining[~np.isin(remaining[:, DECIDER], list(silent))]
+        transactions: list[Found] = []
+        while len(transactions) < count and len(remaining):
+            part, remaining = np.split(remaining, [min(JOB_CHAINS_MAX, count - len(transactions))])
+            transactions += await self._replica.applier.run(partial(self._replica.machine.told, part))
+        return [
+            OpenChain(transaction.position, transaction.deadline_ns, transaction.logged) for transaction in transactions
+        ]
 
 
 def _probing(opened: OpenAt, silent: Set[int]) -> OpenAt:
-    """Leave out what groups decide that do not answer, but for a few of each: those show when it does. There may be a
-    hundred thousand, which nobody can end."""
+    """Keep only a few transactions per unresponsive coordinator, as probes that detect its return.
+
+    There may be a hundred thousand such transactions, and none can finish until the coordinator responds.
+    """
     for group in silent:
         opened = np.delete(opened, np.flatnonzero(opened[:, DECIDER] == group)[PROBE_ORDERS_MAX:], axis=0)
     return opened
 
 
 def pages_of(replica: Replica) -> tuple[ReadPage, ReadPage]:
-    """Return the readers of a replica."""
+    """Return a replica's page readers for open transactions and for overdue reservations."""
     pages = OpenPages(replica)
     return pages.chains, pages.overdue_holds

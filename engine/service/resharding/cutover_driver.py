@@ -1,7 +1,7 @@
-"""The leader of a new group has the accounts cut over to it once it has copied nearly all, and tells every group.
+"""Drives the cutover from the new group's leader, and then notifies the other groups (steps 2 to 7 of resharding).
 
-The source's log decides: until the cut is in it nothing has happened, and from there on the new group has the accounts,
-whoever dies. All other steps may be repeated, by whichever replica leads.
+The source group's log decides. Nothing has moved until the cutover record is in that log, and from then on the new
+group owns the accounts, regardless of crashes. Any later leader of the new group can safely repeat every other step.
 """
 
 import asyncio
@@ -25,147 +25,180 @@ LOG: Final = logging.getLogger(__name__)
 LOOK_S: Final = 0.01
 SPREAD_PAUSE_S: Final = 0.05
 FOLLOWS_PAUSE_S: Final = 0.2
-"""Of a replica that would only act if it led."""
+"""Polling interval of a follower, which notifies other groups of the cutover only if it becomes leader."""
 AGAIN_S: Final = (1.0, 30.0)
-"""Pauses after a cut that did not come about: the first, and the longest."""
+"""Initial and maximum backoff after a failed cutover attempt."""
 
 BEHIND_RECORDS_MAX: Final = 1 << 8
-"""Of the source's log that a copy may lack when the accounts are cut over: what comes while it is saved and sent."""
+"""Number of source log records by which the copy may lag at cutover.
+
+It covers records that arrive while earlier ones are being saved and sent.
+"""
 ANSWER_S_MAX: Final = 20.0
-"""So long a group may take for what holds up nobody."""
+"""Timeout for cutover requests that do not block client traffic."""
 ROUNDS: Final = 10
-"""What holds up callers gets so many times as long as the slowest group took for that; at least `ASKED_S`,"""
+"""Timeout for cutover requests that block client traffic, as a multiple of the slowest group's probe latency.
+
+The timeout is at least `BASE_CUTOVER_TIMEOUT_S`.
+"""
 REPEATED_S_MAX: Final = 8.0
-"""and twice as long after each attempt that failed though all groups were there, up to this."""
+"""Upper bound of the minimum cutover timeout, which doubles after each attempt in which all groups answered the
+probe.
+"""
 
 Tell = Callable[[int, Change, float], Awaitable[Fault | None]]
-"""Asks a group's leader for a change within some seconds, and returns why it did not come about."""
+"""Sends a settings change to a group's leader with a timeout in seconds. Returns the fault, or None on success."""
 Newest = Callable[[], Awaitable[int]]
-"""Asks the source's leader how far its log is; raises `CallFailed`."""
+"""Fetches the latest log index from the source group's leader. Raises `CallFailed`."""
 
 
 class Taking:
-    """Of one replica of the new group; acts while that leads."""
+    """Runs the cutover protocol for a new group.
+
+    Every replica has a driver, but only the leader's driver sends requests.
+    """
 
     def __init__(
         self, replica: Replica, source: int, copying: Copying | None, tell: Tell, newest: Newest | None = None
     ) -> None:
-        """`source`: the group that is split; without `copying` it was, and it is left to tell the others. Without
-        `newest` the copy is as near as it says."""
+        """Prepare to take accounts from the group `source`.
+
+        If `copier` is None, the cutover has already happened and only the other groups remain to be notified. If
+        `fetch_source_index` is None, the driver trusts the copier's own estimate of its lag.
+        """
         self._replica, self._source, self._copying, self._tell = replica, source, copying, tell
         self._newest, self._least_s = newest, ASKED_S
         self._task: asyncio.Task[None] | None = None
         self._telling: asyncio.Task[bool] | None = None
 
     def start(self) -> None:
-        """Begin to look."""
+        """Start the background task that waits for the copy and then drives the cutover."""
         self._task = asyncio.create_task(self._run(), name="cut")
 
     async def stop(self) -> None:
-        """End at once."""
-        tasks = [one for one in (self._task, self._telling) if one is not None]
-        for one in tasks:
-            one.cancel()
+        """Cancel the driver's tasks and wait for them to exit."""
+        tasks = [task for task in (self._task, self._telling) if task is not None]
+        for task in tasks:
+            task.cancel()
         if tasks:
             await asyncio.wait(tasks)
 
     async def _run(self) -> None:
-        now_s, pause_s, again_s = asyncio.get_running_loop().time, AGAIN_S[0], 0.0
+        now_s, backoff_s, next_attempt_s = asyncio.get_running_loop().time, AGAIN_S[0], 0.0
         while self._copying is not None and not self._copying.is_done:
-            if self._replica.leads_log and self._copying.is_near and now_s() >= again_s:
+            if self._replica.leads_log and self._copying.is_near and now_s() >= next_attempt_s:
                 self._copying.hurries = await self._cut()
-                if self._copying.hurries:  # the copy will have it in a moment; to ask again would hold everybody up
-                    pause_s = AGAIN_S[1]
-                again_s, pause_s = now_s() + pause_s, min(2 * pause_s, AGAIN_S[1])
+                # the copy will soon reach the cutover; another attempt would pause clients
+                if self._copying.hurries:
+                    backoff_s = AGAIN_S[1]
+                next_attempt_s, backoff_s = now_s() + backoff_s, min(2 * backoff_s, AGAIN_S[1])
             await asyncio.sleep(LOOK_S)
         while not await self._spread():
             await asyncio.sleep(SPREAD_PAUSE_S if self._replica.is_leader else FOLLOWS_PAUSE_S)
 
     async def _cut(self) -> bool:
-        """Ask the source for the cut; return whether it may have made it."""
+        """Make one cutover attempt. Return whether the source group confirmed that it logged the cutover."""
         settings = self._replica.machine.book.settings
-        cut = None if settings is None else await self._replica.applier.run(self._proposal)
-        if settings is None or cut is None:
+        cutover = None if settings is None else await self._replica.applier.run(self._proposal)
+        if settings is None or cutover is None:
             return False
-        others = sorted({one.group for one in settings.slots} - {self._source})
-        awaits, over = (AwaitCut(cut.group, is_over=is_over, source=self._source) for is_over in (False, True))
-        now_s, took_s = asyncio.get_running_loop().time, math.inf
-        for _ in range(2):  # a group that was away for a moment is not slow, and callers would pause for its sake
-            began_s = now_s()
-            if fault := await self._tell_all((self._source, *others), over, ANSWER_S_MAX):  # nobody pauses in vain
-                LOG.warning("group %d does not get its accounts yet: %s", cut.group, fault.message)
+        other_groups = sorted({slot_range.group for slot_range in settings.slots} - {self._source})
+        announcement, attempt_over = (
+            AwaitCut(cutover.group, is_over=is_over, source=self._source) for is_over in (False, True)
+        )
+        now_s, probe_latency_s = asyncio.get_running_loop().time, math.inf
+        for _ in range(2):  # Probe twice, so that one brief outage does not lengthen the clients' pause.
+            started_s = now_s()
+            # "The attempt is over" doubles as a latency probe, because it pauses no client traffic.
+            if fault := await self._tell_all((self._source, *other_groups), attempt_over, ANSWER_S_MAX):
+                LOG.warning("group %d cannot take over its accounts yet: %s", cutover.group, fault.message)
                 return False
-            took_s = min(took_s, now_s() - began_s)
-        within_s = max(self._least_s, ROUNDS * took_s)
+            probe_latency_s = min(probe_latency_s, now_s() - started_s)
+        timeout_s = max(self._least_s, ROUNDS * probe_latency_s)
         self._least_s = min(2 * self._least_s, REPEATED_S_MAX)
-        if not await self._has_nearly_all(within_s / 4):
+        if not await self._has_nearly_all(timeout_s / 4):
             return False
         fault = (
-            await self._tell(self._source, awaits, within_s)  # first: else they may hear that it knows of none
-            or await self._tell_all(others, awaits, within_s)
-            or await self._tell(self._source, CutSlots(cut), within_s)
+            # The source group goes first, or it could report to the others that no attempt is in progress.
+            await self._tell(self._source, announcement, timeout_s)
+            or await self._tell_all(other_groups, announcement, timeout_s)
+            or await self._tell(self._source, CutSlots(cutover), timeout_s)
         )
         if fault is None:
-            self._telling = asyncio.create_task(self._tell_others(settings, cut), name="telling of a cut")
+            self._telling = asyncio.create_task(self._tell_others(settings, cutover), name="announce cutover")
             return True
-        LOG.warning("group %d does not get its accounts yet: %s", cut.group, fault.message)
-        if await self._tell(self._source, over, within_s) is None:  # else it may log the cut yet: they ask it later
-            await self._tell_all(others, over, within_s)
+        LOG.warning("group %d cannot take over its accounts yet: %s", cutover.group, fault.message)
+        # Without this confirmation the source group may still log the cutover, so the others must query it later.
+        if await self._tell(self._source, attempt_over, timeout_s) is None:
+            await self._tell_all(other_groups, attempt_over, timeout_s)
         return False
 
     async def _tell_all(self, groups: Iterable[int], change: Change, within_s: float) -> Fault | None:
-        """Ask several groups at once; return the first fault."""
+        """Send a change to several groups concurrently. Return the first fault, or None if all succeeded."""
         faults = await asyncio.gather(*(self._tell(group, change, within_s) for group in groups))
         return next(filter(None, faults), None)
 
     async def _has_nearly_all(self, within_s: float) -> bool:
-        """Whether the copy soon has nearly all that the source's leader has now: the replica that it reads may be far
-        behind, and callers would wait for accounts that have moved until all the rest is copied."""
+        """Wait for the copy to get close to the log of the source group's leader, and return whether it did in time.
+
+        The replica that serves the copy may lag far behind its leader. After a cutover, clients of the moved accounts
+        would have to wait until all of that lag was copied.
+        """
         try:
-            newest = 0 if self._newest is None else await self._newest()
+            source_index = 0 if self._newest is None else await self._newest()
             async with asyncio.timeout(within_s):
-                while newest - self._replica.machine.applied_index > BEHIND_RECORDS_MAX:
+                while source_index - self._replica.machine.applied_index > BEHIND_RECORDS_MAX:
                     await asyncio.sleep(LOOK_S)
-        except (CallFailed, TimeoutError) as failed:
-            LOG.info("the copy may be far behind group %d: %r", self._source, failed)
+        except (CallFailed, TimeoutError) as error:
+            LOG.info("postponing the cutover because the copy may lag far behind group %d: %r", self._source, error)
             return False
         return True
 
     def _proposal(self) -> Cut | None:
-        """Return half of the source's slots, but for those of split accounts. On the apply thread."""
+        """Choose the upper half of the source group's slots, except slots that hold split accounts.
+
+        Returns None if there is nothing to move. Runs on the apply thread.
+        """
         book = self._replica.machine.book
         settings, rows = book.settings, book.account_rows()
         if settings is None or not book.is_copied:
             return None
-        owned = np.array(group_of_slots(settings)) == self._source
-        heads = rows[rows[:, 14] & np.uint64(AccountFlag.BUCKET << 16) != 0, :2]
-        goes = owned.copy()
-        goes[np.flatnonzero(owned)[: (int(owned.sum()) + 1) // 2]] = False
-        goes[book.slots_of(heads)] = False
-        cut = Cut(self._source, self._replica.place.group, _ranges(goes))
-        return cut if cut.slots and has_slots(cut).any() else None
+        source_slots = np.array(group_of_slots(settings)) == self._source
+        bucket_ids = rows[rows[:, 14] & np.uint64(AccountFlag.BUCKET << 16) != 0, :2]
+        moving_slots = source_slots.copy()
+        moving_slots[np.flatnonzero(source_slots)[: (int(source_slots.sum()) + 1) // 2]] = False
+        moving_slots[book.slots_of(bucket_ids)] = False
+        cutover = Cut(self._source, self._replica.place.group, _ranges(moving_slots))
+        return cutover if cutover.slots and has_slots(cutover).any() else None
 
     async def _spread(self) -> bool:
-        """Tell every group of the cut that does not know it; return whether all do, or another replica sees to it."""
+        """Notify the other groups of this group's cutover, if this replica is the leader.
+
+        Returns True if all groups have confirmed or there is no cutover to report. A follower returns False.
+        """
         settings = self._replica.machine.book.settings
-        cut = None if settings is None else own_cut(settings, self._replica.place.group)
-        if settings is None or cut is None:
+        cutover = None if settings is None else own_cut(settings, self._replica.place.group)
+        if settings is None or cutover is None:
             return True
         if not self._replica.is_leader:
             return False
-        return await self._tell_others(settings, cut)
+        return await self._tell_others(settings, cutover)
 
     async def _tell_others(self, settings: Settings, cut: Cut) -> bool:
-        """Tell the groups of a cut that hold up callers for it; return whether all of them know."""
-        groups = {one.group for one in settings.slots} - {self._source, cut.group}
+        """Send the cutover to every group except the source group and the new group.
+
+        Return whether all confirmed it.
+        """
+        groups = {slot_range.group for slot_range in settings.slots} - {self._source, cut.group}
         return await self._tell_all(sorted(groups), CutSlots(cut), ANSWER_S_MAX) is None
 
 
 def own_cut(settings: Settings, group: int) -> Cut | None:
-    """Return the cut that gave a group its accounts; None for one that was there from the beginning."""
-    return next((cut for cut in settings.cuts if cut.group == group), None)
+    """Return the cutover that created `group`, or None if the group has existed since the cluster was created."""
+    return next((cutover for cutover in settings.cuts if cutover.group == group), None)
 
 
 def _ranges(slots: "np.typing.NDArray[np.bool_]") -> tuple[tuple[int, int], ...]:
+    """Convert a boolean mask of slots to inclusive (first, last) ranges."""
     edges: Sequence[int] = np.flatnonzero(np.diff(slots, prepend=False, append=False)).tolist()
     return tuple((first, end - 1) for first, end in zip(edges[::2], edges[1::2], strict=True))

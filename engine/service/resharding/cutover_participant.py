@@ -1,7 +1,7 @@
-"""What a group's leader logs while accounts move: that they are about to, that they have, or that they do not.
+"""An existing group's side of resharding: its leader logs the announcement, the cutover or the end of an attempt.
 
-The source decides. It logs each attempt before the other groups agree to it, and the end of an attempt before it tells
-anybody that nothing has moved: `tests/model/cuts.py` has the protocol, and what each rule is good for.
+The source group decides the outcome. It logs each attempt before the other groups agree to wait for it, and it logs the
+end of an attempt before it reports that nothing has moved. `tests/model/cuts.py` shows why each rule is needed.
 """
 
 import asyncio
@@ -18,8 +18,11 @@ from engine.service.replica import Replica
 
 
 async def await_cut(replica: Replica, new: int, source: int, identity: str, patience_s: float) -> int:
-    """Log that accounts are about to go to a new group, and return the time of that once nothing is open between this
-    group and others; raises `CallFailed`. The source waits for that when it gives them away."""
+    """Log that accounts are about to move to a new group, and return that record's timestamp, which is the attempt id.
+
+    A group other than the source group first waits for its open cross-group transactions to finish. The source group
+    does that later, when it logs the cutover. Raises `CallFailed`.
+    """
     pause, is_source = replica.chain_pause, source == replica.place.group
     async with pause.logging:
         pause.await_anew(patience_s)
@@ -28,14 +31,21 @@ async def await_cut(replica: Replica, new: int, source: int, identity: str, pati
         await replica.batcher.change(encode_change(AwaitCut(new, source=source)), identity)
         awaited = replica.machine.book.awaited
         if not is_source:
-            await pause.begin(new)  # what nobody waits for any more may have been logged before
+            await pause.begin(new)  # a transaction whose caller has given up may have been logged first
     if awaited is None or awaited.group != new:
-        raise CallFailed(overloaded(f"group {new} has its accounts, or will get them later: look again"))
+        raise CallFailed(
+            overloaded(
+                f"group {new} already has its accounts, or the attempt has ended; refresh the placement and retry"
+            )
+        )
     return awaited.since_ns
 
 
 async def give_up(replica: Replica, awaited: Awaited, identity: str) -> None:
-    """Log that accounts do not go, unless that was announced anew; raises `CallFailed`."""
+    """Log that a cutover attempt has ended without moving accounts, unless a newer attempt has been announced since.
+
+    Raises `CallFailed`.
+    """
     async with replica.chain_pause.logging:
         if replica.machine.book.awaited == awaited:
             change = encode_change(AwaitCut(awaited.group, is_over=True, source=awaited.source))
@@ -44,10 +54,13 @@ async def give_up(replica: Replica, awaited: Awaited, identity: str) -> None:
 
 
 async def end_attempt(replica: Replica, new: int, identity: str) -> None:
-    """Return once it is certain that no accounts have gone from this group to a new one, nor will before it is asked to
-    await that again; raises `CallFailed`."""
+    """On the source group, end the current cutover attempt so that no delayed request can complete it.
+
+    A normal return guarantees that no accounts have moved to the new group, and that none will without a new
+    announcement. Raises `CallFailed` if the cutover is being logged or has happened.
+    """
     if replica.chain_pause.is_making:
-        raise CallFailed(overloaded("accounts are just moving: ask again shortly"))
+        raise CallFailed(overloaded("accounts are moving to a new group; retry shortly"))
     awaited = replica.machine.book.awaited
     if awaited is not None and awaited.group == new:
         await give_up(replica, awaited, identity)
@@ -58,46 +71,57 @@ async def end_attempt(replica: Replica, new: int, identity: str) -> None:
 async def make_cut(
     replica: Replica, change: CutSlots, identity: str, not_before_ns: int = 0, attempt_ns: int = 0
 ) -> None:
-    """Log a cut, and return once it holds here; raises `CallFailed` if something is open that it has to wait for.
-    not_before_ns: when the source has logged it; followed unless it is too far ahead. attempt_ns: for the source, what
-    it named the attempt; 0: any.
+    """Log a cutover in this group, and return after it has been applied.
 
-    Who asks may have no time left on a busy machine: the cut goes on, and who asks again waits for the same one.
+    `not_before_ns` is the time of the source group's cutover record. This group's clock advances to that time unless it
+    is too far ahead. `attempt_ns` is the attempt id that the source group must still be waiting for; 0 matches any
+    attempt.
+
+    The work continues if the caller times out, and a retry waits for the same task. Raises `CallFailed` if open
+    cross-group transactions do not finish in time.
     """
     if not replica.is_leader:
         raise CallFailed(replica.not_leading())
     settings = replica.settings()
-    pause, new = replica.chain_pause, change.cut.group
-    if any(one.group == new for one in settings.cuts):
-        pause.end(new)
+    pause, new_group = replica.chain_pause, change.cut.group
+    if any(cutover.group == new_group for cutover in settings.cuts):
+        pause.end(new_group)
         return _require_made(replica, change)
     if changed(settings, change) is None:
-        pause.end(new)
-        raise CallFailed(overloaded("this group has not heard yet of a group that was added before; ask again shortly"))
+        pause.end(new_group)
+        raise CallFailed(overloaded("this group has not yet learned of a group that was added earlier; retry shortly"))
     if change.cut.source != replica.place.group:
-        pause.told_of = new
+        pause.told_of = new_group
     if pause.making is None or pause.making.done():
         pause.making = asyncio.create_task(_make(replica, change, identity, not_before_ns, attempt_ns))
-        pause.makes_for = new
-    elif pause.makes_for != new:
-        raise CallFailed(overloaded("accounts are just moving to another new group: ask again shortly"))
+        pause.makes_for = new_group
+    elif pause.makes_for != new_group:
+        raise CallFailed(overloaded("accounts are moving to a different new group; retry shortly"))
     await asyncio.shield(pause.making)
     return _require_made(replica, change)
 
 
 def _require_made(replica: Replica, change: CutSlots) -> None:
-    """Who is answered tells the other groups of the cut that it asked for, and an earlier leader of the new group may
-    have asked for another one."""
-    if any(one.group == change.cut.group and one.slots != change.cut.slots for one in replica.settings().cuts):
-        raise CallFailed(overloaded(f"group {change.cut.group} has got other accounts: refresh the placement"))
+    """Raise `CallFailed` if the logged cutover moved different slots than the requested one.
+
+    An earlier leader of the new group may have requested other slots. After a success, the caller would pass its own
+    version of the cutover on to the other groups.
+    """
+    if any(
+        cutover.group == change.cut.group and cutover.slots != change.cut.slots for cutover in replica.settings().cuts
+    ):
+        raise CallFailed(
+            overloaded(f"group {change.cut.group} has taken over a different set of accounts; refresh the placement")
+        )
 
 
 async def _make(replica: Replica, change: CutSlots, identity: str, not_before_ns: int, attempt_ns: int) -> None:
-    pause, new = replica.chain_pause, change.cut.group
+    """Wait for open cross-group transactions to finish, then log the cutover record."""
+    pause, new_group = replica.chain_pause, change.cut.group
     async with pause.logging:
         if change.cut.source == replica.place.group:
-            _require_attempt(replica, new, attempt_ns)
-        await pause.begin(new)
+            _require_attempt(replica, new_group, attempt_ns)
+        await pause.begin(new_group)
         try:
             if not_before_ns > replica.now_ns():
                 await replica.batcher.advance(not_before_ns)
@@ -105,39 +129,46 @@ async def _make(replica: Replica, change: CutSlots, identity: str, not_before_ns
         finally:
             pause.resume()
     if changed(replica.settings(), change) is not None:
-        raise CallFailed(overloaded("a transaction with another group came in between; ask again"))
-    pause.end(new, is_cut=True)
-    with suppress(NotProposed):  # a follower, from which the new group copies, hears at once what is committed
+        raise CallFailed(overloaded("a cross-group transaction started before the cutover was logged; retry"))
+    pause.end(new_group, is_cut=True)
+    # The new group copies from a follower, so the barrier sends followers the commit index immediately.
+    with suppress(NotProposed):
         replica.log.barrier(lambda _: None)
 
 
 def _require_attempt(replica: Replica, new: int, attempt_ns: int) -> None:
+    """Raise `CallFailed` unless the source group is still waiting for this cutover attempt."""
     awaited = replica.machine.book.awaited
     if awaited is None or awaited.group != new or attempt_ns not in (0, awaited.since_ns):
-        raise CallFailed(overloaded("the other groups do not wait for this any more; ask them again"))
+        raise CallFailed(overloaded("this cutover attempt has ended; announce a new attempt to all groups"))
 
 
 LOG: Final = logging.getLogger(__name__)
 AGAIN_S: Final = 0.05
 
 Ask = Callable[[int, Change], Awaitable[Fault | None]]
-"""Asks a group's leader by this one's placement; returns why it does not say that nothing has moved."""
+"""Sends a change to a group's leader under this group's placement epoch.
+
+Returns None if the leader confirms that no accounts have moved, and the fault otherwise.
+"""
 
 
 class Asking:
-    """Of one replica. While that leads, and has awaited for long that accounts go, it asks whoever was to give them
-    away whether they do."""
+    """Ends cutover attempts that have stalled, for example because the new group's leader crashed.
+
+    If this replica leads and an announced cutover is overdue, the monitor asks the source group to end the attempt.
+    """
 
     def __init__(self, replica: Replica, ask: Ask) -> None:
         self._replica, self._ask = replica, ask
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to look."""
-        self._task = begun(self._run(), "asking whether accounts have moved")
+        """Start polling for overdue cutover attempts."""
+        self._task = begun(self._run(), "checking for stalled cutovers")
 
     async def stop(self) -> None:
-        """Ask no more."""
+        """Stop polling and wait for the task to exit."""
         await ended(self._task)
 
     async def _run(self) -> None:
@@ -148,12 +179,12 @@ class Asking:
                 await self.settle(awaited)
 
     async def settle(self, awaited: Awaited) -> None:
-        """Go on, if nothing has moved."""
+        """End this group's wait for a cutover if the source group confirms that no accounts have moved."""
         fault = None
         if awaited.source != self._replica.place.group:
             fault = await self._ask(awaited.source, AwaitCut(awaited.group, is_over=True, source=awaited.source))
         if fault is None:
             try:
                 await give_up(self._replica, awaited, f"group {self._replica.place.group}")
-            except CallFailed as failed:
-                LOG.info("group %d may still get accounts: %s", awaited.group, failed)
+            except CallFailed as error:
+                LOG.info("could not end the cutover attempt of group %d: %s", awaited.group, error)

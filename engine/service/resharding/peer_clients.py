@@ -1,4 +1,4 @@
-"""The ways from a new group to the others while it takes its accounts over."""
+"""Builds a replica's resharding tasks and the RPC calls that they make to other groups."""
 
 import asyncio
 import time
@@ -31,33 +31,47 @@ MARK_TIME: Final = "/postingengine.v1.AdminService/MarkTime"
 READ_JOURNAL: Final = "/postingengine.v1.AdminService/ReadJournal"
 LOOK_S_MAX: Final = 0.3
 READ_S_MAX: Final = 5.0
-"""For a part of the journal; or twice as long as the last one was waited for, up to `ANSWER_S_MAX`."""
+"""Minimum timeout for reading a journal page.
+
+After a slow read the timeout is twice that read's duration, up to `BACKGROUND_TIMEOUT_S`.
+"""
 
 
 def takers_of(
     replica: Replica, neighbours: Neighbours, read: ReadJournal | None = None
 ) -> tuple[Copying | Taking | Asking, ...]:
-    """Return what makes a new group of this replica's, or hears of others. read: another way to the journal."""
-    ask = _teller(replica, neighbours)
-    asking = Asking(replica, lambda group, change: ask(group, change, ANSWER_S_MAX))
-    place, settings, log = replica.place, replica.machine.book.settings, replica.log
-    source = group_config(place.config, place.group).splits
+    """Build the resharding tasks that this replica needs.
+
+    Every replica gets a monitor for stalled cutovers. A replica of a new group also gets a copier and a driver. `read`
+    replaces the RPC that reads the source journal.
+    """
+    send_change = _teller(replica, neighbours)
+    monitor = Asking(replica, lambda group, change: send_change(group, change, ANSWER_S_MAX))
+    identity, settings, log = replica.place, replica.machine.book.settings, replica.log
+    source = group_config(identity.config, identity.group).splits
     if source is None or not isinstance(log, BehindCopy):
-        cut = None if settings is None else own_cut(settings, place.group)  # restored: the others may not know it yet
-        return (asking,) if cut is None else (asking, Taking(replica, cut.source, None, _teller(replica, neighbours)))
-    copying = Copying(replica, log, read or _reader(replica, neighbours, source))
-    newest = None if read else _newest(replica, neighbours, source)
-    return asking, copying, Taking(replica, source, copying, _teller(replica, neighbours), newest)
+        # After a restore, the other groups may not have logged this group's cutover yet.
+        cutover = None if settings is None else own_cut(settings, identity.group)
+        return (
+            (monitor,)
+            if cutover is None
+            else (monitor, Taking(replica, cutover.source, None, _teller(replica, neighbours)))
+        )
+    copier = Copying(replica, log, read or _reader(replica, neighbours, source))
+    fetch_source_index = None if read else _newest(replica, neighbours, source)
+    return monitor, copier, Taking(replica, source, copier, _teller(replica, neighbours), fetch_source_index)
 
 
 def _reader(replica: Replica, neighbours: Neighbours, source: int) -> ReadJournal:
+    """Build a function that reads the source journal, and switches replicas after a failed, empty or repeated read."""
     config = replica.place.config
-    addresses = cycle([one.grpc for one in reversed(group_config(config, source).replicas)])  # mostly `a` leads
-    address, served, within_s = next(addresses), Place(-1), READ_S_MAX
+    # Start with the last replica, because replica `a` is usually the leader.
+    addresses = cycle([member.grpc for member in reversed(group_config(config, source).replicas)])
+    address, last_served, timeout_s = next(addresses), Place(-1), READ_S_MAX
 
     async def read(place: Place) -> Copied | None:
-        nonlocal address, served, within_s
-        if place == served:  # what came was of no use
+        nonlocal address, last_served, timeout_s
+        if place == last_served:  # the previous response for this cursor was unusable
             address = next(addresses)
         request = ReadJournalRequest(
             cluster_id=config.cluster_id,
@@ -67,18 +81,18 @@ def _reader(replica: Replica, neighbours: Neighbours, source: int) -> ReadJourna
             skip_bytes=place.skip_bytes,
             until_log_index=place.log_index + 1,
         )
-        data, asked_s = request.SerializeToString(), time.monotonic()
+        data, sent_s = request.SerializeToString(), time.monotonic()
         try:
-            answer = await neighbours.client(source).call_replica(address, READ_JOURNAL, data, within_s)
+            response = await neighbours.client(source).call_replica(address, READ_JOURNAL, data, timeout_s)
         except grpc.aio.AioRpcError:
             address = next(addresses)
             return None
         finally:
-            within_s = min(max(READ_S_MAX, 2 * (time.monotonic() - asked_s)), ANSWER_S_MAX)
-        page = ReadJournalResponse.FromString(answer)
+            timeout_s = min(max(READ_S_MAX, 2 * (time.monotonic() - sent_s)), ANSWER_S_MAX)
+        page = ReadJournalResponse.FromString(response)
         if page.blocks and not place.skip_bytes:
-            served = place
-        if not page.blocks:  # for as long as it may wait: it may be cut off from its leader
+            last_served = place
+        if not page.blocks:  # this replica had nothing new, so it may be partitioned from its leader
             address = next(addresses)
         return Copied(page.blocks, page.saved_log_index, tuple(page.path), page.saved_position)
 
@@ -86,61 +100,69 @@ def _reader(replica: Replica, neighbours: Neighbours, source: int) -> ReadJourna
 
 
 def _newest(replica: Replica, neighbours: Neighbours, source: int) -> Newest:
+    """Build a function that fetches the latest log index from the source group's leader."""
     request = MarkTimeRequest(cluster_id=replica.place.config.cluster_id, group=source).SerializeToString()
 
     async def newest() -> int:
-        answer = await neighbours.client(source).call(MARK_TIME, request, time.monotonic() + ANSWER_S_MAX)
-        return MarkTimeResponse.FromString(answer).log_index
+        response = await neighbours.client(source).call(MARK_TIME, request, time.monotonic() + ANSWER_S_MAX)
+        return MarkTimeResponse.FromString(response).log_index
 
     return newest
 
 
 def _teller(replica: Replica, neighbours: Neighbours) -> Tell:
-    place, cut_ns, attempts = replica.place, 0, dict[int, int]()
+    """Build a function that sends cutover changes to groups and remembers the attempt id that each group returned."""
+    identity, cutover_ns, attempts = replica.place, 0, dict[int, int]()
 
     def message(group: int, change: Change, within_s: float = 0.0) -> bytes:
-        is_cut = isinstance(change, CutSlots)
+        is_cutover = isinstance(change, CutSlots)
         return ChangeLedgersRequest(
-            cluster_id=place.config.cluster_id,
+            cluster_id=identity.config.cluster_id,
             group=group,
             change=encode_change(change),
-            changed_by=f"group {place.group}, which is new",
-            not_before=max(cut_ns, replica.machine.book.last_timestamp_ns) if is_cut else 0,
-            attempt=attempts.get(group, 0) if is_cut else 0,
+            changed_by=f"group {identity.group}, which is new",
+            not_before=max(cutover_ns, replica.machine.book.last_timestamp_ns) if is_cutover else 0,
+            attempt=attempts.get(group, 0) if is_cutover else 0,
             patience_ms=int(1000 * within_s),
         ).SerializeToString()
 
     async def older_in(group: int, change: AwaitCut) -> str:
-        """Return the address of a replica that could not read the log; who cannot be reached has it later, and stops
-        there until it is upgraded."""
+        """Return the address of a follower too old to decode the cutover records, or an empty string.
+
+        An unreachable old replica is not detected. It stops at the first such record until it is upgraded.
+        """
         client, data = neighbours.client(group), message(group, AwaitCut(change.group, True, change.source))
-        others = [one for one in client.addresses if one != client.leader]
-        calls = (client.call_replica(one, CHANGE_LEDGERS, data, LOOK_S_MAX) for one in others)
-        answers = await asyncio.gather(*calls, return_exceptions=True)
-        found = (one for one, answer in zip(others, answers, strict=True) if _is_unread(answer))
-        return next(found, "")
+        others = [address for address in client.addresses if address != client.leader]
+        calls = (client.call_replica(address, CHANGE_LEDGERS, data, LOOK_S_MAX) for address in others)
+        responses = await asyncio.gather(*calls, return_exceptions=True)
+        outdated = (address for address, response in zip(others, responses, strict=True) if _is_unread(response))
+        return next(outdated, "")
 
     async def tell(group: int, change: Change, within_s: float) -> Fault | None:
-        nonlocal cut_ns
-        is_cut, is_begun = isinstance(change, CutSlots), isinstance(change, AwaitCut) and not change.is_over
-        if isinstance(change, AwaitCut) and is_begun and (older := await older_in(group, change)):
-            return unavailable(Reason.CALL_UNKNOWN, _OLDER.format(group, older))
-        placed, until_s = () if is_cut else by_epoch(replica.placement_epoch), time.monotonic() + within_s
+        nonlocal cutover_ns
+        is_cutover, is_announcement = isinstance(change, CutSlots), isinstance(change, AwaitCut) and not change.is_over
+        if isinstance(change, AwaitCut) and is_announcement and (outdated_address := await older_in(group, change)):
+            return unavailable(Reason.CALL_UNKNOWN, _OLDER.format(group, outdated_address))
+        epoch_metadata, deadline_s = (
+            () if is_cutover else by_epoch(replica.placement_epoch),
+            time.monotonic() + within_s,
+        )
         data = message(group, change, within_s)
         try:
-            answer = await neighbours.client(group).call(CHANGE_LEDGERS, data, until_s, placed)
-        except CallFailed as failed:
-            return failed.fault
-        as_of = ChangeLedgersResponse.FromString(answer).as_of
-        if is_begun:
+            response = await neighbours.client(group).call(CHANGE_LEDGERS, data, deadline_s, epoch_metadata)
+        except CallFailed as error:
+            return error.fault
+        as_of = ChangeLedgersResponse.FromString(response).as_of
+        if is_announcement:
             attempts[group] = as_of
-        cut_ns = max(cut_ns, as_of) if is_cut else cut_ns
+        cutover_ns = max(cutover_ns, as_of) if is_cutover else cutover_ns
         return None
 
     return tell
 
 
 def _is_unread(answer: object) -> bool:
+    """Return whether a replica rejected the request as invalid, which means that its release cannot decode it."""
     return isinstance(answer, grpc.aio.AioRpcError) and answer.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 

@@ -1,17 +1,17 @@
-"""The time that a group's records get: by its replicas' clocks, none of which is trusted alone.
+"""The group clock, which timestamps log records without trusting any single replica's wall clock.
 
-A clock may be set, forward or back, by hours. So time runs by this machine's steady clock, from a point that was
-compared with its clock and with its peers' (`keep`, ten times a second). Clocks agree if they are no further apart
-than `DIFFERENCE_NS_MAX`; that much is followed at once, be it a step of NTP or another leader's clock. What is further
-away is never jumped to:
+A wall clock can be set forward or back by hours. Group time therefore advances with this machine's monotonic clock, and
+`synchronize` compares it with the local and peer wall clocks ten times per second. Clocks agree if they differ by at
+most `CLOCK_SKEW_NS_MAX`. Group time follows a difference of that size immediately, whether it comes from an NTP step or
+a new leader. It never jumps further:
 
-* This replica's clock is far from the others: it is not followed at all, and another replica should lead
-  (`clock_watch`). Of two clocks alone nobody knows which is right; then time goes on as it ran.
-* The group's time is far from clocks that agree, since all of them were set, or a record bears a time far ahead: it
-  runs a little faster, or slower, until it is where they are.
+* If this replica's wall clock is far from the others, it is ignored and another replica should lead (`ClockMonitor`).
+  With only two clocks there is no majority, so group time keeps running as before.
+* If group time is far from clocks that agree, it runs slightly faster or slower until it meets them. This happens if
+  all clocks were set, or if a record has a timestamp far in the future.
 
-The group's time is handed from leader to leader. Only where nobody knows it, since all replicas were started anew, is
-it taken from their clocks; then the last record may be as old as it likes.
+Each leader inherits group time from the previous leader. Only after all replicas have restarted is it taken from their
+wall clocks, regardless of the age of the last record.
 """
 
 import time
@@ -23,35 +23,38 @@ from engine.replication.interface import ClockReading
 
 NS_PER_S: Final = 10**9
 DIFFERENCE_NS_MAX: Final = 10 * NS_PER_S
-"""Clocks further apart do not agree."""
+"""Largest difference at which two clocks still agree."""
 BROUGHT_AHEAD_NS_MAX: Final = DIFFERENCE_NS_MAX
-"""A time that another group brings is followed if it is ahead of this group's by no more than this."""
+"""Furthest that group time jumps forward to match a timestamp received from another group."""
 READING_NS_MAX: Final = 10 * NS_PER_S
-"""How long a peer's answer counts."""
+"""How long a peer's clock reading stays valid."""
 ROUND_TRIP_NS_MAX: Final = NS_PER_S
-"""An answer that took longer says too little."""
+"""Longest round trip for which a peer's clock reading is precise enough to use."""
 STEADY: Final = 10
-"""The pace of time, in tenths of a second for each second:"""
+"""Normal rate of group time, in tenths of a second per second."""
 BEHIND: Final = 11
-"""while clocks are ahead of it, since they may be wrong, and what expires early is lost;"""
+"""Rate of group time while it lags the wall clocks.
+
+It is only slightly fast, because the clocks may be wrong and an early expiry cannot be undone.
+"""
 AHEAD: Final = 5
-"""while they are behind it."""
+"""Rate of group time while it is ahead of the wall clocks, in tenths of a second per second."""
 
 since_boot_ns: Final[Callable[[], int]] = partial(
     time.clock_gettime_ns, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 )
-"""This machine's steady clock. On Linux it goes on while the machine sleeps."""
+"""Reads this machine's monotonic clock. On Linux the clock keeps running while the machine is suspended."""
 
 
 class StampNs(Protocol):
-    """What proposers are given: see `GroupClock.stamp_ns`."""
+    """A function that supplies timestamps for log records. See `GroupClock.stamp_ns`."""
 
     def __call__(self, brought_ns: int = 0, /) -> int:
         """Return the time to stamp the next record with."""
 
 
 class _Heard(NamedTuple):
-    """A peer's answer; its clocks as what they are ahead of this machine's steady one."""
+    """A peer's clock reading, with its wall clock and group time stored as offsets from the local monotonic clock."""
 
     at_ns: int
     wall_ns: int
@@ -59,7 +62,10 @@ class _Heard(NamedTuple):
 
 
 class GroupClock:
-    """One per replica, on the event loop's thread. Implements `replication.interface.ComparedClock`."""
+    """A replica's view of group time.
+
+    Implements `replication.interface.ComparedClock`. Use it only on the event loop.
+    """
 
     def __init__(
         self,
@@ -68,42 +74,45 @@ class GroupClock:
         steady_ns: Callable[[], int] | None = None,
         replicas: int = 1,
     ) -> None:
-        """`wall_ns` is this machine's clock (UTC); without a steady one beside it, it is followed wherever it goes.
-        `replicas`: how many the group has."""
+        """Start group time at the local wall clock.
+
+        `wall_ns` reads UTC. Without a monotonic clock `steady_ns`, group time follows every jump of the wall clock.
+        `replicas` is the size of the group.
+        """
         self.steady_ns = steady_ns or wall_ns
         self._wall_ns, self._quorum = wall_ns, replicas // 2 + 1
         self._heard: dict[str, _Heard] = {}
         self._is_known = False
-        """Whether the time is the group's: a leader's, or that of a quorum of clocks that agree."""
+        """Whether group time has been established, either by a leader or by a quorum of agreeing clocks."""
         self.clock_ahead_ns = 0
-        """How far this machine's clock is ahead of the group's clocks; negative: behind."""
+        """Offset of this machine's wall clock from the replicas' agreed time. It is negative if the clock is slow."""
         self.time_ahead_ns = 0
-        """How far the group's time is ahead of them."""
+        """Offset of group time from the replicas' agreed wall-clock time."""
         self.is_off = False
-        """Whether this machine's clock is too far from the others to be followed."""
+        """Whether this machine's wall clock is too far from the others to be used."""
         self._go_on(wall_ns(), STEADY)
 
     def stamp_ns(self, brought_ns: int = 0, /) -> int:
-        """Return the time to stamp the next record with, ns UTC: the group's, or `brought_ns`, the latest time that
-        steps bring from other groups, where that is later.
+        """Return the timestamp for the next record, in ns UTC: the later of group time and `remote_ns`.
 
-        One that is further ahead than `BROUGHT_AHEAD_NS_MAX` is not followed: what is returned is then earlier than it,
-        and the steps are logged all the same. Apply sees to it that no record's time is before that of the last one.
+        `remote_ns` is the latest timestamp that the record's steps carry from other groups. It is ignored if it is more
+        than `REMOTE_TIME_AHEAD_NS_MAX` ahead, and the steps are still logged. The state machine ensures that record
+        timestamps never decrease.
         """
-        if self._pace == STEADY:  # each post asks twice
+        if self._pace == STEADY:  # fast path, because each post reads the clock twice
             now_ns = self.steady_ns() + self._ahead_ns
         else:
             now_ns = self._since_ns + self._ahead_ns + (self.steady_ns() - self._since_ns) * self._pace // STEADY
         return brought_ns if now_ns < brought_ns <= now_ns + BROUGHT_AHEAD_NS_MAX else now_ns
 
-    # -- what the log says of peers
+    # Called by the log when it exchanges clock readings with peers.
 
     def reading(self) -> ClockReading:
-        """See `ComparedClock`."""
+        """Return this replica's wall clock and group time for a peer. Group time is 0 until it is established."""
         return ClockReading(self._wall_ns(), self.stamp_ns() if self._is_known else 0)
 
     def heard(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
-        """See `ComparedClock`. Followers take the time of their leader."""
+        """Record a peer's clock reading. If the peer is the leader, adopt its group time."""
         now_ns = self.steady_ns()
         if not 0 <= now_ns - asked_ns <= ROUND_TRIP_NS_MAX:
             return
@@ -114,25 +123,28 @@ class GroupClock:
             self._is_known = True
             self._go_on(now_ns + group_ns, STEADY)
 
-    # -- what the replica says of itself
+    # Called by the replica.
 
     def lead(self, last_record_ns: int) -> None:
-        """This replica was just elected: go on from the group's time, or else from the earliest clock that is not
-        behind the last record."""
+        """Initialize group time after this replica was elected.
+
+        Continues from the latest known group time. If no replica knows it, uses the earliest wall clock that is not far
+        behind the last record.
+        """
         now_ns = self.steady_ns()
-        known = [now_ns + one.group_ns for one in self._answers(now_ns) if one.group_ns is not None]
+        group_times = [now_ns + sample.group_ns for sample in self._answers(now_ns) if sample.group_ns is not None]
         if self._is_known:
-            known.append(self.stamp_ns())
-        if known:
+            group_times.append(self.stamp_ns())
+        if group_times:
             self._is_known = True
-            self._go_on(max(known), STEADY)  # a machine that was suspended has missed time, none has too much of it
+            self._go_on(max(group_times), STEADY)  # a suspended machine can lose time, but never gains any
         else:
             clocks, floor_ns = self._clocks(now_ns), last_record_ns - DIFFERENCE_NS_MAX
             self._go_on(next((clock for clock in clocks if clock >= floor_ns), clocks[-1]), STEADY)
         self.keep(last_record_ns, leads=True)
 
     def keep(self, last_record_ns: int, *, leads: bool) -> None:
-        """Compare the clocks; a leader's time follows them."""
+        """Compare the replicas' clocks and, on the leader, steer group time towards them."""
         steady_ns, time_ns = self.steady_ns(), self.stamp_ns()
         clocks = self._clocks(steady_ns)
         low_ns, high_ns = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
@@ -141,7 +153,7 @@ class GroupClock:
         agreed_ns = min(max(time_ns, low_ns), high_ns)
         wall_ns = self._wall_ns()
         self.clock_ahead_ns = wall_ns - agreed_ns
-        # Half the way back, so that a clock at the very limit does not come and go.
+        # Hysteresis: recover only at half the limit, so that a clock near the limit does not flap.
         self.is_off = abs(self.clock_ahead_ns) > (DIFFERENCE_NS_MAX // 2 if self.is_off else DIFFERENCE_NS_MAX)
         if leads:
             if last_record_ns > time_ns + BROUGHT_AHEAD_NS_MAX:
@@ -150,16 +162,16 @@ class GroupClock:
         self.time_ahead_ns = self.stamp_ns() - agreed_ns
 
     def right_peers(self) -> set[str]:
-        """Return the peers whose clocks are near the group's."""
+        """Return the peers whose wall clocks agree with the group's."""
         now_ns = self.steady_ns()
         agreed_ns = self._wall_ns() - self.clock_ahead_ns
         return {
             peer
-            for peer, one in self._heard.items()
-            if now_ns - one.at_ns <= READING_NS_MAX and abs(now_ns + one.wall_ns - agreed_ns) <= DIFFERENCE_NS_MAX
+            for peer, sample in self._heard.items()
+            if now_ns - sample.at_ns <= READING_NS_MAX and abs(now_ns + sample.wall_ns - agreed_ns) <= DIFFERENCE_NS_MAX
         }
 
-    # -- within
+    # Internal helpers.
 
     def _approach(self, time_ns: int, clock_ns: int) -> None:
         if abs(time_ns - clock_ns) <= DIFFERENCE_NS_MAX:
@@ -172,13 +184,13 @@ class GroupClock:
         self._ahead_ns = time_ns - self._since_ns
 
     def _answers(self, now_ns: int) -> list[_Heard]:
-        """Return what peers answered lately."""
-        return [one for one in self._heard.values() if now_ns - one.at_ns <= READING_NS_MAX]
+        """Return the peer clock readings that are still valid."""
+        return [sample for sample in self._heard.values() if now_ns - sample.at_ns <= READING_NS_MAX]
 
     def _clocks(self, now_ns: int) -> list[int]:
-        """Return what this machine's clock and its peers' show, the earliest first."""
-        return sorted([self._wall_ns(), *(now_ns + one.wall_ns for one in self._answers(now_ns))])
+        """Return the current values of the local and peer wall clocks, earliest first."""
+        return sorted([self._wall_ns(), *(now_ns + sample.wall_ns for sample in self._answers(now_ns))])
 
     def _agree(self, clocks: list[int], on_ns: int) -> bool:
-        """Return whether a quorum's clocks are near a time."""
+        """Return whether a quorum of the clocks agrees with `reference_ns`."""
         return sum(abs(clock - on_ns) <= DIFFERENCE_NS_MAX for clock in clocks) >= self._quorum
