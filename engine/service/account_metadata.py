@@ -1,7 +1,7 @@
-"""What stands beside accounts (`engine.core.account_metadata`), as a node takes and tells it.
+"""Logs and reads account metadata, such as names (`engine.core.account_metadata`).
 
-It is logged behind the account's row, once that took effect. Should the leader die in between, the caller has no
-answer, and brings it again with the same request.
+Metadata is logged after the account's row has taken effect. If the leader crashes in between, the caller gets no
+response and its retry supplies the metadata again.
 """
 
 import asyncio
@@ -17,32 +17,37 @@ from postingengine.v1.account_pb2 import Account, AccountResult, AccountUpdate
 from postingengine.v1.outcome_pb2 import Outcome
 
 ACCOUNTS_PER_RECORD_MAX: Final = 2048
-"""With 400 bytes each at most."""
-_UNNAMED: Final = "the accounts are there, but perhaps not their names; ask again with the same ids"
+"""Maximum number of accounts per metadata record. Each takes at most 400 bytes."""
+_UNNAMED: Final = "the accounts exist, but their names may not be stored; retry with the same ids"
 
 
 def require_upgraded(replica: Replica) -> None:
-    """Raise `CallFailed` while a replica of the group would stop at a new name, or at limits over time."""
+    """Raise `CallFailed` if any replica of the group runs a release that cannot apply account names or velocity
+    limits.
+    """
     if earlier := earlier_replicas(replica):
-        whose = f"replica {earlier[0]} of group {replica.place.group}"
-        message = f"{whose} is of a release without names and limits: finish `posting-engine upgrade`, and ask again"
+        outdated = f"replica {earlier[0]} of group {replica.place.group}"
+        message = f"{outdated} is of a release without names and limits: finish `posting-engine upgrade`, then retry"
         raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
 
 
 def earlier_replicas(replica: Replica) -> list[str]:
-    """Return those of the group that run an earlier release."""
-    return [one.replica for one in replica.log.status().peers if one.is_earlier]
+    """Return the ids of this group's replicas that run an earlier release."""
+    return [peer.replica for peer in replica.log.status().peers if peer.is_earlier]
 
 
 async def note_created(
     replica: Replica, accounts: Sequence[Account], results: Sequence[AccountResult], identity: str, deadline_s: float
 ) -> None:
-    """Log what stands beside accounts that are there; raises `CallFailed`. In the middle of an upgrade they are made
-    without it, whoever leads: commands of every day name accounts, and must neither fail nor stop a replica."""
+    """Log the metadata of newly created accounts. Raises `CallFailed`.
+
+    During a rolling upgrade the metadata is dropped, because everyday commands name accounts and must neither fail nor
+    stop an old replica.
+    """
     values = [
-        (one.id, Beside(FIRST_VERSION, composed(one.name), one.kept_by))
-        for one, result in zip(accounts, results, strict=True)
-        if (one.name or one.kept_by) and result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED
+        (account.id, Beside(FIRST_VERSION, composed(account.name), account.kept_by))
+        for account, result in zip(accounts, results, strict=True)
+        if (account.name or account.kept_by) and result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED
     ]
     if values and not earlier_replicas(replica):
         await _log(replica, values, identity, deadline_s)
@@ -57,33 +62,36 @@ async def note_updated(
 ) -> None:
     """Log the new names of accounts; raises `CallFailed`."""
     named = [
-        one
-        for one, result in zip(updates, results, strict=True)
-        if one.HasField("name") and result.outcome == Outcome.OUTCOME_ACCOUNT_UPDATED
+        update
+        for update, result in zip(updates, results, strict=True)
+        if update.HasField("name") and result.outcome == Outcome.OUTCOME_ACCOUNT_UPDATED
     ]
     if named:
-        known = await _known(replica, {one.account for one in named}, deadline_s)
-        kept_by = {account: one.kept_by for account, one in known.items()}
+        stored = await _known(replica, {update.account for update in named}, deadline_s)
+        kept_by = {account: metadata.kept_by for account, metadata in stored.items()}
         values = [
-            (one.account, Beside(one.expected_version + 1, composed(one.name), kept_by.get(one.account, "")))
-            for one in named
+            (
+                update.account,
+                Beside(update.expected_version + 1, composed(update.name), kept_by.get(update.account, "")),
+            )
+            for update in named
         ]
         await _log(replica, values, identity, deadline_s)
 
 
 async def tell_beside(replica: Replica, accounts: Iterable[Account], deadline_s: float) -> None:
-    """Say in answers what stands beside accounts; raises `CallFailed`."""
-    beside = replica.machine.store.beside
-    told = [one for one in accounts if one.id] if beside.has_any else []
-    if ids := {one.id for one in told}:
-        found = await replica.read(AS_IT_IS, deadline_s, lambda: beside.of(ids))
-        for account in told:
-            if one := found.get(account.id):
-                account.name, account.kept_by = one.name, one.kept_by
+    """Fill in the stored metadata of the accounts in a response. Raises `CallFailed`."""
+    metadata_store = replica.machine.store.beside
+    existing = [candidate for candidate in accounts if candidate.id] if metadata_store.has_any else []
+    if ids := {candidate.id for candidate in existing}:
+        stored = await replica.read(AS_IT_IS, deadline_s, lambda: metadata_store.of(ids))
+        for account in existing:
+            if metadata := stored.get(account.id):
+                account.name, account.kept_by = metadata.name, metadata.kept_by
 
 
 async def _known(replica: Replica, accounts: Iterable[bytes], deadline_s: float) -> dict[bytes, Beside]:
-    """Return what stands beside accounts now. On the apply thread, as it may have to wait for the disk."""
+    """Read the current metadata of accounts. The lookup runs on the apply thread because it may wait for the disk."""
     try:
         async with asyncio.timeout_at(deadline_s):
             return await replica.applier.run(lambda: replica.machine.store.beside.of(accounts))
@@ -92,15 +100,18 @@ async def _known(replica: Replica, accounts: Iterable[bytes], deadline_s: float)
 
 
 async def _log(replica: Replica, values: Sequence[tuple[bytes, Beside]], identity: str, deadline_s: float) -> None:
-    """Log what is new, in its order: of several for one account the store keeps the first of the greatest version."""
-    known = await _known(replica, {account for account, _ in values}, deadline_s)
-    new = [(account, one) for account, one in values if newer(known.get(account), one)]
+    """Log, in order, the metadata that is newer than the stored version.
+
+    For each account, the store keeps the first entry with the highest version.
+    """
+    stored = await _known(replica, {account for account, _ in values}, deadline_s)
+    newer_values = [(account, metadata) for account, metadata in values if newer(stored.get(account), metadata)]
     try:
         async with asyncio.timeout_at(deadline_s):
-            for first in range(0, len(new), ACCOUNTS_PER_RECORD_MAX):
-                change = SetBeside(tuple(new[first : first + ACCOUNTS_PER_RECORD_MAX]))
+            for first in range(0, len(newer_values), ACCOUNTS_PER_RECORD_MAX):
+                change = SetBeside(tuple(newer_values[first : first + ACCOUNTS_PER_RECORD_MAX]))
                 await replica.batcher.change(encode_change(change), identity)
     except TimeoutError:
         raise CallFailed(fate_unknown(_UNNAMED)) from None
-    except CallFailed as failed:  # their rows were logged
-        raise CallFailed(failed.fault._replace(logged=Logged.UNKNOWN)) from failed
+    except CallFailed as error:  # the account rows are already logged
+        raise CallFailed(error.fault._replace(logged=Logged.UNKNOWN)) from error

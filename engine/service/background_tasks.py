@@ -1,4 +1,4 @@
-"""What a replica does beside answering, as long as it runs: nobody waits for its end, so the log says if it fails."""
+"""Helpers for a replica's long-running background tasks. Their failures are logged, because no caller awaits them."""
 
 import asyncio
 import logging
@@ -8,39 +8,40 @@ from typing import Final
 LOG: Final = logging.getLogger(__name__)
 
 TURN_S_MAX: Final = 1.0
-"""So long the other groups wait for one that is slow or away."""
+"""How long one round of per-group work waits for a slow or unavailable group."""
 
 
 def begun(work: Coroutine[None, None, None], what: str) -> "asyncio.Task[None]":
-    """Begin a task. what: it does, for people."""
+    """Start a background task that logs its failure. `description` says what the task does."""
     task = asyncio.create_task(work, name=what)
     task.add_done_callback(_tell)
     return task
 
 
 def shared(work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
-    """Begin a task that several wait for. Once none does any more, nobody needs to hear that it failed."""
+    """Start a task that several callers may await. Its failure is not reported if none of them is still waiting."""
     task = asyncio.create_task(work)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return task
 
 
 async def ended(task: "asyncio.Task[None] | None") -> None:
-    """End a task, and return once it has; whatever became of it keeps nobody from ending the rest."""
+    """Cancel a task and wait for it to exit. Its errors are ignored so that shutdown can continue."""
     if task is not None:
         task.cancel()
         await asyncio.wait((task,))
 
 
 class Turns:
-    """What is done again and again with each of several groups, one thing at a time with each. What takes long goes on,
-    and keeps no other group from its next turn."""
+    """Runs repeated work for several groups, with at most one task per group, so that a slow group does not delay the
+    others.
+    """
 
     def __init__(self) -> None:
         self._tasks = dict[int, asyncio.Task[bool]]()
 
     async def take(self, groups: Iterable[int], work: Callable[[int], Coroutine[None, None, bool]]) -> bool:
-        """Do something with those that are free; return whether any that has ended says that there is more."""
+        """Start `work` for each group that has no running task. Return whether any finished task reported more work."""
         has_more = self._collect()
         new = {group: asyncio.create_task(work(group)) for group in groups if group not in self._tasks}
         self._tasks |= new
@@ -49,7 +50,7 @@ class Turns:
         return self._collect() or has_more
 
     async def stop(self) -> None:
-        """End what goes on."""
+        """Cancel all running tasks and wait for them to exit."""
         tasks, self._tasks = list(self._tasks.values()), {}
         for task in tasks:
             task.cancel()
@@ -62,5 +63,5 @@ class Turns:
 
 def _tell(task: "asyncio.Task[None]") -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        words = "%s has ended, for good until this replica is started again: report this"
-        LOG.error(words, task.get_name(), exc_info=error)
+        message = 'the background task "%s" failed and will not run until this replica restarts; report this'
+        LOG.error(message, task.get_name(), exc_info=error)

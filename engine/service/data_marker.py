@@ -1,8 +1,8 @@
-"""Remembers beside a data folder that there is data in it: one that is empty since, as where its disk is not mounted,
-must not become an empty ledger, which would post again what was acknowledged.
+"""Keeps a marker file next to the data folder, so that a replica refuses to start if its data has disappeared.
 
-Other replicas would notice, but a group may have none, or all of them may have lost theirs. Where the note is lost with
-the data, as with the volume of a container, `begun` in cluster.yml says it for a group of one.
+An unmounted disk must not become an empty ledger, because that would post acknowledged transfers again. Other replicas
+would notice, but a group may have only one, or all may have lost their data. If the marker is lost with the data, as
+with a container volume, `begun` in cluster.yml gives a single-replica group the same protection.
 """
 
 import contextlib
@@ -24,13 +24,15 @@ _HELD: Final = (IDENTITY_FILE, STORE_FOLDER, "log")
 
 
 def note_of(folder: Path) -> Path:
-    """Return where it is noted that a replica has served with a data folder: outside of the disk that may be mounted
-    there."""
+    """Return the path of a data folder's marker file.
+
+    It is outside the folder, because the folder may be a mount point.
+    """
     return folder.with_name(folder.name + SUFFIX)
 
 
 def note_data(place: "Place") -> None:
-    """Note that a replica's folder holds data; without a place to write that, go on."""
+    """Write the marker file for a replica's data folder. A failure to write it is ignored."""
     folder, identity = Path(place.replica.folder), identity_of(place)
     if _noted(folder) != identity:
         with contextlib.suppress(OSError, EngineStopped):
@@ -38,31 +40,29 @@ def note_data(place: "Place") -> None:
 
 
 def require_kept(place: "Place") -> None:
-    """Raise `EngineStopped(DATA_MISSING)` if a replica had data of which its folder holds nothing any more."""
+    """Raise `EngineStopped(DATA_MISSING)` if the replica once had data and its folder is now empty."""
     folder, identity = Path(place.replica.folder), identity_of(place)
     group = group_config(place.config, place.group)
-    begun = place.config.begun and len(group.replicas) == 1 and group.splits is None
-    if place.config.standby is not None or has_data(folder) or not (begun or _noted(folder) == identity):
+    is_bootstrapped = place.config.begun and len(group.replicas) == 1 and group.splits is None
+    if place.config.standby is not None or has_data(folder) or not (is_bootstrapped or _noted(folder) == identity):
         return
-    words = f"the data of replica {identity.replica} of group {identity.group} is gone, which was in {folder}"
-    mend = f"mount its disk again, or, if that is lost, {mend_of(place)}"
-    if len(group.replicas) == 1:  # of others, each would refuse a replica that begins with no data
-        mend += (
-            f"; to begin with no data, {'take `begun` out of cluster.yml' if begun else f'remove {note_of(folder)}'}"
-        )
-    raise EngineStopped(ExitCode.DATA_MISSING, f"{words}: {mend}")
+    problem = f"the data of replica {identity.replica} of group {identity.group} is gone, which was in {folder}"
+    remedy = f"mount its disk again, or, if that is lost, {mend_of(place)}"
+    if len(group.replicas) == 1:  # in a larger group, the peers would reject a replica that starts empty
+        remedy += f"; to begin with no data, {'take `begun` out of cluster.yml' if is_bootstrapped else f'remove {note_of(folder)}'}"
+    raise EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}")
 
 
 def mend_of(place: "Place") -> str:
-    """Say what to do about a replica whose data is lost."""
+    """Return the recovery instructions for a replica whose data is lost."""
     if len(group_config(place.config, place.group).replicas) == 1:
         return "restore a backup"
-    named = f"--config {place.file or 'cluster.yml'} --group {place.group} --replica {place.replica.id}"
-    return f"run `posting-engine replace {named}`, and start it"
+    options = f"--config {place.file or 'cluster.yml'} --group {place.group} --replica {place.replica.id}"
+    return f"run `posting-engine replace {options}`, and start it"
 
 
 def identity_of(place: "Place") -> Identity:
-    """Return whose data a replica's folder holds."""
+    """Return the cluster, group and replica that the data folder must belong to."""
     return Identity(place.config.cluster_id, place.group, place.replica.id)
 
 
@@ -74,7 +74,10 @@ def _noted(folder: Path) -> Identity | None:
 
 
 def has_data(folder: Path) -> bool:
-    """Whether a data folder was used, or prepared by `replace`, or cannot be looked into: then opening it says why."""
+    """Return whether a data folder has been used or prepared by `replace`.
+
+    An unreadable folder counts too, so that opening it reports the real error.
+    """
     try:
         return any((folder / name).exists() for name in _HELD)
     except OSError:

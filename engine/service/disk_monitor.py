@@ -1,4 +1,4 @@
-"""What a replica watches of its data folder: that it is there, and reads as it was written."""
+"""Monitors a replica's data folder: checks that it still exists, and scrubs the journal and log for damage."""
 
 import asyncio
 import contextlib
@@ -27,7 +27,7 @@ LOOK_EVERY_S: Final = 1.0
 
 
 class FolderWatch:
-    """One per replica. On the event loop's thread."""
+    """Stops the replica if its data folder is removed, unmounted or replaced. Use it only on the event loop."""
 
     def __init__(self, replica: Replica, folder: Path) -> None:
         """Watch the open data folder of `replica`."""
@@ -35,35 +35,41 @@ class FolderWatch:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to look."""
+        """Start checking the data folder periodically."""
         self._task = begun(self._run(), "watching the data folder")
 
     async def stop(self) -> None:
-        """End."""
+        """Stop checking the data folder."""
         await ended(self._task)
 
     async def _run(self) -> None:
-        identity, is_noted = self._folder / IDENTITY_FILE, False
+        identity, has_marker = self._folder / IDENTITY_FILE, False
         # Held open, so that no other file gets its inode.
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError), identity.open("rb") as held:
-            while await asyncio.to_thread(is_there, identity, held.fileno()):
-                if not is_noted and self._has_own_data():
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError), identity.open("rb") as identity_file:
+            while await asyncio.to_thread(is_there, identity, identity_file.fileno()):
+                if not has_marker and self._has_own_data():
                     await asyncio.to_thread(note_data, self._replica.place)
-                    is_noted = True
+                    has_marker = True
                 await asyncio.sleep(LOOK_EVERY_S)
-        words = f"the data folder {self._folder} was removed, unmounted or exchanged while this replica ran"
-        mend = f"bring it back and start again, or, if it is lost, {mend_of(self._replica.place)}"
-        self._replica.fail(EngineStopped(ExitCode.DATA_MISSING, f"{words}: {mend}"))
+        problem = f"the data folder {self._folder} was removed, unmounted or exchanged while this replica ran"
+        remedy = f"bring it back and start again, or, if it is lost, {mend_of(self._replica.place)}"
+        self._replica.fail(EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}"))
 
     def _has_own_data(self) -> bool:
-        """A standby has its archive, and a new group another one's journal until it has accounts."""
+        """Return whether the folder holds data that exists nowhere else.
+
+        A standby or a new group that is still copying can rebuild its data.
+        """
         book = self._replica.machine.book
         return self._replica.place.config.standby is None and book.settings is not None and not book.is_copied
 
 
 def is_there(path: Path, held: int) -> bool:
-    """Whether an open file still has its name; raises `FileNotFoundError` or `NotADirectoryError` where none has it.
-    A file system that cannot tell at this moment has lost nothing."""
+    """Return whether `path` still names the open file `descriptor`.
+
+    Raises `FileNotFoundError` or `NotADirectoryError` if the path is gone. Other errors count as transient and return
+    True.
+    """
     try:
         return os.path.samestat(path.stat(), os.fstat(held))
     except (FileNotFoundError, NotADirectoryError):
@@ -72,38 +78,38 @@ def is_there(path: Path, held: int) -> bool:
         return True
 
 
-# Reads a replica's old journal and log again at leisure: a damaged byte is told while other replicas are whole.
+# Scrubbing: slowly rereads the old journal and log, to report damage while other replicas are still intact.
 
 LOG: Final = logging.getLogger(__name__)
 
 PIECE_BYTES: Final = 128 << 10
-"""Read in one go: short enough for those who wait for the processor."""
+"""Amount of data scrubbed per read, small enough not to delay other work."""
 ROUND_EVERY_S: Final = 600.0
-"""From the end of one round to the next."""
+"""Pause between the end of one scrub pass and the start of the next."""
 AGAIN_S: Final = 60.0
-"""A block that was found whole is trusted for as long by those who read a few rows of it."""
+"""How long readers trust a verified journal block before they check its checksum again."""
 AWAY_S: Final = 1.0
-"""To wait while a snapshot takes the store's place."""
+"""Delay before the scrub retries while a snapshot is replacing the store."""
 _WHAT_TO_DO: Final = "replace this replica while the others are whole, or, if its group has no other, restore a backup"
 
 
 class Rereading:
-    """One per replica. On the event loop's thread; it reads on others."""
+    """Verifies a replica's journal and log in the background. Use it on the event loop; it reads in other threads."""
 
     def __init__(self, replica: Replica, feed: Feed, log_folder: Path) -> None:
-        """log_folder: the replica's `log` folder."""
+        """Set up the scrubber. `log_folder` is the replica's `log` folder."""
         self._replica, self._feed, self._log_folder = replica, feed, log_folder
         self._bytes_per_s = replica.place.config.limits.reread_bytes_per_s
         self._task: asyncio.Task[None] | None = None
         self._forgetting: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin."""
+        """Start scrubbing, and start expiring the cache of verified blocks."""
         self._task = begun(self._run(), "reading old journal and log again")
         self._forgetting = begun(self._forget(), "checking blocks again")
 
     async def stop(self) -> None:
-        """End; what is being read is left."""
+        """Stop scrubbing without waiting for a read in progress."""
         await ended(self._task)
         await ended(self._forgetting)
 
@@ -113,7 +119,7 @@ class Rereading:
             self._replica.machine.store.journal.check_again()
 
     async def _run(self) -> None:
-        """Round after round, until something is damaged: then there is no more to find out."""
+        """Scrub repeatedly, and stop after reporting the first damage."""
         try:
             while True:
                 for part in (self._journal(), self._log()):
@@ -127,20 +133,22 @@ class Rereading:
             LOG.error("%s", self._replica.damage)
 
     async def _journal(self) -> AsyncGenerator[int, None]:
-        """Check the journal from a random place on, and then what is before it: however often a replica is started
-        again, all of it has its turn."""
+        """Verify the whole journal, starting at a random position so that frequent restarts still cover all of it.
+
+        Yields the bytes read.
+        """
         end = self._replica.machine.book.next_position
         begin = random.randrange(end) if end else 0
         for first, until in ((begin, end), (0, begin)):
-            at = At(first)
-            while not at.is_end and at.position < until:
-                before_bytes = at.read_bytes
-                read = partial(journal_again, folder=self._replica.machine.store.folder, after=at)
+            cursor = At(first)
+            while not cursor.is_end and cursor.position < until:
+                before_bytes = cursor.read_bytes
+                read = partial(journal_again, folder=self._replica.machine.store.folder, after=cursor)
                 try:
-                    at = await self._feed.look(partial(read, bytes_max=PIECE_BYTES))
+                    cursor = await self._feed.look(partial(read, bytes_max=PIECE_BYTES))
                 except CallFailed:
                     await asyncio.sleep(AWAY_S)
-                yield at.read_bytes - before_bytes
+                yield cursor.read_bytes - before_bytes
 
     async def _log(self) -> AsyncGenerator[int, None]:
         """Check the log's finished segments."""

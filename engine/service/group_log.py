@@ -1,4 +1,6 @@
-"""Which replicated log a replica stands on: a group of one needs no peers, any other is Raft's."""
+"""Builds a replica's log: a local log for a single-replica group, a Raft log for a larger group, or an archive log for
+a standby.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -29,10 +31,10 @@ Failed = Callable[[EngineStopped], None]
 def make_log(
     place: Place, folder: DataFolder, snapshots: StoreSnapshots, failed: Failed, disk: Disk, clock: ComparedClock
 ) -> ReplicatedLog:
-    """Return the log of this replica, not yet started; `failed` gets what must end the process."""
+    """Build this replica's log without starting it. `failed` receives errors that must end the process."""
     members = place.members or Members(place.config, place.group, place.replica.id)
     if place.config.standby is not None:
-        (folder.path / STANDBY_FILE).touch()  # for who finds no log there
+        (folder.path / STANDBY_FILE).touch()  # explains to other tools why this folder has no log
         return ArchiveLog(place.replica.id)
     if group_config(place.config, place.group).splits is not None:
         counted = SnapshotsBehindCopy(snapshots, place.group)
@@ -86,15 +88,15 @@ def _raft(
 
 
 def peer_security(place: Place) -> PeerSecurity | None:
-    """Replicas prove by their certificates which one they are."""
+    """Return the TLS settings that authenticate peer replicas by certificate, or None if security is off."""
     security = place.security
     if security is None:
         return None
 
     def authorise(certificate: Mapping[str, Any], replica: str) -> bool:
-        if not certificate:  # it spoke plain text, and was let in
+        if not certificate:  # the peer connected in plain text
             return security.takes_plain
-        is_its_own = uri_of(place.config.cluster_id, node_name(place.group, replica)) in uris_in(certificate)
-        return is_its_own and not security.is_revoked(certificate)
+        names_replica = uri_of(place.config.cluster_id, node_name(place.group, replica)) in uris_in(certificate)
+        return names_replica and not security.is_revoked(certificate)
 
     return PeerSecurity(security.listening, security.dialling, authorise, security.takes_plain)

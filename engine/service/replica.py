@@ -1,4 +1,6 @@
-"""One replica at work: its log, its apply thread, its state machine, and what servicers ask of them."""
+"""A running replica: connects its log, apply thread and state machine, and offers their operations to the gRPC
+services.
+"""
 
 import asyncio
 import logging
@@ -39,25 +41,31 @@ T = TypeVar("T")
 LOG: Final = logging.getLogger(__name__)
 
 SPACE_EVERY_S: Final = 1.0
-"""How often the room for log and store is measured."""
+"""Interval between measurements of the free space for the log and the store."""
 UNAPPLIED_BYTES_MAX: Final = 1 << 20
-"""Of the log, looked through by a new leader at once; with more, it applies that first."""
+"""Amount of unapplied log that a new leader scans for placement changes.
+
+If there is more, it applies the log before admitting writes.
+"""
 HAND_OVER_S_MAX: Final = 5.0
-"""A replica that stops leads on for so long at most, until another one can serve, and takes over."""
+"""How long a stopping leader waits for another replica to take over."""
 ALONE_S_MAX: Final = 1.0
-"""It waits no longer where it has heard of no other one for so long, as when all of them stop."""
+"""How long a stopping leader waits if it hears from no other replica, for example because all are stopping."""
 HAND_OVER_LOOK_S: Final = 0.01
 LED_RECORD_S_MAX: Final = 0.5
-"""Callers wait no longer for a record at a replica that leads no more: it may have given way as it applies nothing."""
+"""How long callers wait for a proposed record after this replica lost leadership.
+
+It is short because the replica may have stopped applying.
+"""
 _LATE: Final = "the deadline passed before this could be answered; retry with a longer one"
 _NOT_READY: Final = "this group has no settings yet; its first leader is about to log them"
-_COPYING: Final = "this group is new, and still copies the accounts that it will have; ask their group"
-_TAKING_OVER: Final = "this replica leads since a moment ago, and brings its accounts up to date; ask again at once"
-_STOPPING: Final = "this replica is stopping; ask another one, or this one a little later"
+_COPYING: Final = "this new group is still copying its accounts; send the request to the source group"
+_TAKING_OVER: Final = "this replica has just become leader and is catching up; retry now"
+_STOPPING: Final = "this replica is stopping; retry on another replica, or here later"
 
 
 class Replica:
-    """Wires log, batcher, apply thread and state machine. On the event loop's thread."""
+    """One running replica: its log, batcher, apply thread and state machine. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -69,8 +77,11 @@ class Replica:
         clock_ns: Callable[[], int] = time.time_ns,
         clock: GroupClock | None = None,
     ) -> None:
-        """Nothing runs before `start`; `failed` is called with what must end the process. `clock` is the one that `log`
-        compares with its peers'; without it time is what `clock_ns` says."""
+        """Wire up the components. Nothing runs before `start`.
+
+        `failed` receives errors that must end the process. `clock` must be the clock that `log` compares with its
+        peers. Without it, time comes from `clock_ns`.
+        """
         self.place, self.machine, self.log, self.clock = place, machine, log, clock or GroupClock(clock_ns)
         self._loop = asyncio.get_running_loop()
         self.clock_watch = ClockWatch(
@@ -118,25 +129,25 @@ class Replica:
         self._advancing: asyncio.Task[None] | None = None
         self._role = Role.FOLLOWER
         self.leader_changes = 0
-        """How often this replica began or ceased to lead,"""
+        """The number of times that this replica gained or lost leadership."""
         self.role_since_s = 0.0
-        """and when it did so last, on the loop's clock."""
+        """The event loop time at which this replica last gained or lost leadership."""
         self.shortage = ""
-        """Why writes are refused for lack of room, one sentence; empty: there is room."""
+        """A sentence explaining why writes are refused for lack of space. Empty if there is enough space."""
         self.damage = ""
-        """What was found damaged of journal and log, one sentence; empty: nothing."""
+        """A sentence describing damage found in the journal or log. Empty if none was found."""
         self.reread_bytes = 0
-        """Read again so far, to find that out."""
+        """The number of bytes that the background scrub has verified."""
         self.backed_up_ns = 0
-        """The last moment that a backup reaches, as far as this process was told; 0: it was told of none."""
+        """The group time covered by the latest backup reported to this process, or 0 if none was reported."""
         self.disk_bytes_free: int | None = None
-        """For the store; None: not measured yet."""
+        """Free space on the store's disk, or None before the first measurement."""
         self._read_since_s: float | None = None
         self._stopping = False
         self._is_taking_over = False
 
     async def start(self) -> None:
-        """Begin to apply and, where this replica leads, to accept. Raises `EngineStopped`."""
+        """Start the apply thread, the log and periodic maintenance. Raises `EngineStopped`."""
         self.applier.start()
         self.log.on_role_change(self._role_changed)
         await self.log.start(self.applier.put, self.machine.applied_index)
@@ -144,29 +155,35 @@ class Replica:
         self._upkeep.add_done_callback(self._upkeep_ended)
 
     def know_groups(self, config: ClusterConfig) -> None:
-        """Go by a file that names more groups than before."""
+        """Adopt a reloaded cluster.yml that lists additional groups."""
         self.place = self.place._replace(config=config)
         self.chain_pause.know_groups(config)
         self.hot_accounts.groups = len(config.groups)
 
     def refuse(self, fault: Fault | None = None) -> None:
-        """Admit nothing more, for good: with `fault`, or as one that stops."""
+        """Permanently stop admitting writes, and refuse them with `fault` or, by default, with STOPPING."""
         self._stopping = True
         self.batcher.refusal = fault or unavailable(Reason.STOPPING, _STOPPING)
 
     async def drain(self) -> None:
-        """Answer what was admitted, within `drain_ms_max`; what is then still not logged gets a fault that says so."""
+        """Finish admitted requests within `drain_ms_max`.
+
+        Requests that are still not logged then fail with STOPPING.
+        """
         if not await self.batcher.drained(self.place.config.limits.drain_ms_max / 1000):
-            LOG.warning("some transfers were still on their way when the time to drain was over")
+            LOG.warning("some transfers were still in flight when the drain timeout expired")
         self.batcher.give_up_waiting(unavailable(Reason.STOPPING, _STOPPING))
 
     async def hand_over(self, *among: str, within_s: float = HAND_OVER_S_MAX) -> str:
-        """Let another replica lead, one of those that are named, or any. This one leads on until one of them can serve.
-        Return what that still waits for when the time is over, or nobody is there; empty: another one leads."""
-        begun_s = self._loop.time()
+        """Transfer leadership to one of the named replicas, or to any. This replica leads until the target can serve.
+
+        Returns an empty string on success. After a timeout, or if no peer responds, returns what the transfer is
+        waiting for.
+        """
+        started_s = self._loop.time()
         while self.leads_log and len(self.members.peers) > 1:
             waits_for = self.log.transfer_leadership(*among) or "another replica to take over"
-            passed_s = self._loop.time() - begun_s
+            passed_s = self._loop.time() - started_s
             if passed_s >= within_s or (passed_s >= ALONE_S_MAX and not self._hears_others()):
                 return waits_for
             await asyncio.sleep(HAND_OVER_LOOK_S)
@@ -174,31 +191,36 @@ class Replica:
 
     def _hears_others(self) -> bool:
         own = self.place.replica.id
-        return any(one.heard_s < ALONE_S_MAX for one in self.log.status().peers if one.replica != own)
+        return any(peer.heard_s < ALONE_S_MAX for peer in self.log.status().peers if peer.replica != own)
 
     async def stop(self) -> None:
-        """Close the log, apply and save what it handed over."""
+        """Close the log, then apply and save the records that it has delivered."""
         for task in (self._upkeep, self._genesis, self._taking_over):
             if task is not None:
                 task.cancel()
         await self.log.stop()
         await self.applier.stop()
 
-    # -- what servicers ask
+    # Operations for the gRPC services.
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica leads, by its own word; nobody leads a group that has no accounts yet."""
+        """Whether this replica believes that it leads and its group owns accounts.
+
+        False while a new group is copying.
+        """
         return self._role is Role.LEADER and not self.machine.book.is_copied
 
     @property
     def leads_log(self) -> bool:
-        """The same, also where the group is still to get its accounts."""
+        """Whether this replica leads the group's log, even if the group is still copying its accounts."""
         return self._role is Role.LEADER
 
     async def post(self, words: Words, caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS) -> Submission:
-        """Log and apply valid rows (`Batcher.post`), within the deadline on the loop's clock; again while in doubt.
-        `texts`: what the rows may refer to."""
+        """Log and apply valid rows (`Batcher.post`), retrying in-doubt rows until `deadline_s` (event loop time).
+
+        `texts` holds the texts that the rows may refer to.
+        """
         await self.accounts_come(deadline_s)
         self.settings()
         submission = await self.batcher.post(words, caller, deadline_s, needed(words, texts) if texts else texts)
@@ -208,11 +230,11 @@ class Replica:
         return submission
 
     def note_duplicates(self, count: int) -> None:
-        """So many transfers came again and were answered from the record: the next log record says so."""
+        """Count `count` duplicate transfers that got their stored outcome, for reporting in the next log record."""
         self.batcher.duplicates.answered(count, max(self.now_ns(), self.machine.book.last_timestamp_ns))
 
     async def keep_texts(self, texts: Texts, deadline_s: float, *, frees: bool) -> None:
-        """Return once texts are known to the group, for rows to come (`Batcher.keep`); raises `CallFailed`."""
+        """Log texts that later rows will refer to, and wait until they are applied. Raises `CallFailed`."""
         if not self.is_leader:
             raise CallFailed(self.not_leading())
         try:
@@ -228,28 +250,34 @@ class Replica:
         self.chain_pause.require_known(submission, settings)
         if self.chain_pause.is_on:
             await self.chain_pause.over(submission)
-        begins = submission.begins
-        expiry, passed = self._loop.call_at(deadline_s, submission.expire), self.chain_pause.let_pass(begins=begins)
+        starts_transaction = submission.begins
+        expiry, in_flight_counter = (
+            self._loop.call_at(deadline_s, submission.expire),
+            self.chain_pause.let_pass(begins=starts_transaction),
+        )
         try:
             return await self.batcher.step(submission)
         finally:
-            passed[0] -= begins
+            in_flight_counter[0] -= starts_transaction
             expiry.cancel()
 
     def fail(self, stopped: EngineStopped) -> None:
-        """End the process."""
+        """End the process with a fatal error."""
         self._failed(stopped)
 
     def found_damaged(self, journal: JournalDamaged) -> CallFailed:
-        """Leave callers to the other replicas, which have the journal whole: this one ends. Where there is no other, it
-        still tells all but what the disk has altered. Return what is told meanwhile."""
+        """Handle journal damage found by a read, and return the error for the caller.
+
+        If the group has other replicas, this process ends so that they serve instead. A group's only replica keeps
+        serving its undamaged data.
+        """
         self.damage = str(journal)
         if len(self.members.replicas) > 1:
             self._failed(journal)
         return CallFailed(unavailable(Reason.NOT_READY, str(journal)))
 
     def not_leading(self) -> Fault:
-        """Return the fault of what only a leader does."""
+        """Return the fault for a request that only the leader can serve."""
         if self.batcher.refusal is not None and self.batcher.refusal.reason == Reason.STANDBY:
             return self.batcher.refusal
         leader = self.members.address_of(self.log.status().leader)
@@ -258,7 +286,7 @@ class Replica:
     async def read(
         self, consistency: Consistency, deadline_s: float, job: Callable[[], T], *, is_short: bool = False
     ) -> T:
-        """Run a job (`Applier.run`) once the state is as fresh as asked for; raises `CallFailed`."""
+        """Run a read job (`Applier.run`) after the state meets the requested consistency. Raises `CallFailed`."""
         await self.accounts_come(deadline_s)
         if self.machine.book.is_copied:
             raise CallFailed(self._not_ready())
@@ -273,15 +301,17 @@ class Replica:
             raise CallFailed(deadline_passed(_LATE)) from None
 
     async def advance(self, to_ns: int) -> bool:
-        """Log an empty record no earlier than `to_ns`, or wait for the one that another caller has logged; return
-        whether it is this caller's own. Raises `CallFailed`."""
+        """Log an empty record no earlier than `to_ns`, or wait for one that another caller is already logging.
+
+        Returns whether this call logged the record. Raises `CallFailed`.
+        """
         if is_own := self._advancing is None or self._advancing.done():
             self._advancing = shared(self.batcher.advance(to_ns))
         await asyncio.shield(self._advancing)
         return is_own
 
     def read_point(self) -> ReadPoint:
-        """Return what the state is true at. On the apply thread."""
+        """Return the log index, group time and staleness of the state being read. Runs on the apply thread."""
         return ReadPoint(
             group=self.place.group,
             log_index=self.machine.applied_index,
@@ -290,9 +320,9 @@ class Replica:
         )
 
     def true_since_s(self, consistency: Consistency) -> float | None:
-        """For a stale read: when, on the monotonic clock, this replica had applied all that it knew to be committed.
+        """For a stale read, return the monotonic time at which this replica was last known to be up to date.
 
-        Asked for before the job is queued: what is handed over while it waits makes the answer no younger.
+        Call this before queuing the job, because records delivered while the job waits do not make its result fresher.
         """
         if consistency.WhichOneof("level") != "stale":
             return None
@@ -311,16 +341,18 @@ class Replica:
         return self.clock.stamp_ns()
 
     def uptime_ms(self) -> int:
-        """Return how long this replica runs."""
+        """Return how long this replica has been running, in milliseconds."""
         return int((self._loop.time() - self.started_s) * 1000)
 
     async def accounts_come(self, deadline_s: float) -> None:
-        """Return at once, but where this replica leads a new group: callers come a moment before its accounts."""
+        """On the leader of a new group that is still copying, wait briefly for the accounts, because requests can
+        arrive just before them.
+        """
         if self.machine.book.is_copied and self.leads_log:
             await self.chain_pause.accounts_come(deadline_s)
 
     def begin_own(self) -> None:
-        """This group has its own accounts from now on, and serves."""
+        """Start serving after this new group has taken over its accounts."""
         self.chain_pause.have_come()
         self._refuse_without_room()
 
@@ -333,30 +365,31 @@ class Replica:
 
     @property
     def placement_epoch(self) -> int:
-        """The placement by which this replica has applied its log so far; 0 before there is one."""
+        """The placement epoch of the applied settings, or 0 before there are any settings."""
         settings = self.machine.book.settings
         return 0 if settings is None else settings.placement_epoch
 
     # -- freshness
 
     async def _run_expired(self, job: Callable[[], T], *, is_short: bool = False) -> T:
-        """Run a job on the apply thread once all has ended whose deadline was past when it came: whoever posts next
-        would find it so."""
-        moment_ns = self.now_ns()
+        """Run a job on the apply thread after expiring every reservation that is already due, so that a read agrees
+        with the next write.
+        """
+        read_time_ns = self.now_ns()
 
         def run() -> tuple[bool, T | None]:
             due_ns = self.machine.book.next_deadline_ns()
-            is_due = due_ns is not None and due_ns <= moment_ns
+            is_due = due_ns is not None and due_ns <= read_time_ns
             return is_due, None if is_due else self._with_age(None, job)
 
         while True:
-            is_due, found = await self.applier.run(run, is_short=is_short)
+            is_due, result = await self.applier.run(run, is_short=is_short)
             if not is_due:
-                return cast("T", found)
-            await self.advance(moment_ns)  # though the clock may have been set back since
+                return cast("T", result)
+            await self.advance(read_time_ns)  # pass the time explicitly, because the clock may have been set back
 
     def _with_age(self, since_s: float | None, job: Callable[[], T]) -> T:
-        """Run a job on the apply thread that may ask for its `read_point`."""
+        """Run a job on the apply thread, setting the staleness that `read_point` reports to it."""
         self._read_since_s = since_s
         return job()
 
@@ -366,7 +399,11 @@ class Replica:
         if level == "stale":
             return
         if level == "at_least":
-            wanted = [at.log_index for at in consistency.at_least.log_indexes if at.group == self.place.group]
+            wanted = [
+                group_index.log_index
+                for group_index in consistency.at_least.log_indexes
+                if group_index.group == self.place.group
+            ]
             await self.applier.handed_over(max(wanted, default=0))
             return
         await self.barrier()
@@ -410,7 +447,7 @@ class Replica:
             self.chain_pause.await_anew()
             self._ensure_settings()
             if self._taking_over is not None:
-                self._taking_over.cancel()  # what it waits for was of an earlier term
+                self._taking_over.cancel()  # the task belongs to an earlier term
             if self._is_taking_over:
                 self._taking_over = asyncio.create_task(self._take_over())
         else:
@@ -418,13 +455,13 @@ class Replica:
             self.batcher.give_up_waiting(unavailable(Reason.NOT_LEADER, "this replica stopped leading", leader=leader))
 
     def _may_be_placed_anew(self) -> bool:
-        """Whether a change of the settings, by which accounts may have another home, may be logged and not applied."""
-        behind = self.log.records_behind(self.machine.applied_index, UNAPPLIED_BYTES_MAX)
-        is_more = behind and self.log.records_behind(behind[-1].log_index, 0)
-        return bool(is_more) or any(kind_of(one.record) == RecordKind.CHANGE for one in behind)
+        """Return whether the unapplied log may contain a settings change, which could move accounts."""
+        unapplied = self.log.records_behind(self.machine.applied_index, UNAPPLIED_BYTES_MAX)
+        has_more = unapplied and self.log.records_behind(unapplied[-1].log_index, 0)
+        return bool(has_more) or any(kind_of(entry.record) == RecordKind.CHANGE for entry in unapplied)
 
     async def _take_over(self) -> None:
-        """Admit nothing before all is applied that earlier leaders have logged, and what is due since has ended."""
+        """Catch up as a new leader: apply earlier leaders' records and expire due reservations, then admit writes."""
         while self._is_taking_over and self.is_leader:
             try:
                 await self.barrier()
@@ -435,7 +472,10 @@ class Replica:
         self._refuse_without_room()
 
     def _refuse_without_room(self) -> None:
-        """A follower says that it does not lead, whatever room it has: its callers must look for the leader."""
+        """Set or clear the fault with which writes are refused during catch-up or disk shortage.
+
+        A follower sets none, because its callers must get NOT_LEADER and look for the leader.
+        """
         if not self._stopping and self._is_taking_over and self.is_leader:
             self.batcher.refusal = unavailable(Reason.NOT_READY, _TAKING_OVER)
         elif not self._stopping:
@@ -443,12 +483,14 @@ class Replica:
             self.batcher.refusal = overloaded(self.shortage, reason=Reason.DISK_NEARLY_FULL) if is_short else None
 
     def _ensure_settings(self) -> None:
-        """A leader whose group has no settings yet sees to it that its log has some."""
+        """Start proposing the initial settings if this replica leads a group that has none."""
         if self.is_leader and self.machine.book.settings is None and (self._genesis is None or self._genesis.done()):
             self._genesis = asyncio.create_task(self._propose_settings())
 
     async def _propose_settings(self) -> None:
-        """Make the settings the first record of the group, unless an earlier leader's are only not applied yet."""
+        """Propose the initial settings as the group's first record, unless an earlier leader has already logged
+        them.
+        """
         try:
             await self.barrier()
             settings = await self.applier.run(lambda: self.machine.book.settings)
@@ -459,7 +501,9 @@ class Replica:
             self.batcher.propose_alone(RecordKind.SETTINGS, encode_settings(initial_settings(self.place.config)))
 
     async def _keep_up(self) -> None:
-        """Every tick: expire what is due, free what is overdue, let the log forget what the store has synced."""
+        """On every tick, run the health monitors, expire reservations, fail overdue proposals and truncate the saved
+        log.
+        """
         space_s = 0.0
         while True:
             await asyncio.sleep(self.place.config.limits.tick_ms / 1000)
@@ -476,17 +520,19 @@ class Replica:
 
     def _trouble(self) -> Trouble:
         clock = self.clock_watch.warning if self.clock.is_off else ""
-        found = ((Grade.FULL, self.shortage), (Grade.DAMAGED, self.damage), (Grade.CLOCK_WRONG, clock))
-        return next((Trouble(grade, sentence) for grade, sentence in found if sentence), Trouble())
+        problems = ((Grade.FULL, self.shortage), (Grade.DAMAGED, self.damage), (Grade.CLOCK_WRONG, clock))
+        return next((Trouble(grade, sentence) for grade, sentence in problems if sentence), Trouble())
 
     def _upkeep_ended(self, upkeep: "asyncio.Task[None]") -> None:
-        """A replica without it would answer on, and expire nothing."""
+        """End the process if the maintenance task failed, because the replica would otherwise never expire
+        reservations.
+        """
         if not upkeep.cancelled() and (error := upkeep.exception()) is not None:
-            words = f"the upkeep of this replica failed ({error!r}): report this, and start it again"
-            self._failed(error if isinstance(error, EngineStopped) else EngineStopped(ExitCode.FAILED, words))
+            message = f"this replica's maintenance task failed ({error!r}); report this, and restart the node"
+            self._failed(error if isinstance(error, EngineStopped) else EngineStopped(ExitCode.FAILED, message))
 
     def _expire_due(self) -> None:
-        """A leader without traffic logs an empty record, so that what is due expires all the same."""
+        """Log an empty record if a reservation is due and the leader is idle, so that it expires without traffic."""
         if not self.is_leader or self.batcher.in_flight or self._stopping:
             return
         due_ns = self.machine.book.next_deadline_ns()
@@ -494,7 +540,10 @@ class Replica:
             self.batcher.propose_alone(RecordKind.EVENTS)
 
     async def _measure_space(self) -> None:
-        """Refuse writes while disk or map are nearly full; reads go on."""
+        """Measure free space, and refuse writes while the disk or the store's memory map is nearly full.
+
+        Reads continue.
+        """
         try:
             spare = self.place.config.limits.disk_free_bytes_min
             space = await self._loop.run_in_executor(None, self.machine.space, spare)

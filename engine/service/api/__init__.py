@@ -1,1 +1,1 @@
-"""The gRPC services of a node: each call is checked, translated, handed on and answered."""
+"""A node's gRPC services, which validate and decode each request, pass it to the replica and encode the response."""

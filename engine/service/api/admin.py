@@ -1,4 +1,4 @@
-"""AdminService of a node: its own group, as this replica sees it."""
+"""A node's AdminService, which reports on and manages its own group from this replica's point of view."""
 
 from collections.abc import Callable
 from math import ceil
@@ -81,7 +81,7 @@ from postingengine.v1.day_report_pb2 import ReportDayRequest, ReportDayResponse
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesResponse
 from postingengine.v1.types_pb2 import Consistency
 
-# The hot accounts of this replica's group, as a message.
+# Building the hot-account report of this replica's group.
 
 ACCOUNTS_DEFAULT: Final = 10
 _AS_IT_IS: Final = Consistency(stale=Consistency.Stale())
@@ -102,7 +102,7 @@ async def report_heat(replica: Replica, request: ReportHeatRequest, deadline_s: 
     accounts_max = request.accounts_per_group or ACCOUNTS_DEFAULT
     report = await replica.read(_AS_IT_IS, deadline_s, lambda: replica.hot_accounts.report(accounts_max))
     window = report.window
-    found = GroupHeat(
+    group_report = GroupHeat(
         group=group,
         replica=replica.place.replica.id,
         window_ns=window.length_ns,
@@ -110,7 +110,7 @@ async def report_heat(replica: Replica, request: ReportHeatRequest, deadline_s: 
         crossing=window.crossing,
         accounts=[_message(advice, window) for advice in report.advice],
     )
-    return ReportHeatResponse(groups=[found])
+    return ReportHeatResponse(groups=[group_report])
 
 
 def _message(advice: Advice, window: Window) -> HotAccount:
@@ -128,11 +128,14 @@ def _message(advice: Advice, window: Window) -> HotAccount:
     )
 
 
-# Which version of the engine this process runs: that which was installed when it started.
+# The engine version that was installed when this process started.
 
 
 VERSION: Final = installed_version()
-"""Read once: it takes some milliseconds, and an upgrade changes what is installed, not what runs."""
+"""The running engine version.
+
+It is read once, because an upgrade changes the installed version but not this process.
+"""
 
 
 ROLES = {
@@ -141,27 +144,27 @@ ROLES = {
     Role.CANDIDATE: ReplicaRole.REPLICA_ROLE_CANDIDATE,
 }
 ANSWER_S: Final = 0.5
-"""Kept back of a caller's time for groups that are away, so that it still learns which ones."""
+"""Time reserved from the caller's deadline, so that the response can still name unavailable groups."""
 NEXT_LEADER_S_MAX: Final = 1.0
-"""So long a call waits for a replica that is to lead, and then for the name of who does."""
+"""Timeout for a leadership transfer within one call, and again for learning the new leader's name."""
 
 
 class AdminServicer:
-    """Answers for one group; a router joins the groups' answers."""
+    """Serves AdminService for one group. A router merges the responses of all groups."""
 
     def __init__(
         self, replica: Replica, statements: Statements, waits_for: WaitsFor, client: Callable[[int], GroupClient]
     ) -> None:
-        """client: of any group; raises `CallFailed` for one that there is not."""
+        """Set up the service. `client` returns the client for a group, and raises `CallFailed` for an unknown group."""
         self._replica, self._statements, self._waits_for, self._client = replica, statements, waits_for, client
         self._entry_sums = EntrySums(replica, statements)
         self._default_s = replica.place.config.limits.read_deadline_ms_default / 1000
 
     async def DescribeCluster(self, _: DescribeClusterRequest, context: Context) -> DescribeClusterResponse:  # noqa: N802
-        """Describe what this replica knows, without asking anyone; it answers before there are settings, too."""
+        """Describe the cluster from this replica's local knowledge. This works even before the group has settings."""
         await counted(self._replica.machine.book)
         config, settings = self._replica.place.config, self._replica.machine.book.settings
-        asker = asker_of(context)
+        principal = asker_of(context)
         return DescribeClusterResponse(
             cluster_id=config.cluster_id,
             placement_epoch=0 if settings is None else settings.placement_epoch,
@@ -174,12 +177,12 @@ class AdminServicer:
                 *([] if settings is None else [*unfinished(settings), *settings_differences(config, settings)]),
                 *([] if config.standby is None else [STANDBY.message]),
             ],
-            roles=encode_roles(settings.roles) if settings and asker and asker.is_member else b"",
+            roles=encode_roles(settings.roles) if settings and principal and principal.is_member else b"",
             has_certificates=isinstance(config.security, SecurityConfig),
         )
 
     async def ListOpen(self, request: ListOpenRequest, context: Context) -> ListOpenResponse:  # noqa: N802
-        """List a page of what is open."""
+        """List a page of the group's open cross-group transactions and reservations."""
         return await list_open(self._replica, self._waits_for, request, deadline_s(context, self._default_s))
 
     async def Audit(self, request: AuditRequest, context: Context) -> AuditResponse:  # noqa: N802
@@ -193,8 +196,10 @@ class AdminServicer:
     async def TransferLeadership(  # noqa: N802
         self, request: TransferLeadershipRequest, _: Context
     ) -> TransferLeadershipResponse:
-        """Hand over to the replica that is named, or to any, once it can serve; name who leads then, or what that still
-        waits for after a moment."""
+        """Transfer leadership to the named replica, or to any.
+
+        Return the current leader and what an unfinished transfer is waiting for.
+        """
         replica = self._replica
         self._require_changeable(request.group)
         names = replica.members.peers.keys()
@@ -205,8 +210,8 @@ class AdminServicer:
             raise CallFailed(replica.not_leading())
         waits_for = ""
         if request.replica != replica.place.replica.id:
-            if why := why_not_leader(replica.log.status(), request.replica, request.group):
-                raise CallFailed(Fault(FAILED_PRECONDITION, Reason.LEADER_UNCHANGED, why))
+            if reason := why_not_leader(replica.log.status(), request.replica, request.group):
+                raise CallFailed(Fault(FAILED_PRECONDITION, Reason.LEADER_UNCHANGED, reason))
             among = [request.replica] if request.replica else []
             waits_for = await replica.hand_over(*among, within_s=NEXT_LEADER_S_MAX)
         return TransferLeadershipResponse(leader=await replica.leader(NEXT_LEADER_S_MAX), waits_for=waits_for)
@@ -214,7 +219,7 @@ class AdminServicer:
     async def ChangeReplicas(  # noqa: N802
         self, request: ChangeReplicasRequest, _: Context
     ) -> ChangeReplicasResponse:
-        """Take the next step towards the replicas that are to vote."""
+        """Take the next step of a membership change towards the requested set of voting replicas."""
         self._require_changeable(request.group)
         try:
             change = self._replica.log.change_voters(request.replicas)
@@ -226,13 +231,13 @@ class AdminServicer:
         return ChangeReplicasResponse(replicas=change.voters, waits_for=change.waits_for)
 
     def _require_changeable(self, group: int) -> None:
-        """Raise `CallFailed` unless who leads and votes in a group may be chosen here."""
+        """Raise `CallFailed` unless this node may change the leader and voters of `group`."""
         own = self._replica.place.group
         if group != own:
             message = f"this node serves group {own}, not group {group}"
             raise CallFailed(Fault(INVALID_ARGUMENT, Reason.GROUP_UNKNOWN, message, field="group"))
         if self._replica.place.config.standby is not None:
-            raise CallFailed(STANDBY._replace(message="nobody leads or votes in a standby: promote it first"))
+            raise CallFailed(STANDBY._replace(message="a standby cluster has no leaders or voters; promote it first"))
 
     async def AddLedger(self, request: AddLedgerRequest, context: Context) -> AddLedgerResponse:  # noqa: N802
         """Add a ledger in every group, as a router would."""
@@ -273,24 +278,30 @@ class AdminServicer:
         return await read_settings(self._replica, deadline_s(context, self._default_s))
 
     def _changing(self, context: Context) -> tuple[str, list[int], Ask]:
-        """Return the cluster, its groups, and what asks one of them for a change on behalf of a caller."""
+        """Return the cluster id, the group numbers, and a function that sends one group a change on the caller's
+        behalf.
+        """
         config, settings = self._replica.place.config, self._replica.settings()
-        asking, changing = ((IDENTITY_KEY, identity_of(context)),), by_epoch(settings.placement_epoch)
-        groups = {one.group for one in config.groups if one.splits is None} | {one.group for one in settings.slots}
-        until_s = deadline_s(context, self._default_s) - ANSWER_S
+        identity_metadata, epoch_metadata = ((IDENTITY_KEY, identity_of(context)),), by_epoch(settings.placement_epoch)
+        groups = {entry.group for entry in config.groups if entry.splits is None} | {
+            entry.group for entry in settings.slots
+        }
+        deadline = deadline_s(context, self._default_s) - ANSWER_S
 
         async def ask(group: int, request: ChangeLedgersRequest) -> ChangeLedgersResponse | Fault:
-            metadata = (*asking, *changing) if request.change else asking
+            metadata = (*identity_metadata, *epoch_metadata) if request.change else identity_metadata
             try:
-                answer = await self._client(group).call(CHANGE_LEDGERS, request.SerializeToString(), until_s, metadata)
+                response = await self._client(group).call(
+                    CHANGE_LEDGERS, request.SerializeToString(), deadline, metadata
+                )
             except CallFailed as failed:
                 return failed.fault
-            return ChangeLedgersResponse.FromString(answer)
+            return ChangeLedgersResponse.FromString(response)
 
         return config.cluster_id, sorted(groups), ask
 
     def _groups(self, settings: Settings | None) -> list[GroupDescription]:
-        """Describe the own group, and where the slots of all others are: a router places by what it is told here."""
+        """Describe this group in full and the slots of all other groups, from which a router learns the placement."""
         slots: dict[int, list[SlotRange]] = {self._replica.place.group: []}
         for part in () if settings is None else settings.slots:
             slots.setdefault(part.group, []).append(SlotRange(first=part.first, last=part.last))
@@ -317,12 +328,12 @@ class AdminServicer:
             open_reservations=0 if book.is_copied else book.open_reservation_count,
             subscriptions=[
                 SubscriptionPlace(
-                    subscription=one.subscription,
-                    position=one.position,
-                    behind=max(0, book.next_position - one.position),
-                    time=one.before_ns,
+                    subscription=cursor.subscription,
+                    position=cursor.position,
+                    behind=max(0, book.next_position - cursor.position),
+                    time=cursor.before_ns,
                 )
-                for one in book.places
+                for cursor in book.places
             ],
         )
 
@@ -333,7 +344,7 @@ class AdminServicer:
         return ReplicaDescription(
             replica=status.replica,
             address=replica.place.replica.grpc,
-            # Before its log is open it follows nobody.
+            # The replica has no role until its log is open.
             role=ROLES[status.role] if status.term else ReplicaRole.REPLICA_ROLE_UNSPECIFIED,
             term=status.term,
             first_log_index=status.first_index,
@@ -360,7 +371,7 @@ class AdminServicer:
         )
 
     def _peer(self, other: ReplicaConfig, peer: ReplicaStatus | None) -> ReplicaDescription:
-        """Describe another replica as far as the log knows it: its own word counts more, and a router asks for it."""
+        """Describe a peer from this replica's log status. A router prefers the peer's own report if it can get one."""
         described = ReplicaDescription(
             replica=other.id,
             address=other.grpc,
@@ -373,18 +384,21 @@ class AdminServicer:
 
 
 def why_not_leader(status: LogStatus, named: str, group: int) -> str:
-    """Say why a leader hands over neither now nor later to who is named, or to anybody; nothing if it may. For one that
-    is silent or behind it waits."""
+    """Explain why leadership cannot go to the named replica (or to any, if none is named). Return an empty string if it
+    can.
+
+    An unresponsive or lagging replica is not refused, because the transfer waits for it.
+    """
     if named and status.voters and named not in status.voters:
-        mend = f"it gets one by `posting-engine replicas {' '.join([*status.voters, named])} --group {group}`"
-        return f"replica {named} of group {group} has no vote: {mend}"
-    heard = {one.replica: one.trouble for one in status.peers if one.heard_s <= HEARD_S_MAX}
-    troubles = {name: heard[name] for name in status.voters if name in heard}
-    asked = [name for name in troubles if name == named or (not named and name != status.replica)]
-    best = min(asked, key=troubles.__getitem__, default=None)
-    if best is None or troubles[best].grade <= min(troubles.values()).grade:
+        remedy = f"make it a voter with `posting-engine replicas {' '.join([*status.voters, named])} --group {group}`"
+        return f"replica {named} of group {group} has no vote: {remedy}"
+    responsive = {peer.replica: peer.trouble for peer in status.peers if peer.heard_s <= HEARD_S_MAX}
+    problems = {name: responsive[name] for name in status.voters if name in responsive}
+    candidates = [name for name in problems if name == named or (not named and name != status.replica)]
+    best = min(candidates, key=problems.__getitem__, default=None)
+    if best is None or problems[best].grade <= min(problems.values()).grade:
         return ""
-    return f"replica {best} of group {group} is not made its leader: {troubles[best].sentence}"
+    return f"replica {best} of group {group} is not made its leader: {problems[best].sentence}"
 
 
 def _standby_place(log: ArchiveLog) -> StandbyPlace:

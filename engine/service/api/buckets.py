@@ -1,4 +1,4 @@
-"""Buckets of split accounts in one group: making them, reading them, looking whether they are there."""
+"""Creates, reads and checks the buckets of split accounts in one group."""
 
 from collections.abc import Container
 from typing import Final, NamedTuple
@@ -31,7 +31,7 @@ from postingengine.v1.types_pb2 import Consistency
 BUCKETS_PAGE_MAX: Final = 4096
 """Buckets of one page of the directory."""
 LOOKED_AT: Final = 1 << 18
-"""Accounts in one job of the apply thread: some milliseconds."""
+"""Number of accounts scanned per apply-thread job, which takes a few milliseconds."""
 _STATE_WORDS: Final = BUCKET_STATE.itemsize // 8
 _FLAGS_SHIFT: Final = np.uint64(16)
 _PARTNER_SHIFT: Final = np.uint64(32)
@@ -50,16 +50,19 @@ _MISSING: Final = Fault(
 
 
 class Page(NamedTuple):
-    """Buckets, by epoch."""
+    """A page of bucket states, in epoch order."""
 
     states: npt.NDArray[np.void]
-    """Dtype `BUCKET_STATE`."""
+    """One `BUCKET_STATE` per bucket."""
     next_epoch: int
-    """Of the first one behind; 0 if there is none."""
+    """The epoch of the first bucket on the next page, or 0 on the last page."""
 
 
 class Directory:
-    """Finds the share accounts of a book without looking at every account each time. On the apply thread."""
+    """An incremental index of the share accounts in the ledger state, for listing buckets.
+
+    Use it only on the apply thread.
+    """
 
     def __init__(self) -> None:
         self._book: Book | None = None
@@ -67,7 +70,7 @@ class Directory:
         self._shares: npt.NDArray[np.int64] = np.empty(0, np.int64)
 
     def look_on(self, book: Book) -> bool:
-        """Look at some more accounts; return whether none is left."""
+        """Index the next range of accounts, and return whether the index is now complete."""
         if book is not self._book or book.account_count < self._seen:
             self._book, self._seen, self._shares = book, 0, np.empty(0, np.int64)
         end = min(self._seen + LOOKED_AT, book.account_count)
@@ -88,19 +91,24 @@ class Directory:
         epochs = rows[shares, 15]
         first = int(np.searchsorted(epochs, np.uint64(from_epoch)))
         heads = (rows[shares[first : first + size], 14] >> _PARTNER_SHIFT).astype(np.int64) - 1
-        behind = first + size
-        return Page(_states_at(book, heads), int(epochs[behind]) if behind < len(epochs) else 0)
+        end = first + size
+        return Page(_states_at(book, heads), int(epochs[end]) if end < len(epochs) else 0)
 
 
 async def make_buckets(
     replica: Replica, packed: bytes, caller: Caller, deadline_s: float, *, not_before_ns: int = 0
 ) -> Submission:
-    """Have BUCKET records logged and applied, and see what was under way end on those that are frozen; raises
-    `CallFailed` unless every one of them is answered. not_before_ns: followed unless it is too far ahead."""
+    """Log and apply BUCKET records, then wait for open transactions on any frozen buckets to finish.
+
+    Group time first advances to `not_before_ns`, unless that is too far ahead. Raises `CallFailed` unless every record
+    gets a result.
+    """
     words = _checked(packed)
     if not_before_ns > replica.now_ns():
         await replica.batcher.advance(not_before_ns)
-    if replica.settings().cuts:  # what was an account before a cut becomes a bucket first, and then as its home is
+    # After a cutover, the first copy turns a leftover account row into a bucket and the second applies the home group's
+    # settings.
+    if replica.settings().cuts:
         words = np.repeat(words, 2, axis=0)
     submission = await replica.post(words, caller, deadline_s)
     if submission.missing:
@@ -122,7 +130,7 @@ async def read_buckets(
     if not request.ids:
         size = min(request.page_size or BUCKETS_PAGE_MAX, BUCKETS_PAGE_MAX)
         while not await replica.read(AS_IT_IS, deadline_s, lambda: directory.look_on(replica.machine.book)):
-            pass  # the first time there may be millions: others' records go between
+            pass  # the first scan may cover millions of accounts, so records are applied in between
         return await replica.read(
             Consistency(),
             deadline_s,
@@ -136,27 +144,27 @@ async def read_buckets(
 
     if not request.whole:
         return await replica.read(Consistency(), deadline_s, job)
-    asking = {request.asking[at : at + ID_BYTES] for at in range(0, len(request.asking), ID_BYTES)}
-    return await read_after(replica, Consistency(), deadline_s, lambda: _unsettled(replica, ids, asking), job)
+    requester_ids = {request.asking[offset : offset + ID_BYTES] for offset in range(0, len(request.asking), ID_BYTES)}
+    return await read_after(replica, Consistency(), deadline_s, lambda: _unsettled(replica, ids, requester_ids), job)
 
 
 def _unsettled(replica: Replica, ids: Words, asking: Container[bytes]) -> OpenAt:
-    """Return what may still give something back on accounts, or post it, though another group decides it.
+    """Return the undecided transactions and overdue reservations that could still change these accounts' balances.
 
-    A chain that waits for money on one bucket would wait for itself: it names the account in other groups, and may have
-    reserved some of it there. `asking` are the ids of such chains.
+    `requester_ids` names the transactions that are requesting this read. They are excluded, because one that has
+    already reserved money in this group would wait for itself.
     """
     book = replica.machine.book
     placed = book.place_accounts(ids)
     here = placed[placed >= 0]
-    found = replica.machine.chains_on(here[book.tables.in_doubt[here].any(axis=1)])
-    others = [book.tables.chains[row, 0:2].tobytes() not in asking for row in found[:, 0].tolist()]
+    transactions = replica.machine.chains_on(here[book.tables.in_doubt[here].any(axis=1)])
+    others = [book.tables.chains[row, 0:2].tobytes() not in asking for row in transactions[:, 0].tolist()]
     overdue = replica.machine.overdue_on(here, replica.now_ns())
-    return np.concatenate((found[np.array(others, np.bool_)], overdue))
+    return np.concatenate((transactions[np.array(others, np.bool_)], overdue))
 
 
 def states_of(book: Book, ids: Words) -> npt.NDArray[np.void]:
-    """Say what a group has of accounts, ids of shape (n, 2): shape (n,), dtype `BUCKET_STATE`."""
+    """Return this group's `BUCKET_STATE`, shape (n,), for each account id, shape (n, 2)."""
     placed = book.place_accounts(ids)
     words = np.zeros((len(ids), _STATE_WORDS), np.uint64)
     words[:, 0:2] = ids
@@ -184,39 +192,42 @@ def _states_at(book: Book, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.void]:
 
 
 def missing_buckets(book: Book, words: Words, *, is_shared: bool) -> list[Fault]:
-    """Return a fault for each transfer, rows of shape (n, 16), one of whose accounts this group lacks: it is another's
-    by its hash, and has no bucket here. With a chain's leg, all of that chain; and unless the batch is shared,
-    all behind it, which must not go first.
+    """Return a fault for each transfer, shape (n, 16), with an account that belongs to another group and has no bucket
+    here.
 
-    Any thread may look: what an apply thread makes meanwhile may be missed, and is then asked for again.
+    The fault extends to the transfer's whole chain. Unless the batch is shared, it also extends to all later transfers,
+    to keep their order. Any thread may call this, because a bucket that is missed during its creation only causes a
+    retry.
     """
-    away = np.zeros(len(words), np.bool_)
+    is_missing = np.zeros(len(words), np.bool_)
     for first in (2, 4):
-        away |= book.place_accounts(words[:, first : first + 2]) < -1
-    if not is_shared and away.any():
-        away |= np.maximum.accumulate(away) & (faults_of(words) == 0)
-    return [at_item(_MISSING, int(item)) for item in np.flatnonzero(spread_over_chains(words, away))]
+        is_missing |= book.place_accounts(words[:, first : first + 2]) < -1
+    if not is_shared and is_missing.any():
+        is_missing |= np.maximum.accumulate(is_missing) & (faults_of(words) == 0)
+    return [at_item(_MISSING, int(item)) for item in np.flatnonzero(spread_over_chains(words, is_missing))]
 
 
 async def left_to_drivers(replica: Replica, words: Words, answered: Answered, deadline_s: float) -> Answered:
-    """Take back the outcomes of repeated transfers, rows of shape (n, 16), that ran between groups before their account
-    was split. The other group may not have obeyed yet, which all but a POST wait for: their router sees to that.
-    Raises `CallFailed` at the deadline, on the loop's clock."""
+    """Withhold the outcomes of retried transfers, shape (n, 16), that crossed groups before their account was split.
+
+    The other group may not have applied the decision yet, and every kind except POST must wait for that, so the router
+    finishes these transfers. Raises `CallFailed` at `deadline_s` (event loop time).
+    """
     results = answered.results
     if not (results["flags"] & ResultFlag.REPLAYED).any():
         return answered
-    is_again = (results["flags"] & ResultFlag.REPLAYED != 0) & (results["outcome"] == Outcome.POSTED)
-    again = np.flatnonzero(is_again & (kinds_of(words[:, 15]) != RecordKind.POST))
-    if not len(again):
+    is_replayed = (results["flags"] & ResultFlag.REPLAYED != 0) & (results["outcome"] == Outcome.POSTED)
+    replayed = np.flatnonzero(is_replayed & (kinds_of(words[:, 15]) != RecordKind.POST))
+    if not len(replayed):
         return answered
-    positions = results["position"][again]
+    positions = results["position"][replayed]
     try:
         rows = await replica.read(AS_IT_IS, deadline_s, lambda: replica.machine.store.journal.rows_at(positions))
-    except CallFailed as failed:  # the batch is logged
-        raise CallFailed(after_unknown(failed.fault)) from failed
+    except CallFailed as error:  # the batch is logged
+        raise CallFailed(after_unknown(error.fault)) from error
     results = results.copy()
-    driven = again[steps_of_rows(rows) == Step.DECIDE]
-    results[driven] = NO_POSITION, 0, Outcome.UNSPECIFIED, ResultFlag.DECIDED_ELSEWHERE, replica.place.group
+    cross_group_items = replayed[steps_of_rows(rows) == Step.DECIDE]
+    results[cross_group_items] = NO_POSITION, 0, Outcome.UNSPECIFIED, ResultFlag.DECIDED_ELSEWHERE, replica.place.group
     return Answered(results, answered.faults, answered.log_indexes)
 
 
@@ -235,13 +246,16 @@ def _checked(packed: bytes) -> Words:
     fits &= (words[:, 4] | words[:, 5] | words[:, 8] | words[:, 9] | words[:, 10] | words[:, 11]) == 0
     if not fits.all():
         item = int(np.flatnonzero(~fits)[0])
-        message = f"record {item} is no BUCKET as routers of this version make it"
+        message = f"record {item} is not a valid BUCKET record for this engine version"
         raise CallFailed(invalid(Reason.BATCH_UNREADABLE, message, field="rows", item=item))
     return words.copy()
 
 
 def _response(replica: Replica, page: Page) -> ReadBucketsResponse:
-    at = replica.read_point()
+    read_point = replica.read_point()
     return ReadBucketsResponse(
-        buckets=page.states.tobytes(), log_index=at.log_index, as_of=at.as_of, next_epoch=page.next_epoch
+        buckets=page.states.tobytes(),
+        log_index=read_point.log_index,
+        as_of=read_point.as_of,
+        next_epoch=page.next_epoch,
     )

@@ -1,4 +1,4 @@
-"""What a call says of its sender beside the request: for whom it asks, and by which placement it came here."""
+"""Parses request metadata: the original caller, and the placement epoch by which the request was routed."""
 
 import asyncio
 from functools import lru_cache
@@ -13,45 +13,48 @@ from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.replica import Replica
 
 IDENTITY_KEY: Final = "postingengine-caller"
-"""Metadata in which a router says for whom it asks."""
+"""The metadata key under which a router names the original caller."""
 AT_LEADER: Final = (("at-leader", "yes"),)
-"""Metadata of callers who post to a leader because it has all accounts: they are sent away once it has not."""
+"""Metadata sent by clients that post directly to the leader of the only group.
+
+They are refused after a second group takes over accounts.
+"""
 SENDERS_KEPT: Final = 256
-"""A router says the same beside each request of a caller; of so many it is not read again."""
+"""Size of the cache of parsed metadata. A router sends identical metadata with each request of a caller."""
 
 
 class Sender(NamedTuple):
-    """What a router sends beside a request; empty for callers that use no router."""
+    """The metadata that a router sends with a request. The fields are empty for callers that use no router."""
 
     identity: str
-    """For whom it asks."""
+    """The caller on whose behalf the router sends the request."""
     epoch: int | None
-    """By which epoch of the placement it sent the request here."""
+    """The placement epoch by which the router chose this group."""
     uses_directory: bool
-    """Whether its directory of split accounts sent transfers here, not their hash alone."""
+    """Whether the router chose this group from its directory of split accounts, and not only by hash."""
     is_at_leader: bool
-    """See `AT_LEADER`."""
+    """Whether the client posts directly to the leader. See `AT_LEADER`."""
     moment_ns: int
-    """As of when it asks all groups for balances; 0: as they are."""
+    """The point in time for a consistent read across groups, or 0 to read the current state."""
 
 
 def sender_of(context: Context) -> Sender:
-    """Return what a call says beside its request."""
+    """Parse the metadata of a call."""
     return _read(tuple(context.invocation_metadata() or ()))
 
 
 def identity_of(context: Context) -> str:
-    """Return the caller: whom the router names, else the address that the call came from."""
+    """Return the caller that the router named, or else the call's peer address."""
     return sender_of(context).identity or address_of(context)
 
 
 def address_of(context: Context) -> str:
-    """Return the address that a call came from, as far as a log record has room for it."""
+    """Return the call's peer address, truncated to fit in a log record."""
     return context.peer()[:IDENTITY_BYTES_MAX]
 
 
 def as_identity(text: str) -> str:
-    """Return a text as far as a log record has room for it."""
+    """Truncate a text to the size of a caller identity in a log record."""
     return text.encode()[:IDENTITY_BYTES_MAX].decode(errors="ignore")
 
 
@@ -62,8 +65,10 @@ def require_placement(sender: Sender, replica: Replica) -> None:
 
 
 def placed_by(sender: Sender, replica: Replica) -> int | None:
-    """Return the epoch of the placement by which a batch was sent here, None if by none; raises `CallFailed`
-    (PLACEMENT_STALE) if that is an old one."""
+    """Return the placement epoch by which a batch was routed, or None if it names none.
+
+    Raises `CallFailed` (PLACEMENT_STALE) for an outdated epoch.
+    """
     if not sender.is_at_leader:
         require_placement(sender, replica)
         return sender.epoch
@@ -75,14 +80,14 @@ def placed_by(sender: Sender, replica: Replica) -> int | None:
 
 def owns_all(settings: Settings, group: int) -> bool:
     """Whether a group has every account of the cluster."""
-    return all(one.group == group for one in settings.slots)
+    return all(slot_range.group == group for slot_range in settings.slots)
 
 
 def require_epoch(epoch: int, replica: Replica) -> None:
     """Raise `CallFailed` (ABORTED, PLACEMENT_STALE) if an epoch is older than the group's own."""
-    own = replica.settings().placement_epoch
-    if epoch < own:
-        message = f"placement epoch {epoch} is old, {own} holds; refresh the placement, then send again"
+    own_epoch = replica.settings().placement_epoch
+    if epoch < own_epoch:
+        message = f"placement epoch {epoch} is old, {own_epoch} holds; refresh the placement, then send again"
         raise CallFailed(stale_placement(message))
 
 
@@ -92,29 +97,32 @@ def _read(metadata: Metadata) -> Sender:
     for key, value in metadata:
         if isinstance(value, str):
             headers.setdefault(key, value)
-    epoch, moment = headers.get(EPOCH_KEY, ""), headers.get(MOMENT_KEY, "")
+    epoch, snapshot_time = headers.get(EPOCH_KEY, ""), headers.get(MOMENT_KEY, "")
     return Sender(
         as_identity(headers.get(IDENTITY_KEY, "")),
         int(epoch) if epoch.isdecimal() else None,
         bool(headers.get(SPLIT_EPOCH_KEY)),
         AT_LEADER[0][0] in headers,
-        int(moment) if moment.isdecimal() and len(moment) < len(str(1 << 64)) else 0,
+        int(snapshot_time) if snapshot_time.isdecimal() and len(snapshot_time) < len(str(1 << 64)) else 0,
     )
 
 
-# Reads are answered by the placement that the asker names, if any: it adds the answers of several groups up.
+# A read is served under the placement epoch that its sender names, because the sender sums several groups' responses.
 #
-# When accounts move, the groups learn of it one after another. Answers from before and from after would have the
-# accounts that moved twice, or not at all.
+# Groups learn of a cutover one after another. Mixing responses from before and after it would count the moved accounts
+# twice or not at all.
 
 HEARS_S_MAX: Final = 2.0
-"""A group whose own accounts moved knows of it at once. One that has not heard of it for so long is another one, and
-answers all the same."""
+"""How long a read waits for this group to reach the sender's placement epoch.
+
+A group that is still behind after that serves the read anyway. Its own accounts have not moved, because it would have
+known of that immediately.
+"""
 LOOK_S: Final = 0.01
 
 
 def by_placement(replica: Replica, wrap: Wrap) -> Wrap:
-    """Return a wrap that lets reads keep to a placement, beside what `wrap` does."""
+    """Extend the handler wrapper `wrap` so that each read is served under a single placement epoch."""
     return lambda path, read: wrap(path, _by_placement(replica, read) if only_reads(path) else read)
 
 
@@ -123,19 +131,19 @@ def _by_placement(replica: Replica, read: Unary) -> Unary:
         sender = sender_of(context)
         if sender.epoch is None:
             return await read(data, context)
-        until_s = asyncio.get_running_loop().time() + HEARS_S_MAX
-        while replica.placement_epoch < sender.epoch and asyncio.get_running_loop().time() < until_s:
+        deadline_s = asyncio.get_running_loop().time() + HEARS_S_MAX
+        while replica.placement_epoch < sender.epoch and asyncio.get_running_loop().time() < deadline_s:
             await asyncio.sleep(LOOK_S)
         while True:
             require_placement(sender, replica)
-            before = replica.placement_epoch
+            epoch_before = replica.placement_epoch
             try:
-                answer = await read(data, context)
-            except CallFailed:  # that an account is not here is an answer, too
-                if replica.placement_epoch == before:
+                response = await read(data, context)
+            except CallFailed:  # "account not found" also depends on the placement
+                if replica.placement_epoch == epoch_before:
                     raise
             else:
-                if replica.placement_epoch == before:
-                    return answer
+                if replica.placement_epoch == epoch_before:
+                    return response
 
     return call

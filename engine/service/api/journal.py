@@ -1,4 +1,4 @@
-"""The journal of this group for those who back it up: read from what is saved, beside the apply thread."""
+"""Serves this group's saved journal to backups, standbys and new groups, without using the apply thread."""
 
 import asyncio
 from functools import partial
@@ -25,25 +25,28 @@ from postingengine.v1.admin_service_pb2 import (
 )
 
 PAGE_BYTES_MAX: Final = 3 << 20
-"""Of one answer; a node's messages have up to 4 MiB."""
+"""Maximum journal data per response. A node's messages are limited to 4 MiB."""
 LOOK_S: Final = 0.25
 RAW_JOURNAL: Final = frozenset({"ReadJournal"})
 _BLOCKS_TAG: Final = b"\x0a"
-"""Of ReadJournalResponse."""
+"""The protobuf tag of the `blocks` field in ReadJournalResponse."""
 
 _Request: TypeAlias = MarkTimeRequest | ReadJournalRequest | NoteBackupRequest
 
 
 class JournalServicer:
-    """Three calls of AdminService, which routers do not serve."""
+    """Serves the three AdminService calls for copying the journal. Routers do not offer them."""
 
     def __init__(self, replica: Replica, feed: Feed) -> None:
-        """Copy what `feed` reads."""
+        """Serve the journal that `feed` reads."""
         self._replica, self._feed = replica, feed
         self._default_s = replica.place.config.limits.read_deadline_ms_default / 1000
 
     async def MarkTime(self, request: MarkTimeRequest, context: Context) -> MarkTimeResponse:  # noqa: N802
-        """Log an empty record, if this replica leads."""
+        """Log an empty record to mark the current time, and return the applied log index.
+
+        Only the leader serves this call.
+        """
         self._require_same_cluster(request)
         replica = self._replica
         replica.settings()
@@ -54,54 +57,56 @@ class JournalServicer:
                 await replica.batcher.advance(replica.now_ns())
                 return MarkTimeResponse(log_index=await replica.applier.run(lambda: replica.machine.applied_index))
         except TimeoutError:
-            raise CallFailed(fate_unknown("no answer before the deadline; ask again")) from None
+            raise CallFailed(fate_unknown("no response before the deadline; retry")) from None
 
     async def ReadJournal(self, data: bytes, context: Context) -> bytes:  # noqa: N802
-        """Copy the next part of the journal."""
+        """Return the next page of the journal, or of the log if the request asks for log records."""
         try:
             request = ReadJournalRequest.FromString(data)
         except DecodeError as error:
             raise CallFailed(unreadable("ReadJournalRequest")) from error
         self._require_same_cluster(request)
         if request.logged:
-            found = self._replica.log.records_behind(request.after_log_index, PAGE_BYTES_MAX)
-            return ReadJournalResponse(records=[LoggedRecord(**one._asdict()) for one in found]).SerializeToString()
-        if self._replica.machine.book.is_copied:  # it is another group's still
+            entries = self._replica.log.records_behind(request.after_log_index, PAGE_BYTES_MAX)
+            return ReadJournalResponse(
+                records=[LoggedRecord(**entry._asdict()) for entry in entries]
+            ).SerializeToString()
+        if self._replica.machine.book.is_copied:  # the journal still belongs to the source group
             self._replica.settings()  # raises
-        loop, until_s = asyncio.get_running_loop(), deadline_s(context, self._default_s)
-        place = Place(request.after_log_index, request.position, request.skip_bytes)
+        loop, deadline = asyncio.get_running_loop(), deadline_s(context, self._default_s)
+        cursor = Place(request.after_log_index, request.position, request.skip_bytes)
         while True:
             saves = self._feed.saved.count
-            path = () if place.log_index else self._path()
-            answer = await self._feed.look(partial(_read, place=place, path=path))
-            waits = answer.is_empty and answer.saved_log_index < request.until_log_index
-            if not waits or loop.time() >= until_s:
-                return answer.data
+            path = () if cursor.log_index else self._path()
+            response = await self._feed.look(partial(_read, place=cursor, path=path))
+            should_wait = response.is_empty and response.saved_log_index < request.until_log_index
+            if not should_wait or loop.time() >= deadline:
+                return response.data
             self._replica.applier.save_soon(LOOK_S)
-            await self._feed.saved.behind(saves, min(LOOK_S, until_s - loop.time()))
+            await self._feed.saved.behind(saves, min(LOOK_S, deadline - loop.time()))
 
     def _path(self) -> tuple[int, ...]:
         settings, group = self._replica.machine.book.settings, self._replica.place.group
         return (group,) if settings is None else path_to(settings.cuts, group)
 
     async def NoteBackup(self, request: NoteBackupRequest, _: Context) -> NoteBackupResponse:  # noqa: N802
-        """Keep the latest moment for the metrics."""
+        """Record the time that the latest backup covers, for the metrics."""
         self._require_same_cluster(request)
         self._replica.backed_up_ns = max(self._replica.backed_up_ns, request.as_of)
         return NoteBackupResponse()
 
     def _require_same_cluster(self, request: _Request) -> None:
-        """Raise `CallFailed` for whoever means another group."""
-        place = self._replica.place
-        asked, own = (request.cluster_id, request.group), (place.config.cluster_id, place.group)
-        if asked != own:
-            words = "this is group {1} of cluster {0}".format(*own)
-            message = f"{words}, not group {asked[1]} of cluster {asked[0][:40]}: name its own address"
+        """Raise `CallFailed` if the request is addressed to a different cluster or group."""
+        identity = self._replica.place
+        requested, own = (request.cluster_id, request.group), (identity.config.cluster_id, identity.group)
+        if requested != own:
+            own_description = "this is group {1} of cluster {0}".format(*own)
+            message = f"{own_description}, not group {requested[1]} of cluster {requested[0][:40]}; use the address of that group"
             raise CallFailed(Fault(FAILED_PRECONDITION, Reason.CLUSTER_DIFFERS, message))
 
 
 class _Answer(NamedTuple):
-    """A serialised ReadJournalResponse, and what it says."""
+    """A serialized ReadJournalResponse, with the fields needed to decide whether to wait for more data."""
 
     data: bytes
     is_empty: bool
@@ -109,10 +114,12 @@ class _Answer(NamedTuple):
 
 
 def _read(journal: Journal, place: Place, path: tuple[int, ...]) -> _Answer:
-    """Put the answer together out of the store itself: each copy of its bytes would be missed by those who post."""
+    """Serialize a journal page directly from the store, because each extra copy would take CPU time from posting."""
     with open_page(journal, place, PAGE_BYTES_MAX) as page:
-        rest = ReadJournalResponse(saved_log_index=page.saved_log_index, saved_position=page.saved_position, path=path)
+        other_fields = ReadJournalResponse(
+            saved_log_index=page.saved_log_index, saved_position=page.saved_position, path=path
+        )
         data = b"".join(
-            (_BLOCKS_TAG, encode_varint(sum(map(len, page.blocks))), *page.blocks, rest.SerializeToString())
+            (_BLOCKS_TAG, encode_varint(sum(map(len, page.blocks))), *page.blocks, other_fields.SerializeToString())
         )
         return _Answer(data, not page.blocks, page.saved_log_index)

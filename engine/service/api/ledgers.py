@@ -1,4 +1,6 @@
-"""The ledgers of this group: what routers change in its log, and what callers may not use yet."""
+"""Handles requests to change this group's replicated settings, and rejects accounts in ledgers that are not
+active yet.
+"""
 
 import asyncio
 
@@ -28,9 +30,9 @@ _HALF = np.uint64(0xFFFFFFFF)
 async def change_ledgers(
     replica: Replica, request: ChangeLedgersRequest, address: str, deadline_s: float, epoch: int | None = None
 ) -> ChangeLedgersResponse:
-    """Log a change unless it would change nothing, and return the ledgers behind it; raises `CallFailed`.
+    """Log a settings change unless it has no effect, and return the resulting settings. Raises `CallFailed`.
 
-    address: from which it is asked for; `deadline_s` is on the loop's clock; epoch: of the asker's placement.
+    `address` identifies the sender, `deadline_s` is in event loop time, and `epoch` is the sender's placement epoch.
     """
     change = _read(request.change)
     if isinstance(change, AwaitCut):
@@ -49,47 +51,52 @@ async def change_ledgers(
             async with asyncio.timeout_at(deadline_s):
                 await replica.batcher.change(request.change, _identity(request.changed_by, address))
         except TimeoutError:
-            raise CallFailed(fate_unknown("no answer before the deadline; ask again")) from None
+            raise CallFailed(fate_unknown("no response before the deadline; retry")) from None
         settings = await replica.read(Consistency(stale=Consistency.Stale()), deadline_s, replica.settings)
     if has_limits := bool(replica.machine.book.allowance_count):
         await keep_day_ends(replica, _identity(request.changed_by, address), deadline_s)
-    begun_ns = 0 if settings.days.closed else await replica.read(AS_IT_IS, deadline_s, lambda: _begun_ns(replica))
+    first_record_ns = (
+        0 if settings.days.closed else await replica.read(AS_IT_IS, deadline_s, lambda: _begun_ns(replica))
+    )
     return ChangeLedgersResponse(
         ledgers=ledger_messages(settings.ledgers),
         announced=settings.announced,
         roles=encode_roles(settings.roles),
         days=encode_days(settings.days),
-        begun=begun_ns,
+        begun=first_record_ns,
         has_limits=has_limits,
         supports_limit_exempt=upgrade_fault(replica, "LIMIT_EXEMPT") is None,
     )
 
 
 async def _await_cut(replica: Replica, change: AwaitCut, epoch: int | None, identity: str, patience_ms: int) -> int:
-    """Begin nothing over groups until accounts have moved, and return since when. New groups get theirs one after
-    another, each once all groups know of those before it, so that all have the same placement under one epoch.
+    """Handle a cutover announcement and return its attempt id, or handle "the attempt is over" and return 0.
 
-    `is_over` is a question to the source: once it is answered no account has moved, nor will any before this group is
-    asked again to await it. To others it says that they may ask that."""
-    pause, new = replica.chain_pause, change.group
+    Groups are added one at a time, each after all groups know of the previous one, so that an epoch means the same
+    placement everywhere.
+
+    For the source group, `is_over` is a request to end the attempt. Success guarantees that no account has moved or
+    will move without a new announcement. For other groups it is a hint to query the source group now.
+    """
+    pause, new_group = replica.chain_pause, change.group
     if not replica.is_leader:
         raise CallFailed(replica.not_leading())
-    source = pause.source_of(new) if change.source is None else change.source
+    source = pause.source_of(new_group) if change.source is None else change.source
     if change.is_over and source not in (None, replica.place.group):
-        pause.ask_now(new)
+        pause.ask_now(new_group)
         return 0
-    if not change.is_over and (source is None or pause.source_of(new) is None):
-        message = f"cluster.yml of group {replica.place.group} has no group {new} yet: reload it"
+    if not change.is_over and (source is None or pause.source_of(new_group) is None):
+        message = f"cluster.yml of group {replica.place.group} has no group {new_group} yet: reload it"
         raise CallFailed(unavailable(Reason.GROUP_UNKNOWN, message))
-    await replica.barrier()  # an earlier leader may have logged that other accounts move
-    own = await replica.applier.run(lambda: replica.placement_epoch)
-    if epoch not in (None, own):
-        raise CallFailed(overloaded("not all groups know yet of one that was added before: ask again shortly"))
+    await replica.barrier()  # an earlier leader may have logged another cutover
+    own_epoch = await replica.applier.run(lambda: replica.placement_epoch)
+    if epoch not in (None, own_epoch):
+        raise CallFailed(overloaded("not all groups know of the previously added group yet; retry shortly"))
     if change.is_over or source is None:
-        await end_attempt(replica, new, identity)
+        await end_attempt(replica, new_group, identity)
         return 0
-    pause.require_free(new)
-    return await await_cut(replica, new, source, identity, patience_ms / 1000)
+    pause.require_free(new_group)
+    return await await_cut(replica, new_group, source, identity, patience_ms / 1000)
 
 
 def _begun_ns(replica: Replica) -> int:
@@ -103,7 +110,7 @@ def not_in_use(settings: Settings, accounts: Words) -> list[Fault]:
     if not settings.announced:
         return []
     ledgers = accounts[:, 14] & _HALF
-    codes = {one.ledger: one.code for one in settings.ledgers}
+    codes = {ledger.ledger: ledger.code for ledger in settings.ledgers}
     items = np.flatnonzero(np.isin(ledgers, settings.announced)).tolist()
     return [_not_in_use(item, codes[int(ledgers[item])]) for item in items]
 
@@ -115,18 +122,18 @@ def _not_in_use(item: int, code: str) -> Fault:
 
 def _read(change: bytes) -> Change | None:
     try:
-        read = decode_change(change) if change else None
+        decoded = decode_change(change) if change else None
     except EngineStopped as error:
         raise CallFailed(invalid(Reason.REQUEST_INVALID, str(error), field="change")) from error
-    if isinstance(read, LimitZone):
+    if isinstance(decoded, LimitZone):
         message = "only a group's leader adds time zones: name the zone in an account's limits_time_zone"
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))
-    if isinstance(read, BecomeCluster):
+    if isinstance(decoded, BecomeCluster):
         message = "a running cluster keeps its id: only what is restored gets another one"
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))
-    return read
+    return decoded
 
 
 def _identity(changed_by: str, address: str) -> str:
-    """Join who asks and from where, as far as a log record has room for it."""
+    """Combine a user name and an address into a caller identity that fits in a log record."""
     return as_identity(f"{changed_by} at {address}" if changed_by else address)

@@ -1,5 +1,6 @@
-"""PeerService of a node: steps of cross-group transactions from routers and from other groups' recovery workers, and
-the buckets of split accounts."""
+"""A node's PeerService, which serves routers and other groups: cross-group steps, buckets, id lookups and settings
+changes.
+"""
 
 from typing import Final, TypeAlias
 
@@ -47,11 +48,11 @@ _Request: TypeAlias = (
 )
 
 STEPS_MAX: Final = 8190
-"""Steps of one call, as many as a batch has transfers."""
+"""Maximum number of steps per call, which equals the maximum number of transfers per batch."""
 
 
 class PeerServicer:
-    """Takes steps for one group."""
+    """Serves PeerService, the cluster's internal API, for one group."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -71,57 +72,62 @@ class PeerServicer:
             steps = record._replace(compact=require_sound(record, request.group))
         epoch = None if request.placement_epoch == ANY_PLACEMENT else request.placement_epoch
         caller = Caller(identity_of(context), attempt_of(request.attempt), epoch=epoch)
-        until_s = deadline_s(context, self._default_s)
-        stepped = await step(self._replica, steps, caller, until_s, looks_first=request.attempt > 1)
-        return StepResponse(answers=encode_answers(stepped.answers), log_index=stepped.log_index)
+        deadline = deadline_s(context, self._default_s)
+        result = await step(self._replica, steps, caller, deadline, looks_first=request.attempt > 1)
+        return StepResponse(answers=encode_answers(result.answers), log_index=result.log_index)
 
     async def MakeBuckets(self, request: MakeBucketsRequest, context: Context) -> MakeBucketsResponse:  # noqa: N802
-        """Make buckets through the log."""
+        """Create buckets of split accounts through the log."""
         self._require_same_cluster(request)
         caller = Caller(identity_of(context), attempt_of(request.attempt), epoch=sender_of(context).epoch)
-        until_s = deadline_s(context, self._default_s)
-        made = await make_buckets(self._replica, request.rows, caller, until_s, not_before_ns=request.not_before)
-        results = made.results[:: len(made.results) * RECORD_BYTES // len(request.rows)]  # some were sent twice
-        return MakeBucketsResponse(results=results.tobytes(), log_index=made.log_index)
+        deadline = deadline_s(context, self._default_s)
+        submission = await make_buckets(self._replica, request.rows, caller, deadline, not_before_ns=request.not_before)
+        # after a cutover, each row is logged twice
+        results = submission.results[:: len(submission.results) * RECORD_BYTES // len(request.rows)]
+        return MakeBucketsResponse(results=results.tobytes(), log_index=submission.log_index)
 
     async def ReadBuckets(self, request: ReadBucketsRequest, context: Context) -> ReadBucketsResponse:  # noqa: N802
-        """Read buckets, as of a moment within this call."""
+        """Read buckets with linearizable consistency."""
         self._require_same_cluster(request)
-        until_s = deadline_s(context, self._default_s)
-        return await read_buckets(self._replica, self._directory, request, until_s)
+        deadline = deadline_s(context, self._default_s)
+        return await read_buckets(self._replica, self._directory, request, deadline)
 
     async def FindIds(self, request: FindIdsRequest, context: Context) -> FindIdsResponse:  # noqa: N802
-        """Look for ids, as of a moment within this call, beside the apply thread."""
+        """Look up which ids this group has on record, with linearizable consistency and off the apply thread."""
         self._require_same_cluster(request)
-        found = await find_ids(self._replica, request.ids, deadline_s(context, self._default_s))
-        return FindIdsResponse(indexes=found.tolist())
+        indexes = await find_ids(self._replica, request.ids, deadline_s(context, self._default_s))
+        return FindIdsResponse(indexes=indexes.tolist())
 
     async def ReadReusedIds(self, request: ReadReusedIdsRequest, _: Context) -> ReadReusedIdsResponse:  # noqa: N802
-        """Tell a follower what this leader found."""
+        """Return the leader's findings about reused ids to a follower."""
         self._require_same_cluster(request)
         if not self._replica.is_leader:
             raise CallFailed(self._replica.not_leading())
         return self._replica.reused_ids.said
 
     async def KeepTexts(self, request: KeepTextsRequest, context: Context) -> KeepTextsResponse:  # noqa: N802
-        """Make texts known through the log."""
+        """Log the texts that later rows will refer to."""
         self._require_same_cluster(request)
-        until_s = deadline_s(context, self._default_s)
-        await self._replica.keep_texts(read_texts(request.texts), until_s, frees=request.frees)
+        deadline = deadline_s(context, self._default_s)
+        await self._replica.keep_texts(read_texts(request.texts), deadline, frees=request.frees)
         return KeepTextsResponse()
 
     async def ChangeLedgers(self, request: ChangeLedgersRequest, context: Context) -> ChangeLedgersResponse:  # noqa: N802
-        """Change a ledger through the log."""
+        """Log a change to the group's settings, such as ledgers, roles, business days or a cutover."""
         self._require_same_cluster(request)
-        epoch, until_s = sender_of(context).epoch, deadline_s(context, self._default_s)
-        return await change_ledgers(self._replica, request, identity_of(context), until_s, epoch)
+        epoch, deadline = sender_of(context).epoch, deadline_s(context, self._default_s)
+        return await change_ledgers(self._replica, request, identity_of(context), deadline, epoch)
 
     def _require_same_cluster(self, request: _Request) -> None:
-        place = self._replica.place
-        if request.cluster_id != place.config.cluster_id:
-            raise CallFailed(_elsewhere(f"this call is for cluster {request.cluster_id}, not of this one"))
-        if request.group != place.group:
-            raise CallFailed(_elsewhere(f"this node serves group {place.group}, not group {request.group}"))
+        identity = self._replica.place
+        if request.cluster_id != identity.config.cluster_id:
+            raise CallFailed(
+                _elsewhere(
+                    f"this request is for cluster {request.cluster_id}, but this node belongs to another cluster"
+                )
+            )
+        if request.group != identity.group:
+            raise CallFailed(_elsewhere(f"this node serves group {identity.group}, not group {request.group}"))
 
 
 def _decoded(request: StepRequest) -> StepRecord:

@@ -1,4 +1,4 @@
-"""PostingService of a node: translate, submit, translate."""
+"""A node's PostingService, which decodes requests, submits them to the replica and encodes the results."""
 
 import asyncio
 from collections import OrderedDict
@@ -69,27 +69,30 @@ from postingengine.v1.posting_service_pb2 import (
 )
 from postingengine.v1.types_pb2 import Basis, GroupLogIndex
 
-# From a batch to its answer: check the items, log the valid ones, put outcomes and faults back in order.
+# Posting a batch: validate the items, log the valid ones, and return outcomes and faults in request order.
 
 
 async def post(
     replica: Replica, words: Words, faults: list[Fault], caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS
 ) -> Answered:
-    """Post rows, shape (n, 16), of which some are known to be no records (`faults`). `texts`: what they may refer to.
+    """Validate and post rows, shape (n, 16). `faults` lists items that failed decoding, and `texts` holds referenced
+    texts.
 
-    Raises `CallFailed` where no item got further than admission, or none came back.
+    Raises `CallFailed` if the batch was not admitted or no item got a result.
     """
-    found = faults_in(words, faults)
-    if has_exempt_row(words) and (too_new := upgrade_fault(replica, "LIMIT_EXEMPT")):
+    all_faults = faults_in(words, faults)
+    if has_exempt_row(words) and (version_fault := upgrade_fault(replica, "LIMIT_EXEMPT")):
         items = np.flatnonzero(spread_over_chains(words, exempt_rows(words))).tolist()
-        found = sorted(({item: at_item(too_new, item) for item in items} | by_item(found)).values(), key=item_of)
-    if found:
-        return await _post_valid(replica, words, found, caller, deadline_s, texts)
+        all_faults = sorted(
+            ({item: at_item(version_fault, item) for item in items} | by_item(all_faults)).values(), key=item_of
+        )
+    if all_faults:
+        return await _post_valid(replica, words, all_faults, caller, deadline_s, texts)
     submission = await replica.post(words, caller, deadline_s, texts)
     if submission.missing:
         _raise_if_all_missing(submission)
         return _answered(replica, np.arange(len(words)), len(words), [], submission)
-    return Answered(submission.results, found, ((replica.place.group, submission.log_index),))
+    return Answered(submission.results, all_faults, ((replica.place.group, submission.log_index),))
 
 
 async def _post_valid(
@@ -106,7 +109,7 @@ async def _post_valid(
 
 
 def _raise_if_all_missing(submission: Submission) -> None:
-    """A caller's batch of which nothing came back fails as a call: thousands of equal item faults would say no more."""
+    """Fail the whole call if every row of an unshared batch has the same fault, instead of repeating it per item."""
     if submission.caller.is_shared or sum(part.rows for part in submission.missing) < submission.count:
         return
     if len({part.fault for part in submission.missing}) == 1:
@@ -116,7 +119,7 @@ def _raise_if_all_missing(submission: Submission) -> None:
 def _answered(
     replica: Replica, items: npt.NDArray[np.int64], count: int, found: list[Fault], submission: Submission
 ) -> Answered:
-    """Put outcomes and faults of a batch of `count` items in order; `items`, shape (m,): which each row posted is."""
+    """Merge outcomes and faults for a batch of `count` items. `items`, shape (m,), maps each posted row to its item."""
     results, faults = no_results(count), list(found)
     words_of_results(results)[items] = words_of_results(submission.results)
     for part in submission.missing:
@@ -136,73 +139,88 @@ def by_item(faults: list[Fault]) -> dict[int, Fault]:
     return {item_of(fault): fault for fault in faults}
 
 
-# What is told of an update that freezes or closes an account: that nothing is booked on it from then on.
+# A successful response to a freeze or close promises that nothing more is booked on the account.
 #
-# Within a group that is so once the update is applied. A transfer to another group may have been reserved before, and
-# be decided over there later. So a freeze is logged at once, which lets nothing new begin, and answered when what was
-# under way has ended: at a time that no transfer of the account is later than.
+# Within one group, that holds as soon as the update is applied. But a cross-group transfer may have been prepared
+# earlier and be decided later. A freeze is therefore logged immediately, which blocks new transfers, and answered after
+# the open ones have finished. Its timestamp is no earlier than any transfer on the account.
 
 TIMES_KEPT_MAX: Final = 4096
-"""Freezes that had to wait whose time is told again to whoever repeats them; of older ones, and from another leader,
-the time of their log record."""
+"""Maximum number of delayed freezes whose completion time is remembered for retries.
+
+For older freezes, and after a leader change, a retry gets the log record's time.
+"""
 _ENDS: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
 _POSITION: Final = 1
 _GROUP: Final = 2
 _WORDS: Final = (
-    "the account is frozen from now on, but group {} has not said how a transfer ended that was under way before: ask "
-    "again with the same id"
+    "the account is now frozen, but group {} has not reported the outcome of an earlier transfer; retry "
+    "with the same id"
 )
 
 
 class Freezes:
-    """Answers the freezes of one group. On the event loop's thread."""
+    """Delays account freezes and closures until open cross-group transfers have finished.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._whole_ns = OrderedDict[bytes, int]()
-        """By id of those that had to wait: when nothing was under way any more; 0 while something is."""
+        """The completion time of each delayed freeze, by update id. It is 0 while a transfer is still open."""
 
     async def may_close(self, words: Words, deadline_s: float) -> list[Fault]:
-        """Return once it is certain whether the accounts that updates, rows of shape (n, 16), close are empty: what was
-        committed of a hold, and answered, or its expiry may still be on its way here. Return the faults of those whose
-        other buckets may still be paid. Raises `CallFailed` with nothing logged."""
+        """Wait for open transactions on the accounts that these updates close, so that their balances are final.
+
+        The updates have shape (n, 16). Returns faults for split accounts that are not frozen, because their other
+        buckets could still be paid. Raises `CallFailed` before anything is logged.
+        """
         items = np.flatnonzero(words.view(RECORD).reshape(-1)["flags"] & AccountFlag.CLOSED)
         if not len(items):
             return []
         replica, machine, accounts = self._replica, self._replica.machine, words[items, 2:4]
-        opened = await replica.applier.run(lambda: under_way(replica, machine.book.find_accounts(accounts)))
-        await replica.chains_ended.ended(opened, deadline_s)
+        open_transactions = await replica.applier.run(lambda: under_way(replica, machine.book.find_accounts(accounts)))
+        await replica.chains_ended.ended(open_transactions, deadline_s)
 
         def split_and_open() -> list[int]:
             rows = machine.book.place_accounts(np.ascontiguousarray(accounts))
-            here, found = items[rows >= 0], machine.book.account_rows()[rows[rows >= 0]].reshape(-1).view(ACCOUNT)
-            may_pass = found["version"] <= words[here].view(RECORD).reshape(-1)["timeout_s"]  # the expected version
-            is_open = found["flags"] & (_ENDS | AccountFlag.BUCKET) == AccountFlag.BUCKET
+            here, bucket_rows = items[rows >= 0], machine.book.account_rows()[rows[rows >= 0]].reshape(-1).view(ACCOUNT)
+            may_pass = (
+                bucket_rows["version"] <= words[here].view(RECORD).reshape(-1)["timeout_s"]
+            )  # the expected version
+            is_open = bucket_rows["flags"] & (_ENDS | AccountFlag.BUCKET) == AccountFlag.BUCKET
             return list(map(int, here[may_pass & is_open]))
 
         return [at_item(NOT_FROZEN, item) for item in await replica.applier.run(split_and_open)]
 
     async def settled(self, words: Words, answered: Answered, deadline_s: float) -> Answered:
-        """Return the answer to account updates, rows of shape (n, 16), once it is true; past the deadline, on the
-        loop's clock, with faults that name who keeps a transfer open."""
+        """Wait for transfers that were open before these updates, shape (n, 16), froze or closed their accounts, and
+        return the final results.
+
+        At `deadline_s` (event loop time), an unfinished update gets a fault that names the blocking group.
+        """
         ends = (words.view(RECORD).reshape(-1)["flags"] & _ENDS) != 0
         items = np.flatnonzero(ends & (answered.results["outcome"] == Outcome.ACCOUNT_UPDATED))
         if not len(items):
             return answered
         results, faults = answered.results.copy(), list(answered.faults)
         opened = await self._under_way(words[items, 2:4], results["position"][items])
-        left = await self._replica.chains_ended.until_ended(np.concatenate(opened), deadline_s)
+        unfinished = await self._replica.chains_ended.until_ended(np.concatenate(opened), deadline_s)
         now_ns = self._replica.machine.book.last_timestamp_ns
-        for item, before in zip(items.tolist(), opened, strict=True):
-            name, still = words[item, 0:2].tobytes(), before[np.isin(before[:, _POSITION], left[:, _POSITION])]
-            if len(still):
-                self._note(name, 0)
+        for item, earlier_transactions in zip(items.tolist(), opened, strict=True):
+            update_id, still_open = (
+                words[item, 0:2].tobytes(),
+                earlier_transactions[np.isin(earlier_transactions[:, _POSITION], unfinished[:, _POSITION])],
+            )
+            if len(still_open):
+                self._note(update_id, 0)
                 results[item] = no_results(1)[0]
-                faults.append(at_item(_not_yet(still), item))
+                faults.append(at_item(_not_yet(still_open), item))
                 continue
-            if len(before) or self._whole_ns.get(name) == 0:
-                self._note(name, now_ns)
-            results["timestamp"][item] = self._whole_ns.get(name, results["timestamp"][item])
+            if len(earlier_transactions) or self._whole_ns.get(update_id) == 0:
+                self._note(update_id, now_ns)
+            results["timestamp"][item] = self._whole_ns.get(update_id, results["timestamp"][item])
         return Answered(results, sorted(faults, key=item_of), answered.log_indexes)
 
     def _note(self, name: bytes, whole_ns: int) -> None:
@@ -211,15 +229,18 @@ class Freezes:
             self._whole_ns.popitem(last=False)
 
     async def _under_way(self, accounts: Words, positions: npt.NDArray[np.uint64]) -> list[OpenAt]:
-        """Return what was reserved on each account, ids of shape (n, 2), before the journal position of its update."""
+        """Return the open transactions that each account (ids of shape (n, 2)) had before its update's journal
+        position.
+        """
         machine = self._replica.machine
 
         def look() -> list[OpenAt]:
             return [machine.chains_on(row) for row in machine.book.find_accounts(accounts).reshape(-1, 1)]
 
-        found = await self._replica.applier.run(look)
+        per_account = await self._replica.applier.run(look)
         return [
-            one[one[:, _POSITION] < position] for one, position in zip(found, positions.astype(np.int64), strict=True)
+            transactions[transactions[:, _POSITION] < position]
+            for transactions, position in zip(per_account, positions.astype(np.int64), strict=True)
         ]
 
 
@@ -231,15 +252,15 @@ def _not_yet(still: OpenAt) -> Fault:
 RAW_METHODS: Final = frozenset({"PostTransfers"})
 
 Count: TypeAlias = Callable[[Results, list[Fault]], None]
-"""Hears what became of a batch."""
+"""Callback that records a batch's results and faults in the metrics."""
 
 
 def _not_counted(_: Results, __: list[Fault]) -> None:
-    """Routers count what they bring."""
+    """Record no metrics, because the router has already counted this batch."""
 
 
 class PostingServicer:
-    """Serves the accounts of one group."""
+    """Serves PostingService for the accounts of one group."""
 
     def __init__(self, replica: Replica, statements: Statements, streams: Streams) -> None:
         self._replica, self._statements, self._streams = replica, statements, streams
@@ -248,53 +269,56 @@ class PostingServicer:
         self._post_s, self._read_s = limits.post_deadline_ms_default / 1000, limits.read_deadline_ms_default / 1000
 
     def PostTransfers(self, data: bytes, context: Context) -> Awaitable[bytes]:  # noqa: N802 - the contract's name
-        """Post one batch, bytes in and out."""
+        """Post one batch of transfers. The request and response are serialized protobuf messages."""
         return self._post_batch(data, context, deadline_s(context, self._post_s), None, _not_counted)
 
     async def StreamTransfers(self, context: Context) -> None:  # noqa: N802
-        """Post batches in a pipeline. Those without a time of their own are bulk, to stay in order."""
+        """Post a pipelined stream of batches.
+
+        Batches without their own timeout use the bulk queue, so that they stay in order.
+        """
 
         count = self._replica.place.caller_figures.transfers
 
         async def post_one(numbered: NumberedBatch) -> bytes:
-            until_s = deadline_s(context, self._post_s)
+            deadline = deadline_s(context, self._post_s)
             if not numbered.timeout_ms:
-                return await self._post_batch(numbered.batch, context, until_s, Priority.BULK, count)
-            until_s = asyncio.get_running_loop().time() + time_to_answer_s(numbered.timeout_ms / 1000)
-            return await self._post_batch(numbered.batch, context, until_s, None, count)
+                return await self._post_batch(numbered.batch, context, deadline, Priority.BULK, count)
+            deadline = asyncio.get_running_loop().time() + time_to_answer_s(numbered.timeout_ms / 1000)
+            return await self._post_batch(numbered.batch, context, deadline, None, count)
 
         await self._streams.serve(context, limited(context, post_one))
 
     async def CreateAccounts(self, request: CreateAccountsRequest, context: Context) -> CreateAccountsResponse:  # noqa: N802
         """Create accounts through the log."""
         require_count(len(request.accounts), "accounts")
-        texts, until_s = Texts(), deadline_s(context, self._post_s)
-        zones = await zone_numbers(self._replica, request.accounts, identity_of(context), until_s)
-        words, faults = words_of_accounts(request.accounts, texts, zones)
-        closed = not_in_use(self._replica.settings(), words)
+        texts, deadline = Texts(), deadline_s(context, self._post_s)
+        zones = await zone_numbers(self._replica, request.accounts, identity_of(context), deadline)
+        rows, faults = words_of_accounts(request.accounts, texts, zones)
+        closed = not_in_use(self._replica.settings(), rows)
         faults = sorted({**by_item(closed), **by_item(faults)}.values(), key=item_of) if closed else faults
-        results, indexes = await self._post_accounts(words, faults, request.attempt, context, texts)
-        until_s = deadline_s(context, self._post_s)
-        await note_created(self._replica, request.accounts, results, identity_of(context), until_s)
+        results, indexes = await self._post_accounts(rows, faults, request.attempt, context, texts)
+        deadline = deadline_s(context, self._post_s)
+        await note_created(self._replica, request.accounts, results, identity_of(context), deadline)
         return CreateAccountsResponse(results=results, log_indexes=indexes)
 
     async def UpdateAccounts(self, request: UpdateAccountsRequest, context: Context) -> UpdateAccountsResponse:  # noqa: N802
         """Update accounts through the log."""
         require_count(len(request.updates), "updates")
-        if any(one.HasField("name") for one in request.updates):
+        if any(update.HasField("name") for update in request.updates):
             require_upgraded(self._replica)
-        until_s = deadline_s(context, self._post_s)
-        zones = await zone_numbers(self._replica, request.updates, identity_of(context), until_s)
-        words, faults = words_of_updates(request.updates, zones)
-        results, indexes = await self._post_accounts(words, faults, request.attempt, context)
-        until_s = deadline_s(context, self._post_s)
-        await note_updated(self._replica, request.updates, results, identity_of(context), until_s)
+        deadline = deadline_s(context, self._post_s)
+        zones = await zone_numbers(self._replica, request.updates, identity_of(context), deadline)
+        rows, faults = words_of_updates(request.updates, zones)
+        results, indexes = await self._post_accounts(rows, faults, request.attempt, context)
+        deadline = deadline_s(context, self._post_s)
+        await note_updated(self._replica, request.updates, results, identity_of(context), deadline)
         return UpdateAccountsResponse(results=results, log_indexes=indexes)
 
     async def GetAccounts(self, request: GetAccountsRequest, context: Context) -> GetAccountsResponse:  # noqa: N802
-        """Read accounts and balances from the book."""
-        if moment_ns := sender_of(context).moment_ns:
-            return await accounts_at(self._replica, request, moment_ns, deadline_s(context, self._read_s))
+        """Read accounts and their balances from the ledger state."""
+        if snapshot_ns := sender_of(context).moment_ns:
+            return await accounts_at(self._replica, request, snapshot_ns, deadline_s(context, self._read_s))
         return await accounts.get_accounts(self._replica, request, deadline_s(context, self._read_s))
 
     async def GetTransfers(self, request: GetTransfersRequest, context: Context) -> GetTransfersResponse:  # noqa: N802
@@ -304,7 +328,7 @@ class PostingServicer:
     async def GetTransferHistory(  # noqa: N802
         self, request: GetTransferHistoryRequest, context: Context
     ) -> GetTransferHistoryResponse:
-        """Tell what happened to a transfer here."""
+        """Return the history of a transfer as this group recorded it."""
         return await get_history(self._replica, self._statements, request, deadline_s(context, self._read_s))
 
     async def ListEntries(self, request: ListEntriesRequest, context: Context) -> ListEntriesResponse:  # noqa: N802
@@ -315,29 +339,29 @@ class PostingServicer:
 
     async def GetBalanceAt(self, request: GetBalanceAtRequest, context: Context) -> GetBalanceAtResponse:  # noqa: N802
         """Read a balance of the past from the views."""
-        moment_ns = sender_of(context).moment_ns
-        return await self._statements.balance_at(request, deadline_s(context, self._read_s), moment_ns)
+        snapshot_ns = sender_of(context).moment_ns
+        return await self._statements.balance_at(request, deadline_s(context, self._read_s), snapshot_ns)
 
     async def ListTransfers(self, request: ListTransfersRequest, context: Context) -> ListTransfersResponse:  # noqa: N802
         """Find transfers in the views."""
-        until_s, moment_ns = deadline_s(context, self._read_s), sender_of(context).moment_ns
-        return await list_transfers(self._replica, self._statements, request, until_s, moment_ns)
+        deadline, snapshot_ns = deadline_s(context, self._read_s), sender_of(context).moment_ns
+        return await list_transfers(self._replica, self._statements, request, deadline, snapshot_ns)
 
     async def ListAccounts(self, request: ListAccountsRequest, context: Context) -> ListAccountsResponse:  # noqa: N802
-        """Find accounts in the book and the views."""
-        until_s, moment_ns = deadline_s(context, self._read_s), sender_of(context).moment_ns
-        return await list_accounts(self._replica, self._statements, request, until_s, moment_ns)
+        """Search for accounts in the ledger state and the views."""
+        deadline, snapshot_ns = deadline_s(context, self._read_s), sender_of(context).moment_ns
+        return await list_accounts(self._replica, self._statements, request, deadline, snapshot_ns)
 
     async def ListLedgers(self, request: ListLedgersRequest, context: Context) -> ListLedgersResponse:  # noqa: N802
         """Read the ledgers from the settings."""
         return list_ledgers(self._replica.settings(), request)
 
     async def MakeIds(self, request: MakeIdsRequest, context: Context) -> MakeIdsResponse:  # noqa: N802
-        """Make ids that live where another one does."""
+        """Generate ids that are placed in the same group as a given id."""
         return await asyncio.to_thread(make_ids, self._replica.settings(), request)
 
     async def KeepPlace(self, request: KeepPlaceRequest, context: Context) -> KeepPlaceResponse:  # noqa: N802
-        """Keep how far a named subscription is."""
+        """Store the cursor of a named subscription."""
         return await self._places.keep(request, identity_of(context), deadline_s(context, self._read_s))
 
     async def _post_batch(
@@ -349,9 +373,9 @@ class PostingServicer:
         refuse_commands(batch.words)
         faults = batch.faults
         book = self._replica.machine.book
-        away = missing_buckets(book, batch.words, is_shared=batch.is_shared) if sender.uses_directory else []
-        if more := away or denied_transfers(context, batch.words):
-            faults = sorted({**by_item(more), **by_item(faults)}.values(), key=item_of)
+        bucket_faults = missing_buckets(book, batch.words, is_shared=batch.is_shared) if sender.uses_directory else []
+        if extra_faults := bucket_faults or denied_transfers(context, batch.words):
+            faults = sorted({**by_item(extra_faults), **by_item(faults)}.values(), key=item_of)
         caller = Caller(sender.identity or address_of(context), batch.attempt, priority, batch.is_shared, epoch)
         answered = await post(self._replica, batch.words, faults, caller, until_s, batch.texts)
         if sender.uses_directory:
@@ -366,18 +390,18 @@ class PostingServicer:
         require_placement(sender, self._replica)
         names_limits = bool(len(naming_limits(words)))
         caller = Caller(identity_of(context), attempt_of(attempt), epoch=sender.epoch, names_limits=names_limits)
-        until_s = deadline_s(context, self._post_s)
-        if not_frozen := await self._freezes.may_close(words, until_s):
+        deadline = deadline_s(context, self._post_s)
+        if not_frozen := await self._freezes.may_close(words, deadline):
             faults = sorted({**by_item(not_frozen), **by_item(faults)}.values(), key=item_of)
         if names_limits:
             require_upgraded(self._replica)
-            await keep_day_ends(self._replica, caller.identity, until_s)
-            await keep_default_zone(self._replica, caller.identity, until_s)
-        answered = await post(self._replica, words, faults, caller, until_s, texts)
-        if names_limits:  # the calendar may have been changed meanwhile, by one who saw no limits yet
+            await keep_day_ends(self._replica, caller.identity, deadline)
+            await keep_default_zone(self._replica, caller.identity, deadline)
+        answered = await post(self._replica, words, faults, caller, deadline, texts)
+        if names_limits:  # a concurrent calendar change may not have seen these limits
             try:
-                await keep_day_ends(self._replica, caller.identity, until_s)
-            except CallFailed as failed:  # the rows were logged
-                raise CallFailed(failed.fault._replace(logged=Logged.UNKNOWN)) from failed
-        answered = await self._freezes.settled(words, answered, until_s)
+                await keep_day_ends(self._replica, caller.identity, deadline)
+            except CallFailed as error:  # the rows were logged
+                raise CallFailed(error.fault._replace(logged=Logged.UNKNOWN)) from error
+        answered = await self._freezes.settled(words, answered, deadline)
         return account_results(answered), log_indexes(answered.log_indexes)

@@ -1,9 +1,11 @@
-"""Steps of cross-group transactions in one group: check, look what is on record, log the rest, answer in order.
+"""Handles cross-group transaction steps in one group: validates them, logs the new ones and responds in request order.
 
-A step whose state is on record already is answered from what is applied, without logging it, where the sender says that
-this is likely: a state is final in its digest and only ever walks forward, so what is applied here is never false,
-however old it is. ASK is always answered so, once all is applied that was committed before: who asks refuses transfers
-for what nobody knows, and what a new leader has not applied yet may have been acknowledged.
+If the sender marks a request as a retry, steps that are already on record are answered from applied state without being
+logged. This is safe because a state's digest never changes and the state only moves forward, so an old state is never
+wrong.
+
+ASK is never logged, but it waits for a read barrier. Its sender refuses transfers if no group knows the transaction,
+and a new leader may not have applied every acknowledged record yet.
 """
 
 import asyncio
@@ -35,64 +37,63 @@ from engine.service.writing.submission import Caller, reserved_before
 from engine.storage.cross_group.open_transactions import RESERVED_NS, OpenAt, OpenChain
 
 _ACCEPTED: Final = lifecycle() != 0
-"""Shape (states, steps): whether a chain in that state accepts the step."""
+"""Table of shape (states, steps) that says whether a transaction in a state accepts a step."""
 
 DOUBTS_MAX: Final = 64
-"""Accounts on which one job of the apply thread looks for what steps wait for."""
+"""Maximum number of account pairs for which one apply-thread job looks up blocking transactions."""
 BLOCKING_MAX: Final = 32
-"""Transactions looked at for each, the oldest."""
+"""Maximum number of blocking transactions examined per lookup, oldest first."""
 
 LINKED_MAX: Final = 64
-"""Chains of several legs that one job of the apply thread reads: some 20 ms."""
+"""Maximum number of multi-leg transactions read per apply-thread job, which takes about 20 ms."""
 
 _LATE: Final = "the deadline passed before the stored states were read; send the same steps again"
 
 
 class Stepped(NamedTuple):
-    """What a batch of steps gave."""
+    """The responses to a batch of steps, and the log index that they reflect."""
 
     answers: StepAnswers
     log_index: int
-    """At which all is applied that the answers tell, whoever had it logged; 0 if they tell no state."""
+    """A log index at which every reported state is applied, or 0 if the responses report no state."""
 
 
 async def step(
     replica: Replica, record: StepRecord | LoneStep, caller: Caller, deadline_s: float, *, looks_first: bool
 ) -> Stepped:
-    """Let checked steps take effect, each at most once; `deadline_s` is on the loop's clock.
+    """Apply validated steps, each at most once, and return their responses.
 
-    looks_first: some of them may be on record; never a lone one. Raises `CallFailed` unless every one of them has its
-    answer.
+    `check_stored_first` means that some steps may already be on record, and is never set for a `SingleStep`.
+    `deadline_s` is in event loop time. Raises `CallFailed` unless every step gets a response.
     """
     await replica.accounts_come(deadline_s)
     if not replica.is_leader:
         raise CallFailed(replica.not_leading())
-    if judges_exempt(record) and (too_new := upgrade_fault(replica, "LIMIT_EXEMPT")):
-        raise CallFailed(too_new)
+    if judges_exempt(record) and (version_fault := upgrade_fault(replica, "LIMIT_EXEMPT")):
+        raise CallFailed(version_fault)
     if isinstance(record, LoneStep):
         return await _logged(replica, record, caller, deadline_s)
     if not record.compact and measured(record.steps).any() and (earlier := earlier_replicas(replica)):
         message = f"replica {earlier[0]} of group {replica.place.group} would stop at these steps: finish the upgrade"
         raise CallFailed(invalid(Reason.STEPS_UNREADABLE, message))
-    looked = np.full(len(record.steps), looks_first) | (record.steps["step"] == Step.ASK)
-    if not looked.any():
+    needs_lookup = np.full(len(record.steps), looks_first) | (record.steps["step"] == Step.ASK)
+    if not needs_lookup.any():
         return await _logged(replica, record, caller, deadline_s)
-    asked = take_steps(record, looked)
-    found = await _found(replica, asked, deadline_s)
-    found_at = replica.machine.applied_index
-    known = ~_accepts(found, asked.steps["step"])
-    answered = np.zeros(len(looked), np.bool_)
-    answered[looked] = known
-    replica.note_duplicates(reserved_before(asked, found.answers, replica.place.group))
+    queried = take_steps(record, needs_lookup)
+    stored = await _found(replica, queried, deadline_s)
+    stored_index = replica.machine.applied_index
+    is_on_record = ~_accepts(stored, queried.steps["step"])
+    answered = np.zeros(len(needs_lookup), np.bool_)
+    answered[needs_lookup] = is_on_record
+    replica.note_duplicates(reserved_before(queried, stored.answers, replica.place.group))
     if answered.all():
-        return Stepped(found, found_at)
+        return Stepped(stored, stored_index)
     logged = await _logged(replica, take_steps(record, ~answered), caller, deadline_s)
-    return Stepped(_woven(answered, _chosen(found, known), logged.answers), max(found_at, logged.log_index))
+    return Stepped(_woven(answered, _chosen(stored, is_on_record), logged.answers), max(stored_index, logged.log_index))
 
 
 async def _found(replica: Replica, asked: StepRecord, deadline_s: float) -> StepAnswers:
-    """Return what is on record for the chains of some steps: as far as this replica has applied its log, but for ASK
-    as of now."""
+    """Read the stored states of the steps' transactions from applied state, after a read barrier if any step is ASK."""
     try:
         async with asyncio.timeout_at(deadline_s):
             if (asked.steps["step"] == Step.ASK).any():
@@ -105,54 +106,55 @@ async def _found(replica: Replica, asked: StepRecord, deadline_s: float) -> Step
 
 
 def _in_turns(asked: StepRecord) -> list[StepRecord]:
-    """Cut steps of many chains of several legs, each of which is read by itself: the apply thread has records to apply
-    in between."""
+    """Split steps into jobs with few multi-leg transactions each, so that records can be applied between the jobs."""
     turns = np.cumsum(asked.steps["legs"] > 1) // LINKED_MAX
     edges = [0, *(np.flatnonzero(np.diff(turns)) + 1).tolist(), len(turns)]
     return [slice_steps(asked, first, last) for first, last in pairwise(edges)]
 
 
 async def _logged(replica: Replica, steps: StepRecord | LoneStep, caller: Caller, deadline_s: float) -> Stepped:
-    """Log steps, but for those that are known to wait for what other groups have not decided."""
+    """Log steps, except those that are cached as still in doubt, and return the responses to all."""
     if not replica.steps_in_doubt.are_known:
         return await _judged(replica, steps, caller, deadline_s)
     record = steps.record() if isinstance(steps, LoneStep) else steps
-    waits, told = await replica.steps_in_doubt.still(record)
-    if not waits.any():
+    still_in_doubt, cached = await replica.steps_in_doubt.still(record)
+    if not still_in_doubt.any():
         return await _judged(replica, steps, caller, deadline_s)
-    await _attend(replica, take_steps(record, waits), told, caller)
-    if waits.all():
-        return Stepped(told, 0)
-    judged = await _judged(replica, take_steps(record, ~waits), caller, deadline_s)
-    return Stepped(_woven(waits, told, judged.answers), judged.log_index)
+    await _attend(replica, take_steps(record, still_in_doubt), cached, caller)
+    if still_in_doubt.all():
+        return Stepped(cached, 0)
+    result = await _judged(replica, take_steps(record, ~still_in_doubt), caller, deadline_s)
+    return Stepped(_woven(still_in_doubt, cached, result.answers), result.log_index)
 
 
 async def _judged(replica: Replica, steps: StepRecord | LoneStep, caller: Caller, deadline_s: float) -> Stepped:
-    done = await replica.step(steps, caller, deadline_s)
-    answers = done.whole_answer()
+    submission = await replica.step(steps, caller, deadline_s)
+    answers = submission.whole_answer()
     if answers.answers["flags"].any():
-        replica.note_duplicates(reserved_before(done.record, answers.answers, replica.place.group))
+        replica.note_duplicates(reserved_before(submission.record, answers.answers, replica.place.group))
         if (answers.answers["flags"] & IN_DOUBT).any():
-            await replica.steps_in_doubt.note(done.record, answers.answers)
-            await _attend(replica, done.record, answers, caller)
-    return Stepped(answers, done.log_index)
+            await replica.steps_in_doubt.note(submission.record, answers.answers)
+            await _attend(replica, submission.record, answers, caller)
+    return Stepped(answers, submission.log_index)
 
 
 async def _attend(replica: Replica, record: StepRecord, answers: StepAnswers, caller: Caller) -> None:
-    """Do what can be done for steps in doubt: end what is overdue, and name what they wait for."""
+    """Start expiry of the overdue reservations that block in-doubt steps, and tell a recovery worker which transaction
+    blocks each step.
+    """
     doubts = np.flatnonzero(answers.answers["flags"] & IN_DOUBT)
-    accounts, which = np.unique(accounts_in_doubt(record, answers.answers, doubts), axis=0, return_inverse=True)
+    accounts, pair_indexes = np.unique(accounts_in_doubt(record, answers.answers, doubts), axis=0, return_inverse=True)
     await _end_overdue(replica, accounts.reshape(-1, 2))
-    if caller.epoch is None and caller.attempt > 1:  # as recovery workers send
-        aheads = await _ahead_on(replica, accounts)
-        for number, at in zip(doubts.tolist(), which.reshape(-1).tolist(), strict=True):
-            if (ahead := aheads[at]) is not None:
-                answers.answers["digest"][number] = np.void(ahead.digest)
-                answers.answers["timestamp"][number] = ahead.hops
+    if caller.epoch is None and caller.attempt > 1:  # the sender is a recovery worker
+        blockers = await _ahead_on(replica, accounts)
+        for number, pair_index in zip(doubts.tolist(), pair_indexes.reshape(-1).tolist(), strict=True):
+            if (blocker := blockers[pair_index]) is not None:
+                answers.answers["digest"][number] = np.void(blocker.digest)
+                answers.answers["timestamp"][number] = blocker.hops
 
 
 async def _end_overdue(replica: Replica, accounts: Words) -> None:
-    """Have the holds on accounts, shape (n, 2), ended that are past their deadline: nobody else hurries."""
+    """Start recovery of the overdue reservations on these accounts, ids of shape (n, 2)."""
     machine = replica.machine
 
     def overdue() -> list[OpenChain]:
@@ -163,22 +165,25 @@ async def _end_overdue(replica: Replica, accounts: Words) -> None:
 
 
 async def _ahead_on(replica: Replica, accounts: Words) -> list[Ahead | None]:
-    """Return, for each pair of accounts, shape (n, 4), the greatest transaction that is waited for there: see
-    `engine.service.recovery.outbox`. None is left out, or a circle behind others that wait would never be found."""
-    machine, circles, found = replica.machine, replica.circles, list[Ahead | None]()
+    """Return the blocking transaction with the greatest digest for each account pair, shape (n, 4).
+
+    Every pair is examined, because a deadlock could otherwise stay hidden behind other waiters. See
+    `engine.service.recovery.outbox`.
+    """
+    machine, deadlocks, blockers = replica.machine, replica.circles, list[Ahead | None]()
 
     def blocking(pairs: Words) -> list[dict[bytes, bytes]]:
         opened = (machine.chains_on(machine.book.find_accounts(pair.reshape(2, 2))) for pair in pairs)
-        return [_digests(machine.book, one) for one in opened]
+        return [_digests(machine.book, transactions) for transactions in opened]
 
     for first in range(0, len(accounts), DOUBTS_MAX):
         for chains in await replica.applier.run(partial(blocking, accounts[first : first + DOUBTS_MAX])):
-            found.append(None if any(map(circles.waited_for, chains.values())) else circles.ahead(chains))
-    return found
+            blockers.append(None if any(map(deadlocks.waited_for, chains.values())) else deadlocks.ahead(chains))
+    return blockers
 
 
 def _digests(book: Book, opened: OpenAt) -> dict[bytes, bytes]:
-    """Return those of the oldest of some open chains, each with its id."""
+    """Map digest to id for the oldest of the given open transactions."""
     oldest = opened[np.argsort(opened[:, RESERVED_NS], kind="stable")[:BLOCKING_MAX], 0]
     return {chain[2:].tobytes(): chain[:2].tobytes() for chain in book.tables.chains[oldest, :4]}
 
@@ -198,11 +203,17 @@ def _chosen(answers: StepAnswers, wanted: npt.NDArray[np.bool_]) -> StepAnswers:
 
 
 def _woven(first: npt.NDArray[np.bool_], ones: StepAnswers, others: StepAnswers) -> StepAnswers:
-    """Put two sets of answers in one order: where `first`, shape (s,), is set the next of `ones`, else of `others`."""
+    """Interleave two sets of responses, taking the next from `primary` where `use_primary`, shape (s,), is set and from
+    `others` elsewhere.
+    """
     lengths, values = _runs(first)
-    from_ones = iter(split_answers(ones, [length for length, one in zip(lengths, values, strict=True) if one]))
-    from_others = iter(split_answers(others, [length for length, one in zip(lengths, values, strict=True) if not one]))
-    return join_answers([next(from_ones if one else from_others) for one in values])
+    from_primary = iter(
+        split_answers(ones, [length for length, is_primary in zip(lengths, values, strict=True) if is_primary])
+    )
+    from_others = iter(
+        split_answers(others, [length for length, is_primary in zip(lengths, values, strict=True) if not is_primary])
+    )
+    return join_answers([next(from_primary if is_primary else from_others) for is_primary in values])
 
 
 def _runs(flags: npt.NDArray[np.bool_]) -> tuple[list[int], list[bool]]:
@@ -211,15 +222,17 @@ def _runs(flags: npt.NDArray[np.bool_]) -> tuple[list[int], list[bool]]:
     return np.diff(np.append(starts, len(flags))).tolist(), flags[starts].tolist()
 
 
-# What a group checks of steps before it logs them: that they are whole, meant for it, and of the digest they name.
+# Validation before logging: steps must be complete, addressed to this group, and match their digests.
 #
-# A router or recovery worker of this engine never sends others; what fails here fails the whole call, and nothing is
-# logged. The digest is computed anew from bodies and plan wherever the whole chain is carried, so that no replica's
-# apply has to.
+# A correct router or recovery worker never sends invalid steps, so one invalid step fails the whole call and nothing is
+# logged. If a step carries its complete transaction, the digest is recomputed here so that replicas need not do so
+# during apply.
 
 STEP_ROWS_MAX: Final = (LOG_RECORD_BYTES_MAX - (4 << 10)) // (RECORD_BYTES + 4 + STEP_AMOUNT.itemsize)
-"""Legs of a chain over groups: every later step of it must fit into a log record too, even if each of its legs gives
-something back."""
+"""Maximum number of legs in a cross-group transaction.
+
+Every later step must fit in one log record, even with an amount for each leg.
+"""
 
 Flags = npt.NDArray[np.bool_]
 
@@ -232,22 +245,25 @@ _WHOLE[list(WHOLE)] = True
 
 def require_sound(record: StepRecord, group: int) -> bool:
     """Raise `CallFailed` (INVALID_ARGUMENT) unless `group` may log every step; return whether all are batched."""
-    whole, batched = _WHOLE[record.steps["step"]], _are_batched(record, group)
-    if batched and whole.all() and _are_right(record):
+    is_complete, batched = _WHOLE[record.steps["step"]], _are_batched(record, group)
+    if batched and is_complete.all() and _are_right(record):
         return True
     if not batched:
         _require(_KNOWN[record.steps["step"]], Reason.STEPS_UNREADABLE, "step {} is of no kind that this engine knows")
-        _require_plans(record, whole, group)
-        if whole.any():
-            _require_bodies(record, whole)
-    if whole.any():
-        _require_valid(record, whole)
-        _require_digests(record, whole)
+        _require_plans(record, is_complete, group)
+        if is_complete.any():
+            _require_bodies(record, is_complete)
+    if is_complete.any():
+        _require_valid(record, is_complete)
+        _require_digests(record, is_complete)
     return batched
 
 
 def _are_batched(record: StepRecord, group: int) -> bool:
-    """Whether this is, as nearly always, steps that are all batched, in which only bodies and digests may be wrong."""
+    """Return whether all steps are well-formed batched steps, so that only their rows and digests need checking.
+
+    This is the common case.
+    """
     if len(record.steps) != len(record.rows):
         return False
     rows, sides = np.ascontiguousarray(record.rows), np.ascontiguousarray(record.sides)
@@ -255,8 +271,10 @@ def _are_batched(record: StepRecord, group: int) -> bool:
 
 
 def _are_right(record: StepRecord) -> bool:
-    """Whether batched steps that carry their whole chains have valid bodies and the digests that they name, as nearly
-    always; what is wrong with one is for others to tell."""
+    """Return whether complete batched steps have valid rows and matching digests.
+
+    The slower checks identify any error.
+    """
     rows = np.ascontiguousarray(record.rows)
     if np.count_nonzero(faults_of(rows)):
         return False
@@ -265,11 +283,11 @@ def _are_right(record: StepRecord) -> bool:
 
 
 def _require_plans(record: StepRecord, whole: Flags, group: int) -> None:
-    """A group hears of chains that it takes part in, and each step has its place."""
+    """Raise `CallFailed` unless each step's plan is valid and gives this group the role that the step requires."""
     steps, first = record.steps, record.steps["first_row"]
     debit, credit = record.sides[:, 0], record.sides[:, 1]  # column by column: to reduce rows of two takes far longer
     known = np.maximum.reduceat(np.maximum(debit, credit), first) < GROUPS_MAX
-    _require(known & (steps["decider"] < GROUPS_MAX), Reason.PLAN_DIFFERS, "step {} names a group that cannot be")
+    _require(known & (steps["decider"] < GROUPS_MAX), Reason.PLAN_DIFFERS, "step {} names an invalid group number")
     runs = (debit == group) | (credit == group)
     runs_some, runs_all = np.logical_or.reduceat(runs, first), np.logical_and.reduceat(runs, first)
     decides = steps["decider"] == group
@@ -286,10 +304,14 @@ def _require_plans(record: StepRecord, whole: Flags, group: int) -> None:
 
 
 def _require_bodies(record: StepRecord, whole: Flags) -> None:
-    """Whole chains consist of legs linked from the first to the last, and not too many."""
+    """Raise `CallFailed` unless each complete transaction is one properly linked chain of an allowed length."""
     steps = record.steps
-    short = ~whole | (steps["rows"] <= STEP_ROWS_MAX)
-    _require(short, ChainFault.CHAIN_TOO_LONG, f"the chain of step {{}} has more than {STEP_ROWS_MAX} legs: split it")
+    is_within_limit = ~whole | (steps["rows"] <= STEP_ROWS_MAX)
+    _require(
+        is_within_limit,
+        ChainFault.CHAIN_TOO_LONG,
+        f"the chain of step {{}} has more than {STEP_ROWS_MAX} legs: split it",
+    )
     last = np.zeros(len(record.rows), np.bool_)
     last[steps["first_row"] + steps["rows"] - 1] = True
     linked = (record.rows[:, 15] & LINKED_BIT) != 0
@@ -304,7 +326,7 @@ def _require_bodies(record: StepRecord, whole: Flags) -> None:
 
 
 def _require_valid(record: StepRecord, whole: Flags) -> None:
-    """Whole chains consist of valid legs."""
+    """Raise `CallFailed` if any leg of a complete transaction is an invalid transfer."""
     steps, faults = record.steps, _faults(record, whole)
     if faults.any():
         row = int(np.flatnonzero(faults)[0])
@@ -328,11 +350,11 @@ def _require_digests(record: StepRecord, whole: Flags) -> None:
     same[batched] = _has_batched_digests(record, batched)
     for step in np.flatnonzero(whole & ~batched).tolist():
         same[step] = _digest(record, step) == record.steps["digest"][step].tobytes()
-    _require(same, Reason.PLAN_DIFFERS, "step {} names another digest than that of its bodies and plan")
+    _require(same, Reason.PLAN_DIFFERS, "the digest of step {} does not match its transfers and plan")
 
 
 def _has_batched_digests(record: StepRecord, batched: Flags) -> Flags:
-    """Return whether each of the `batched` steps has its digest."""
+    """Return whether each step selected by `batched` carries the correct digest."""
     which = batched if not batched.all() else slice(None)  # mostly all: nothing is copied
     steps = record.steps[which]
     rows = steps["first_row"] if len(steps) != len(record.rows) else slice(None)
@@ -344,19 +366,21 @@ def _has_batched_digests(record: StepRecord, batched: Flags) -> Flags:
 
 
 def _digest(record: StepRecord, step: int) -> bytes:
-    """A plan on record must pass as it is read since accounts have moved, or nobody could ask for its outcome: it may
-    take more groups by now, and a leg that was refused for naming other accounts than what it follows has gone with its
-    own."""
-    one = record.steps[step]
-    first, last = int(one["first_row"]), int(one["first_row"]) + int(one["rows"])
+    """Check one step's plan and compute its digest. Raises `CallFailed` for an invalid plan.
+
+    A stored plan must still pass after a cutover, or its outcome could not be queried. It may span more groups by then,
+    and a leg that was refused for naming different accounts than its original transfer has moved with its own accounts.
+    """
+    step_entry = record.steps[step]
+    first, last = int(step_entry["first_row"]), int(step_entry["first_row"]) + int(step_entry["rows"])
     sides = tuple(Side(debit, credit) for debit, credit in record.sides[first:last].tolist())
-    chain = chain_of(np.ascontiguousarray(record.rows[first:last]).tobytes(), Plan(sides, int(one["decider"])))
-    if len(chain.groups) > CHAIN_GROUPS_MAX and Step(one["step"]) in JUDGED:
+    chain = chain_of(np.ascontiguousarray(record.rows[first:last]).tobytes(), Plan(sides, int(step_entry["decider"])))
+    if len(chain.groups) > CHAIN_GROUPS_MAX and Step(step_entry["step"]) in JUDGED:
         message = f"the chain of step {step} takes {len(chain.groups)} groups, more than {CHAIN_GROUPS_MAX}"
         raise CallFailed(invalid(Reason.PLAN_DIFFERS, message, item=step))
     accounts, inner = record.rows[first:last, 2:6], inner_originals(chain.rows).items()
-    if any(sides[leg] != sides[of] and (accounts[leg] == accounts[of]).all() for leg, of in inner):
-        message = f"the chain of step {step} has a leg that runs elsewhere than the one that it follows"
+    if any(sides[leg] != sides[original] and (accounts[leg] == accounts[original]).all() for leg, original in inner):
+        message = f"the chain of step {step} has a leg that is placed in different groups than its original transfer"
         raise CallFailed(invalid(Reason.PLAN_DIFFERS, message, item=step))
     return chain.digest
 

@@ -1,13 +1,12 @@
-"""The apply thread: applies committed records in order, answers, saves, and reads the book between two records.
+"""The apply thread: applies committed records in order, returns their results, saves them, and runs reads in between.
 
-`load → apply → save` in one thread at a time, so the state needs no locks: reads of the book are jobs in the same
-queue, and a job put after a barrier sees all that the barrier promised. Answers go out after apply and before save, in
-groups, because a record is safe once it is in the log. Saves wait for the disk in a thread of their own, one at a time,
-while the next records are applied. A failure here ends the process: a record is never skipped.
+Only one thread uses the state machine at a time, so the state needs no finer locks. Reads are jobs in the same queue as
+records, so a job queued after a barrier sees everything that the barrier covers. Results are returned before the save,
+because a committed record is already durable in the log. Saves run one at a time in a separate thread. Any failure ends
+the process, because a record must never be skipped.
 
-While the thread has nothing to do, the loop applies small records and reads a little by itself
-(`engine.service.writing.applier`);
-where nobody waits for answers, they wait for each other.
+While the apply thread is idle, the event loop runs small records and short reads itself (`InlineApplier`). A follower
+collects small records and applies them together (`DelayedRecords`).
 """
 
 import asyncio
@@ -28,48 +27,51 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import ReplicatedLog
 from engine.service.writing.submission import Answer, Results
 
-# Small records that nobody waits for: a follower applies them together, behind what is urgent.
+# No caller waits for a follower's results, so a follower delays small records and applies them together.
 
 DELAY_S_MAX: Final = 0.1
-"""How long the first of them waits,"""
+"""Longest time for which a follower delays applying a small record."""
 SOON_S_MAX: Final = 0.005
-"""and where somebody follows what this replica applies."""
+"""Longest time for which a follower delays applying a record while a subscriber is waiting."""
 DELAYED_BYTES_MAX: Final = 64 << 10
-"""With more, they wait"""
+"""Amount of delayed data above which `BULK_DELAY_S_MAX` applies, or no delay if a subscriber is waiting."""
 BULK_S_MAX: Final = 0.012
-"""until a leader on the same machine has applied them, whose caller waits,"""
+"""Delay for bulk records on a follower.
+
+It lets a leader on the same machine apply them first, because its caller is waiting.
+"""
 BULK_BYTES_MAX: Final = 2 << 20
-"""and with more than this no longer."""
+"""Amount of delayed data above which a follower applies it immediately."""
 
 
 class Sized(Protocol):
-    """A record that was handed over."""
+    """Any object that carries the bytes of a committed log record."""
 
     @property
     def record(self) -> bytes | memoryview:
-        """Its bytes."""
+        """The encoded log record."""
 
 
 Record = TypeVar("Record", bound=Sized)
 
 
 class DelayedRecords(Generic[Record]):
-    """On the event loop's thread."""
+    """Briefly holds a follower's committed records so that they are applied together. Use it only on the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, release: Callable[[Record], None]) -> None:
-        """`release` gets each record, in order, once it has waited long enough."""
+        """Start empty. `release` is called with each record, in order, after its delay."""
         self._loop, self._release_one = loop, release
         self._records: list[Record] = []
         self._bytes = 0
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, record: Record, *, is_followed: bool = False) -> None:
-        """Let a record wait; it may be released from here. is_followed: somebody wants to hear of it soon."""
+        """Queue a record, which may release the queue immediately. `has_subscribers` shortens the delay."""
         self._records.append(record)
-        before, self._bytes = self._bytes, self._bytes + len(record.record)
+        previous, self._bytes = self._bytes, self._bytes + len(record.record)
         if self._bytes > (DELAYED_BYTES_MAX if is_followed else BULK_BYTES_MAX):
             self.release()
-        elif before <= DELAYED_BYTES_MAX < self._bytes:
+        elif previous <= DELAYED_BYTES_MAX < self._bytes:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer = self._loop.call_later(BULK_S_MAX, self.release)
@@ -77,7 +79,7 @@ class DelayedRecords(Generic[Record]):
             self._timer = self._loop.call_later(SOON_S_MAX if is_followed else DELAY_S_MAX, self.release)
 
     def release(self) -> None:
-        """Let go of everything that waits, now."""
+        """Release all delayed records now."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -86,26 +88,29 @@ class DelayedRecords(Generic[Record]):
             self._release_one(record)
 
 
-# How far the log has handed its committed records over to be applied, and who waits for that.
+# Tracking of how far the log has delivered committed records.
 
 
 class Delivery:
-    """On the event loop's thread."""
+    """Tracks the last log index delivered for applying, and wakes tasks that wait for an index.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, log_index: int, loop: asyncio.AbstractEventLoop) -> None:
-        """What is up to `log_index` is applied already."""
+        """Start at `log_index`, up to which all records are already applied."""
         self.log_index, self._loop = log_index, loop
-        """Of the last record that was handed over, or came by a snapshot."""
+        """The index of the last record that the log delivered or a snapshot covered."""
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
 
     def reached(self, log_index: int) -> None:
-        """Note that all records up to here were handed over, or came by a snapshot."""
+        """Record that everything up to `log_index` has been delivered or is covered by a snapshot."""
         self.log_index = max(self.log_index, log_index)
         if self._waiting:
             self._wake()
 
     async def until(self, log_index: int) -> None:
-        """Return once all records up to `log_index` were handed over."""
+        """Wait until all records up to `log_index` have been delivered."""
         if log_index > self.log_index:
             done: asyncio.Future[None] = self._loop.create_future()
             self._waiting.append((log_index, done))
@@ -120,11 +125,11 @@ class Delivery:
                 done.set_result(None)
 
 
-# What is applied, and to what.
+# Committed records, and the state machine that they are applied to.
 
 
 class Committed(NamedTuple):
-    """A record of the log, handed over by it."""
+    """A committed log record with its index and term."""
 
     log_index: int
     term: int
@@ -132,7 +137,7 @@ class Committed(NamedTuple):
 
 
 class Machine(Protocol):
-    """What the thread drives: the group's state and its store."""
+    """The state machine interface that the apply thread drives: the group's ledger state and its store."""
 
     @property
     def applied_index(self) -> int:
@@ -143,48 +148,50 @@ class Machine(Protocol):
         """The running hash at `applied_index`."""
 
     def apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
-        """Apply one record in memory; one `RESULT` per row, or the answers to its steps."""
+        """Apply one record in memory. Return one `RESULT` per row, or the responses to the record's steps."""
 
     def prepare(self, record: bytes | memoryview) -> None:
-        """Load a record that may be applied next; changes nothing."""
+        """Preload the data that a proposed record needs, without changing any state."""
 
     def judge(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
-        """The first half of `apply`, which has the results; `pack` must come next."""
+        """Run the first half of `apply`, which computes the results. `pack` must be called next."""
 
     def pack(self) -> None:
-        """The second half of `apply`."""
+        """Run the second half of `apply`, which packs the record's rows for the journal."""
 
     def save(self) -> None:
         """Save everything applied since the last call, in one synced transaction."""
 
     def begin_save(self, written: Callable[[], None]) -> bool:
-        """Let another thread save, or do what may wait until nothing else is to do; `written` is called at its end, and
-        `end_save` comes next. False: there was nothing to do."""
+        """Start a save or idle-time maintenance in another thread. Return False if there is nothing to do.
+
+        `written` is called when the work completes, and `end_save` must be called after that.
+        """
 
     def end_save(self) -> None:
-        """Take note of what is saved by now."""
+        """Record that the save started by `begin_save` has completed."""
 
 
-# Small records and short reads, done in the event loop's own thread while the apply thread is idle.
+# Small records and short reads run on the event loop while the apply thread is idle.
 #
-# To hand one over to the other thread, and its answer back, takes longer than to do it. What it needs is looked up
-# while the log waits for others. It is packed then, too, where a next one comes soon: whoever was answered often posts
-# again at once, and would wait for that.
+# Switching threads would take longer than the work itself. A record's data is preloaded during replication. The
+# previous record is packed at that time too, because a caller often posts again immediately and would otherwise wait
+# for the packing.
 
 T = TypeVar("T")
 
 HERE_BYTES_MAX: Final = 64 << 10
-"""A record of at most so many bytes is small: some 500 transfers, which take a quarter of a millisecond,"""
+"""Largest record that is applied on the event loop: about 500 transfers, or a quarter of a millisecond."""
 HERE_S_MAX: Final = 0.002
-"""unless one took longer than this because it had to wait for the disk:"""
+"""Duration above which work on the event loop counts as slow, if it also read from disk."""
 HERE_AGAIN_RECORDS: Final = 16
-"""then so many small ones go to the other thread first."""
+"""Number of small records or reads sent to the apply thread after slow work on the event loop."""
 UNPACKED_S_MAX: Final = 0.001
-"""What was answered is packed after so long if nothing wants the machine before."""
+"""Longest delay before a record whose results were returned is packed."""
 
 
 class _Unpacked(NamedTuple):
-    """A record whose answers are known, before the machine may be used for anything else."""
+    """A record whose results are computed, and which must be packed before the state machine is used again."""
 
     committed: Committed
     results: Results
@@ -192,7 +199,7 @@ class _Unpacked(NamedTuple):
 
 
 class SmallRecords:
-    """On the event loop's thread."""
+    """Applies small records and runs short reads on the event loop while the apply thread is idle."""
 
     def __init__(
         self,
@@ -206,9 +213,12 @@ class SmallRecords:
         count: Callable[[Committed, Results, float], None],
         applied: Callable[[Committed], None],
     ) -> None:
-        """turn_lock: of who has the machine; here until what was judged is packed. is_idle: whether the apply thread
-        has nothing to do. count: told of each record, with how many seconds it took, before others have the machine;
-        applied: once they may."""
+        """Set up inline application.
+
+        `turn_lock` guards the state machine, and is held until a record is packed. `is_idle` reports whether the apply
+        thread has no work. `count` receives each record and its duration in seconds while the lock is held. `applied`
+        is called after the lock is released.
+        """
         self._machine, self._loop, self._turn_lock, self._is_idle = machine, loop, turn_lock, is_idle
         self._answered, self._failed, self._count, self._applied = answered, failed, count, applied
         self._unpacked: _Unpacked | None = None
@@ -216,25 +226,30 @@ class SmallRecords:
         self._slow_for = self._disk_reads = 0
 
     def prepare(self, record: bytes) -> None:
-        """Take a record that was proposed by itself, and look up what it needs while the log waits for others: `apply`
-        will be given this very object, if it is committed."""
-        if self._packs_later is not None:  # what was judged is answered
+        """Preload the data for the only record in flight while it replicates.
+
+        If it commits, `apply` receives the same object.
+        """
+        if self._packs_later is not None:  # the previous record's results have been sent
             self.pack()
         if len(record) > HERE_BYTES_MAX or not self._is_idle() or self._slow_for:
             return
         if not self._turn_lock.acquire(blocking=False):
             return
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         try:
             self._machine.prepare(record)
         except Exception as error:
             self._failed(error)
         finally:
             self._turn_lock.release()
-        self._note_slowness(time.perf_counter() - began_s)
+        self._note_slowness(time.perf_counter() - started_s)
 
     def apply(self, committed: Committed) -> bool:
-        """Apply a small record at once, if the thread is idle and records were applied quickly of late."""
+        """Apply a small record immediately if the apply thread is idle and recent work was fast.
+
+        Return whether it did.
+        """
         self.pack()
         if len(committed.record) > HERE_BYTES_MAX or not self._takes_turn():
             return False
@@ -242,37 +257,40 @@ class SmallRecords:
         return True
 
     def read(self, job: Callable[[], T]) -> tuple[T] | None:
-        """Return what a short job returns, or None where the thread must run it."""
+        """Run a short job inline and return its result in a 1-tuple. Return None if the apply thread must run it."""
         self.pack()
         if not self._takes_turn():
             return None
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         try:
             return (job(),)
         finally:
             self._turn_lock.release()
-            self._note_slowness(time.perf_counter() - began_s)
+            self._note_slowness(time.perf_counter() - started_s)
 
     def _takes_turn(self) -> bool:
-        """Take the machine, if the thread is idle and nothing waited for the disk of late."""
+        """Try to lock the state machine.
+
+        Fails if the apply thread is busy or recent inline work waited for the disk.
+        """
         if not self._is_idle():
             return False
         if self._slow_for:
             self._slow_for -= 1
             return False
-        return self._turn_lock.acquire(blocking=False)  # the thread may save
+        return self._turn_lock.acquire(blocking=False)  # the apply thread may be saving
 
     def _judge(self, committed: Committed) -> None:
-        """Find the answers, and send them before the record is packed: they stay true whatever comes of that."""
-        began_s = time.perf_counter()
+        """Compute a record's results and schedule their delivery before packing, which cannot change them."""
+        started_s = time.perf_counter()
         try:
             results = self._machine.judge(*committed)
         except Exception as error:
             self._turn_lock.release()
             self._loop.call_soon(self._failed, error)
             return
-        self._unpacked = _Unpacked(committed, results, time.perf_counter() - began_s)
-        # Not at once: whoever hears it may propose the next record, and the log is still handing this one over.
+        self._unpacked = _Unpacked(committed, results, time.perf_counter() - started_s)
+        # Deferred, because a receiver may propose the next record while the log is still delivering this one.
         self._loop.call_soon(self._tell, Answer(committed.log_index, committed.term, results))
 
     def _tell(self, answer: Answer) -> None:
@@ -283,36 +301,36 @@ class SmallRecords:
                 self._packs_later = self._loop.call_later(UNPACKED_S_MAX, self.pack)
 
     def pack(self) -> None:
-        """Finish what was judged here, if that is still to do, and let go of the machine."""
+        """Pack the record that was applied inline, if there is one, and unlock the state machine."""
         if self._packs_later is not None:
             self._packs_later.cancel()
             self._packs_later = None
         if self._unpacked is None:
             return
         (committed, results, judging_s), self._unpacked = self._unpacked, None
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         try:
             self._machine.pack()
-            took_s = judging_s + time.perf_counter() - began_s
-            self._count(committed, results, took_s)
+            duration_s = judging_s + time.perf_counter() - started_s
+            self._count(committed, results, duration_s)
         except Exception as error:
             self._loop.call_soon(self._failed, error)
             return
         finally:
             self._turn_lock.release()
-        self._note_slowness(took_s)
+        self._note_slowness(duration_s)
         self._applied(committed)
 
     def _note_slowness(self, took_s: float) -> None:
         if took_s > HERE_S_MAX:
-            before, self._disk_reads = self._disk_reads, disk_reads()
-            # Else others had the processor, for which the apply thread would have to wait as well.
-            if self._disk_reads > before:
+            previous, self._disk_reads = self._disk_reads, disk_reads()
+            # Without a disk read the delay was CPU contention, which would slow the apply thread equally.
+            if self._disk_reads > previous:
                 self._slow_for = HERE_AGAIN_RECORDS
 
 
 def disk_reads() -> int:
-    """Return how often the calling thread has had to wait for data from a disk so far."""
+    """Return how many times the calling thread has waited for a disk read."""
     used = resource.getrusage(resource.RUSAGE_THREAD)
     return used.ru_majflt + used.ru_inblock
 
@@ -320,26 +338,33 @@ def disk_reads() -> int:
 LOG: Final = logging.getLogger(__name__)
 
 ANSWERS_PER_GROUP_MAX: Final = 8
-"""Applied records whose answers wait for each other, at most; an empty queue ends a group at once."""
+"""Maximum number of applied records whose results are delivered together. An empty queue delivers them sooner."""
 QUEUE_BYTES_MAX: Final = 64 << 20
-"""Above this the log is asked to hand nothing over; below half of it, to go on."""
+"""Size of the apply queue above which the log pauses delivery. Delivery resumes below half of this size."""
 SAVE_EVERY_S: Final = 0.1
-"""Applied records are saved together for so long: they are safe in the log, and mostly share a disk with it."""
+"""Longest delay before a large amount of applied data is saved.
+
+Batching is safe because the log holds the records, and it spares the disk that the log usually shares.
+"""
 SAVE_BYTES_MIN: Final = 1 << 20
-"""Less than this, which the log can deliver again in a moment, may wait until"""
+"""Amount of unsaved data below which a save may wait for `SAVE_DELAY_S_MAX`, because the log can replay it quickly."""
 SAVE_S_MAX: Final = 0.25
-"""the oldest of it is so old: a save would keep a core, and the disk, from the next answer."""
+"""Longest delay before a small amount of applied data is saved. Each save takes CPU and disk time from requests."""
 SAVE_SOON_S: Final = 0.02
-"""The same of everything where somebody waits for what is saved."""
+"""Longest delay before a save while a reader is waiting for saved data."""
 LONE_BYTES_MAX: Final = 400
-"""A record of one post. A follower applies these in pieces, or the next posts would wait for all of them,"""
+"""Largest record that counts as a single post.
+
+A follower pauses between such records so that new posts are not delayed.
+"""
 LONE_BEHIND_MAX: Final = 256
-"""unless more than so many are left."""
+"""Backlog of single-post records above which a follower stops pausing between them."""
 IDLE_S: Final = 0.25
-"""An idle thread lets the state machine do its background work so often."""
+"""Interval at which an idle apply thread runs the state machine's background maintenance."""
 _let_others_run: Final[Callable[[], None]] = getattr(os, "sched_yield", lambda: None)
 _FAILED: Final = (
-    "what follows log record {} could not be applied or saved ({!r}); report this, and restore or replace the replica"
+    "the records after log index {} could not be applied or saved ({!r}); report this, and restore or "
+    "replace the replica"
 )
 
 
@@ -347,12 +372,12 @@ Job = Callable[[], None]
 
 
 class _Sign(Enum):
-    """What is no work that somebody counts."""
+    """Control signals for the apply thread, which do not count as queued work."""
 
     NOTHING = "nothing"
     """The queue is empty."""
     WRITTEN = "written"
-    """A save is."""
+    """A background save has completed."""
 
 
 _NOTHING: Final = _Sign.NOTHING
@@ -360,7 +385,7 @@ _WRITTEN: Final = _Sign.WRITTEN
 
 
 class Applier:
-    """Owns the thread. Methods are called on the event loop's thread unless they say otherwise."""
+    """Owns the apply thread. Call its methods on the event loop unless they state otherwise."""
 
     def __init__(
         self,
@@ -377,11 +402,16 @@ class Applier:
         self._group_records_max = group_records_max
         self._queue: SimpleQueue[Committed | Job | _Sign | None] = SimpleQueue()
         self._queued, self._done = 0, 0
-        """Items put into the queue, counted on the loop; items done with, counted by the thread."""
+        """The number of items queued, counted on the event loop, and the number finished, counted by the apply
+        thread.
+        """
         self._urged = 0
-        """As `_queued`, up to the last one that is no lone record: no rest comes before that."""
+        """The value of `_queued` at the last item that was not a single post.
+
+        The thread does not pause before that item.
+        """
         self._turn_lock = threading.Lock()
-        """Held by whichever thread has the machine; by the loop until what it judged is packed."""
+        """Held by the thread that is using the state machine. The event loop holds it until its record is packed."""
         self._small = SmallRecords(
             machine,
             loop,
@@ -399,21 +429,21 @@ class Applier:
         self._unsaved, self._unsaved_bytes, self._handled_bytes = 0, 0, 0
         self._unsaved_since_s = self._save_at_s = 0.0
         self._saves = 0
-        """Begun, and not noted yet."""
+        """Number of saves that have started and whose completion has not been processed."""
         self._delivery = Delivery(machine.applied_index, loop)
         self._applied_before = 0
-        """A log index up to which nothing was left to apply when a record came."""
+        """The log index before the latest record that arrived while nothing was left to apply."""
         self._thread = threads.thread("apply", self._run)
         self._saves_soon_until_s = 0.0
         self.is_followed = False
-        """Whether somebody waits for what is applied: then a follower lets small records wait less for each other."""
+        """Whether a subscriber is waiting for applied records, in which case a follower delays them less."""
         self.on_save: list[Callable[[], None]] = []
         """Called on the apply thread after each save."""
         self.on_apply: list[Callable[[float, Results], None]] = []
-        """Called with how many seconds each record took, and its answers, by whichever thread has the machine."""
+        """Callbacks that receive each record's duration in seconds and its results, on the thread that applied it."""
 
     def start(self) -> None:
-        """Begin to apply."""
+        """Start the apply thread."""
         self._thread.start()
 
     async def stop(self) -> None:
@@ -438,44 +468,49 @@ class Applier:
             self._log.pause_applying()
 
     def prepare(self, record: bytes) -> None:
-        """Look up what a record needs that was proposed by itself (`SmallRecords.prepare`)."""
+        """Preload the data for the only record in flight. See `InlineApplier.prepare`."""
         self._small.prepare(record)
 
     def hurry(self, hurries: bool) -> None:
-        """Note whether anybody waits for the answers: whether this replica leads. Before that is known, nobody does."""
+        """Set whether this replica is the leader, which applies records without delay because callers are waiting."""
         self._delayed.release()
         self._hurries = hurries
 
     def save_soon(self, for_s: float) -> None:
-        """Somebody waits for what is saved: for so long, little of it is saved as soon as much is."""
+        """Save promptly for the next `for_s` seconds, because a reader is waiting for saved data."""
         self._saves_soon_until_s = time.monotonic() + for_s
 
     def _saves_soon(self) -> bool:
         return time.monotonic() < self._saves_soon_until_s
 
     def jumped_to(self, log_index: int) -> None:
-        """Note that a snapshot brought the state to `log_index`: what it covers is not handed over any more."""
+        """Record that a snapshot advanced the state to `log_index`, so that earlier records will not be delivered."""
         self._delivery.reached(log_index)
 
     async def run(self, job: Callable[[], T], *, is_short: bool = False) -> T:
-        """Run a job on the apply thread, after all records put so far; returns or raises what it does. is_short: it may
-        run here, while that thread is idle."""
+        """Run a job on the apply thread after all records queued so far, and return its result or raise its exception.
+
+        If `is_short` is set, the job may run on the event loop while the apply thread is idle.
+        """
         self._delayed.release()
         if is_short:
-            await asyncio.sleep(0)  # whoever reads again and again leaves time for others
-            if (found := self._read_here(job)) is not None:
-                return found[0]
+            await asyncio.sleep(0)  # yield, so that a tight read loop cannot starve other tasks
+            if (result := self._read_here(job)) is not None:
+                return result[0]
         future: Future[T] = Future()
         self._hand_over(partial(_run_job, job, future))
         return await asyncio.wrap_future(future)
 
     async def handed_over(self, log_index: int) -> None:
-        """Return once all records up to `log_index` were put: a job put from then on sees them."""
+        """Wait until all records up to `log_index` are queued, so that any later job sees them."""
         await self._delivery.until(log_index)
 
     def applied_through(self, handed_index: int) -> int:
-        """Return up to which log index nothing is left to apply, where the log has handed over all up to
-        `handed_index`: its no-ops, such as those of barriers, never come here."""
+        """Return the log index up to which nothing is left to apply, given that the log has delivered up to
+        `handed_index`.
+
+        This can exceed the state machine's index, because the log's no-op entries never reach the applier.
+        """
         self._small.pack()
         applied = self._machine.applied_index
         return max(applied, handed_index if applied >= self._delivery.log_index else self._applied_before)
@@ -495,12 +530,12 @@ class Applier:
         self._queue.put(item)
 
     def _note_small(self, committed: Committed) -> None:
-        """A small record was applied in the loop's thread."""
+        """Update the bookkeeping after a small record was applied on the event loop."""
         self._note(((self._machine.applied_index, self._machine.state_hash),), len(committed.record))
         if self._unsaved >= self._group_records_max:
             self._hand_over(_nobody)
 
-    # -- on the thread
+    # These methods run on the apply thread.
 
     def _run(self) -> None:
         try:
@@ -510,7 +545,7 @@ class Applier:
             self._loop.call_soon_threadsafe(self._failed, self._ended_by(error))
 
     def _turn(self) -> bool:
-        """Apply and answer what is queued, or run a job; save when it is time. False once it is to stop."""
+        """Process the next queued records or job, and save if a save is due. Return False if the thread must stop."""
         item = self._next()
         if self._gives_way == self._hurries:
             self._gives_way = not self._gives_way
@@ -526,7 +561,7 @@ class Applier:
             answers.append(Answer(item.log_index, item.term, self._apply(item)))
             hashes.append((self._machine.applied_index, self._machine.state_hash))
             done += 1
-            if not self._hurries:  # nobody waits for this, but mostly somebody for this replica to log the next record
+            if not self._hurries:  # on a follower, logging the next record matters more than applying
                 self._give_way(pieces, self._done + done)
             if len(answers) >= ANSWERS_PER_GROUP_MAX or self._unsaved >= self._group_records_max:
                 break
@@ -534,7 +569,7 @@ class Applier:
         if answers:
             handled_bytes, self._handled_bytes = self._handled_bytes, 0
             self._loop.call_soon_threadsafe(self._deliver, answers, hashes, handled_bytes)
-        if callable(item):  # behind the answers: reads may come for as long as these are missing
+        if callable(item):  # after delivering results, because reads may keep arriving until then
             item()
             done += 1
         if item is _WRITTEN:
@@ -551,18 +586,22 @@ class Applier:
         return item is not None
 
     def _give_way(self, pieces: threads.Pieces, done: int) -> None:
-        """Behind so many items. To rest after other records would cost a full machine a tenth of its rate."""
+        """Yield the CPU on a follower after `done` items.
+
+        Sleep only between single posts, because sleeping after other records costs a busy machine a tenth of its
+        throughput.
+        """
         if done <= self._urged or self._queued - done > LONE_BEHIND_MAX:
             _let_others_run()
         elif done < self._queued:
             pieces.rest()
 
     def _tell_saved(self) -> None:
-        for tell in self.on_save:
-            tell()
+        for callback in self.on_save:
+            callback()
 
     def _save_is_due(self) -> bool:
-        """Where records come more quickly than they are saved, the next save waits for the one before."""
+        """Return whether a save must start. A timed save waits for the previous save to complete."""
         overdue = self._waits_for_save and time.monotonic() >= self._save_at_s
         return overdue or self._unsaved >= self._group_records_max
 
@@ -571,7 +610,7 @@ class Applier:
         return self._unsaved > 0 and not self._saves
 
     def _next(self) -> "Committed | Job | _Sign | None":
-        """Wait for something to do, no longer than saving can wait."""
+        """Return the next queued item, waiting no longer than until the next save is due."""
         wait_s = max(0.0, self._save_at_s - time.monotonic()) if self._waits_for_save else IDLE_S
         try:
             return self._queue.get(timeout=wait_s)
@@ -585,7 +624,7 @@ class Applier:
             return _NOTHING
 
     def _ended_by(self, error: Exception) -> EngineStopped:
-        """Return what ends the process after `error`."""
+        """Convert an error to the `EngineStopped` that ends the process."""
         if isinstance(error, EngineStopped):
             return error
         LOG.exception("apply or save failed", extra={"log_index": self._machine.applied_index}, exc_info=error)
@@ -599,18 +638,18 @@ class Applier:
         return results
 
     def _count(self, committed: Committed, results: Results, took_s: float) -> None:
-        """Note that a record is applied, and when it must be saved. By whoever has the machine."""
+        """Count an applied record and schedule its save. Runs on the thread that holds the state machine."""
         if not self._unsaved:
             self._unsaved_since_s, self._unsaved_bytes = time.monotonic(), 0
             self._save_at_s = self._unsaved_since_s + (SAVE_SOON_S if self._saves_soon() else SAVE_S_MAX)
         self._unsaved += 1
-        before, self._unsaved_bytes = self._unsaved_bytes, self._unsaved_bytes + len(committed.record)
-        if before < SAVE_BYTES_MIN <= self._unsaved_bytes:
+        previous, self._unsaved_bytes = self._unsaved_bytes, self._unsaved_bytes + len(committed.record)
+        if previous < SAVE_BYTES_MIN <= self._unsaved_bytes:
             self._save_at_s = min(self._save_at_s, self._unsaved_since_s + SAVE_EVERY_S)
-        for tell in self.on_apply:
-            tell(took_s, results)
+        for callback in self.on_apply:
+            callback(took_s, results)
 
-    # -- on the loop
+    # These methods run on the event loop.
 
     def _deliver(self, answers: list[Answer], hashes: list[tuple[int, bytes]], handled_bytes: int) -> None:
         self._note(hashes, handled_bytes)
@@ -626,11 +665,11 @@ class Applier:
 
 
 def _nobody() -> None:
-    """Nobody wants to know."""
+    """Do nothing. Queuing this job wakes the apply thread so that it checks for a due save."""
 
 
 def _run_job(job: Callable[[], T], future: "Future[T]") -> None:
-    """Run a job that somebody may still wait for. What must end the process is told to both."""
+    """Run a job unless it was cancelled. `EngineStopped` goes to the waiting caller and also ends the apply thread."""
     if not future.set_running_or_notify_cancel():
         return
     try:

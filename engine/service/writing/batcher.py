@@ -1,10 +1,11 @@
-"""The batcher: many callers' rows and steps become log records of about 128 KiB, few of them in flight.
+"""The batcher packs the rows and steps of many callers into log records of about 128 KiB, with few in flight.
 
-What arrives in one turn of the event loop goes together. At rest a record goes at once; while records are in flight,
-a record that is not at least half full waits for one of them to come back, so that load makes records fuller, not more;
-a backlog of bulk makes them up to four times as full.
-Steps of chains that are under way go before new transfers, because they free what is reserved. Everything here is on
-the event loop's thread.
+Requests that arrive in one event loop iteration share a record. An idle batcher proposes a record immediately. While
+records are in flight, a record less than half full waits for one to complete, so load makes records fuller rather than
+more numerous. A bulk backlog makes them up to four times as large.
+
+Steps of open cross-group transactions go before new transfers, because they release reserved money. Use this module
+only on the event loop.
 """
 
 import asyncio
@@ -39,11 +40,11 @@ from engine.service.writing.transfer_queue import TransferQueue
 LOG: Final = logging.getLogger(__name__)
 
 AGAIN_S: Final = 0.1
-"""Before the log is asked again whether a record is applied of which it said nothing."""
+"""Delay before checking again whether a record with an unknown outcome has been applied."""
 
 
 class Batcher:
-    """Admits submissions, proposes log records, hands answers back."""
+    """Admits submissions, proposes log records, and returns the results to their callers."""
 
     def __init__(
         self,
@@ -55,8 +56,11 @@ class Batcher:
         address_of: Callable[[str], str],
         failed: Callable[[EngineStopped], None],
     ) -> None:
-        """`clock_ns` gives the time to stamp a record with; `address_of` the API address of a replica of this group;
-        `failed` is called with what must end the process."""
+        """Set up empty queues.
+
+        `clock_ns` timestamps records, `address_of` maps a replica id to its API address, and `failed` receives errors
+        that must end the process.
+        """
         self._failed = failed
         self._limits, self._clock_ns, self._loop, self._address_of = limits, clock_ns, loop, address_of
         self._flight = Flight(log, loop, self._pump_soon)
@@ -71,48 +75,49 @@ class Batcher:
             keeps_order=self._keeps_order,
         )
         self.keeps_order: Callable[[bool], bool] = lambda _: False
-        """Whether calls that are logged now are to be kept in order; told whether steps are on their way."""
+        """Callback that decides whether the next record keeps each call's rows in order, given whether steps are in
+        flight.
+        """
         self._texts = TextQueue(clock_ns)
         self._held: deque[Ticket] = deque()
-        """Records that go next: one that the log had no room for, and what waits behind texts."""
+        """Records to propose next: one that the log had no room for, or those queued after a text record."""
         self._pump_due = False
         self.refusal: Fault | None = None
-        """Why writes are not admitted now; None: they are."""
+        """The fault with which new writes are refused, or None if writes are admitted."""
         self.placement_epoch: Callable[[], int] = lambda: 0
-        """Of the group's settings, as they are applied."""
+        """Returns the placement epoch of the group's applied settings."""
         self._replaces = False
-        """A record is on its way behind which the placement is another."""
+        """Whether a record that changes the placement is in flight."""
 
     @property
     def in_flight(self) -> int:
-        """Log records proposed and not yet answered."""
+        """The number of log records that are proposed but not yet applied."""
         return self._flight.records
 
     @property
     def waiting_rows(self) -> int:
-        """Rows of transfers that wait to be logged."""
+        """The number of transfer rows waiting to be logged."""
         return self._transfers.waiting_rows
 
     @property
     def refused_rows(self) -> int:
-        """Rows of transfers that were not admitted since the process started."""
+        """The number of transfer rows refused at admission since the process started."""
         return self._transfers.refused_rows
 
     @property
     def queue_age_s(self) -> float:
-        """How long the oldest waiting submission of transfers has waited, seconds."""
+        """The age, in seconds, of the oldest queued transfer submission."""
         return self._transfers.age_s
 
     def prepare_with(self, prepare: Callable[[bytes], None]) -> None:
-        """Have `prepare` called with each record that is on its way alone."""
+        """Register a callback that preloads the data of a record while it is the only one in flight."""
         self._flight.alone = prepare
 
     async def post(self, words: Words, caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS) -> Submission:
-        """Log and apply valid rows, shape (n, 16), behind the texts that they refer to; `deadline_s` is on the loop's
-        clock.
+        """Log and apply valid rows, shape (n, 16), after the texts that they refer to.
 
-        Returns once each row has its outcome or its fault; raises `CallFailed` if the rows were not admitted, and at
-        the deadline where some are logged.
+        Returns after each row has an outcome or a fault. Raises `CallFailed` if the rows were not admitted, or if some
+        are logged but unanswered at `deadline_s` (event loop time).
         """
         if self.refusal is not None:
             raise CallFailed(self.refusal)
@@ -131,9 +136,9 @@ class Batcher:
             expiry.cancel()
 
     async def step(self, submission: StepSubmission) -> StepSubmission:
-        """Log and apply steps. Returns once each has its answer; raises `CallFailed` if one has none.
+        """Log and apply steps, and return after each has a response. Raises `CallFailed` if any step has none.
 
-        A disk that is nearly full refuses what reserves, not what frees.
+        With a nearly full disk, steps that reserve money are refused and all other steps are accepted.
         """
         if submission.caller.epoch is None and self._replaces:
             raise CallFailed(_REPLACES)
@@ -145,26 +150,33 @@ class Batcher:
         return await submission.done
 
     async def advance(self, to_ns: int) -> None:
-        """Log an empty record that is no earlier than `to_ns`, unless that is too far ahead, and return once it is
-        applied; raises `CallFailed`."""
+        """Advance group time to `to_ns` by logging an empty record, and wait until it is applied.
+
+        A time that is too far ahead is ignored. Raises `CallFailed`.
+        """
         await self._applied(encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=self._clock_ns(to_ns), callers=[]))
 
     async def change(self, extra: bytes, identity: str, *, frees: bool = False) -> None:
-        """Log a change of the settings, asked for by `identity`, and return once it is applied; raises `CallFailed`.
-        frees: others wait for it, so that it is taken by a nearly full disk, too."""
+        """Log a settings change requested by `identity`, and wait until it is applied. Raises `CallFailed`.
+
+        With `frees`, the change is accepted even with a nearly full disk, because other work is waiting for it.
+        """
         if self.refusal is not None and not (frees and self.refusal.reason == Reason.DISK_NEARLY_FULL):
             raise CallFailed(self.refusal)
         now_ns = self._clock_ns()
-        callers, told = [LoggedCaller(0, 0, identity, now_ns)], self.duplicates.take()
+        callers, duplicate_summary = [LoggedCaller(0, 0, identity, now_ns)], self.duplicates.take()
         await self._applied(
             encode_log_record(
-                RecordKind.CHANGE, b"", timestamp_ns=now_ns, callers=callers, extra=extra, duplicates=told
+                RecordKind.CHANGE, b"", timestamp_ns=now_ns, callers=callers, extra=extra, duplicates=duplicate_summary
             )
         )
 
     async def replace_placement(self, extra: bytes, identity: str) -> None:
-        """As `change`, where that gives accounts another home: nothing that came by the old placement is logged behind
-        it, however long that takes to be applied. Whoever waits is told to look again, or to ask again."""
+        """Log a settings change that moves accounts, and ensure that no request routed by the old placement is logged
+        after it.
+
+        Queued callers get a fault that tells them to refresh the placement or retry.
+        """
         self._replaces = True
         try:
             self._transfers.give_up_waiting(stale_placement(_MOVING))
@@ -179,25 +191,34 @@ class Batcher:
             self._replaces = False
 
     async def _all_applied(self) -> None:
-        """Return once all is applied that this leader has logged; raises `CallFailed` if it ceased to lead."""
+        """Wait until everything that this leader has proposed is applied.
+
+        Raises `CallFailed` if it loses leadership.
+        """
         while True:
             try:
                 await self.advance(0)
             except CallFailed as failed:
-                if failed.fault.reason == Reason.NOT_LEADER:  # who leads next applies all before it admits anything
+                # the next leader applies the whole log before admitting writes
+                if failed.fault.reason == Reason.NOT_LEADER:
                     raise
                 await asyncio.sleep(AGAIN_S)
             else:
                 return
 
     def _require_placed(self, caller: Caller) -> None:
-        """Raise `CallFailed` for what was sent here by an old placement, or will have been in a moment."""
+        """Raise `CallFailed` if a request was routed by an outdated placement, or if the placement is being
+        replaced.
+        """
         if self._replaces or (caller.epoch is not None and caller.epoch < self.placement_epoch()):
             raise CallFailed(stale_placement(_MOVING))
 
     async def keep(self, texts: Texts, *, frees: bool) -> None:
-        """Log texts, and return once they are applied; raises `CallFailed`. frees: they are for steps that a nearly
-        full disk takes, and others wait for; it takes no other texts, or refused callers would fill it."""
+        """Log texts and wait until they are applied. Raises `CallFailed`.
+
+        `frees` marks texts for steps that release money. A nearly full disk accepts only those, because refused callers
+        could otherwise fill it.
+        """
         if self.refusal is not None and not (frees and self.refusal.reason == Reason.DISK_NEARLY_FULL):
             raise CallFailed(self.refusal)
         self._texts.put(texts)
@@ -220,22 +241,22 @@ class Batcher:
 
         try:
             self._flight.propose(Ticket(record, answered, failed))
-        except NotProposed as refused:
-            raise CallFailed(self._not_proposed(refused)) from refused
+        except NotProposed as error:
+            raise CallFailed(self._not_proposed(error)) from error
         await applied
 
     def propose_alone(self, kind: RecordKind, extra: bytes = b"") -> bool:
-        """Propose a record without rows (a tick, or settings); whether the log took it."""
+        """Propose a tick or settings record, which has no rows. Return whether the log accepted it."""
         record = encode_log_record(kind, b"", timestamp_ns=self._clock_ns(), callers=[], extra=extra)
         try:
             self._flight.propose(Ticket(record, _nobody_asked, _nobody_asked))
-        except NotProposed as refused:
-            LOG.info("an empty record was not proposed: %s", refused)
+        except NotProposed as error:
+            LOG.info("an empty record was not proposed: %s", error)
             return False
         return True
 
     def answered(self, answers: Iterable[Answer]) -> None:
-        """Hand the results of applied records to their callers; records of other leaders are nobody's here."""
+        """Deliver the results of applied records to their callers, ignoring records that other leaders proposed."""
         try:
             self._flight.answered(answers)
         except Exception as error:
@@ -243,28 +264,28 @@ class Batcher:
         self._pump()
 
     def give_up_waiting(self, fault: Fault) -> None:
-        """End everything that is not logged yet with this fault (a stop, or another leader)."""
+        """Fail every request that is not yet proposed with `fault`, on shutdown or loss of leadership."""
         held, self._held = self._held, deque()
-        for ticket in held:
-            ticket.failed(fault)
+        for proposal in held:
+            proposal.failed(fault)
         self._texts.give_up_waiting(fault)
         self.steps.give_up_waiting(fault)
         self._transfers.give_up_waiting(fault)
 
     def give_up_overdue(self, wait_s: float = RECORD_WAIT_S_MAX) -> None:
-        """Free the places of records that have had no answer for so long."""
+        """Fail in-flight records that have had no result for `wait_s` seconds, which frees their capacity."""
         self._flight.give_up_overdue(wait_s)
 
     async def drained(self, within_s: float) -> bool:
         """Wait until nothing waits or is in flight; False if that takes longer than `within_s`."""
-        until_s = self._loop.time() + within_s
+        deadline_s = self._loop.time() + within_s
         while self.steps.waits or self._transfers.waits or self._texts.goes_alone or self._held or self.in_flight:
-            if self._loop.time() > until_s:
+            if self._loop.time() > deadline_s:
                 return False
             await asyncio.sleep(0.005)
         return True
 
-    # -- from the queues into the log
+    # Moving requests from the queues into the log.
 
     def _pump_soon(self) -> None:
         if not self._pump_due:
@@ -275,25 +296,25 @@ class Batcher:
         self._pump_due = False
         try:
             while self._flight.records < self._limits.log_records_in_flight_max:
-                ticket = self._next_record()
-                if ticket is None or not self._proposed(ticket):
+                proposal = self._next_record()
+                if proposal is None or not self._proposed(proposal):
                     return
         except Exception as error:
             self._broke(error)
 
     def _broke(self, error: Exception) -> None:
-        """A leader that proposes nothing more, or answers nobody, must not go on leading: end, and let others lead."""
+        """End the process after an internal error, so that another replica replaces this broken leader."""
         LOG.exception("the batcher failed")
-        self._failed(EngineStopped(ExitCode.FAILED, f"the batcher failed, which is a bug: {error!r}; start again"))
+        self._failed(EngineStopped(ExitCode.FAILED, f"the batcher failed, which is a bug: {error!r}; restart the node"))
 
     def _next_record(self) -> Ticket | None:
         """Return the record that was held back, or fill one: steps before transfers, and texts before both."""
         if not self._held:
-            ticket = self.steps.next_record() or self._transfers.next_record()
-            if self._texts.waits and (ticket is not None or self._texts.goes_alone):
+            proposal = self.steps.next_record() or self._transfers.next_record()
+            if self._texts.waits and (proposal is not None or self._texts.goes_alone):
                 self._held.extend(self._texts.records())
-            if ticket is not None:
-                self._held.append(ticket)
+            if proposal is not None:
+                self._held.append(proposal)
         return self._held.popleft() if self._held else None
 
     def _keeps_order(self) -> bool:
@@ -303,11 +324,11 @@ class Batcher:
         """Propose a filled record; False if the log takes none now."""
         try:
             self._flight.propose(ticket)
-        except NotProposed as refused:
-            if refused.full and self.in_flight:
-                self._held.appendleft(ticket)  # whatever comes back next tries again
+        except NotProposed as error:
+            if error.full and self.in_flight:
+                self._held.appendleft(ticket)  # retried when the next record completes
                 return False
-            fault = self._not_proposed(refused)
+            fault = self._not_proposed(error)
             ticket.failed(fault)
             self.give_up_waiting(fault)
             return False
@@ -325,9 +346,9 @@ _CHAIN_OPEN: Final = invalid(
     "the last transfer of the batch has the LINKED flag, so its chain has no end: remove the flag",
     field="flags",
 )
-_MOVING: Final = "some accounts move to another group; refresh the placement, then send again"
-_REPLACES: Final = unavailable(Reason.NOT_READY, "some accounts move to another group; ask again at once")
+_MOVING: Final = "some accounts are moving to another group; refresh the placement and retry"
+_REPLACES: Final = unavailable(Reason.NOT_READY, "some accounts are moving to another group; retry now")
 
 
 def _nobody_asked(*_: object) -> None:
-    """What becomes of an empty record is nobody's."""
+    """Ignore the result of a record that no caller is waiting for."""

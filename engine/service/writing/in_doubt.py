@@ -1,12 +1,12 @@
-"""What is in doubt: transfers, chains and steps that a limit refuses only for what other groups may still give back.
+"""Handles in-doubt transfers and steps: those that exceed a limit only because of money that another group may release.
 
-Whether the money is there is known once the cross-group transactions on the account have ended, mostly within
-milliseconds. Until then nothing is logged and the ids stay free. No caller gets a refusal that could turn out false:
-past the deadline the fault names which group is waited for. Later rows of the same call that depend on one in doubt
-wait with it, and are logged again behind it (`engine.core.kernel.in_doubt`).
+The result is known after the account's cross-group transactions finish, usually within milliseconds. Until then no
+outcome is recorded and the ids stay unused, so a caller never gets a refusal that could turn out to be false. At the
+deadline, the fault names the group that is being waited for. Later rows of the same call that depend on an in-doubt row
+wait too, and are logged again after it (`engine.core.kernel.in_doubt`).
 
-Steps are asked for again by whoever sent them, as other groups may have a part in them. Each try would be logged, and
-take room from others: so a leader remembers what they wait for, and says the same again while that is open.
+Steps are retried by their sender, because other groups may be involved. To avoid logging every retry, the leader
+remembers which transactions a step waits for and repeats its response while they are open.
 """
 
 import asyncio
@@ -32,18 +32,23 @@ from engine.storage.cross_group.open_transactions import OpenAt
 from engine.storage.state_machine import StateMachine
 
 AGAIN_AFTER_S: Final = 0.01
-"""How long all that is waited for may take before what has ended by then is worth another try."""
+"""How long to wait for all blocking transactions before retrying because some of them have finished."""
 WAITS_S: Final = 0.5
-"""Transfers are judged again once they have waited so long, or as long again as before, though nothing has ended."""
+"""Minimum wait before in-doubt transfers are retried even though no blocker has finished.
+
+The total wait doubles with each retry.
+"""
 DUE_SOON_NS: Final = 1_000_000_000
-"""A hold whose deadline is so near may be overdue at the time of the next record."""
+"""Margin within which a reservation's deadline may have passed by the time of the next record."""
 STEPS_KNOWN_MAX: Final = 1 << 14
-"""Beyond it all are forgotten, and judged anew."""
+"""Maximum number of cached in-doubt steps. On overflow the cache is cleared."""
 JUDGED_AGAIN_S: Final = 0.05
-"""A step is judged again once it has waited for so long, or as long again as before, whatever is open: money may have
-come from elsewhere;"""
+"""Minimum time for which an in-doubt response is cached.
+
+The step is then validated again, because money may have arrived from elsewhere. The total wait doubles each time.
+"""
 JUDGED_AGAIN_S_MAX: Final = 3.0
-"""and after this at the latest."""
+"""Maximum time for which an in-doubt response is cached."""
 _ON_CREDIT: Final = (
     Outcome.CREDIT_LIMIT_EXCEEDED,
     Outcome.CREDIT_ACCOUNT_OVERFLOW,
@@ -54,7 +59,7 @@ _LIMITS: Final = (Outcome.CREDIT_LIMIT_EXCEEDED, Outcome.INSUFFICIENT_FUNDS)
 
 
 class InDoubt:
-    """Settles the doubts of one group's leader. On the event loop's thread."""
+    """Waits for and resubmits in-doubt transfers on a group's leader. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -64,27 +69,31 @@ class InDoubt:
         ended: ChainsEnded,
         now_ns: Callable[[], int],
     ) -> None:
-        """now_ns: the time that a record would get now."""
+        """Set up the resolver. `now_ns` returns the timestamp that a new record would get."""
         self._machine, self._applier, self._batcher, self._ended = machine, applier, batcher, ended
         self._now_ns = now_ns
 
     def keeps_order(self, status: Callable[[], LogStatus], steps_go: bool) -> bool:
-        """Whether something of the next record may be in doubt, and every replica is known to read one that keeps calls
-        in order. steps_go: some are logged and not answered."""
+        """Return whether the next record must keep each call's rows in order.
+
+        It must if one of its rows could be in doubt and every replica is known to support ordered records.
+        `steps_in_flight` means that some steps are proposed but not yet applied.
+        """
         book = self._machine.book
-        if book.settings is None or all(one.group == book.group for one in book.settings.slots):
+        if book.settings is None or all(slot_range.group == book.group for slot_range in book.settings.slots):
             return False
         log = status()
-        if any(one.is_earlier or one.heard_s >= NEVER_HEARD_S for one in log.peers):
+        if any(peer.is_earlier or peer.heard_s >= NEVER_HEARD_S for peer in log.peers):
             return False
-        is_behind = self._machine.head.term != log.term  # an earlier leader's steps may be still to apply
+        is_behind = self._machine.head.term != log.term  # an earlier leader's steps may be unapplied
         soon_ns = max(self._now_ns(), book.last_timestamp_ns) + DUE_SOON_NS
         return steps_go or is_behind or book.open_chain_count > 0 or book.has_far_due(soon_ns)
 
     async def settle(self, submission: Submission, words: Words, deadline_s: float) -> None:
-        """Give every row of `submission`, made of `words`, shape (n, 16), its outcome, or by the deadline a fault.
+        """Retry the in-doubt rows of `submission` until each has an outcome, or give them a fault at the deadline.
 
-        In a shared batch the fault comes soon: nothing is logged, and whoever is in doubt asks again.
+        `words` holds all of the submission's rows, shape (n, 16). A shared batch gets its faults early so that other
+        callers are not delayed, and the affected callers retry.
         """
         rows, since_s = _doubtful(submission), asyncio.get_running_loop().time()
         if submission.caller.is_shared:
@@ -94,32 +103,34 @@ class InDoubt:
             if not await self._changed(accounts, submission, rows, since_s, deadline_s):
                 return
             try:
-                again = await self._batcher.post(np.ascontiguousarray(words[rows]), submission.caller, deadline_s)
-            except CallFailed as failed:
+                retry = await self._batcher.post(np.ascontiguousarray(words[rows]), submission.caller, deadline_s)
+            except CallFailed as error:
                 if len(rows) == submission.count:
                     raise
-                submission.miss(rows, failed.fault)  # the others have their outcomes
+                submission.miss(rows, error.fault)  # the other rows keep their outcomes
                 return
-            submission.take_over(rows, again)
-            rows = rows[_doubtful(again)]
+            submission.take_over(rows, retry)
+            rows = rows[_doubtful(retry)]
 
     async def _changed(
         self, accounts: Words, submission: Submission, rows: npt.NDArray[np.int64], since_s: float, deadline_s: float
     ) -> bool:
-        """Wait until something has ended on these accounts, or money may have come from elsewhere; False: the deadline
-        has come, and the rows say so."""
-        opened = await self._applier.run(lambda: self._under_way(accounts))
-        left, now_s = opened, asyncio.get_running_loop().time
-        again_s = now_s() + max(WAITS_S, now_s() - since_s)
-        while len(left) and len(left) == len(opened) and not again_s <= now_s() < deadline_s - WAITS_S:
+        """Wait until a transaction on these accounts finishes or a retry is due.
+
+        At the deadline, give the rows a fault and return False.
+        """
+        blockers = await self._applier.run(lambda: self._under_way(accounts))
+        still_open, now_s = blockers, asyncio.get_running_loop().time
+        retry_at_s = now_s() + max(WAITS_S, now_s() - since_s)
+        while len(still_open) and len(still_open) == len(blockers) and not retry_at_s <= now_s() < deadline_s - WAITS_S:
             if now_s() >= deadline_s:
-                submission.miss(rows, _waits_for(left))
+                submission.miss(rows, _waits_for(still_open))
                 return False
-            left = await self._ended.until_ended(left, min(deadline_s, now_s() + AGAIN_AFTER_S))
+            still_open = await self._ended.until_ended(still_open, min(deadline_s, now_s() + AGAIN_AFTER_S))
         return True
 
     def _under_way(self, accounts: Words) -> OpenAt:
-        """Return what another group decides, or has let expire, on accounts, ids of shape (n, 2)."""
+        """Return the undecided transactions and overdue reservations on the accounts with these ids, shape (n, 2)."""
         rows = self._machine.book.find_accounts(accounts)
         return self._machine.under_way(rows[rows >= 0], self._now_ns())
 
@@ -129,10 +140,10 @@ def _doubtful(submission: Submission) -> npt.NDArray[np.int64]:
 
 
 def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> Words:
-    """Return the account of each unit whose limit is in doubt, shape (u, 2).
+    """Return the id of the account whose limit is in doubt for each transfer or chain, shape (u, 2).
 
-    words: whole units that are in doubt; their results name the leg, as position, and the reason, as timestamp. One
-    without a reason only waits for an earlier one.
+    `words` holds complete in-doubt transfers and chains. Their results carry the leg in `position` and the reason in
+    `timestamp`. A result without a reason only waits for an earlier row, and is skipped.
     """
     starts = chain_starts(words)
     starts = starts[results["timestamp"][starts] != 0]
@@ -140,60 +151,62 @@ def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> Words:
 
 
 def _limited_in(legs: Words, reasons: npt.NDArray[np.uint64]) -> Words:
-    """Return the account of each leg, shape (n, 16), that its reason is about, shape (n, 2)."""
-    backwards = kinds_of(legs[:, 15]) == np.uint64(Kind.REVERSE)
-    credited = np.isin(reasons, _ON_CREDIT) ^ (backwards & np.isin(reasons, _LIMITS))
-    found: Words = np.where(credited[:, None], legs[:, 4:6], legs[:, 2:4])
-    return found
+    """Return the id, shape (n, 2), of the account that each leg's refusal reason concerns. `legs` has shape (n, 16)."""
+    is_reversal = kinds_of(legs[:, 15]) == np.uint64(Kind.REVERSE)
+    credited = np.isin(reasons, _ON_CREDIT) ^ (is_reversal & np.isin(reasons, _LIMITS))
+    account_ids: Words = np.where(credited[:, None], legs[:, 4:6], legs[:, 2:4])
+    return account_ids
 
 
 def _waits_for(left: OpenAt) -> Fault:
     groups = " and ".join(str(group) for group in sorted(set(left[:, 2].tolist())))
-    words = f"whether the account's limit allows this depends on a transfer that group {groups} has not decided yet"
-    return unavailable(Reason.GROUP_UNREACHABLE, f"{words}; ask again with the same ids")
+    message = f"whether the account's limit allows this depends on a transfer that group {groups} has not decided yet"
+    return unavailable(Reason.GROUP_UNREACHABLE, f"{message}; retry with the same ids")
 
 
 class _Doubt(NamedTuple):
-    """What some steps that were logged together wait for."""
+    """The open transactions that block some steps of one log record."""
 
     opened: OpenAt
     since_s: float
     until_s: float
-    """Then it is judged again."""
+    """The event loop time at which the steps must be validated again."""
 
 
 class StepsInDoubt:
-    """Those that one leader has judged of late. On the event loop's thread."""
+    """Caches a leader's responses to in-doubt steps, so that retries are not logged. Use it only on the event loop."""
 
     def __init__(self, machine: StateMachine, applier: Applier, now_ns: Callable[[], int]) -> None:
-        """now_ns: the time that a record would get now."""
+        """Start with an empty cache. `now_ns` returns the timestamp that a new record would get."""
         self._machine, self._applier, self._now_ns = machine, applier, now_ns
         self._known = dict[bytes, tuple[_Doubt, np.void]]()
-        """By digest and step, with what was answered."""
+        """The blockers and the cached response, keyed by transaction digest and step kind."""
         self._until_s = 0.0
 
     @property
     def are_known(self) -> bool:
-        """Whether there may be any."""
+        """Whether the cache may hold an unexpired entry."""
         return self._until_s > 0 and asyncio.get_running_loop().time() < self._until_s
 
     async def still(self, record: StepRecord) -> tuple[npt.NDArray[np.bool_], StepAnswers]:
-        """Tell which of s steps, shape (s,), would be in doubt again; return the answers to these."""
-        found, now_s = [self._known.get(key) for key in _keys(record)], asyncio.get_running_loop().time()
-        doubts = {id(one[0]): one[0] for one in found if one is not None}
-        fresh = {key: one for key, one in doubts.items() if now_s < one.until_s}
+        """Return a mask, shape (s,), of the steps that are still in doubt, and the cached responses to those steps."""
+        entries, now_s = [self._known.get(key) for key in _keys(record)], asyncio.get_running_loop().time()
+        doubts = {id(entry[0]): entry[0] for entry in entries if entry is not None}
+        fresh = {key: entry for key, entry in doubts.items() if now_s < entry.until_s}
         opened = await self._applier.run(lambda: list(map(self._still_open, fresh.values()))) if fresh else []
         waiting = {key for key, is_open in zip(fresh, opened, strict=True) if is_open}
-        chosen = [one is not None and id(one[0]) in waiting for one in found]
-        told = blank_answers(sum(chosen))
-        told.answers[:] = [one[1] for one, is_chosen in zip(found, chosen, strict=True) if one and is_chosen]
-        return np.array(chosen, np.bool_), told
+        still_in_doubt = [entry is not None and id(entry[0]) in waiting for entry in entries]
+        responses = blank_answers(sum(still_in_doubt))
+        responses.answers[:] = [
+            entry[1] for entry, is_chosen in zip(entries, still_in_doubt, strict=True) if entry and is_chosen
+        ]
+        return np.array(still_in_doubt, np.bool_), responses
 
     def _still_open(self, doubt: _Doubt) -> bool:
         return bool(self._machine.still_open(doubt.opened).all())
 
     async def note(self, record: StepRecord, answers: npt.NDArray[np.void]) -> None:
-        """Take in what steps were just answered, of which some are in doubt."""
+        """Cache the responses that are in doubt, together with the transactions that block them."""
         doubts, now_s = np.flatnonzero(answers["flags"] & IN_DOUBT), asyncio.get_running_loop().time()
         accounts: Words = np.unique(accounts_in_doubt(record, answers, doubts).reshape(-1, 2), axis=0)
 
@@ -204,24 +217,27 @@ class StepsInDoubt:
         opened = await self._applier.run(under_way)
         if len(self._known) + len(doubts) > STEPS_KNOWN_MAX:
             self._known.clear()
-        keys, told = _keys(record), answers.copy()
-        before = [known[0].since_s for number in doubts.tolist() if (known := self._known.pop(keys[number], None))]
+        keys, responses = _keys(record), answers.copy()
+        first_seen = [entry[0].since_s for number in doubts.tolist() if (entry := self._known.pop(keys[number], None))]
         if len(opened):
-            since_s = min(before, default=now_s)
+            since_s = min(first_seen, default=now_s)
             doubt = _Doubt(opened, since_s, now_s + min(max(JUDGED_AGAIN_S, now_s - since_s), JUDGED_AGAIN_S_MAX))
             self._until_s = max(self._until_s, doubt.until_s)
-            self._known.update({keys[number]: (doubt, told[number]) for number in doubts.tolist()})
+            self._known.update({keys[number]: (doubt, responses[number]) for number in doubts.tolist()})
 
 
 def accounts_in_doubt(record: StepRecord, answers: npt.NDArray[np.void], doubts: npt.NDArray[np.int64]) -> Words:
-    """Return two accounts for each of d answers in doubt, shape (d, 4): both of a hold, or twice the one whose limit it
-    is about. What is open on the leg's other account is not waited for."""
+    """Return two account ids for each of d in-doubt responses, shape (d, 4).
+
+    They are both accounts of a reservation, or twice the account whose limit is in doubt, because transactions on the
+    leg's other account do not matter.
+    """
     legs, reasons = record.rows[record.steps["first_row"][doubts] + answers["leg"][doubts]], answers["reason"][doubts]
-    of_holds = reasons == Outcome.AMOUNT_EXCEEDS_RESERVATION
-    found: Words = np.where(of_holds[:, None], legs[:, 2:6], np.tile(_limited_in(legs, reasons), 2))
-    return found
+    concerns_reservation = reasons == Outcome.AMOUNT_EXCEEDS_RESERVATION
+    account_ids: Words = np.where(concerns_reservation[:, None], legs[:, 2:6], np.tile(_limited_in(legs, reasons), 2))
+    return account_ids
 
 
 def _keys(record: StepRecord) -> list[bytes]:
     digests, steps = record.steps["digest"].tobytes(), record.steps["step"].tobytes()
-    return [digests[16 * at : 16 * at + 16] + steps[at : at + 1] for at in range(len(steps))]
+    return [digests[16 * index : 16 * index + 16] + steps[index : index + 1] for index in range(len(steps))]

@@ -1,10 +1,10 @@
-"""From a queue of their own into STEPS records: the steps of many callers, ahead of new transfers.
+"""Queues the cross-group steps of many callers and packs them into STEPS records, ahead of new transfers.
 
-Steps free what is reserved, so they never wait behind new work; the queue is bounded by bytes and by age all the same.
-A submission may be cut between any two steps, because each takes effect by itself.
+Steps release reserved money, so they never wait for new work. The queue is still bounded by bytes and age. A submission
+may be split between any two steps, because each step takes effect independently.
 
-Bytes are those of payload version 1. A record of batched steps is written in version 2, a quarter shorter; where they
-are large batches it may take the place of two others, since what a record costs by itself is much of what its steps do.
+Sizes are counted in payload version 1. Batched steps are written in version 2, which is a quarter shorter. Their
+records may be twice as large, because the fixed cost per record is a large part of their total cost.
 """
 
 import asyncio
@@ -47,16 +47,15 @@ from engine.service.writing.clock import BROUGHT_AHEAD_NS_MAX, StampNs
 from engine.service.writing.submission import FATE_UNKNOWN, Caller, DuplicateTally, Results, Ticket, goes_now
 from engine.storage.journal.step_rows import times_brought
 
-# One first step of a single transfer, as live traffic between groups has them: read, checked and logged without arrays.
+# Fast path: the first step of a single cross-group transfer is decoded, validated and logged without building arrays.
 #
-# It is what `engine.core.cross_group.step_record` and `engine.service.api.transaction_steps` would make of the same
-# bytes. Whatever
-# is not plainly so is for them, who also say what is wrong with it.
+# The result equals what `engine.core.cross_group.step_record` and `engine.service.api.transaction_steps` produce from
+# the same bytes. Any other input falls back to those modules, which also report errors.
 
 _SENT: Final = struct.Struct("<HHIII16s16sQIHHHHHBBQHH4x")
-"""A payload of one step without amounts: header, `STEP`, sides, padding."""
+"""Wire layout of a payload with one step and no amounts: header, `STEP`, sides and padding."""
 _LOGGED: Final = struct.Struct("<HHIIIIBBHHHHHQ16s")
-"""The same as it is logged: header, a run of one step, its digest."""
+"""Log layout of a payload with one step: header, a run of one step, and its digest."""
 _HEADER: Final = (STEPS_VERSION, 0, 1, 1, 0)
 _LONE_RESERVE, _DECIDE = int(Step.RESERVE), int(Step.DECIDE)
 _FLAGS_AT: Final = 123
@@ -64,23 +63,23 @@ _PLANS_KEPT: Final = 1 << 10
 
 
 class LoneStep(NamedTuple):
-    """A RESERVE or DECIDE of a chain of one leg, sound, and meant for this group."""
+    """A validated RESERVE or DECIDE step for a one-leg transaction, addressed to this group."""
 
     row: bytes
-    """128 bytes."""
+    """The transfer's packed row of 128 bytes."""
     payload: bytes
-    """As it is logged."""
+    """The step's payload in the log layout."""
     step: int
     brings_ns: int
-    """The time of another group that its record must not be earlier than; 0: none."""
+    """A timestamp from another group that the log record must not precede, or 0 if there is none."""
 
     def record(self) -> StepRecord:
-        """Return it as arrays, to be logged among others."""
+        """Decode the step into arrays, so that it can share a record with other steps."""
         return decode_steps(as_words(bytearray(self.row)), self.payload)
 
 
 def read_lone_step(row: bytes, payload: bytes, group: int) -> LoneStep | None:
-    """Read what was sent to a group; None: it is not plainly such a step."""
+    """Parse a request as a single valid step for `group`. Return None if it needs the general path."""
     if len(row) != RECORD_BYTES or len(payload) != _SENT.size:
         return None
     (
@@ -90,7 +89,7 @@ def read_lone_step(row: bytes, payload: bytes, group: int) -> LoneStep | None:
         time_ns,
         first_row,
         rows,
-        decider,
+        coordinator,
         reason,
         leg,
         legs,
@@ -102,14 +101,14 @@ def read_lone_step(row: bytes, payload: bytes, group: int) -> LoneStep | None:
     ) = _SENT.unpack(payload)
     if tuple(header) != _HEADER or (first_row, rows, reason, leg, legs, zero, reserved) != (0, 1, 0, 0, 1, 0, 0):
         return None
-    if step != (_DECIDE if decider == group else _LONE_RESERVE) or group not in (decider, debit, credit):
+    if step != (_DECIDE if coordinator == group else _LONE_RESERVE) or group not in (coordinator, debit, credit):
         return None
-    if chain_id != row[:16] or row[_FLAGS_AT] & Flag.LINKED or max(decider, debit, credit) >= GROUPS_MAX:
+    if chain_id != row[:16] or row[_FLAGS_AT] & Flag.LINKED or max(coordinator, debit, credit) >= GROUPS_MAX:
         return None
-    words, (sides, deciders) = as_words(row), _plan(debit, credit, decider)
+    words, (sides, deciders) = as_words(row), _plan(debit, credit, coordinator)
     if faults_of(words)[0] or batched_digests(words, sides, deciders).tobytes() != digest:
         return None
-    run = 1, step, 0, decider, debit, credit, 0, 0, time_ns, digest
+    run = 1, step, 0, coordinator, debit, credit, 0, 0, time_ns, digest
     return LoneStep(row, _LOGGED.pack(COMPACT_VERSION, 0, 1, 1, 0, *run), step, time_ns if step == _DECIDE else 0)
 
 
@@ -119,17 +118,18 @@ def _plan(debit: int, credit: int, decider: int) -> tuple[npt.NDArray[np.uint16]
 
 
 STEPS_TOGETHER: Final = 5
-"""A record may have so many times as many steps as one of the target size has transfers, if they fit: what a record
-costs by itself, on each replica, is twice as much. So what a large batch sends one way makes one record, not one and a
-scrap of the next."""
+"""Steps per record as a multiple of the target number of transfers per record.
+
+A STEPS record has twice the fixed cost on each replica, so the steps of one large batch should fit into one record.
+"""
 ROW_BYTES: Final = RECORD_BYTES + 4
-"""A row with its sides."""
+"""Size of one row together with the group numbers of its two sides."""
 STEP_BYTES: Final = STEP.itemsize + ROW_BYTES
-"""A step of one row,"""
+"""Size of a step with one row, in payload version 1."""
 BATCHED_STEP_BYTES: Final = RECORD_BYTES + 16
-"""and a batched one, with its digest, as it is logged among others."""
+"""Logged size of a batched step, including its digest."""
 BATCHED_RECORDS_TOGETHER: Final = 2
-"""Records that one of batched steps may take the place of, if they fit: what two large batches send one way."""
+"""Size of a record of batched steps as a multiple of the normal target. It fits the steps of two large batches."""
 BATCHED_BYTES_MAX: Final = (LOG_RECORD_BYTES_MAX - (96 << 10)) // BATCHED_STEP_BYTES * STEP_BYTES
 _DEADLINE_PASSED: Final = "the deadline passed before these steps were logged; send them again"
 
@@ -156,7 +156,10 @@ AFTER: Final = {
 
 
 class StepSubmission:
-    """The steps of one call on their way; `done` is resolved once each has its answer, or fails with `CallFailed`."""
+    """The steps of one call and their responses.
+
+    `done` resolves after every step has a response, or fails with `CallFailed`.
+    """
 
     __slots__ = (
         "_all_ends",
@@ -179,25 +182,31 @@ class StepSubmission:
     def __init__(
         self, steps: StepRecord | LoneStep, caller: Caller, deadline_s: float, loop: asyncio.AbstractEventLoop
     ) -> None:
-        """At least one step; `deadline_s` is on the loop's clock."""
+        """Wrap one or more steps. `deadline_s` is in event loop time."""
         self.caller, self.deadline_s = caller, deadline_s
         self.done: asyncio.Future[StepSubmission] = loop.create_future()
         self.arrived_s = 0.0
         self.first_seen_ns = 0
         self.next_step = 0
         self.records = 0
-        """Log records that may have some of the steps."""
+        """The number of log records that may contain some of these steps."""
         self.log_index = 0
-        """At which the last of the steps is applied."""
+        """The log index at which the last step was applied."""
         self.answers: dict[int, StepAnswers] = {}
-        """By the step with which each run of answers begins."""
+        """The responses received so far, keyed by the index of the first step of each run."""
         self.lone = steps if isinstance(steps, LoneStep) else None
-        """The only step, if it came by itself: then no arrays are made unless it is logged among others."""
+        """The fast-path step, if the call had just one.
+
+        Arrays are built only if it shares a record with other steps.
+        """
         self._record: StepRecord | None = None
         self._all_ends: npt.NDArray[np.int64] | None = None
         self.count, self.queued_bytes, self.is_batched = 1, STEP_BYTES, True
-        """How many steps there are; bytes of those that are not yet in a log record, as the queue counts them; whether
-        all are batched, move what they ask for, and make few runs: each takes `BATCHED_STEP_BYTES`."""
+        """The number of steps, the queue size of those not yet in a record, and whether each takes only
+        `BATCHED_STEP_BYTES`.
+
+        The compact size applies if all steps are batched, move their requested amounts and form few runs.
+        """
         if not isinstance(steps, LoneStep):
             self._record, self.count = steps, len(steps.steps)
             self.queued_bytes = int(self._ends[-1])
@@ -205,21 +214,21 @@ class StepSubmission:
 
     @property
     def record(self) -> StepRecord:
-        """All steps."""
+        """All steps of the submission, as arrays."""
         if self._record is None and self.lone is not None:
             self._record = self.lone.record()
         return cast(StepRecord, self._record)
 
     @property
     def begins(self) -> bool:
-        """Whether a step is to reserve something."""
+        """Whether any step reserves money, and so starts a transaction in this group."""
         if self.lone is not None:
             return self.lone.step == _RESERVE
         return reserves(self.record)
 
     @property
     def only_begins(self) -> bool:
-        """Whether all of them reserve, each for one transfer between two groups: nothing else is held up with them."""
+        """Whether every step prepares a single cross-group transfer, so that delaying them delays nothing else."""
         if self.lone is not None:
             return self.begins
         return self.is_batched and bool((self.record.steps["step"] == _RESERVE).all())
@@ -237,11 +246,11 @@ class StepSubmission:
 
     @property
     def next_bytes(self) -> int:
-        """Bytes of the next step that waits."""
+        """The size in bytes of the next queued step."""
         return int(self._ends[self.next_step]) - self._bytes_before(self.next_step)
 
     def take(self, bytes_max: int) -> tuple[int, int]:
-        """Take the next steps, at least one: from the first up to, without it, the last."""
+        """Take the next steps that fit in `bytes_max`, but at least one. Return their half-open index range."""
         first = self.next_step
         self.records += 1
         if not first and self.queued_bytes <= bytes_max:
@@ -259,7 +268,7 @@ class StepSubmission:
         return join_answers([self.answers[first] for first in sorted(self.answers)])
 
     def settle(self, first: int, answers: StepAnswers, log_index: int) -> None:
-        """Note what some of the steps were answered."""
+        """Store the responses to the steps starting at index `first`, and resolve `done` after the last response."""
         self.answers[first] = answers
         self.log_index = max(self.log_index, log_index)
         answered = sum(len(part.answers) for part in self.answers.values())
@@ -267,7 +276,7 @@ class StepSubmission:
             self.done.set_result(self)
 
     def fail(self, fault: Fault) -> None:
-        """End with a fault, and take nothing more; sent again, what was logged answers for itself."""
+        """Fail the submission and log no more of it. On a retry, steps that were logged return their stored state."""
         if self.records and fault.logged is Logged.NO:
             fault = fate_unknown(FATE_UNKNOWN)
         self.next_step = self.count
@@ -275,7 +284,7 @@ class StepSubmission:
             self.done.set_exception(CallFailed(fault))
 
     def expire(self) -> None:
-        """End at the deadline, whatever became of the steps."""
+        """Fail the submission at its deadline, with an unknown outcome."""
         self.fail(fate_unknown("no answer before the deadline; send the same steps again"))
 
     def _bytes_before(self, step: int) -> int:
@@ -288,16 +297,16 @@ class _Part(NamedTuple):
     submission: StepSubmission
     first: int
     last: int
-    """Without it."""
+    """The index after the last step of the run."""
 
     @property
     def record(self) -> StepRecord:
-        """The steps."""
+        """The steps of this run, as arrays."""
         return slice_steps(self.submission.record, self.first, self.last)
 
 
 class StepQueue:
-    """Submissions of steps that wait, and the records that are filled from them. On the event loop's thread."""
+    """Queues step submissions and fills log records from them. Use it only on the event loop."""
 
     def __init__(
         self, limits: LimitsConfig, *, clock_ns: StampNs, loop: asyncio.AbstractEventLoop, duplicates: DuplicateTally
@@ -333,7 +342,7 @@ class StepQueue:
         return self._waiting_bytes
 
     def admit(self, submission: StepSubmission) -> None:
-        """Let steps wait; raises `CallFailed` (RESOURCE_EXHAUSTED) where too much does already."""
+        """Queue a submission. Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is too large or too old."""
         now_s = self._loop.time()
         if self._waiting_bytes + submission.queued_bytes > self._bytes_max:
             raise CallFailed(overloaded(f"{self._waiting_bytes} bytes of steps wait to be logged, the most allowed"))
@@ -345,19 +354,21 @@ class StepQueue:
         self._waiting_bytes += submission.queued_bytes
 
     def next_record(self) -> Ticket | None:
-        """Fill a record if one should go now."""
+        """Build the next record, or return None if no record is due."""
         while self._queue and self._is_ready():
             parts = self._fill()
-            if parts:  # not all that waited had expired
+            if parts:  # empty if every queued submission had expired
                 self._in_flight += 1
                 _reach(BEFORE, parts)
-                lone = parts[0].submission.lone if len(parts) == 1 else None
-                record = self._encode(parts) if lone is None else self._encode_lone(lone, parts[0].submission)
+                single_step = parts[0].submission.lone if len(parts) == 1 else None
+                record = (
+                    self._encode(parts) if single_step is None else self._encode_lone(single_step, parts[0].submission)
+                )
                 return Ticket(record, partial(self._answered, parts), partial(self._lost, parts))
         return None
 
     def give_up_waiting(self, fault: Fault) -> None:
-        """End everything that waits with this fault."""
+        """Fail every queued submission with `fault`."""
         waiting, self._queue, self._waiting_bytes = self._queue, deque(), 0
         for submission in waiting:
             submission.fail(fault)
@@ -388,10 +399,10 @@ class StepQueue:
         return parts
 
     def _encode_lone(self, lone: LoneStep, submission: StepSubmission) -> bytes:
-        """As `_encode`."""
+        """Encode a STEPS record for a single fast-path step."""
         timestamp_ns, caller = self._clock_ns(lone.brings_ns), submission.caller
         callers = [RecordCaller(0, 1, caller.identity, submission.first_seen_ns, caller.attempt)]
-        told = self._duplicates.take()
+        duplicate_summary = self._duplicates.take()
         return encode_log_record(
             RecordKind.STEPS,
             lone.row,
@@ -399,7 +410,7 @@ class StepQueue:
             callers=callers,
             extra=lone.payload,
             version=RULES_7 if judges_exempt(lone) else FORMAT_VERSION,
-            duplicates=told,
+            duplicates=duplicate_summary,
         )
 
     def _encode(self, parts: list[_Part]) -> bytes:
@@ -415,7 +426,7 @@ class StepQueue:
         rows = np.ascontiguousarray(joined.rows).data.cast("B")
         extra = encode_steps(joined._replace(compact=True))
         timestamp_ns = self._stamp(times_brought(joined))
-        told = self._duplicates.take()
+        duplicate_summary = self._duplicates.take()
         version = RULES_5 if len(joined.amounts) and measured(joined.steps).any() else FORMAT_VERSION
         if judges_exempt(joined):
             version = RULES_7
@@ -426,19 +437,21 @@ class StepQueue:
             callers=callers,
             extra=extra,
             version=version,
-            duplicates=told,
+            duplicates=duplicate_summary,
         )
 
     def _stamp(self, times: npt.NDArray[np.uint64]) -> int:
-        """Return a time no earlier than other groups bring; one too far ahead does not hold the others up."""
-        brought_ns = int(times.max(initial=0))
-        stamp_ns = self._clock_ns(brought_ns)
-        if stamp_ns < brought_ns:
+        """Return a record timestamp no earlier than the steps' remote timestamps, ignoring any that are too far
+        ahead.
+        """
+        remote_ns = int(times.max(initial=0))
+        stamp_ns = self._clock_ns(remote_ns)
+        if stamp_ns < remote_ns:
             near = times[times <= np.uint64(stamp_ns + BROUGHT_AHEAD_NS_MAX)]
             stamp_ns = max(stamp_ns, self._clock_ns(int(near.max(initial=0))))
         return stamp_ns
 
-    # -- back from the log
+    # Callbacks for applied and lost records.
 
     def _answered(self, parts: list[_Part], log_index: int, results: Results) -> None:
         self._in_flight -= 1
@@ -458,9 +471,10 @@ class StepQueue:
 
 
 def judges_exempt(steps: StepRecord | LoneStep) -> bool:
-    """Return whether a step judges a LIMIT_EXEMPT transfer, which earlier engines would judge differently.
+    """Return whether any step validates a LIMIT_EXEMPT transfer, which older engine versions would validate
+    differently.
 
-    Later steps do not count, because they change allowances only after a RESERVE that the same log has.
+    Later steps do not count, because they change velocity limits only after a RESERVE in the same log.
     """
     if isinstance(steps, LoneStep):
         return bool(steps.row[_FLAGS_BYTE] & _LIMIT_EXEMPT)
@@ -476,7 +490,10 @@ _LIMIT_EXEMPT: Final = int(Flag.LIMIT_EXEMPT)
 
 
 def _makes_few_runs(record: StepRecord) -> bool:
-    """Whether batched steps make so few runs that these take next to nothing; their times may count up."""
+    """Return whether batched steps compress into so few runs that the runs' size is negligible.
+
+    Timestamps may increment within a run.
+    """
     if len(record.steps) == 1:
         return True
     words = step_words(record.steps)
@@ -484,19 +501,24 @@ def _makes_few_runs(record: StepRecord) -> bool:
     shared = words[:, _ROWS_WORD] >> np.uint64(32), words[:, _META_WORD], *record.sides.T
     if any((column != column[0]).any() for column in shared):
         return False
-    apart = np.diff(words[:, _TIME_WORD])
-    breaks = np.count_nonzero(apart > np.uint64(1)) + np.count_nonzero(apart[1:] != apart[:-1])
+    time_deltas = np.diff(words[:, _TIME_WORD])
+    breaks = np.count_nonzero(time_deltas > np.uint64(1)) + np.count_nonzero(time_deltas[1:] != time_deltas[:-1])
     return bool(breaks <= len(words) // STEPS_PER_BREAK_MIN)
 
 
 STEPS_PER_BREAK_MIN: Final = 128
 _TIME_WORD: Final = 4
 _ROWS_WORD, _META_WORD = 5, 6
-"""Words of `STEP`: rows and coordinator, above the number of the row; reason, legs and step."""
+"""Indexes of two words in a `STEP`.
+
+The first holds the first row, row count and coordinator; the second holds the reason, legs and step kind.
+"""
 
 
 def _caller_bytes(submission: StepSubmission) -> int:
-    """Return what a caller's entry and run take of a record, in the measure in which a batched step is `STEP_BYTES`."""
+    """Return the record space that a caller's entry and run take, scaled so that a batched step counts as
+    `STEP_BYTES`.
+    """
     taken = CALLER.size + len(submission.caller.identity.encode()) + 8 * RUN_WORDS
     return taken * STEP_BYTES // BATCHED_STEP_BYTES + 1
 
@@ -516,7 +538,7 @@ def slice_steps(record: StepRecord, first: int, last: int) -> StepRecord:
 
 
 def _ends_of(record: StepRecord) -> npt.NDArray[np.int64]:
-    """Return up to which byte each step goes, as the queue counts them, shape (s,)."""
+    """Return the cumulative queue size in bytes at the end of each step, shape (s,)."""
     if len(record.steps) == 1:
         return np.array((STEP.itemsize + ROW_BYTES * len(record.rows) + STEP_AMOUNT.itemsize * len(record.amounts),))
     sizes = STEP.itemsize + ROW_BYTES * record.steps["rows"].astype(np.int64)

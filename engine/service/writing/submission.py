@@ -1,4 +1,4 @@
-"""One caller's rows on their way through the log: what was asked, how far it is, and what came back."""
+"""Tracks one call's rows through the log, the records in flight, and the count of duplicate transfers."""
 
 import asyncio
 from collections import deque
@@ -21,32 +21,35 @@ from engine.replication.interface import ReplicatedLog
 from engine.rpc.faults import Fault, fate_unknown
 
 _FLAGS_AT: Final = 18
-"""Byte of a result with the lower half of its flags (`engine.core.batch_io.RESULT`)."""
+"""Offset of the low byte of the flags in a packed result (`engine.core.batch_io.RESULT`)."""
 _KIND_MASK: Final = np.uint64(0xFF << 16)
 _ACCOUNT_KINDS: Final = np.uint64(Kind.CREATE_ACCOUNT << 16)
-"""This kind and all above it are no transfers, and have no chains."""
+"""The lowest record kind that is an account command. Account commands are never linked into chains."""
 
 
 class Priority(Enum):
-    """Small batches go before large ones, so that an end-of-day bulk does not stop card holds."""
+    """A submission's queue.
+
+    Small live batches go first, so that an end-of-day bulk job does not delay card payments.
+    """
 
     LIVE = "live"
     BULK = "bulk"
 
 
 class Caller(msgspec.Struct, frozen=True):
-    """The caller, for the log record's caller table."""
+    """The identity and options of the caller that submitted some rows."""
 
     identity: str
     attempt: int
     priority: Priority | None = None
-    """Of its batches; None: by their size."""
+    """The priority of the caller's batches. If None, the batch size decides."""
     is_shared: bool = False
-    """Whether none of the rows shall wait long for what holds up another."""
+    """Whether the batch combines rows of independent callers, so that one blocked row must not delay the others."""
     epoch: int | None = None
-    """Of the placement by which this was sent here; None: it goes here by any."""
+    """The placement epoch by which the request was routed, or None if it is valid under any placement."""
     names_limits: bool = False
-    """Whether a row is a command with limits over time, at which earlier engines must stop."""
+    """Whether any row sets velocity limits, in which case older engine versions must stop at the record."""
 
 
 class MissingRows(NamedTuple):
@@ -58,9 +61,9 @@ class MissingRows(NamedTuple):
 
 
 class Submission:
-    """Valid rows of one call, shape (n, 16), C-contiguous, n > 0. Lives on the event loop's thread.
+    """The valid rows of one call, shape (n, 16), C-contiguous, n > 0, and their results. Use it only on the event loop.
 
-    `done` is resolved once each row has an outcome in `packed_results` or is covered by `missing`.
+    `done` resolves after each row has an outcome in `packed_results` or is covered by `missing`.
     """
 
     __slots__ = (
@@ -98,7 +101,7 @@ class Submission:
         self.arrived_s = arrived_s
         self.deadline_s = deadline_s
         self.packed_results = bytearray(self.count * RESULT.itemsize)
-        """What `results` views: as bytes, because copying a structured dtype goes field by field."""
+        """The buffer behind `results`. It holds bytes because NumPy copies a structured dtype field by field."""
         self.missing: list[MissingRows] = []
         self.next_row = 0
         self.in_flight = 0
@@ -111,42 +114,43 @@ class Submission:
 
     @property
     def results(self) -> npt.NDArray[np.void]:
-        """One row of dtype `RESULT` for each of ours, shape (n,): zeros where there is none (yet)."""
+        """One `RESULT` per row, shape (n,). Rows without a result are all zeros."""
         return np.frombuffer(self.packed_results, RESULT)
 
     @property
     def is_plain(self) -> bool:
-        """Whether no result has a flag, as mostly: it is neither in doubt, nor a duplicate, nor another group's."""
+        """Whether no result is flagged as in doubt, duplicate or decided by another group. This is the common case."""
         if self.count == 1:
             return not self.packed_results[_FLAGS_AT]
         return self.packed_results[_FLAGS_AT :: RESULT.itemsize].count(0) == self.count  # quicker than an array
 
     @property
     def has_order(self) -> bool:
-        """Whether a row might have to wait for an earlier one that is in doubt: none does that makes an account, or is
-        another caller's."""
+        """Whether a row may have to wait for an earlier in-doubt row. Account creation and shared batches never do."""
         if self.count == 1 or self.caller.is_shared:
             return False
         return int(self._words[0, 15] & _KIND_MASK) >> 16 not in (Kind.CREATE_ACCOUNT, Kind.BUCKET)
 
     def take(self, rows_max: int) -> tuple[int, int]:
-        """Take the next rows for a log record: (first, count). Never cuts a chain: 0 rows if `rows_max` is too few for
-        the next one, unless `rows_max` is that of an empty record (the caller passes at least one row then)."""
+        """Take up to `rows_max` rows for a log record without splitting a chain, and return (first, count).
+
+        The count is 0 if the next chain does not fit.
+        """
         first, last = self.next_row, self.next_row + rows_max
         self.next_row = self.count if last >= self.count else self._last_cut(last)
         return first, self.next_row - first
 
     def first_chain_rows(self) -> int:
         """Return how many rows the next chain (or single transfer) has."""
-        cuts = self._where_to_cut()
-        return int(cuts[np.searchsorted(cuts, self.next_row, "right")]) - self.next_row
+        split_points = self._where_to_cut()
+        return int(split_points[np.searchsorted(split_points, self.next_row, "right")]) - self.next_row
 
     def rows_bytes(self, first: int, count: int) -> memoryview:
         """Return the bytes of some rows, without copying."""
         return self._words[first : first + count].data.cast("B")
 
     def give_up(self, fault: Fault) -> int:
-        """End the rows that were not logged with a fault; returns how many."""
+        """Give the rows that are not yet logged a fault, and return their number."""
         rows = self.waiting_rows
         if rows:
             self.missing.append(MissingRows(self.next_row, rows, fault))
@@ -160,15 +164,15 @@ class Submission:
             self.done.set_result(self)
 
     def take_results(self, first: int, packed: bytes, log_index: int) -> None:
-        """Take the results of a run of rows, packed, that are applied at `log_index`."""
-        at = first * RESULT.itemsize
-        self.packed_results[at : at + len(packed)] = packed
+        """Store the packed results of consecutive rows that were applied at `log_index`."""
+        offset = first * RESULT.itemsize
+        self.packed_results[offset : offset + len(packed)] = packed
         self.log_index = max(self.log_index, log_index)
         self.in_flight -= 1
         self.settle()
 
     def take_over(self, rows: npt.NDArray[np.int64], again: "Submission") -> None:
-        """Take the answers of a later submission of some rows, ascending."""
+        """Copy in the results of `retry`, which resubmitted the rows with these ascending indexes."""
         self.results[rows] = again.results
         self.missing += [
             MissingRows(int(row), 1, part.fault)
@@ -178,21 +182,24 @@ class Submission:
         self.log_index = max(self.log_index, again.log_index)
 
     def miss(self, rows: npt.NDArray[np.int64], fault: Fault) -> None:
-        """Let some rows have a fault instead of their answers."""
+        """Replace the results of the rows with these indexes by a fault."""
         self.results[rows] = np.zeros(1, RESULT)
         self.missing += [MissingRows(int(row), 1, fault) for row in rows]
 
     def _last_cut(self, row_max: int) -> int:
-        cuts = self._where_to_cut()
-        at = int(np.searchsorted(cuts, row_max, "right")) - 1
-        return max(self.next_row, int(cuts[at])) if at >= 0 else self.next_row
+        split_points = self._where_to_cut()
+        offset = int(np.searchsorted(split_points, row_max, "right")) - 1
+        return max(self.next_row, int(split_points[offset])) if offset >= 0 else self.next_row
 
     def _where_to_cut(self) -> npt.NDArray[np.int64]:
-        """Return the row numbers behind which a record may end, ascending; most submissions go whole, and never ask."""
+        """Return the ascending row counts at which a record may end without splitting a chain.
+
+        Computed lazily, because most submissions fit in one record.
+        """
         if self._cuts is None:
             meta, self._cuts = self._words[:, 15], np.arange(1, self.count + 1)
             if np.bitwise_or.reduce(meta) & LINKED_BIT:
-                # Of an account command the same bit says how the account is limited.
+                # In an account command, the same bit is a balance limit flag.
                 linked = (meta & LINKED_BIT) * (meta & _KIND_MASK < _ACCOUNT_KINDS)
                 self._cuts = self._cuts[linked == 0]
         return self._cuts
@@ -213,23 +220,22 @@ def words_of_results(results: npt.NDArray[np.void]) -> Words:
     return results.view(np.uint64).reshape(-1, RESULT.itemsize // 8)
 
 
-# Log records on their way: proposed and not yet answered, each with whom its answers belong to.
+# Proposals: log records that are proposed but not yet applied, with the callbacks for their results.
 
 RECORD_WAIT_S_MAX: Final = 60.0
-"""A record whose fate the log has not reported after so long is given up as unknown."""
+"""Timeout after which a proposed record without a result is reported as having an unknown outcome."""
 SMALL_RECORDS_IN_FLIGHT_MAX: Final = 1
-"""Records of one queue less than half full that may be in flight."""
-FATE_UNKNOWN: Final = "the log could not say whether this was logged; retry the same ids"
+"""Number of in-flight records from one queue at which a record less than half full must wait."""
+FATE_UNKNOWN: Final = "the outcome is unknown because the log did not confirm the record; retry the same ids"
 
 Results: TypeAlias = "npt.NDArray[np.void] | StepAnswers"
-"""What applying a record gave: for EVENTS one row of dtype `RESULT` per row, for STEPS one answer per step."""
+"""The results of applying a record: one `RESULT` per row for EVENTS, or one response per step for STEPS."""
 
 
 def goes_now(in_flight: int, waiting: int, target: int) -> bool:
-    """Whether what waits in a queue, if anything does, should be a record now: when idle at once, else if it half
-    fills one.
+    """Return whether a queue should propose a record now: if it is idle, or if the record would be at least half full.
 
-    in_flight: how many of the queue's records are; waiting, target: in the same unit.
+    `in_flight` counts the queue's records. `waiting` and `target` must use the same unit.
     """
     return in_flight < SMALL_RECORDS_IN_FLIGHT_MAX or waiting * 2 >= target
 
@@ -238,7 +244,7 @@ NOT_LOGGED: Final = (0, 0)
 
 
 class Answer(NamedTuple):
-    """What applying one log record gave."""
+    """The results of one applied log record, with its log index and term."""
 
     log_index: int
     term: int
@@ -246,16 +252,19 @@ class Answer(NamedTuple):
 
 
 class Ticket:
-    """One log record on its way."""
+    """A log record to propose, with the callbacks for its results or failure."""
 
     __slots__ = ("answered", "entry", "failed", "proposed_s", "record", "settled")
 
     def __init__(
         self, record: bytes, answered: Callable[[int, Results], None], failed: Callable[[Fault], None]
     ) -> None:
-        """`answered` gets log index and results once the record is applied, or `failed` the fault of all of it."""
+        """Wrap a record.
+
+        `answered` receives its log index and results after it is applied, or `failed` receives a fault.
+        """
         self.record = record
-        """Until the log has taken it."""
+        """The encoded record. It is cleared after the log has accepted it."""
         self.entry = NOT_LOGGED
         """Log index and term, once the log has taken it."""
         self.answered = answered
@@ -265,17 +274,17 @@ class Ticket:
 
 
 class Flight:
-    """The records of one leader on their way. On the event loop's thread."""
+    """Tracks a leader's proposed records until each is applied or lost. Use it only on the event loop."""
 
     def __init__(self, log: ReplicatedLog, loop: asyncio.AbstractEventLoop, landed: Callable[[], None]) -> None:
-        """`landed` is called when a place has become free because the log lost a record, or said nothing of it."""
+        """Start empty. `on_capacity_freed` is called after a record was lost or timed out."""
         self._log, self._loop, self._landed = log, loop, landed
         self._tickets: deque[Ticket] = deque()
         self._by_entry: dict[tuple[int, int], Ticket] = {}
         self.records = 0
-        """Records proposed and not yet answered."""
+        """The number of records that are proposed but not yet applied."""
         self.alone: Callable[[bytes], None] = _nobody
-        """Given a record that is the only one on its way, once the log has sent and written what it had."""
+        """Callback that receives a record that is the only one in flight, after the log has sent and written it."""
 
     def propose(self, ticket: Ticket) -> None:
         """Hand a record to the log; raises `NotProposed`."""
@@ -298,21 +307,21 @@ class Flight:
         ticket.record = b""  # the log has it
 
     def answered(self, answers: Iterable[Answer]) -> None:
-        """Hand the results of applied records on; records of other leaders are nobody's here."""
+        """Pass the results of applied records to their proposals, ignoring records that other leaders proposed."""
         for log_index, term, results in answers:
-            ticket = self._by_entry.get((log_index, term))
-            if ticket is not None:
-                self._settle(ticket)
-                ticket.answered(log_index, results)
+            proposal = self._by_entry.get((log_index, term))
+            if proposal is not None:
+                self._settle(proposal)
+                proposal.answered(log_index, results)
 
     def give_up_overdue(self, wait_s: float) -> None:
-        """Free the places of records that have had no answer for so long."""
+        """Fail proposals that have had no result for `wait_s` seconds, with an unknown outcome."""
         overdue_s = self._loop.time() - wait_s
         while self._tickets and (self._tickets[0].settled or self._tickets[0].proposed_s < overdue_s):
-            ticket = self._tickets.popleft()
-            if not ticket.settled:
-                self._settle(ticket)
-                ticket.failed(fate_unknown(FATE_UNKNOWN))
+            proposal = self._tickets.popleft()
+            if not proposal.settled:
+                self._settle(proposal)
+                proposal.failed(fate_unknown(FATE_UNKNOWN))
                 self._landed()
 
     def _settle(self, ticket: Ticket) -> None:
@@ -322,50 +331,56 @@ class Flight:
 
 
 def _nobody(_: bytes) -> None:
-    """Nobody prepares for it."""
+    """Do nothing. This is the default preload callback."""
 
 
-# Transfers that came again: a leader answers them from the record, and its next log record says how many they were.
+# Duplicate transfers get their stored outcome and leave no journal rows, so the next log record carries their count.
 #
-# Nothing else keeps them for ever, as they leave no rows. What a leader has answered since its last record is lost with
-# it: that of a moment, or of a time in which nothing was posted.
+# If a leader crashes, the count since its last record is lost.
 
 
 class DuplicateTally:
-    """Those that no log record of this leader has told yet. On the event loop's thread."""
+    """Counts the duplicate transfers that this leader has not yet reported in a log record.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self) -> None:
         self._since_ns = self._count = 0
 
     def answered(self, count: int, now_ns: int) -> None:
-        """So many were answered at this time, which is not before that of any record applied."""
+        """Add `count` duplicates answered at `now_ns`, which must not precede any applied record."""
         if count and not self._count:
             self._since_ns = now_ns
         self._count += count
 
     def take(self) -> bytes:
-        """Return what the next record says (`engine.core.log_record.DUPLICATES`)."""
-        if not self._count:  # as mostly
+        """Return the packed count for the next record (`engine.core.log_record.DUPLICATES`), and reset it."""
+        if not self._count:  # the common case
             return NO_DUPLICATES
-        told, self._count = DUPLICATES.pack(self._since_ns, self._count, 1), 0
-        return told
+        summary, self._count = DUPLICATES.pack(self._since_ns, self._count, 1), 0
+        return summary
 
 
 def duplicates_among(words: Words, results: npt.NDArray[np.void]) -> int:
-    """Count the transfers of a batch, shape (n, 16), that its results say were on record."""
-    again = results["flags"] & ResultFlag.REPLAYED != 0
-    return int(np.count_nonzero(again & (kinds_of(words[:, 15]) < Kind.CREATE_ACCOUNT)))
+    """Count the transfers in a batch, shape (n, 16), whose results are replays of stored outcomes."""
+    is_replayed = results["flags"] & ResultFlag.REPLAYED != 0
+    return int(np.count_nonzero(is_replayed & (kinds_of(words[:, 15]) < Kind.CREATE_ACCOUNT)))
 
 
 def reserved_before(record: StepRecord, answers: npt.NDArray[np.void], group: int) -> int:
-    """Count the transfers between groups, of s steps and their answers, that came again.
+    """Count the duplicate cross-group transfers among a record's steps, given their responses.
 
-    Whoever drives one reserves it first, in all groups but the one that decides: the first of these counts it. What
-    follows an earlier transfer may be laid out otherwise when it comes again, and is not counted then.
+    Every participant except the coordinator receives a RESERVE step, and the lowest-numbered one counts the transfer. A
+    retried dependent transfer may have a different plan, and is then not counted.
     """
     steps, same = record.steps, answers["flags"] & (ON_RECORD | OTHER_CHAIN) == ON_RECORD
-    again = steps[same & (steps["step"] == Step.RESERVE) & (answers["state"] != State.NONE)]
-    return sum(int(one["legs"]) for one in again if one["legs"] == 1 or _first_other(record, one) == group)
+    repeated = steps[same & (steps["step"] == Step.RESERVE) & (answers["state"] != State.NONE)]
+    return sum(
+        int(step_entry["legs"])
+        for step_entry in repeated
+        if step_entry["legs"] == 1 or _first_other(record, step_entry) == group
+    )
 
 
 def _first_other(record: StepRecord, step: np.void) -> int:

@@ -1,8 +1,7 @@
-"""Texts on their way into the log: those of many callers together, in records ahead of the rows that refer to them.
+"""Queues the texts that rows refer to, and logs them in shared records before those rows.
 
-A record with such rows is proposed only behind these, and a log that loses a record loses all behind it. So no row is
-ever committed whose texts are not. What was logged of late is not logged again; what comes again after years may be,
-which changes nothing. On the event loop's thread.
+A log that loses a record also loses all later records, so no row is ever committed without its texts. Recently logged
+texts are skipped. An older text may be logged again, which is harmless. Use this module only on the event loop.
 """
 
 import asyncio
@@ -26,7 +25,7 @@ Askers = list["asyncio.Future[None]"]
 
 
 class TextQueue:
-    """Texts that wait to be logged."""
+    """The texts that are waiting to be logged, and the callers that are waiting for them."""
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
         """`clock_ns` gives the time to stamp a record with."""
@@ -34,27 +33,32 @@ class TextQueue:
         self._waiting = Texts()
         self._waiting_bytes = 0
         self._known = OrderedDict[bytes, None]()
-        """References of which this leader has logged the texts, the last ones last;"""
+        """References of the texts that this leader has logged recently, oldest first."""
         self._under_way = set[bytes]()
-        """and those of them that are not applied yet."""
+        """References of the texts that are proposed but not yet applied."""
         self._askers: Askers = []
-        """Who waits until all that waits or is under way is applied."""
+        """Futures that resolve after all queued and in-flight texts are applied."""
 
     @property
     def waits(self) -> bool:
-        """Whether anything waits to be logged, or somebody for what is under way."""
+        """Whether any text is queued or any caller is waiting for texts."""
         return bool(self._waiting or self._askers)
 
     @property
     def goes_alone(self) -> bool:
-        """Whether texts go whatever rows there are: somebody waits for them, or many are left of rows that nobody waits
-        for any more."""
+        """Whether to log texts without waiting for rows, because a caller is waiting or the queue is half full."""
         return bool(self._askers) or self._waiting_bytes > WAITING_BYTES_MAX // 2
 
     def put(self, texts: Texts) -> None:
-        """Let texts be logged ahead of whatever is admitted from now on; raises `CallFailed` (RESOURCE_EXHAUSTED) where
-        too much waits."""
-        new = {name: value for name, value in texts.items() if name not in self._known and name not in self._waiting}
+        """Queue texts ahead of all rows admitted later.
+
+        Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full.
+        """
+        new = {
+            reference: value
+            for reference, value in texts.items()
+            if reference not in self._known and reference not in self._waiting
+        }
         size = sum(map(len, new.values())) + _HEAD_BYTES * len(new)
         if self._waiting_bytes + size > WAITING_BYTES_MAX:
             raise CallFailed(overloaded(f"{self._waiting_bytes} bytes of texts wait to be logged, the most allowed"))
@@ -62,18 +66,18 @@ class TextQueue:
         self._waiting_bytes += size
 
     def are_on_their_way(self, texts: Iterable[bytes]) -> bool:
-        """Whether texts that were put, by their references, are not all applied yet."""
-        return any(name in self._waiting or name in self._under_way for name in texts)
+        """Return whether any of these text references is still queued or in flight."""
+        return any(reference in self._waiting or reference in self._under_way for reference in texts)
 
     def ask(self) -> "asyncio.Future[None]":
-        """Return what is done once all that was put is applied, or fails with `CallFailed`."""
-        asker: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._askers.append(asker)
-        return asker
+        """Return a future that resolves after all queued texts are applied, or fails with `CallFailed`."""
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._askers.append(waiter)
+        return waiter
 
     def records(self) -> Iterator[Ticket]:
-        """Take all that waits, as records."""
-        texts, askers = list(self._waiting.items()), self._askers
+        """Empty the queue and yield its texts as log records."""
+        texts, waiters = list(self._waiting.items()), self._askers
         self._waiting, self._waiting_bytes, self._askers = Texts(), 0, []
         first, size = 0, 0
         for end, (_, value) in enumerate(texts, 1):
@@ -81,30 +85,33 @@ class TextQueue:
             if size >= RECORD_BYTES_TARGET and end < len(texts):
                 yield self._ticket(texts[first:end], [])
                 first, size = end, 0
-        yield self._ticket(texts[first:], askers)
+        yield self._ticket(texts[first:], waiters)
 
     def give_up_waiting(self, fault: Fault) -> None:
-        """End everything that waits with this fault; what is under way may be lost."""
-        askers, self._askers = self._askers, []
+        """Fail all waiters with `fault` and clear the queue.
+
+        Also forget logged texts, because records in flight may be lost.
+        """
+        waiters, self._askers = self._askers, []
         self._waiting, self._waiting_bytes = Texts(), 0
         self._known.clear()
-        _fail(askers, fault)
+        _fail(waiters, fault)
 
     def _ticket(self, texts: list[tuple[bytes, bytes]], askers: Askers) -> Ticket:
-        names = [name for name, _ in texts]
-        self._under_way.update(names)
-        self._known.update(dict.fromkeys(names))
+        references = [reference for reference, _ in texts]
+        self._under_way.update(references)
+        self._known.update(dict.fromkeys(references))
         while len(self._known) > KNOWN_MAX:
             self._known.popitem(last=False)
         extra = encode_texts(texts)
         record = encode_log_record(RecordKind.TEXTS, b"", timestamp_ns=self._clock_ns(), callers=[], extra=extra)
-        return Ticket(record, partial(self._answered, names, askers), partial(self._lost, names, askers))
+        return Ticket(record, partial(self._answered, references, askers), partial(self._lost, references, askers))
 
     def _answered(self, names: list[bytes], askers: Askers, *_: object) -> None:
         self._under_way.difference_update(names)
-        for asker in askers:
-            if not asker.done():
-                asker.set_result(None)
+        for waiter in askers:
+            if not waiter.done():
+                waiter.set_result(None)
 
     def _lost(self, names: list[bytes], askers: Askers, fault: Fault) -> None:
         self._under_way.difference_update(names)
@@ -113,6 +120,6 @@ class TextQueue:
 
 
 def _fail(askers: Askers, fault: Fault) -> None:
-    for asker in askers:
-        if not asker.done():
-            asker.set_exception(CallFailed(fault))
+    for waiter in askers:
+        if not waiter.done():
+            waiter.set_exception(CallFailed(fault))

@@ -1,7 +1,7 @@
-"""Waiting until chains between groups have ended here: for reads, and for transfers, that must know what came of them.
+"""Lets reads and transfers wait until the cross-group transactions that they depend on have finished in this group.
 
-Who waits names the chains that were open on its accounts when it came (`StateMachine.chains_on`), so that later ones
-keep nobody waiting. All who wait are looked after together: one job of the apply thread a look, however many they are.
+A waiter names only the transactions that were open on its accounts when it arrived (`StateMachine.chains_on`), so later
+transactions cannot delay it. One apply-thread job per poll serves all waiters.
 """
 
 import asyncio
@@ -17,33 +17,40 @@ from engine.service.writing.applier import Applier
 from engine.storage.cross_group.open_transactions import OpenAt, OpenChain
 from engine.storage.state_machine import StateMachine
 
-# When chains between groups that somebody waits for are driven on, rather than left to the router that began them.
+# Backoff for handing awaited transactions to the recovery worker instead of leaving them to their router.
 #
-# Driven too soon, each costs its groups as much again, just where chains take long because there is too much to do:
-# then more of them are waited for, and driven. So how long each has taken already says when it is driven next.
+# Early recovery doubles a transaction's cost, typically under overload, which makes more transactions slow. The delay
+# before the next attempt therefore grows with the transaction's age.
 
 LEFT_NS: Final = 100_000_000
-"""How old a chain becomes before it is driven on; then whenever its age has doubled, and"""
+"""Age at which an awaited transaction is first handed to the recovery worker.
+
+It is handed over again whenever its age has doubled.
+"""
 AGAIN_NS: Final = 50_000_000
-"""no sooner than after this."""
+"""Minimum interval between recovery attempts for one awaited transaction."""
 
 
 class Patience:
-    """Remembers what was driven, as long as that is waited for."""
+    """Schedules recovery attempts, with exponential backoff, for the transactions that requests are waiting for."""
 
     def __init__(self) -> None:
         self._known: dict[int, tuple[int, int]] = {}
-        """By position, negative for holds: since when each is to end, and when to drive it next."""
+        """The start of the wait and the time of the next attempt, keyed by journal position.
+
+        Keys of reservations are negative.
+        """
 
     def due(self, waited_for: OpenAt, now_ns: int) -> OpenAt:
-        """Return what is to be driven now, shape (n, 4) as given: chains that take long, and holds past their deadline,
-        which nobody else ends."""
-        before, self._known, due = self._known, {}, list[int]()
+        """Return the rows of `waited_for`, shape (n, 4), that need recovery now: slow transactions and overdue
+        reservations.
+        """
+        previous, self._known, due = self._known, {}, list[int]()
         for number, (row, position, _, reserved_ns) in enumerate(waited_for.tolist()):
             key = position if row >= 0 else -1 - position
             if key in self._known:
-                continue  # several wait for it
-            since_ns, next_ns = before.get(key) or (
+                continue  # another waiter listed the same transaction
+            since_ns, next_ns = previous.get(key) or (
                 (reserved_ns, reserved_ns + LEFT_NS) if row >= 0 else (now_ns, now_ns)
             )
             if next_ns <= now_ns:
@@ -54,21 +61,24 @@ class Patience:
 
 
 LOOK_EVERY_S: Final = 0.002
-"""Between two looks at what is open still."""
+"""Interval between checks of which awaited transactions are still open."""
 DRIVE_EVERY_S: Final = 0.05
-"""How often what is waited for is driven on, where `Patience` is over; and"""
+"""Interval between checks of which awaited transactions are due for recovery."""
 DRIVEN_MAX: Final = 32
-"""how much of it: where more is under way, it is in large batches, which end sooner by themselves."""
+"""Maximum number of awaited transactions recovered per check.
+
+Larger numbers come from big batches, which their routers finish sooner.
+"""
 
 
 _UNDER_WAY: Final = (
-    "this depends on a transfer between groups that is under way, and {} not said how it ended: ask again later, or "
-    "read stale"
+    "this request depends on an open cross-group transfer, and {} not reported its outcome; retry later, "
+    "or use a stale read"
 )
 
 
 class _Waiting:
-    """Somebody who waits, and for what."""
+    """One waiting request: the transactions that are still open, and the future that wakes it."""
 
     __slots__ = ("chains", "done")
 
@@ -78,21 +88,27 @@ class _Waiting:
 
 
 class ChainsEnded:
-    """Waits until chains have ended. On the event loop's thread."""
+    """Waits for cross-group transactions to finish in this group. Use it only on the event loop."""
 
     def __init__(self, machine: StateMachine, applier: Applier, now_ns: Callable[[], int]) -> None:
-        """`now_ns` is the group's clock."""
+        """Start with no waiters. `now_ns` returns the group's time."""
         self._machine, self._applier, self._now_ns = machine, applier, now_ns
         self._patience = Patience()
         self.drive: Callable[[list[OpenChain]], None] = _nobody
-        """Told what is waited for, again and again: drives it on."""
+        """Callback that starts recovery of awaited transactions.
+
+        It may be called repeatedly for the same transaction.
+        """
         self._drive_at_s = 0.0
         self._waiting: list[_Waiting] = []
         self._looking: asyncio.Task[None] | None = None
 
     async def until_ended(self, chains: OpenAt, deadline_s: float) -> OpenAt:
-        """Return once none of this, shape (n, 4) as `StateMachine.chains_on` and `overdue_on` give it, is open here any
-        more, or at the deadline, on the loop's clock, what still is: `OpenAt` says which group each waits for."""
+        """Wait until the given transactions have finished or `deadline_s` (event loop time) passes. Return those still
+        open.
+
+        `chains` has shape (n, 4), as returned by `StateMachine.chains_on` and `overdue_on`.
+        """
         if not len(chains):
             return chains
         waiting = _Waiting(chains)
@@ -109,48 +125,53 @@ class ChainsEnded:
         return waiting.chains
 
     async def ended(self, chains: OpenAt, deadline_s: float) -> None:
-        """Return once none of this is open here any more; raises `CallFailed`, before the deadline has passed, naming
-        the groups that have not said how it ended."""
+        """Wait until the given transactions have finished.
+
+        Shortly before the deadline, raise `CallFailed` naming the groups that have not reported an outcome.
+        """
         now_s = asyncio.get_running_loop().time()
-        left = await self.until_ended(chains, now_s + time_to_answer_s(deadline_s - now_s))
-        if len(left):
-            groups = sorted(set(left[:, 2].tolist()))
+        still_open = await self.until_ended(chains, now_s + time_to_answer_s(deadline_s - now_s))
+        if len(still_open):
+            groups = sorted(set(still_open[:, 2].tolist()))
             names = f"group {groups[0]} has" if len(groups) == 1 else f"groups {', '.join(map(str, groups))} have"
             raise CallFailed(deadline_passed(_UNDER_WAY.format(names))._replace(group=groups[0]))
 
     async def _look(self) -> None:
-        """Look again and again while anybody waits; what fails there fails everybody."""
+        """Poll while any request is waiting. An error during a poll fails all of its waiters."""
         while self._waiting:
-            waiting = [one for one in self._waiting if not one.done.done()]
+            waiting = [waiter for waiter in self._waiting if not waiter.done.done()]
             try:
                 await self._look_once(waiting)
             except Exception as error:
-                for one in waiting:
-                    if not one.done.done():
-                        one.done.set_exception(error)
+                for waiter in waiting:
+                    if not waiter.done.done():
+                        waiter.done.set_exception(error)
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _look_once(self, waiting: list[_Waiting]) -> None:
         if not waiting:
             return
-        together, now_s = np.concatenate([one.chains for one in waiting]), asyncio.get_running_loop().time()
-        due = together[:0]
+        awaited, now_s = np.concatenate([waiter.chains for waiter in waiting]), asyncio.get_running_loop().time()
+        due = awaited[:0]
         if now_s >= self._drive_at_s:
             self._drive_at_s = now_s + DRIVE_EVERY_S
-            due = self._patience.due(together, self._now_ns())
-        opened, chains = await self._applier.run(partial(self._opened, together, due))
-        ends = np.cumsum([len(one.chains) for one in waiting])[:-1]
-        for one, still in zip(waiting, np.split(opened, ends), strict=True):
-            one.chains = one.chains[still]
-            if not len(one.chains) and not one.done.done():
-                one.done.set_result(None)
+            due = self._patience.due(awaited, self._now_ns())
+        opened, chains = await self._applier.run(partial(self._opened, awaited, due))
+        ends = np.cumsum([len(waiter.chains) for waiter in waiting])[:-1]
+        for waiter, is_open in zip(waiting, np.split(opened, ends), strict=True):
+            waiter.chains = waiter.chains[is_open]
+            if not len(waiter.chains) and not waiter.done.done():
+                waiter.done.set_result(None)
         if chains:
             self.drive(chains)
 
     def _opened(self, chains: OpenAt, due: OpenAt) -> tuple[npt.NDArray[np.bool_], list[OpenChain]]:
-        """Look on the apply thread."""
+        """Return a mask of the transactions that are still open, and load the `due` ones for recovery.
+
+        Runs on the apply thread.
+        """
         return self._machine.still_open(chains), self._machine.opened_at(due, DRIVEN_MAX) if len(due) else []
 
 
 def _nobody(_: list[OpenChain]) -> None:
-    """Whoever began it drives it on."""
+    """Leave the transactions to their routers. This is the default recovery callback."""

@@ -1,7 +1,7 @@
-"""From the admission queue into EVENTS records: many callers' rows, never cutting a chain.
+"""Queues the rows of many callers and packs them into EVENTS records, never splitting a chain.
 
-Nor is a call cut while something of it may be in doubt: its later rows must wait for that, and a record knows nothing
-of what the one before has left in doubt.
+A call is not split either if one of its rows may be in doubt. Its later rows must wait for that row, and a record
+cannot see what the previous record left in doubt.
 """
 
 import asyncio
@@ -40,10 +40,10 @@ from engine.service.writing.submission import (
     goes_now,
 )
 
-# Admission: two queues in front of the log, for live posts and for bulk, within common bounds.
+# Admission control: one queue for live posts and one for bulk, with a shared size limit.
 #
-# What is admitted is bounded by bytes and by measured age: once the oldest submission of a queue has waited too long,
-# the queue admits no more, however short it is. What is refused here is refused before anything of it is logged.
+# A queue also stops admitting requests if its oldest submission has waited too long. A request that is refused here has
+# not been logged.
 
 LIVE_RECORDS_PER_BULK_RECORD: Final = 3
 """At most so many log records start with live posts while bulk waits, so that bulk is slow, not starved."""
@@ -61,7 +61,7 @@ class AdmissionQueue:
         self._live_firsts = 0
         self.waiting_rows = 0
         self.refused_rows = 0
-        """Of submissions that were not admitted."""
+        """The total number of rows in submissions that were refused at admission."""
 
     def __bool__(self) -> bool:
         """Whether anything waits."""
@@ -110,37 +110,40 @@ class AdmissionQueue:
         return drained
 
 
-# Callers who come back: most send their next batch as soon as the last one is answered.
+# Most callers send their next batch as soon as the previous one is answered.
 #
-# What came while a record was on its way would be the next one by itself, and they the one after: callers would take
-# turns, with twice the records. So where they usually are back soon, what waits is logged with what they bring.
+# Without a delay, callers would split into two alternating sets and need twice as many records. If callers usually
+# return quickly, queued rows therefore wait briefly to share a record with them.
 
 WAIT_SHARE: Final = 0.5
-"""What waits is held up for this part of the time that the record before took, at most,"""
+"""Longest wait for returning callers, as a fraction of the previous record's duration."""
 WAIT_S_MIN: Final = 0.001
-"""not at all where that is less, as event loops count no shorter time,"""
+"""Shortest useful wait for returning callers, because event loop timers are no more precise."""
 WAIT_S_MAX: Final = 0.02
-"""and never longer than this."""
+"""Upper bound on the wait for returning callers."""
 RETURN_SHARE_MIN: Final = 0.5
-"""It is held up where at least this part of the rows answered usually is followed by as many within that time."""
+"""Fraction of answered rows that must usually be followed by new rows in time for the wait to be worthwhile."""
 USUAL_RECORDS: Final = 8
-"""What is usual is averaged over about so many records."""
+"""Approximate number of records over which the return rate is averaged."""
 
 
 class Returning:
-    """On the event loop's thread. Rows stand for callers: most send as many again."""
+    """Predicts whether just-answered callers will soon post again, using row counts as a proxy.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, wake: Callable[[], None]) -> None:
-        """`wake` is called when what was held up is to wait no longer."""
+        """Start with no history. `wake` is called when a wait for returning callers times out."""
         self._loop, self._wake = loop, wake
         self._usual = 0.0
-        """Which part of the rows answered is followed by others in time."""
+        """Moving average of the fraction of answered rows that are followed by new rows in time."""
         self._answered = self._came = 0
         self._until_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def answered(self, rows: int, took_s: float) -> None:
-        """The only record on its way was answered: look who comes back."""
+        """Start a new observation window after the only record in flight was answered."""
         if self._answered:
             self._usual += (min(self._came / self._answered, 1.0) - self._usual) / USUAL_RECORDS
         wait_s = min(WAIT_SHARE * took_s, WAIT_S_MAX)
@@ -148,12 +151,12 @@ class Returning:
         self._until_s = self._loop.time() + wait_s
 
     def came(self, rows: int) -> None:
-        """Rows came that wait to be logged."""
+        """Count newly queued rows if they arrived within the observation window."""
         if self._answered and self._loop.time() <= self._until_s:
             self._came += rows
 
     def are_due(self) -> bool:
-        """Whether what waits should wait on for those who usually come back."""
+        """Return whether queued rows should wait for returning callers, and set a wake-up timer if so."""
         if self._usual < RETURN_SHARE_MIN or self._came >= self._usual * self._answered:
             return False
         left_s = self._until_s - self._loop.time()
@@ -169,15 +172,20 @@ class Returning:
 
 
 BULK_RECORDS_TOGETHER: Final = 4
-"""Under a backlog of bulk alone a record takes as many rows as so many would: each costs every replica something, and
-nobody is near who would notice the wait."""
+"""Size of a record under a bulk-only backlog, as a multiple of the normal target.
+
+Larger records cost less per row, and no live post is waiting.
+"""
 BACKLOG_RECORDS: Final = 2
-"""So many records' rows that wait are a backlog: less than what the first record of a full batch leaves."""
+"""Number of full records' worth of queued rows that counts as a backlog.
+
+One full batch exceeds it even after its first record.
+"""
 LOG_RECORD_ROWS_MAX: Final = LOG_RECORD_BYTES_MAX // RECORD_BYTES
 CALLER_BYTES_MAX: Final = CALLER.size + IDENTITY_BYTES_MAX
-"""What each caller takes of a record beside the rows."""
+"""Maximum space that one caller's entry takes in a log record."""
 PADDING_BYTES_MAX: Final = 7
-_DEADLINE_PASSED: Final = "the deadline passed while this waited to be logged; retry with a longer one"
+_DEADLINE_PASSED: Final = "the deadline passed while the request waited to be logged; retry with a longer deadline"
 _NOT_ANSWERED: Final = "no answer before the deadline; retry the same ids"
 
 
@@ -189,11 +197,11 @@ class Part(msgspec.Struct, frozen=True):
     record_row: int
     rows: int
     is_in_order: bool
-    """Whether none of them is to overtake an earlier one that is in doubt."""
+    """Whether these rows must not overtake an earlier in-doubt row of the same call."""
 
 
 class TransferQueue:
-    """Submissions that wait, and the records that are filled from them."""
+    """Queues transfer submissions and fills log records from them. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -205,8 +213,11 @@ class TransferQueue:
         wake: Callable[[], None] = lambda: None,
         keeps_order: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`clock_ns` is the leader's clock (UTC); `wake` is called when a record may have become due by itself;
-        `keeps_order` tells whether the next record has to keep calls in order."""
+        """Set up empty queues.
+
+        `clock_ns` is the leader's clock (UTC). `wake` is called when a timer may have made a record due. `keeps_order`
+        reports whether the next record must keep each call's rows in order.
+        """
         self._keeps_order = keeps_order
         self._clock_ns, self._loop, self._duplicates = clock_ns, loop, duplicates
         self._queue = AdmissionQueue(
@@ -215,15 +226,15 @@ class TransferQueue:
             live_rows_max=limits.live_batch_transfers_max,
         )
         self._rows_target = max(1, limits.log_record_bytes_target // RECORD_BYTES)
-        together = min(BULK_RECORDS_TOGETHER * self._rows_target, LOG_RECORD_ROWS_MAX // 2)
-        self._backlog_rows_target = max(self._rows_target, together)
+        bulk_rows = min(BULK_RECORDS_TOGETHER * self._rows_target, LOG_RECORD_ROWS_MAX // 2)
+        self._backlog_rows_target = max(self._rows_target, bulk_rows)
         self._rows_in_flight_max = limits.log_records_in_flight_max * self._rows_target
         self._in_flight = self._rows_in_flight = 0
         self._returning = Returning(loop, wake)
         self._alone_since_s = 0.0
-        """When the record that is on its way by itself was filled."""
+        """The time at which a record was last filled while no other record was in flight."""
         self._is_in_order: bool | None = None
-        """Of the record that is being filled; None: it has had no call to ask for."""
+        """Whether the record being filled keeps calls in order. None until one of its calls needs to know."""
 
     @property
     def age_s(self) -> float:
@@ -246,7 +257,7 @@ class TransferQueue:
         return bool(self._queue)
 
     def admit(self, words: Words, caller: Caller, deadline_s: float) -> Submission:
-        """Let rows wait; raises `CallFailed` (RESOURCE_EXHAUSTED) where too much does already."""
+        """Queue rows as a submission. Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is too large or too old."""
         done: asyncio.Future[Submission] = self._loop.create_future()
         now_s = self._loop.time()
         submission = Submission(
@@ -257,7 +268,7 @@ class TransferQueue:
         return submission
 
     def expire(self, submission: Submission) -> None:
-        """The deadline of a submission has come: if nothing of it is logged, nothing will be."""
+        """Fail a submission at its deadline. If none of its rows is logged yet, none will be."""
         if submission.done.done():
             return
         if submission.waiting_rows == submission.count:
@@ -266,14 +277,14 @@ class TransferQueue:
             submission.done.set_exception(CallFailed(fate_unknown(_NOT_ANSWERED)))
 
     def next_record(self) -> Ticket | None:
-        """Fill a record if one should go now."""
+        """Build the next record, or return None if no record is due."""
         queue = self._queue
         while (queue.live or queue.bulk) and self._is_ready():
             parts: list[Part] = []
             rows, target, self._is_in_order = 0, self._rows_of_next(), None
             for submissions in queue.queues_in_turn():
                 rows = self._fill(submissions, parts, rows, target) if submissions else rows
-            if parts:  # not all that waited had expired
+            if parts:  # empty if every queued submission had expired
                 if not self._in_flight:
                     self._alone_since_s = self._loop.time()
                 self._in_flight += 1
@@ -284,13 +295,15 @@ class TransferQueue:
         return None
 
     def give_up_waiting(self, fault: Fault) -> None:
-        """End everything that waits with this fault."""
+        """Fail the unlogged rows of every queued submission with `fault`."""
         for submission in self._queue.drain():
             submission.give_up(fault)
 
     def _is_ready(self) -> bool:
-        """Whether a record should go now. Bulk alone waits while as many rows are in flight as records of the target
-        size would have: fuller ones must not put more before the next live post."""
+        """Return whether a record should be proposed now.
+
+        Bulk is also limited by rows in flight, so that its larger records do not delay the next live post any further.
+        """
         if not self._queue.live and self._rows_in_flight >= self._rows_in_flight_max:
             return False
         waiting = self._queue.waiting_rows
@@ -309,8 +322,8 @@ class TransferQueue:
         while submissions and rows < target and len(parts) < LOG_RECORD_CALLERS_MAX:
             submission = submissions[0]
             if now_s >= submission.deadline_s or submission.done.done():
-                # Nobody waits for the rest of it any more: expired work is not logged. A timer may be early: what it
-                # ended has nothing left to take, though its deadline is still to come.
+                # Expired work is not logged. Check `done` too, because the expiry timer may fire slightly before the
+                # deadline.
                 self._queue.waiting_rows -= submission.give_up(deadline_passed(_DEADLINE_PASSED))
                 submissions.popleft()
                 continue
@@ -319,9 +332,9 @@ class TransferQueue:
                 return target
             room, is_in_order = min(target, rows_max) - rows, self._goes_in_order(submission)
             if is_in_order and (room := submission.waiting_rows) > min(target, rows_max - rows) and rows:
-                return target  # it begins a record: those in this one would wait for all of it
+                return target  # start a new record, or the rows in this one would wait for the whole call
             first, taken = submission.take(room)
-            if not taken:  # a chain that does not fit behind what is there
+            if not taken:  # the next chain does not fit in the remaining room
                 if rows and rows + submission.first_chain_rows() > rows_max:
                     return target
                 first, taken = submission.take(submission.first_chain_rows())
@@ -354,17 +367,22 @@ class TransferQueue:
             for part in parts
         ]
         rows = pieces[0] if len(pieces) == 1 else b"".join(pieces)
-        told = self._duplicates.take()
+        duplicate_summary = self._duplicates.take()
         version = WITH_LIMITS if any(part.submission.caller.names_limits for part in parts) else FORMAT_VERSION
         if self._is_in_order and any(part.is_in_order for part in parts):
             version = RULES_6
         if has_exempt_row(as_words(rows)):
             version = RULES_7
         return encode_log_record(
-            RecordKind.EVENTS, rows, timestamp_ns=self._clock_ns(), callers=callers, version=version, duplicates=told
+            RecordKind.EVENTS,
+            rows,
+            timestamp_ns=self._clock_ns(),
+            callers=callers,
+            version=version,
+            duplicates=duplicate_summary,
         )
 
-    # -- back from the log
+    # Callbacks for applied and lost records.
 
     def _answered(self, parts: list[Part], rows: int, log_index: int, results: Results) -> None:
         self._landed(rows)
@@ -389,6 +407,6 @@ class TransferQueue:
 
 
 def _rows_max(callers: int) -> int:
-    """Return how many rows a record of so many callers has room for."""
-    beside = HEADER_BYTES + callers * CALLER_BYTES_MAX + PADDING_BYTES_MAX
-    return (LOG_RECORD_BYTES_MAX - beside) // RECORD_BYTES
+    """Return how many rows fit in a log record that has `callers` caller entries."""
+    overhead_bytes = HEADER_BYTES + callers * CALLER_BYTES_MAX + PADDING_BYTES_MAX
+    return (LOG_RECORD_BYTES_MAX - overhead_bytes) // RECORD_BYTES
