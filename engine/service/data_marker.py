@@ -49,7 +49,8 @@ def require_kept(place: "Place") -> None:
     problem = f"the data of replica {identity.replica} of group {identity.group} is gone, which was in {folder}"
     remedy = f"mount its disk again, or, if that is lost, {mend_of(place)}"
     if len(group.replicas) == 1:  # in a larger group, the peers would reject a replica that starts empty
-        remedy += f"; to begin with no data, {'take `begun` out of cluster.yml' if is_bootstrapped else f'remove {note_of(folder)}'}"
+        override = "take `begun` out of cluster.yml" if is_bootstrapped else f"remove {note_of(folder)}"
+        remedy += f"; to begin with no data, {override}"
     raise EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}")
 
 

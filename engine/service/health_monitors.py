@@ -1,4 +1,4 @@
-"""What a replica watches while it runs: its clock, and who of its group lives."""
+"""Monitors that warn if a replica's clock is wrong or its group has no leader."""
 
 import logging
 from collections.abc import Callable, Mapping
@@ -13,24 +13,32 @@ from engine.service.writing.clock import AHEAD, BEHIND, DIFFERENCE_NS_MAX, NS_PE
 LOG: Final = logging.getLogger(__name__)
 
 SURE_S: Final = 3.0
-"""What peers answered may be older than a jump that all clocks made: so long it must last."""
+"""How long a clock problem must persist before it is reported, because peer readings may predate a jump of all
+clocks.
+"""
 HAND_OVER_EVERY_S: Final = 10.0
-"""A follower that could not take over is asked again after this long, then after twice as long, and so on"""
+"""Initial delay between attempts to transfer leadership away from a wrong clock.
+
+The delay doubles after each attempt.
+"""
 HAND_OVER_EVERY_S_MAX: Final = 600.0
-"""up to this: while it is asked, nothing is posted."""
+"""Longest delay between leadership transfer attempts. Attempts must be rare because each one pauses posting."""
 HEARD_S_MAX: Final = 1.0
-"""A follower that was silent for longer is not asked."""
+"""Longest time since the last contact at which a follower still counts as responsive."""
 
 
 class Wrong(Enum):
-    """What may be wrong."""
+    """A kind of clock problem: this replica's wall clock is wrong, or group time differs from clocks that agree."""
 
     CLOCK = "the clock of this replica"
     TIME = "the time of the group's records, by clocks that agree"
 
 
 class ClockWatch:
-    """One per replica, on the event loop's thread."""
+    """Warns of clock problems, and transfers leadership away from a replica with a wrong clock.
+
+    Use it only on the event loop.
+    """
 
     def __init__(
         self,
@@ -42,7 +50,10 @@ class ClockWatch:
         last_record_ns: Callable[[], int],
         now: Callable[[], float],
     ) -> None:
-        """`last_record_ns` gives the time of the last record applied; `now` is monotonic."""
+        """Set up the monitor.
+
+        `last_record_ns` returns the last applied record's timestamp, and `now` is a monotonic clock.
+        """
         self._clock, self._log, self._last_record_ns, self._now = clock, log, last_record_ns, now
         self._replica, self._group = replica, group
         self._seen: Wrong | None = None
@@ -50,26 +61,26 @@ class ClockWatch:
         self._since_s = now()
         self._hand_over_at_s, self._pause_s = 0.0, HAND_OVER_EVERY_S
         self.warning = ""
-        """What is wrong with this replica's clock or its group's time, in one sentence; empty: nothing."""
+        """A sentence describing the problem with this replica's clock or its group's time. Empty if there is none."""
 
     def lead(self) -> None:
-        """This replica was just elected: before it proposes anything."""
+        """Initialize group time after an election. Call this before the new leader proposes any record."""
         self._clock.lead(self._last_record_ns())
         self._hand_over_at_s, self._pause_s = 0.0, HAND_OVER_EVERY_S
 
     def step(self, *, leads: bool) -> None:
-        """Compare the clocks, and do what follows from it. Once a tick."""
+        """Compare the clocks, update the warning and transfer leadership if needed. Call this once per tick."""
         self._clock.keep(self._last_record_ns(), leads=leads)
-        now_s, wrong = self._now(), self._wrong(leads=leads)
-        if wrong is not self._seen:
-            self._seen, self._since_s = wrong, now_s
-        if wrong is not None and now_s - self._since_s < SURE_S:
+        now_s, problem = self._now(), self._wrong(leads=leads)
+        if problem is not self._seen:
+            self._seen, self._since_s = problem, now_s
+        if problem is not None and now_s - self._since_s < SURE_S:
             return
-        self.warning = self._sentence(wrong)
-        if wrong is not self._warned:
-            self._warned = wrong
-            LOG.log(logging.WARNING if wrong else logging.INFO, "%s", self.warning or "clocks and time agree again")
-        if wrong is Wrong.CLOCK and leads and now_s >= self._hand_over_at_s:
+        self.warning = self._sentence(problem)
+        if problem is not self._warned:
+            self._warned = problem
+            LOG.log(logging.WARNING if problem else logging.INFO, "%s", self.warning or "clocks and time agree again")
+        if problem is Wrong.CLOCK and leads and now_s >= self._hand_over_at_s:
             self._hand_over(now_s)
 
     def _wrong(self, *, leads: bool) -> Wrong | None:
@@ -94,38 +105,41 @@ class ClockWatch:
         )
 
     def _hand_over(self, now_s: float) -> None:
-        """Let a follower lead whose clock is right."""
-        right = self._clock.right_peers()
-        followers = [one for one in self._log.status().peers if one.replica in right and one.heard_s <= HEARD_S_MAX]
-        if followers and not self._log.transfer_leadership(*(one.replica for one in followers)):  # posts wait now
+        """Try to transfer leadership to a responsive follower whose clock is correct."""
+        in_sync = self._clock.right_peers()
+        followers = [
+            peer for peer in self._log.status().peers if peer.replica in in_sync and peer.heard_s <= HEARD_S_MAX
+        ]
+        # the transfer has started, so posts are paused
+        if followers and not self._log.transfer_leadership(*(peer.replica for peer in followers)):
             self._hand_over_at_s, self._pause_s = now_s + self._pause_s, min(2 * self._pause_s, HAND_OVER_EVERY_S_MAX)
 
 
 def _apart(ahead_ns: int) -> str:
-    """Say how far, in words, to the second."""
+    """Format a clock offset to the second, such as "0:05:00 ahead of"."""
     return f"{timedelta(seconds=round(abs(ahead_ns) / NS_PER_S))} {'ahead of' if ahead_ns > 0 else 'behind'}"
 
 
-# Says for whom a replica waits while nobody leads its group.
+# Reporting which peers a replica is waiting for while its group has no leader.
 
 LOOK_EVERY_S: Final = 1.0
 LEADERLESS_S: Final = 2.0
-"""An election takes less; a peer that was silent for so long is waited for."""
+"""Time without a leader, or without contact with a peer, after which a warning is logged. An election is faster."""
 
 
 class QuorumWatch:
-    """One per replica, on the event loop's thread."""
+    """Logs which replicas are missing while the group has no leader. Use it only on the event loop."""
 
     def __init__(
         self, log: ReplicatedLog, group: int, addresses: Mapping[str, Address], now: Callable[[], float]
     ) -> None:
-        """addresses: of the group's replicas, for each other; `now` is monotonic."""
+        """Set up the monitor. `addresses` maps replica ids to peer addresses, and `now` is a monotonic clock."""
         self._log, self._group, self._addresses, self._now = log, group, addresses, now
         self._led_s = self._look_at_s = now()
         self._warned = ""
 
     def step(self) -> None:
-        """Look whether somebody leads; called often, looks seldom."""
+        """Check whether the group has a leader. Calls within the check interval return immediately."""
         now_s = self._now()
         if now_s < self._look_at_s:
             return
@@ -138,17 +152,23 @@ class QuorumWatch:
                 LOG.info("group %d is led by replica %s", self._group, status.leader)
             return
         voters = status.voters or tuple(self._addresses)
-        peers = [one for one in status.peers if one.replica in voters and one.replica != status.replica]
-        silent = [one.replica for one in peers if one.heard_s > LEADERLESS_S]
-        if now_s - self._led_s >= LEADERLESS_S and (sentence := self._sentence(len(voters), silent)) != self._warned:
+        peers = [peer for peer in status.peers if peer.replica in voters and peer.replica != status.replica]
+        unresponsive = [peer.replica for peer in peers if peer.heard_s > LEADERLESS_S]
+        if (
+            now_s - self._led_s >= LEADERLESS_S
+            and (sentence := self._sentence(len(voters), unresponsive)) != self._warned
+        ):
             self._warned = sentence
             LOG.warning(sentence)
 
     def _sentence(self, count: int, silent: list[str]) -> str:
         needed = f"group {self._group} has no leader: {count // 2 + 1} of its {count} replicas must be up"
         if not silent:
-            return f"{needed}, which they are; one will be elected shortly, if so many have their data: see `describe`"
-        whom = " and ".join(
-            f"replica {one} at {self._addresses.get(one, 'an address that cluster.yml lacks')}" for one in silent
+            return (
+                f"{needed}, which they are; a leader will be elected shortly if enough of them have their "
+                "data: see `describe`"
+            )
+        missing_peers = " and ".join(
+            f"replica {peer} at {self._addresses.get(peer, 'an address that cluster.yml lacks')}" for peer in silent
         )
-        return f"{needed}, and this one waits for {whom}: start what is down there, or correct the address"
+        return f"{needed}, and this one waits for {missing_peers}: start what is down there, or correct the address"

@@ -1,4 +1,4 @@
-"""Logs when days end, so that limits over time never depend on a replica's own time zone database."""
+"""Logs the times at which days end, so that velocity limits never depend on a replica's own time zone database."""
 
 import asyncio
 import logging
@@ -28,9 +28,9 @@ LOG: Final = logging.getLogger(__name__)
 
 
 async def keep_day_ends(replica: Replica, identity: str, deadline_s: float) -> None:
-    """Log when business days end, unless the log already says so. Raises `CallFailed` at the deadline.
+    """Log the end times of the business days, unless the log already has them. Raises `CallFailed` at the deadline.
 
-    If this host does not know the calendar's zone, the logged ends stay in force, because a request such as revoking a
+    If this host does not know the calendar's zone, the logged times stay in force, because a request such as revoking a
     role must not fail for that reason.
     """
     calendar, book = replica.settings().days.calendar, replica.machine.book
@@ -52,14 +52,14 @@ async def keep_default_zone(replica: Replica, identity: str, deadline_s: float) 
 async def zone_numbers(
     replica: Replica, commands: Sequence[Account] | Sequence[AccountUpdate], identity: str, deadline_s: float
 ) -> dict[str, int | Fault]:
-    """Log the zones that commands name, and return each name's number, or the fault that refuses the name.
+    """Log the time zones that account commands name. Return each zone's number, or the fault that refuses it.
 
     Raises `CallFailed` while a replica runs an earlier release, and at the deadline.
     """
     numbers: dict[str, int | Fault] = {}
     for name in dict.fromkeys(command.limits_time_zone for command in commands if command.limits_time_zone):
-        if too_new := upgrade_fault(replica, ZONE_FIELD):
-            raise CallFailed(too_new)
+        if version_fault := upgrade_fault(replica, ZONE_FIELD):
+            raise CallFailed(version_fault)
         numbers[name] = await _number(replica, name, identity, deadline_s)
     return numbers
 
@@ -90,4 +90,4 @@ async def _log(replica: Replica, change: DayEnds | LimitZone, identity: str, dea
         async with asyncio.timeout_at(deadline_s):
             await replica.batcher.change(encode_change(change), identity)
     except TimeoutError:
-        raise CallFailed(fate_unknown("no answer before the deadline; ask again")) from None
+        raise CallFailed(fate_unknown("no response before the deadline; retry")) from None

@@ -1,7 +1,7 @@
-"""What a group's log did for one traced request: waited, wrote and synced on each replica, applied.
+"""Adds trace spans for a request's time in the log: queueing, replication, the sync on each replica, and apply.
 
-While a traced request is served, the leader looks at its log a thousand times a second, and finds out afterwards when
-the request's record passed each mark: so the log itself knows nothing of traces.
+While a traced request is being served, the leader samples the log's status every millisecond. It derives the spans from
+those samples afterwards, so the log itself needs no tracing code.
 """
 
 import asyncio
@@ -19,26 +19,26 @@ from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 
 LOOK_S: Final = 0.001
 LOOKS_MAX: Final = 10_000
-"""Older ones are forgotten: of a request that takes longer only the end is known."""
+"""Maximum number of log samples kept. For a longer request, only its end is covered."""
 SYNCED_S_MAX: Final = 2.0
-"""So long a replica may sync what a majority had before."""
+"""How long to wait after the response for the remaining replicas to sync a traced record."""
 WATCHED_MAX: Final = 64
-"""Traced requests at a time; of more, nothing is told of the log."""
+"""Maximum number of concurrent requests that get log spans. Further requests are traced without them."""
 
 
 class Look(NamedTuple):
-    """The log at one moment, nanoseconds since 1970."""
+    """The log's progress at one point in time, given in nanoseconds since the Unix epoch."""
 
     at_ns: int
     last_index: int
     commit_index: int
     applied_index: int
     synced: Mapping[str, int]
-    """The last log index that each replica's disk has."""
+    """The last log index that each replica has synced, by replica id."""
 
 
 class Traces:
-    """The traces of a node; without `tracing` there are none."""
+    """Adds tracing to a node's request handlers. Does nothing if `tracing` is None."""
 
     def __init__(
         self, tracing: Tracing | None, status: Callable[[], LogStatus], applied_index: Callable[[], int]
@@ -46,20 +46,20 @@ class Traces:
         self._tracing, self._spans = tracing, LogSpans(status, applied_index)
 
     def wrap(self, path: str, behaviour: Unary) -> Unary:
-        """Return a method that makes spans of its requests; the method itself where there are none."""
+        """Wrap a handler so that its requests are traced. Returns the handler itself if tracing is off."""
         if self._tracing is None:
             return behaviour
         return self._tracing.served(path, self._spans.served(path, behaviour))
 
     async def close(self) -> None:
-        """Send what is left."""
+        """Finish and export the outstanding spans."""
         if self._tracing is not None:
             await self._spans.drained()
             await asyncio.to_thread(self._tracing.close)
 
 
 class LogSpans:
-    """Of one replica. On the event loop's thread."""
+    """Samples one replica's log and turns the samples into spans of traced requests. Use it only on the event loop."""
 
     def __init__(self, status: Callable[[], LogStatus], applied_index: Callable[[], int]) -> None:
         self._status, self._applied_index = status, applied_index
@@ -69,7 +69,7 @@ class LogSpans:
         self._telling: set[asyncio.Task[None]] = set()
 
     def served(self, path: str, behaviour: Unary) -> Unary:
-        """Return a method that adds to the span of a request what the log did for it."""
+        """Wrap a handler so that each traced request gets child spans for its time in the log."""
         if path not in _LOG_INDEX:
             return behaviour
 
@@ -77,23 +77,23 @@ class LogSpans:
             span = CURRENT.get()
             if span is None or self._watched >= WATCHED_MAX:
                 return await behaviour(data, context)
-            began_ns = time.time_ns()
+            started_ns = time.time_ns()
             self._watched += 1
             self._look_on()
-            answer = None
+            response = None
             try:
-                answer = await behaviour(data, context)
-                return answer
+                response = await behaviour(data, context)
+                return response
             finally:
-                log_index = 0 if answer is None else _LOG_INDEX[path](answer)
-                telling = asyncio.create_task(self._tell(span, log_index, began_ns, time.time_ns()))
-                self._telling.add(telling)
-                telling.add_done_callback(self._telling.discard)
+                log_index = 0 if response is None else _LOG_INDEX[path](response)
+                span_task = asyncio.create_task(self._tell(span, log_index, started_ns, time.time_ns()))
+                self._telling.add(span_task)
+                span_task.add_done_callback(self._telling.discard)
 
         return call
 
     async def drained(self) -> None:
-        """Return once all is told."""
+        """Wait until all outstanding log spans have been recorded."""
         while self._telling:
             await asyncio.wait(self._telling)
 
@@ -105,40 +105,45 @@ class LogSpans:
     async def _look(self) -> None:
         while self._watched:
             status = self._status()
-            synced = {one.replica: one.match_index for one in status.peers}
+            synced = {peer.replica: peer.match_index for peer in status.peers}
             applied = self._applied_index()
             self._looks.append(Look(time.time_ns(), status.last_index, status.commit_index, applied, synced))
             await asyncio.sleep(LOOK_S)
 
     async def _tell(self, span: Span, log_index: int, began_ns: int, answered_ns: int) -> None:
-        """Once all replicas have the record, say when it came how far; nothing if nothing was logged."""
-        until_s = time.monotonic() + SYNCED_S_MAX
-        while log_index and time.monotonic() < until_s:
+        """Wait briefly for all replicas to sync the request's record, then record its spans.
+
+        Records none if nothing was logged.
+        """
+        deadline_s = time.monotonic() + SYNCED_S_MAX
+        while log_index and time.monotonic() < deadline_s:
             if self._looks and min(self._looks[-1].synced.values(), default=0) >= log_index:
                 break
             await asyncio.sleep(LOOK_S)
         self._watched -= 1
         if not log_index:
             return
-        looks = [one for one in self._looks if one.at_ns >= began_ns]
+        samples = [sample for sample in self._looks if sample.at_ns >= began_ns]
 
         def reached(index_of: Callable[[Look], int], before_ns: int) -> int:
-            at_ns = next((one.at_ns for one in looks if index_of(one) >= log_index), answered_ns)
+            at_ns = next((sample.at_ns for sample in samples if index_of(sample) >= log_index), answered_ns)
             return max(before_ns, at_ns)
 
-        where = {"postingengine.log_index": log_index}
-        logged_ns = min(reached(lambda one: one.last_index, began_ns), answered_ns)
-        committed_ns = min(reached(lambda one: one.commit_index, logged_ns), answered_ns)
-        span.part("queue", began_ns, logged_ns, where)
-        span.part("log", logged_ns, committed_ns, where)
-        for replica in looks[-1].synced if looks else ():
-            synced_ns = reached(lambda one, replica=replica: one.synced[replica], logged_ns)  # type: ignore[misc]
-            span.part("sync", logged_ns, synced_ns, {**where, "postingengine.replica": replica})
-        span.part("apply", committed_ns, answered_ns, where)
+        attributes = {"postingengine.log_index": log_index}
+        logged_ns = min(reached(lambda sample: sample.last_index, began_ns), answered_ns)
+        committed_ns = min(reached(lambda sample: sample.commit_index, logged_ns), answered_ns)
+        span.part("queue", began_ns, logged_ns, attributes)
+        span.part("log", logged_ns, committed_ns, attributes)
+        for replica in samples[-1].synced if samples else ():
+            synced_ns = reached(lambda sample, replica=replica: sample.synced[replica], logged_ns)  # type: ignore[misc]
+            span.part("sync", logged_ns, synced_ns, {**attributes, "postingengine.replica": replica})
+        span.part("apply", committed_ns, answered_ns, attributes)
 
 
 def _of_post(answer: bytes) -> int:
-    return max((one.log_index for one in PostTransfersResponse.FromString(answer).log_indexes), default=0)
+    return max(
+        (group_index.log_index for group_index in PostTransfersResponse.FromString(answer).log_indexes), default=0
+    )
 
 
 def _of_step(answer: bytes) -> int:

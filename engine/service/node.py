@@ -1,4 +1,4 @@
-"""The node: one replica of one group as a process, from its data folder to its gRPC server."""
+"""The node process: starts, runs and stops one replica of one group, from its data folder to its gRPC server."""
 
 import asyncio
 import logging
@@ -64,30 +64,35 @@ from engine.storage.state_machine import StateMachine
 from engine.threads import step_aside
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 
-# Callers who post to a leader itself, by links as routers have them: a lone post is spared a process and two wake-ups.
+# Direct posting: clients post to the leader over the binary transport, which saves the hop through a router.
 #
-# Only while this replica leads, and its group has all accounts of the cluster: it places nothing. Whoever should go
-# elsewhere is not greeted; whoever is here when that ends gets the answers that are due, and goes on through a router.
-# So does whoever is here when a new group takes accounts over: each post tells by which placement it came.
+# This works only while the replica leads and its group owns every account, because a node does not route. Otherwise new
+# connections are rejected. If leadership ends, connected clients receive their outstanding responses and continue
+# through a router. The same happens after a cutover, because each post is checked against the placement.
 
 
 class CallersOfLeader:
-    """The links of one replica, where the cluster's file has an address for them."""
+    """Accepts clients' direct binary-transport connections, if cluster.yml gives this replica a `callers` address."""
 
     def __init__(self, replica: Replica, handler: Handler) -> None:
-        """`handler`: gRPC's of StreamTransfers, which knows its callers."""
-        self._replica, place = replica, replica.place
+        """Set up the listener. `handler` is the gRPC handler of StreamTransfers, which also authenticates callers."""
+        self._replica, replica_identity = replica, replica.place
         self._links = ClientLinks(
-            place.replica.callers, place.config.cluster_id, handler, place.security, self._may_serve, AT_LEADER
+            replica_identity.replica.callers,
+            replica_identity.config.cluster_id,
+            handler,
+            replica_identity.security,
+            self._may_serve,
+            AT_LEADER,
         )
         replica.log.on_role_change(self._role_changed)
 
     async def start(self) -> None:
-        """Listen; raises `EngineStopped` (ADDRESS_IN_USE)."""
+        """Start listening. Raises `EngineStopped` (ADDRESS_IN_USE)."""
         await self._links.start()
 
     async def stop(self, grace_s: float) -> None:
-        """Listen no more."""
+        """Stop listening, and give open requests `grace_s` seconds to finish."""
         await self._links.stop(grace_s)
 
     def _may_serve(self) -> bool:
@@ -99,58 +104,69 @@ class CallersOfLeader:
             self._links.leave()
 
 
-# Tells health checks how a replica stands in its group: whether it has what the others have, before which none of them
-# should be stopped, and whether it leads them, which makes it the last one to restart.
+# Readiness for rolling restarts. No replica should be stopped until the others have caught up, and the leader should
+# restart last.
 
 LOOK_EVERY_S: Final = 0.5
 BEHIND_S_MAX: Final = 3.0
-"""A replica is behind if it has not applied what its leader had committed so long ago, or hears of none."""
+"""Largest lag at which a replica counts as caught up.
+
+It bounds both the age of unapplied commits and the time since the last contact with a leader.
+"""
 
 
 def needed_in(status: LogStatus, settled_index: int) -> set[str]:
-    """Return the voters without each of which a leader's group would stop: it goes by whom the leader hears, and who
-    has all up to an index, whoever else may answer callers. Groups of one or two never do without any."""
-    voters = [one for one in status.peers if one.replica in status.voters]
-    able = {one.replica for one in voters if one.heard_s <= HEARD_S_MAX and one.match_index >= settled_index}
-    is_short = len(voters) > 2 and 2 * (len(able) - 1) <= len(voters)
-    return able if status.role is Role.LEADER and is_short else set()
+    """Return the voters that the leader's group cannot lose without losing its quorum.
+
+    A voter counts only if it is responsive and has the log up to `settled_index`. The result is empty on a follower,
+    and for groups of one or two replicas, which cannot avoid an interruption.
+    """
+    voters = [peer for peer in status.peers if peer.replica in status.voters]
+    up_to_date = {peer.replica for peer in voters if peer.heard_s <= HEARD_S_MAX and peer.match_index >= settled_index}
+    has_no_spare = len(voters) > 2 and 2 * (len(up_to_date) - 1) <= len(voters)
+    return up_to_date if status.role is Role.LEADER and has_no_spare else set()
 
 
 class Standing:
-    """One per replica. On the event loop's thread."""
+    """Publishes a replica's readiness (caught up, leader, needed for quorum) to health checks.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, replica: Replica, server: Server) -> None:
-        """Tell the checks of `server`."""
+        """Report to the health service of `server`."""
         self._replica, self._server = replica, server
         self._state = Freshness(asyncio.get_running_loop().time)
         self._committed = deque([0], maxlen=round(BEHIND_S_MAX / LOOK_EVERY_S))
-        """At the last looks."""
+        """The commit index at each recent poll, oldest first."""
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to tell."""
-        self._task = begun(self._run(), "telling health checks how the replica stands")
+        """Start publishing readiness periodically."""
+        self._task = begun(self._run(), "reporting readiness to health checks")
 
     async def stop(self) -> None:
-        """End."""
+        """Stop publishing readiness."""
         await ended(self._task)
 
     async def _run(self) -> None:
-        told: dict[str, bool] = {}
+        published: dict[str, bool] = {}
         while True:
             status = self._replica.log.status()
             self._committed.append(status.commit_index)
             needed = needed_in(status, self._committed[0])
-            now = {CAUGHT_UP: self._has_caught_up(), LEADS: status.role is Role.LEADER}
-            now |= {NEEDS + one.replica: one.replica in needed for one in status.peers}
-            for name, holds in now.items():
-                if told.get(name) != holds:
-                    await self._server.tell(name, holds=holds)
-            told = now
+            current = {CAUGHT_UP: self._has_caught_up(), LEADS: status.role is Role.LEADER}
+            current |= {NEEDS + peer.replica: peer.replica in needed for peer in status.peers}
+            for name, is_true in current.items():
+                if published.get(name) != is_true:
+                    await self._server.tell(name, holds=is_true)
+            published = current
             await asyncio.sleep(LOOK_EVERY_S)
 
     def _has_caught_up(self) -> bool:
-        """Whether this replica could take over: the log alone answers nobody."""
+        """Return whether this replica could take over as leader, which needs both its log and its applied state to be
+        current.
+        """
         status = self._replica.log.status()
         self._state.heard(status.commit_index, asyncio.get_running_loop().time())
         self._state.applied(self._replica.applier.applied_through(status.handed_index))
@@ -164,25 +180,25 @@ PEER_SERVICE: Final = peer_service_pb2.DESCRIPTOR.services_by_name["PeerService"
 ADMIN_SERVICE: Final = admin_service_pb2.DESCRIPTOR.services_by_name["AdminService"]
 POSTING_SERVICE: Final = posting_service_pb2.DESCRIPTOR.services_by_name["PostingService"]
 ANSWER_GRACE_S: Final = 1.0
-"""After draining, calls get so long to send their answers."""
+"""Time that calls get to send their responses after the replica has drained."""
 
 
 class Beside(Protocol):
-    """What a replica does beside answering calls and applying its log."""
+    """A background task of a replica, which the node starts and stops with it."""
 
     def start(self) -> None:
-        """Begin, once the replica runs."""
+        """Start the task after the replica has started."""
 
     async def stop(self) -> None:
-        """End, before it does."""
+        """Stop the task before the replica stops."""
 
 
 async def run_node(
     config: ClusterConfig, group: int, replica: str, caller_figures: CallerFigures, file: Path | None = None
 ) -> None:
-    """Run one replica until SIGTERM or SIGINT, then drain; raises `EngineStopped` with what else ended it.
+    """Run one replica until SIGTERM or SIGINT, then drain it. Raises `EngineStopped` if it ends for any other reason.
 
-    file: where `config` was read.
+    `file` is the path from which `config` was read.
     """
     lifetime = Lifetime()
     lifetime.watch_signals()
@@ -191,9 +207,9 @@ async def run_node(
 
 
 async def serve_node(place: Place, lifetime: Lifetime, *, clock_ns: Callable[[], int] | None = None) -> None:
-    """Run one replica until its lifetime is over; raises `EngineStopped`.
+    """Run one replica until `lifetime` ends. Raises `EngineStopped`.
 
-    `clock_ns` stands in for this machine's clocks (UTC).
+    `clock_ns` replaces this machine's clocks (UTC) in tests.
     """
     place = place._replace(
         security=security_of(place.config, node_name(place.group, place.replica.id)),
@@ -209,7 +225,7 @@ async def serve_node(place: Place, lifetime: Lifetime, *, clock_ns: Callable[[],
         step_aside()
     with open_folder(path, identity) as folder, fatal_errors_noted(folder), kept_fresh(place.security):
         machine = await _recover(folder, place)
-        # A failure leaves the store as it is: the next start finds it there, and nothing is written past a failed sync.
+        # After a failure the store is not closed, because nothing may be written after a failed sync.
         await _serve(place, folder, machine, lifetime, clock_ns)
         await asyncio.get_running_loop().run_in_executor(None, machine.close)
 
@@ -220,19 +236,21 @@ def _store_limits(place: Place) -> StoreLimits:
 
 
 async def _recover(folder: DataFolder, place: Place) -> StateMachine:
-    """Open the store; what was recovered, from where and in how long, goes into the log."""
+    """Open and recover the store, log how the recovery went, and check the store against cluster.yml."""
     loop = asyncio.get_running_loop()
     source = group_config(place.config, place.group).splits
     machine, recovered = await loop.run_in_executor(
         None, open_state_machine, folder, place.group, _store_limits(place), source
     )
     LOG.info(recovered.sentence(), extra={"log_index": recovered.log_index, "seconds": round(recovered.elapsed_s, 3)})
-    begun = machine.store.begun()
-    if source != (begun.path[-2] if begun is not None and begun.copies else None):
-        said = "has no `splits`" if source is None else f"has `splits: {source}`"
-        words = f"the file's section of group {place.group} {said}, which is not how this replica's data began"
-        mend = f", or empty {place.replica.folder}: it has no accounts yet" if machine.book.is_copied else ""
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{words}: write it as it was{mend}")
+    origin = machine.store.begun()
+    if source != (origin.path[-2] if origin is not None and origin.copies else None):
+        configured = "has no `splits`" if source is None else f"has `splits: {source}`"
+        problem = (
+            f"group {place.group} {configured} in cluster.yml, which does not match how this replica's data was created"
+        )
+        alternative = f", or empty {place.replica.folder}: it has no accounts yet" if machine.book.is_copied else ""
+        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{problem}: restore the original setting{alternative}")
     if machine.book.settings is not None:
         _compare_settings(place, machine)
     await counted(machine.book)
@@ -240,12 +258,17 @@ async def _recover(folder: DataFolder, place: Place) -> StateMachine:
 
 
 def _compare_settings(place: Place, machine: StateMachine) -> None:
-    """Refuse another cluster's data; report every other difference of the file, and obey the log."""
+    """Refuse data that belongs to another cluster.
+
+    Warn of other differences from cluster.yml, where the logged settings win.
+    """
     settings = machine.book.settings
     if settings is None:
         return
     if settings.cluster_id != place.config.cluster_id:
-        message = f"the data folder {place.replica.folder} belongs to cluster {settings.cluster_id}; name its own file"
+        message = (
+            f"the data folder {place.replica.folder} belongs to cluster {settings.cluster_id}; use that cluster's file"
+        )
         raise EngineStopped(ExitCode.CLUSTER_MISMATCH, message)
     for difference in settings_differences(place.config, settings):
         LOG.warning("%s", difference)
@@ -254,7 +277,10 @@ def _compare_settings(place: Place, machine: StateMachine) -> None:
 async def _serve(
     place: Place, folder: DataFolder, machine: StateMachine, lifetime: Lifetime, clock_ns: Callable[[], int] | None
 ) -> None:
-    """Listen, then start the log: a port in use is found before anything is written."""
+    """Build and start all components, serve until `lifetime` ends, and shut down in order.
+
+    The servers start before the log, so that a port in use is detected before anything is written.
+    """
     identity = Identity(place.config.cluster_id, place.group, place.replica.id)
     snapshots = StoreSnapshots(folder, identity, machine, _store_limits(place), place.config.limits.disk_free_bytes_min)
     disk, clock = TimedDisk(), _make_clock(place, clock_ns)
@@ -268,68 +294,74 @@ async def _serve(
     subscriptions = Subscriptions(Teller(replica, feed).tell)
     snapshots.attach(replica.applier, statements, feed)
     replica.applier.on_save.append(statements.wake)
-    neighbours = Neighbours(replica)
-    worker = _make_recovery_worker(replica, neighbours)
+    group_clients = Neighbours(replica)
+    worker = _make_recovery_worker(replica, group_clients)
     calls = Calls(place.config.limits.calls_max)
     streams = Streams(calls, place.config.limits.stream_batches_in_flight_max, watch=place.caller_figures.watch)
     posting = PostingServicer(replica, statements, streams)
-    administers = AdminServicer(replica, statements, worker.waited_for, neighbours.client)
+    admin = AdminServicer(replica, statements, worker.waited_for, group_clients.client)
     traces = Traces(tracing_of(node_name(place.group, place.replica.id)), log.status, lambda: machine.applied_index)
-    administration = administers, JournalServicer(replica, feed)
+    administration = admin, JournalServicer(replica, feed)
     server, *_ = servers = _make_servers(replica, posting, administration, subscriptions, calls, rules, traces.wrap)
-    groups = ReachedGroups(replica, statements, neighbours, folder.path)
-    beside: tuple[Beside, ...] = (
+    groups = ReachedGroups(replica, statements, group_clients, folder.path)
+    background_tasks: tuple[Beside, ...] = (
         *_seekers(replica, groups, worker),
         Rereading(replica, feed, folder.path / LOG_FOLDER),
         Standing(replica, server),
         FolderWatch(replica, folder.path),
         store_size,
-        *_followers(replica, neighbours),
+        *_followers(replica, group_clients),
     )
-    for one in servers:
-        await one.start()
-    for exposed in metrics:
-        await exposed.start()
+    for listener in servers:
+        await listener.start()
+    for metrics_server in metrics:
+        await metrics_server.start()
     statements.resume()
     await replica.start()
     worker.start()
-    for one_beside in beside:
-        one_beside.start()
+    for task in background_tasks:
+        task.start()
     await NewGroups(place.config, place.file, server, replica.know_groups).start()
     await server.ready()
     settle_memory()
     LOG.info("serving", extra={"address": place.replica.grpc, "seconds": replica.uptime_ms() / 1000})
     await lifetime.over()
-    LOG.info("stopping: once another replica leads, no new calls are admitted")
+    LOG.info("stopping: new calls will be refused after another replica takes over leadership")
     await _step_down(replica)
     await server.leave()
     worker.stop()
-    await asyncio.gather(*(one.stop() for one in beside))
+    await asyncio.gather(*(task.stop() for task in background_tasks))
     replica.refuse()
     await replica.drain()
     streams.end()
     subscriptions.end()
-    await asyncio.gather(*(one.stop(ANSWER_GRACE_S) for one in servers), *(one.stop() for one in metrics))
+    await asyncio.gather(
+        *(endpoint.stop(ANSWER_GRACE_S) for endpoint in servers), *(endpoint.stop() for endpoint in metrics)
+    )
     await replica.stop()
     await traces.close()
-    await neighbours.close()
+    await group_clients.close()
     for reader in (statements, feed):
         await asyncio.get_running_loop().run_in_executor(None, reader.close)
 
 
 async def _step_down(replica: Replica) -> None:
-    """Let another replica lead before this one stops; not for long."""
+    """Transfer leadership to another replica before this one stops, waiting only a few seconds."""
     if waits_for := await replica.hand_over():
-        LOG.warning("this replica stops while it leads, as it waited in vain for %s", waits_for)
+        LOG.warning("this replica is stopping while still the leader, because it timed out waiting for %s", waits_for)
 
 
 def _seekers(replica: Replica, groups: ReachedGroups, worker: RecoveryWorker) -> Sequence[Beside]:
-    """Return what asks other groups for ids that they know, too."""
+    """Build the tasks that look up this group's ids in other groups: the reused-id detector and the refusal
+    reporter.
+    """
     return _make_reused_ids(replica, groups), Refusals(replica, groups, worker.drive_now)
 
 
 def _followers(replica: Replica, neighbours: Neighbours) -> Sequence[Beside]:
-    """Follow an archive where the cluster's file says so; else the groups around, and the one that is to be split."""
+    """Build the tasks that track other data sources: the archive on a standby, or else peer addresses and
+    resharding.
+    """
     archive = replica.place.config.standby
     if archive is None or not isinstance(replica.log, ArchiveLog):
         return neighbours, *takers_of(replica, neighbours)
@@ -344,7 +376,7 @@ def _make_clock(place: Place, clock_ns: Callable[[], int] | None) -> GroupClock:
 
 
 def _roles_of(replica: Replica) -> Roles:
-    """Return the roles that a replica has applied; before its first record there are none, and nothing to read."""
+    """Return the access roles in the replica's applied settings, or no roles before there are settings."""
     settings = replica.machine.book.settings
     return Roles() if settings is None else settings.roles
 
@@ -352,7 +384,7 @@ def _roles_of(replica: Replica) -> Roles:
 def _make_metrics(
     replica: Replica, statements: Statements, disk: TimedDisk, rules: CallerRules, store_size: StoreSizeWatch
 ) -> tuple[MetricsServer, ...]:
-    """Serve metrics where the file says so; without it nothing is counted."""
+    """Build the metrics server if cluster.yml gives it an address. Otherwise nothing is counted."""
     address = metrics_address(replica.place.replica)
     if address is None:
         return ()
@@ -377,7 +409,9 @@ def _make_recovery_worker(replica: Replica, neighbours: Neighbours) -> RecoveryW
 
     def drive_on(found: list[Found]) -> None:
         if replica.is_leader:
-            worker.drive_now(OpenChain(one.position, one.deadline_ns, one.logged) for one in found)
+            worker.drive_now(
+                OpenChain(transaction.position, transaction.deadline_ns, transaction.logged) for transaction in found
+            )
 
     replica.chains_ended.drive = drive_on
     return worker
@@ -398,23 +432,25 @@ def _make_servers(
     rules: CallerRules,
     wrap: Wrap,
 ) -> tuple[Server, LinkServer, CallersOfLeader]:
-    place = replica.place
+    replica_identity = replica.place
     posting = Service(POSTING_SERVICE, posts, RAW_METHODS)
     admin, journal = Service(ADMIN_SERVICE, administers[0]), Service(ADMIN_SERVICE, administers[1], RAW_JOURNAL)
     peer = Service(PEER_SERVICE, PeerServicer(replica))
-    linked = {
+    binary_handlers = {
         POST_TRANSFERS: wrap(POST_TRANSFERS, behaviour_of(posting, "PostTransfers")),
         STEP: wrap(STEP, behaviour_of(peer, "Step")),
     }
-    greets_with = greeting(place.config.cluster_id, place.group)
+    server_greeting = greeting(replica_identity.config.cluster_id, replica_identity.group)
     wrapped = by_placement(replica, wrap)
-    linked |= {path: wrapped(path, behaviour_of(posting, path.rpartition("/")[2])) for path in READS}
-    services = {one.descriptor.full_name: method_handlers(one, calls, wrapped) for one in (posting, admin, peer)}
+    binary_handlers |= {path: wrapped(path, behaviour_of(posting, path.rpartition("/")[2])) for path in READS}
+    services = {
+        service.descriptor.full_name: method_handlers(service, calls, wrapped) for service in (posting, admin, peer)
+    }
     services[ADMIN_SERVICE.full_name] |= method_handlers(journal, calls)
     services[POSTING_SERVICE.full_name]["Subscribe"] = subscriptions.handler()
-    server = make_server(place.replica.grpc, services, place.security, rules)
+    server = make_server(replica_identity.replica.grpc, services, replica_identity.security, rules)
     return (
         server,
-        LinkServer(place.replica.link, greets_with, linked, calls, place.security),
+        LinkServer(replica_identity.replica.link, server_greeting, binary_handlers, calls, replica_identity.security),
         CallersOfLeader(replica, server.services[POSTING_SERVICE.full_name]["StreamTransfers"]),
     )

@@ -394,7 +394,9 @@ class Replica:
         return job()
 
     async def _fresh(self, consistency: Consistency) -> None:
-        """Return once everything that the read must see has been handed to the apply thread."""
+        """Wait until every record that a read at this consistency level must see has been queued for the apply
+        thread.
+        """
         level = consistency.WhichOneof("level")
         if level == "stale":
             return
@@ -409,8 +411,11 @@ class Replica:
         await self.barrier()
 
     async def barrier(self) -> None:
-        """Return once a quorum has confirmed that this replica leads, and all that was committed before has been handed
-        to the apply thread; raises `CallFailed`."""
+        """Wait until a quorum has confirmed this replica's leadership and all earlier commits are queued for the apply
+        thread.
+
+        Raises `CallFailed`.
+        """
         done: asyncio.Future[int | None] = self._loop.create_future()
         if self.batcher.refusal is not None and self.batcher.refusal.reason == Reason.STANDBY:
             raise CallFailed(self.batcher.refusal)

@@ -1,4 +1,4 @@
-"""Which replica a process is, and what it was told of its cluster."""
+"""Identifies the replica that a process runs, and tracks the addresses of the other replicas in its group."""
 
 import logging
 from collections.abc import Iterable, Sequence
@@ -16,57 +16,60 @@ from engine.rpc.responses import Results
 from engine.rpc.security.certificates import Security, is_loopback
 from engine.rpc.server import Context
 
-# Where the replicas of the own group serve: as cluster.yml has it, until they say otherwise themselves.
+# Replica addresses come from cluster.yml until each replica announces its own.
 
 LOG: Final = logging.getLogger(__name__)
 
 
 class Members:
-    """One per replica; implements `interface.KnownAddresses`."""
+    """The current addresses of a group's replicas. Implements `interface.KnownAddresses`."""
 
     def __init__(self, config: ClusterConfig, group: int, replica: str) -> None:
-        """`replica` is this one."""
+        """Load the group's addresses from `config`. `replica` is the id of this replica."""
         self._replica = replica
-        self._known = {one.id: one for one in group_config(config, group).replicas}
+        self._known = {member.id: member for member in group_config(config, group).replicas}
         self._heard = {replica}
-        self.peers = {one.id: _peer(one) for one in self._known.values()}
-        """Of each replica where the others reach it; kept up to date."""
+        self.peers = {member.id: _peer(member) for member in self._known.values()}
+        """The replication address of each replica, by id.
+
+        It is updated in place when a replica announces a new address.
+        """
 
     @property
     def replicas(self) -> Sequence[ReplicaConfig]:
-        """All of them, in the order of cluster.yml."""
+        """The group's replicas with their current addresses, in the order of cluster.yml."""
         return tuple(self._known.values())
 
     @property
     def own(self) -> Sequence[str]:
-        """See `KnownAddresses`."""
+        """This replica's peer, API, binary transport, direct caller and metrics addresses, for announcing to peers."""
         own = self._known[self._replica]
         return own.peer, own.grpc, own.link or "", own.callers or "", metrics_address(own) or ""
 
     def has_heard(self, replica: str) -> bool:
-        """Whether a replica that is connected has said itself where it serves."""
+        """Return whether a replica is connected and has announced its own addresses."""
         return replica in self._heard
 
     def address_of(self, replica: str | None) -> str:
-        """Return the API address of a replica; empty if there is none of that name."""
+        """Return a replica's API address, or an empty string for an unknown replica."""
         return "" if replica is None or replica not in self._known else self._known[replica].grpc
 
     def heard(self, peer: str, addresses: Sequence[str]) -> None:
-        """See `KnownAddresses`. An address that only its own machine can use says nothing here."""
-        known, addresses = self._known.get(peer), addresses[: len(self.own)]
-        if known is None or len(addresses) < len(self.own) or not _reaches(known.grpc, addresses):
+        """Adopt the addresses that a peer announced, unless they are usable only on the peer's own machine."""
+        current, addresses = self._known.get(peer), addresses[: len(self.own)]
+        if current is None or len(addresses) < len(self.own) or not _reaches(current.grpc, addresses):
             return
-        at, api, link, callers, metrics = addresses
-        said = msgspec.structs.replace(
-            known, peer=at, grpc=api, link=link or None, callers=callers or None, metrics=metrics or None
+        peer_address, api, link, callers, metrics = addresses
+        announced = msgspec.structs.replace(
+            current, peer=peer_address, grpc=api, link=link or None, callers=callers or None, metrics=metrics or None
         )
-        if said.grpc != known.grpc:
-            LOG.info("replica %s serves at %s now", peer, said.grpc)
-        self._known[peer], self.peers[peer] = said, _peer(said)
+        if announced.grpc != current.grpc:
+            LOG.info("replica %s serves at %s now", peer, announced.grpc)
+        self._known[peer], self.peers[peer] = announced, _peer(announced)
         self._heard.add(peer)
 
     def left(self, peer: str) -> None:
-        """See `KnownAddresses`."""
+        """Record that a peer has disconnected. Its last addresses stay in use."""
         self._heard.discard(peer)
 
 
@@ -75,14 +78,16 @@ def _peer(replica: ReplicaConfig) -> Address:
 
 
 def _reaches(known: str, addresses: Sequence[str]) -> bool:
-    """Whether addresses that a replica named lead to it from here too."""
+    """Return whether a peer's announced addresses are usable from this machine, given its currently known API
+    address.
+    """
     try:
-        hosts = [split_address(one)[0] for one in addresses if one]
+        hosts = [split_address(address)[0] for address in addresses if address]
     except ValueError:
         return False
-    away = not is_loopback(split_address(known)[0])
+    is_remote = not is_loopback(split_address(known)[0])
     return bool(addresses[0] and addresses[1]) and not any(
-        _is_any(host) or (away and is_loopback(host)) for host in hosts[:2]
+        _is_any(host) or (is_remote and is_loopback(host)) for host in hosts[:2]
     )
 
 
@@ -93,51 +98,51 @@ def _is_any(host: str) -> bool:
         return False
 
 
-# What is counted of the batches that callers bring to a replica itself, without a router that would count them.
+# Metrics for batches that clients post directly to a replica, where no router counts them.
 
 
 class CallerFigures(Protocol):
-    """Whatever counts them."""
+    """Records metrics for batches that clients post directly to this replica."""
 
     def watch(self, began_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
-        """Hear of a batch once it is over (`engine.rpc.server.Watch`)."""
+        """Record a finished batch's duration and fault (`engine.rpc.server.Watch`)."""
 
     def transfers(self, results: Results, faults: list[Fault]) -> None:
-        """Hear what became of its transfers."""
+        """Count the outcomes and faults of a batch's transfers."""
 
     def metrics(self) -> Iterable[Metric]:
-        """Return what was counted."""
+        """Return the collected metrics."""
 
 
 class NotCounted:
-    """For nodes that are not started by the command line."""
+    """A `DirectPostRecorder` that records nothing, for nodes that are not started from the command line."""
 
     def watch(self, began_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
-        """Count nothing."""
+        """Ignore the finished batch."""
 
     def transfers(self, results: Results, faults: list[Fault]) -> None:
-        """Count nothing."""
+        """Ignore the batch's outcomes."""
 
     def metrics(self) -> Iterable[Metric]:
-        """Return nothing."""
+        """Return no metrics."""
         return ()
 
 
 class Place(NamedTuple):
-    """One replica of one group."""
+    """The replica that this process runs: its cluster configuration, group number and own configuration section."""
 
     config: ClusterConfig
     group: int
     replica: ReplicaConfig
     security: Security | None = None
-    """Read when it starts."""
+    """The TLS credentials, which are loaded at startup. None if security is off."""
     caller_figures: CallerFigures = NotCounted()
     members: Members | None = None
-    """What the log keeps up to date; None: they are those of cluster.yml."""
+    """The group's current addresses, which the log keeps up to date. If None, those in cluster.yml apply."""
     file: Path | None = None
-    """Where `config` was read, and may name more groups later; None: it stays as it is."""
+    """The path of cluster.yml, which is reloaded to learn of new groups. If None, the configuration never changes."""
 
     @property
     def other_groups(self) -> list[int]:
-        """All that the file names but its own."""
-        return [one.group for one in self.config.groups if one.group != self.group]
+        """The numbers of all other groups in cluster.yml."""
+        return [group_section.group for group_section in self.config.groups if group_section.group != self.group]

@@ -1,4 +1,7 @@
-"""From an archive to the data folders of a new cluster: one store for each group, and a copy for each replica."""
+"""Builds a cluster's data folders from an archive: one store per group, copied to each replica.
+
+This module restores a backup, prepares a standby, and promotes a standby to a cluster of its own.
+"""
 
 import shutil
 import time
@@ -31,9 +34,12 @@ from engine.storage.recovery import StoreLimits
 from engine.storage.store import MAP_BYTES_MAX
 
 Layout: TypeAlias = Mapping[int, Mapping[str, Path]]
-"""Of each group the data folders of its replicas, by name."""
+"""The data folders of a cluster, by group number and replica id."""
 MAP_PER_BYTE: Final = 4
-"""Of the journal: the index of ids takes less than as much again, and twice while it is merged."""
+"""Address space to reserve per byte of journal.
+
+The id index is smaller than the journal, and doubles during a merge.
+"""
 
 
 def restore(
@@ -47,61 +53,70 @@ def restore(
     *,
     beyond: bool = False,
 ) -> Settings:
-    """Fill new data folders with what all groups had at a moment (`Manifest.whole_at`), and return the settings of the
-    new cluster. tails: what the moment was found by; `beyond`: and with all later that does not depend on what another
-    group has lost. Raises `EngineStopped`."""
-    found: dict[int, Settings] = {}
-    limits = {one.group: _limits(one) for one in manifest.groups}
+    """Fill new data folders with the state of all groups at `until_ns`, and return the new cluster's settings.
+
+    `until_ns` must be consistent across groups (`Manifest.whole_at`). `tails` holds the log records after each archived
+    journal that were used to choose it. With `beyond`, later records are restored too unless they depend on data that
+    another group lost. `report` receives progress messages. Raises `EngineStopped`.
+    """
+    settings_by_group: dict[int, Settings] = {}
+    limits = {archived_group.group: _limits(archived_group) for archived_group in manifest.groups}
     ends = _ends(archive, manifest, tails, until_ns, beyond=beyond)
     for archived in manifest.groups:
         number = archived.group
         with _first_of(layout, cluster_id, number) as folder:
             blocks = read_blocks(archive, archived, ends[number])
-            found[number] = rebuild(folder, number, blocks, limits[number], archived.path)
+            settings_by_group[number] = rebuild(folder, number, blocks, limits[number], archived.path)
             if tail := _tail_until(tails.get(number, ()), ends[number]):
-                found[number] = apply_tail(folder, archived, tail, limits[number])
+                settings_by_group[number] = apply_tail(folder, archived, tail, limits[number])
         tell(f"group {number} is replayed{_left_out(archived, ends[number], beyond=beyond)}")
-    return _become(layout, cluster_id, found, limits, f"restore of cluster {manifest.cluster_id}")
+    return _become(layout, cluster_id, settings_by_group, limits, f"restore of cluster {manifest.cluster_id}")
 
 
 def prepare_standby(
     archive: Path, manifest: Manifest, until_ns: int, layout: Layout, tell: Callable[[str], None]
 ) -> Settings:
-    """Fill new data folders with what all groups had at a moment, as they had it, for replicas that follow the archive
-    from there on; return the settings. Raises `EngineStopped`."""
-    found: dict[int, Settings] = {}
+    """Fill new data folders for a standby with the unchanged state of all groups at `until_ns`, and return the
+    settings.
+
+    The replicas follow the archive from that point. Raises `EngineStopped`.
+    """
+    settings_by_group: dict[int, Settings] = {}
     for archived in manifest.groups:
         number, folders = archived.group, layout[archived.group]
         with _first_of(layout, manifest.cluster_id, number) as folder:
             blocks = read_blocks(archive, archived, until_ns)
-            found[number] = rebuild(folder, number, blocks, _limits(archived), archived.path)
+            settings_by_group[number] = rebuild(folder, number, blocks, _limits(archived), archived.path)
             _copy_store(folder, manifest.cluster_id, number, folders)
         for path in folders.values():
             (path / STANDBY_FILE).touch()
         tell(f"group {number} is replayed")
-    return found[min(found)]
+    return settings_by_group[min(settings_by_group)]
 
 
 def sound_first(manifest: Manifest, layout: Layout, *, furthest: bool = False) -> tuple[Layout, dict[int, Standing]]:
-    """Return the folders of a standby with a sound one first, from which the others are made, and where that stands;
-    `furthest`: the one that has most. No process may have them open. Raises `EngineStopped` where a group has none."""
-    ordered, found = dict[int, dict[str, Path]](), dict[int, Standing]()
+    """Reorder a standby's folders so that each group's first one is intact, and return the state of those folders.
+
+    The other folders are later copied from the first. With `furthest`, the most advanced intact folder is chosen. No
+    process may have the folders open. Raises `EngineStopped` if a group has no intact folder.
+    """
+    ordered, states_by_group = dict[int, dict[str, Path]](), dict[int, Standing]()
     for archived in manifest.groups:
-        group, folders, stands = archived.group, layout[archived.group], dict[str, Standing]()
+        group, folders, folder_states = archived.group, layout[archived.group], dict[str, Standing]()
         for name, path in folders.items():
             try:
                 with open_existing(path) as folder:
-                    stands[name] = standing(folder, group, _limits(archived))
+                    folder_states[name] = standing(folder, group, _limits(archived))
             except EngineStopped as stopped:
                 if stopped.code not in (ExitCode.DATA_DAMAGED, ExitCode.DATA_MISSING) or len(folders) == 1:
                     raise
-            if stands and not furthest:
+            if folder_states and not furthest:
                 break
-        words = f"no replica of group {group} has a sound folder: `restore` the archive"
-        require(bool(stands), ExitCode.DATA_DAMAGED, words)
-        first = max(stands, key=lambda name: stands[name].head.log_index)
-        ordered[group], found[group] = {first: folders[first]} | dict(folders), stands[first]
-    return ordered, found
+        message = f"no replica of group {group} has a sound folder: `restore` the archive"
+        require(bool(folder_states), ExitCode.DATA_DAMAGED, message)
+        first = max(folder_states, key=lambda name: folder_states[name].head.log_index)
+        ordered[group], states_by_group[group] = {first: folders[first]} | dict(folders), folder_states[first]
+    return ordered, states_by_group
 
 
 def promote(
@@ -116,52 +131,61 @@ def promote(
     *,
     beyond: bool = False,
 ) -> None:
-    """Make the folders of a standby those of a cluster of its own, with all that its archive has up to a moment.
+    """Turn a standby's folders into an independent cluster that has everything in the archive up to `until_ns`.
 
-    archive: None where it is lost; stands: see `sound_first`; tails, beyond: see `restore`. If it was interrupted, it
-    can be done again with the same id, and once a group has that, for the same moment. Raises `EngineStopped`."""
-    found = {group: one.settings for group, one in stands.items()}
-    limits = {one.group: _limits(one) for one in manifest.groups}
+    `archive` is None if the archive is lost. `folder_states` comes from `order_intact_first`. See `restore` for `tails`
+    and `beyond`.
+
+    An interrupted promotion can be repeated with the same cluster id. After any group has taken that id, the same
+    `until_ns` must be used too. Raises `EngineStopped`.
+    """
+    settings_by_group = {group: state.settings for group, state in stands.items()}
+    limits = {archived_group.group: _limits(archived_group) for archived_group in manifest.groups}
     ends = {} if archive is None else _ends(archive, manifest, tails, until_ns, beyond=beyond)
     for archived in manifest.groups:
         number = archived.group
         name, path = next(iter(layout[number].items()))
         give_folder(path, Identity(cluster_id, number, name))
         (path / STANDBY_FILE).unlink(missing_ok=True)
-        if archive is not None and found[number].cluster_id != cluster_id:
+        if archive is not None and settings_by_group[number].cluster_id != cluster_id:
             with _first_of(layout, cluster_id, number) as folder:
                 blocks = _blocks_behind(archive, archived, stands[number], ends[number])
-                found[number] = rebuild(folder, number, blocks, limits[number])
+                settings_by_group[number] = rebuild(folder, number, blocks, limits[number])
                 if tail := _tail_until(tails.get(number, ()), ends[number]):
-                    found[number] = apply_tail(folder, archived, tail, limits[number])
+                    settings_by_group[number] = apply_tail(folder, archived, tail, limits[number])
             left_out = _left_out(archived, ends[number], beyond=beyond)
             tell(f"group {number} has all that the archive has{left_out}")
-    _become(layout, cluster_id, found, limits, f"promotion of a standby of cluster {manifest.cluster_id}")
+    _become(layout, cluster_id, settings_by_group, limits, f"promotion of a standby of cluster {manifest.cluster_id}")
 
 
 def _ends(archive: Path, manifest: Manifest, tails: Tails, until_ns: int, *, beyond: bool) -> Mapping[int, int]:
-    """Return until when the records of each group are restored."""
+    """Return, for each group, the time up to which its records are restored."""
     if beyond:
         return ends_beyond(archive, manifest, tails, until_ns)
-    return {one.group: until_ns for one in manifest.groups}
+    return {archived_group.group: until_ns for archived_group in manifest.groups}
 
 
 def _left_out(group: ArchivedGroup, until_ns: int, *, beyond: bool) -> str:
-    """Say from when on a group's callers have to ask again, if others lost what it needs."""
+    """Format a note on where a group's restore stopped because another group lost data.
+
+    Empty if nothing was left out.
+    """
     if not beyond or until_ns >= group.last_ns:
         return ""
     return f" until {time_text(until_ns)}: what it logged later needs what another group has lost"
 
 
 def _blocks_behind(archive: Path, group: ArchivedGroup, stands: Standing, until_ns: int) -> Blocks:
-    """Yield what an archive has of a group behind a store, each block checked: a damaged one would spoil the store."""
+    """Yield a group's archived blocks that follow a store's head, verifying each because a damaged block would corrupt
+    the store.
+    """
     journal = ArchivedJournal(archive, group.group, stands.head.log_index)
-    before, before_ns = stands.head, stands.time_ns
+    previous_head, before_ns = stands.head, stands.time_ns
     try:
-        while found := journal.next_blocks(group, until_ns):
-            for data in found:
-                header = follows(data, before, folder_of(archive, group.group))
-                before, before_ns = head_behind(header), header.timestamp_ns
+        while blocks := journal.next_blocks(group, until_ns):
+            for data in blocks:
+                header = follows(data, previous_head, folder_of(archive, group.group))
+                previous_head, before_ns = head_behind(header), header.timestamp_ns
                 yield header, data
     except EngineStopped as damaged:
         raise with_moment(damaged, before_ns) from damaged
@@ -170,40 +194,42 @@ def _blocks_behind(archive: Path, group: ArchivedGroup, stands: Standing, until_
 def _become(
     layout: Layout, cluster_id: str, found: dict[int, Settings], limits: Mapping[int, StoreLimits], words: str
 ) -> Settings:
-    """Make the stores those of a cluster of its own, and copy each into the folders of its group's other replicas.
-    found: the settings by group; `words` say in their history who changes them."""
+    """Give each group's store the new cluster id, copy it to the group's other replicas, and create their logs.
+
+    `settings_by_group` is updated in place. `changed_by` is recorded in the settings history. Returns the new settings.
+    """
     now_ns = time.time_ns()
-    asked = Caller(0, 0, words, now_ns)
+    caller = Caller(0, 0, words, now_ns)
     for group in layout:
         with _first_of(layout, cluster_id, group) as folder:
             changes = changes_to(cluster_id, found[group], list(found.values()))
-            head, found[group] = make_own(folder, group, changes, asked, limits[group])
+            head, found[group] = make_own(folder, group, changes, caller, limits[group])
             _copy_store(folder, cluster_id, group, layout[group])
             logs = {name: path / LOG_FOLDER for name, path in layout[group].items()}
             for log in logs.values():
-                shutil.rmtree(log, ignore_errors=True)  # of a promotion that was interrupted
+                shutil.rmtree(log, ignore_errors=True)  # left by an interrupted promotion
             begin_logs(cluster_id, group, logs, head.log_index, head.term, now_ns=now_ns)
     return found[min(found)]
 
 
 def _tail_until(records: Sequence[Logged], until_ns: int) -> list[Logged]:
-    """Return what is to be applied behind a group's journal, if all of that was restored."""
-    return [one for one in records if times_of(one)[0] <= until_ns]
+    """Return the log records that follow a group's archived journal, up to `until_ns`."""
+    return [record for record in records if times_of(record)[0] <= until_ns]
 
 
 def _limits(group: ArchivedGroup) -> StoreLimits:
-    """Return room for whatever is made of a group's journal: address space, not disk."""
+    """Return store limits large enough for a group's archived journal. They reserve address space, not disk."""
     return StoreLimits(map_bytes_max=max(MAP_BYTES_MAX, MAP_PER_BYTE * sum(part.bytes for part in group.parts)))
 
 
 def _first_of(layout: Layout, cluster_id: str, group: int) -> DataFolder:
-    """Open the folder in which a group's store is made."""
+    """Open the folder of a group's first replica, in which its store is built."""
     name, folder = next(iter(layout[group].items()))
     return open_folder(folder, Identity(cluster_id, group, name))
 
 
 def _copy_store(made: DataFolder, cluster_id: str, group: int, folders: Mapping[str, Path]) -> None:
-    """Copy a group's store into the folders of its other replicas, whatever they hold."""
+    """Copy a group's store to the folders of its other replicas, replacing their contents."""
     for name, folder in folders.items():
         if folder != made.path:
             shutil.rmtree(folder, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""The store as a file, and a file as the store: what the replicated log needs to bring a replica up from far behind."""
+"""Writes and installs store snapshots, with which the replicated log catches up a replica that lags far behind."""
 
 import asyncio
 import logging
@@ -26,43 +26,53 @@ OUTGOING: Final = "outgoing"
 INCOMING: Final = "incoming"
 MEGABYTE: Final = 10**6
 BEGIN_TIMES: Final = 3
-"""A snapshot is begun where it leaves free so many times what writes need,"""
+"""Free disk space that a new snapshot must leave, as a multiple of the minimum that writes need."""
 STAY_TIMES: Final = 2
-"""and gives way where there is less than so many times that: nobody's writes are refused for one."""
+"""Free disk space below which a snapshot is discarded so that writes can continue, as a multiple of the minimum that
+writes need.
+"""
 
 
 class StoreSnapshots:
-    """Implements `engine.replication.raft.snapshot.SnapshotStore`. On the event loop's thread."""
+    """Creates and installs snapshots of a replica's store. Use it only on the event loop.
+
+    Implements `engine.replication.raft.snapshot.SnapshotStore`.
+    """
 
     def __init__(
         self, folder: DataFolder, identity: Identity, machine: StateMachine, limits: StoreLimits, disk_bytes_spare: int
     ) -> None:
-        """`attach` the applier before the log starts. disk_bytes_spare: with less on the disk, writes are refused."""
+        """Prepare an empty snapshot folder. Call `attach` before the log starts.
+
+        `disk_bytes_spare` is the free space below which writes are refused.
+        """
         self._data, self._identity, self._machine, self._limits = folder, identity, machine, limits
         self._disk_bytes_spare = disk_bytes_spare
         self._folder = folder.path / FOLDER
         self._folder.mkdir(exist_ok=True)
-        for left in self._folder.iterdir():
-            left.unlink()
+        for leftover in self._folder.iterdir():
+            leftover.unlink()
         self._made = 0
         self._applier: Applier | None = None
         self._readers: tuple[Statements | Feed, ...] = ()
 
     def attach(self, applier: Applier, *readers: Statements | Feed) -> None:
-        """The apply thread is where the store is replaced; those who read it let go of it meanwhile."""
+        """Register the applier, whose thread replaces the store, and the readers that must be suspended meanwhile."""
         self._applier, self._readers = applier, readers
 
     async def make(self) -> Snapshot:
-        """Copy the store while writes go on, until nobody waits for it: it cannot be closed meanwhile. Raises
-        `EngineStopped`."""
-        lacks = self._lacks(self._machine.space(self._disk_bytes_spare).map_bytes_used)
-        require(not lacks, ExitCode.DISK_FULL, lacks)
-        self._made += 1  # one that was given up may not have ended yet
+        """Write a snapshot of the store while writes continue. Raises `EngineStopped`.
+
+        Cancelling the call stops the copy, because the store cannot be closed while it is being copied.
+        """
+        space_advice = self._lacks(self._machine.space(self._disk_bytes_spare).map_bytes_used)
+        require(not space_advice, ExitCode.DISK_FULL, space_advice)
+        self._made += 1  # use a new name, because a cancelled snapshot may still be running
         path, is_wanted = self._folder / f"{OUTGOING}-{self._made}", [True]
 
         def write() -> SnapshotInfo:
             info = write_snapshot(self._machine.store, self._identity, path, lambda: is_wanted[0])
-            if not is_wanted[0]:  # since it was copied: it may have been synced for long
+            if not is_wanted[0]:  # cancelled after the copy, during the possibly long sync
                 path.unlink(missing_ok=True)
             return info
 
@@ -70,12 +80,12 @@ class StoreSnapshots:
             info = await asyncio.to_thread(write)
         except BaseException:
             is_wanted[0] = False
-            path.unlink(missing_ok=True)  # if it is there by now; else the thread finds that it is not wanted
+            path.unlink(missing_ok=True)  # if the file does not exist yet, the thread notices the cancellation
             raise
         return Snapshot(path, info.head.log_index, info.head.term, info.file_bytes, info.file_digest)
 
     async def install(self, path: Path, index: int, term: int) -> None:
-        """Replace the store on the apply thread, behind everything handed over before. Raises `EngineStopped`."""
+        """Replace the store with a snapshot on the apply thread, after all queued records. Raises `EngineStopped`."""
         applier = self._applier
         require(applier is not None, ExitCode.FAILED, "a snapshot arrived before the replica started: report this")
         if applier is not None:
@@ -83,26 +93,32 @@ class StoreSnapshots:
             applier.jumped_to(index)
 
     def discard(self, snapshot: Snapshot) -> None:
-        """Remove a file that no follower needs any more."""
+        """Delete a snapshot file that no follower needs any more."""
         snapshot.path.unlink(missing_ok=True)
 
     def lacks_room(self, size: int) -> str:
-        """Say how much is to be freed; what was collected of an earlier one makes room for the next."""
-        left = self.incoming()
-        return self._lacks(size - (left.stat().st_size if left.exists() else 0))
+        """Describe the space to free for an incoming snapshot of `size` bytes, or return an empty string if it fits.
+
+        The file of an earlier incoming snapshot counts as free space.
+        """
+        partial_file = self.incoming()
+        return self._lacks(size - (partial_file.stat().st_size if partial_file.exists() else 0))
 
     def must_go(self) -> str:
-        """See `SnapshotStore`."""
+        """Describe the space to free if the disk is too full to keep a snapshot. Otherwise return an empty string."""
         return self._lacks(0, STAY_TIMES)
 
     def incoming(self) -> Path:
-        """Return where a snapshot that arrives is collected."""
+        """Return the path at which an incoming snapshot is assembled."""
         return self._folder / INCOMING
 
     def _lacks(self, size: int, times: int = BEGIN_TIMES) -> str:
-        """A replica that fills its disk with a snapshot would end, and with it all others that are on the same one."""
-        short = size + times * self._disk_bytes_spare - disk_bytes_free(self._folder)
-        return f"free {-(-short // MEGABYTE):,} MB on the disk of {self._folder}" if short > 0 else ""
+        """Describe the space to free before writing `size` bytes, or return an empty string if there is enough.
+
+        A snapshot that filled the disk would stop every replica that shares it.
+        """
+        missing_bytes = size + times * self._disk_bytes_spare - disk_bytes_free(self._folder)
+        return f"free {-(-missing_bytes // MEGABYTE):,} MB on the disk of {self._folder}" if missing_bytes > 0 else ""
 
     def _install(self, path: Path, index: int, term: int) -> None:
         started = time.monotonic()
@@ -116,32 +132,33 @@ class StoreSnapshots:
         for reader in self._readers:
             reader.resume()
         LOG.info(
-            "a snapshot took the store's place: %s",
+            "installed a snapshot as the store: %s",
             recovered.sentence(),
             extra={"log_index": index, "seconds": round(time.monotonic() - started, 3)},
         )
 
 
 def _require_fit(info: SnapshotInfo, index: int, term: int) -> None:
-    """The file's own word against the log's."""
-    found = (info.head.log_index, info.head.term)
+    """Raise `EngineStopped` unless the snapshot file is at the log index and term that the log announced."""
+    actual = (info.head.log_index, info.head.term)
     require(
-        found == (index, term),
+        actual == (index, term),
         ExitCode.DATA_DAMAGED,
-        f"a snapshot announced at record {index} stands at {found[0]}: replace this replica",
+        f"a snapshot announced at record {index} stands at {actual[0]}: replace this replica",
     )
 
 
-# Taking over the journal that another replica made, block by block: what a standby does, and a new group.
+# Applying journal blocks that another replica wrote, as a standby or a new group does.
 
 
 async def take_over(
     replica: Replica, blocks: Sequence[bytes], until: Callable[[], bool] = lambda: False, *, saves: bool = True
 ) -> None:
-    """Take over the next blocks, whole even if the caller is cancelled; none once `until` says so. Raises
-    `EngineStopped`: DATA_DAMAGED where one does not follow, for which this replica is as sound as before.
+    """Apply the next journal blocks on the apply thread, stopping early if `until` returns True.
 
-    saves: whether they are saved then; else they are with what comes next, or soon, and could be taken over again.
+    The work completes even if the caller is cancelled. If `saves` is False, the blocks are saved later and may have to
+    be fetched again after a crash. Raises `EngineStopped`. With DATA_DAMAGED, a block did not follow its predecessor
+    and this replica is still intact.
     """
     machine, applier = replica.machine, replica.applier
 
@@ -152,11 +169,11 @@ async def take_over(
         except EngineStopped as stopped:
             if stopped.code is not ExitCode.DATA_DAMAGED:
                 raise
-            damaged = stopped  # raised here, it would end the process
+            damaged = stopped  # raising on the apply thread would end the process
         if saves:
             machine.save()
-            for tell in applier.on_save:
-                tell()
+            for callback in applier.on_save:
+                callback()
         return damaged
 
     if (damaged := await asyncio.shield(applier.run(take))) is not None:

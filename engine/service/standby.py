@@ -1,5 +1,4 @@
-"""A replica that follows an archive, in the place of a log: it answers stale reads, and nothing else, until its cluster
-is promoted."""
+"""A standby replica, which follows an archive instead of a log and serves only stale reads until it is promoted."""
 
 import asyncio
 import logging
@@ -44,88 +43,96 @@ STANDS_BEFORE: Final = (
 
 
 class ArchiveLog:
-    """Implements `engine.replication.interface.ReplicatedLog` for who never leads."""
+    """The placeholder log of a standby replica, which never leads.
+
+    Implements `engine.replication.interface.ReplicatedLog`.
+    """
 
     def __init__(self, replica: str) -> None:
-        """Nothing is known of the archive yet."""
+        """Start with no progress through the archive."""
         self._replica = replica
         self.log_index = 0
-        """Up to here the replica has followed."""
+        """The log index up to which the replica has applied the archive."""
         self.true_at_ns = 0
-        """It has all that its cluster had logged by then."""
+        """The time up to which the replica has everything that the primary cluster logged."""
         self.stays = ""
-        """Why it goes no further, one sentence; empty: it does."""
+        """A sentence explaining why the standby cannot advance. Empty while it is advancing."""
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
-        """Go on behind what the store has."""
+        """Resume from the log index that the store has applied."""
         self.log_index = applied_index
 
     async def stop(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because this log holds no resources."""
 
     def propose(self, record: bytes, proposed: Proposed) -> tuple[int, int]:
-        """Refuse."""
+        """Raise `NotProposed`, because a standby accepts no writes."""
         raise NotProposed(STANDBY.message)
 
     def barrier(self, done: Proposed) -> None:
-        """Refuse."""
+        """Raise `NotProposed`, because a standby cannot serve linearizable reads."""
         raise NotProposed(STANDBY.message)
 
     def truncate_below(self, log_index: int) -> None:
-        """Nothing is kept here."""
+        """Do nothing, because this log stores no records."""
 
     def records_behind(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
-        """Nothing is kept here."""
+        """Return an empty list, because this log stores no records."""
         return []
 
     def transfer_leadership(self, *_: str) -> str:
-        """Nobody leads."""
+        """Do nothing, because a standby has no leader."""
         return ""
 
     def change_voters(self, wanted: Collection[str]) -> VoterChange:
-        """Refuse."""
+        """Raise `ChangeRefused`, because a standby has no voters."""
         raise ChangeRefused(STANDBY.message)
 
     def status(self) -> LogStatus:
-        """Name nobody as the leader, and yet wait for none."""
-        at = self.log_index
-        return LogStatus(self._replica, Role.FOLLOWER, "", 1, at + 1, at, at, at, at, 0, ())
+        """Return a follower's status with an empty leader name, so that callers do not wait for an election."""
+        index = self.log_index
+        return LogStatus(self._replica, Role.FOLLOWER, "", 1, index + 1, index, index, index, index, 0, ())
 
     def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
-        """It never changes."""
+        """Ignore the callback, because a standby's role never changes."""
 
     def pause_applying(self) -> None:
-        """Nothing is handed over."""
+        """Do nothing, because this log delivers no records."""
 
     def resume_applying(self) -> None:
-        """As ever."""
+        """Do nothing, because this log never pauses."""
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
-        """Each block is checked against the one before it."""
+        """Ignore the hash, because each archived block is verified against its predecessor."""
 
     def note_trouble(self, trouble: Trouble) -> None:
-        """Nobody leads."""
+        """Ignore the health problem, because a standby elects no leader."""
 
     def staleness_s(self) -> float | None:
-        """How far the archive, and this replica behind it, is behind now."""
+        """Return how many seconds this replica lags behind the primary cluster, or None before it has read the
+        archive.
+        """
         return max(0.0, time.time() - self.true_at_ns / NS_PER_S) if self.true_at_ns else None
 
 
 class Standby:
-    """Takes over what is new in the archive. On the event loop's thread; it reads on others."""
+    """Polls an archive and applies its new blocks to a standby replica.
+
+    Use it on the event loop; it reads in other threads.
+    """
 
     def __init__(self, replica: Replica, log: ArchiveLog, archive: Path) -> None:
-        """One per replica. archive: or a folder that keeps several (`engine.storage.archive.manifest`)."""
+        """Follow `archive`, which may also be a folder of several archives (`engine.storage.archive.manifest`)."""
         self._replica, self._log, self._archive = replica, log, archive
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to follow, and refuse all that a standby cannot do."""
+        """Start following the archive, and refuse all writes."""
         self._replica.refuse(STANDBY)
         self._task = begun(self._run(), "following the archive")
 
     async def stop(self) -> None:
-        """End; what is being taken over is taken whole."""
+        """Stop following the archive. Blocks that are being applied are applied completely."""
         await ended(self._task)
 
     async def _run(self) -> None:
@@ -134,35 +141,39 @@ class Standby:
         while True:
             try:
                 newest = await asyncio.to_thread(newest_archive, self._archive)
-                if newest != archive:  # of several, which come and go
+                if newest != archive:  # archives in the folder are rotated
                     archive, journal = newest, ArchivedJournal(newest, group, machine.applied_index)
                 manifest = await asyncio.to_thread(read_manifest, archive)
-                stays = await self._follow(manifest, journal)
-            except (EngineStopped, OSError) as failed:  # the archive may come back, or be carried here anew
-                unread = f"{archive} cannot be read ({failed}): bring it back"
-                stays = str(failed) if isinstance(failed, EngineStopped) else unread
+                stall_reason = await self._follow(manifest, journal)
+            except (EngineStopped, OSError) as error:  # the archive may return, or be copied here again
+                read_problem = f"{archive} cannot be read ({error}): bring it back"
+                stall_reason = str(error) if isinstance(error, EngineStopped) else read_problem
                 journal = ArchivedJournal(archive, group, machine.applied_index)
-            if stays and stays != self._log.stays:
-                LOG.warning("this standby stays where it is: %s", stays)
-            self._log.stays = stays
+            if stall_reason and stall_reason != self._log.stays:
+                LOG.warning("this standby cannot advance: %s", stall_reason)
+            self._log.stays = stall_reason
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _follow(self, manifest: Manifest, journal: ArchivedJournal) -> str:
-        """Take over what was logged up to the last moment that is whole over all groups; return why the standby goes no
-        further, if it does not."""
+        """Apply the archive up to the latest time that is consistent across groups.
+
+        Returns the reason why the standby cannot advance further, or an empty string.
+        """
         until_ns = manifest.whole_at(manifest.last_ns)
-        known = {one.group for one in self._replica.place.config.groups}
-        added = manifest.added_to(known)
+        known_groups = {section.group for section in self._replica.place.config.groups}
+        added = manifest.added_to(known_groups)
         if added is not None:
-            # Behind that moment accounts are where this standby has nothing.
+            # After that time, some accounts live in a group that this standby does not have.
             until_ns = min(until_ns, added.own_ns - 1)
-        archived = next((one for one in manifest.groups if one.group == self._replica.place.group), None)
+        archived = next(
+            (candidate for candidate in manifest.groups if candidate.group == self._replica.place.group), None
+        )
         if archived is None:
             return ""
         machine = self._replica.machine
-        if archived.path and not machine.applied_index:  # its disk was lost
+        if archived.path and not machine.applied_index:  # the store is empty, so its disk was lost
             await self._replica.applier.run(lambda: machine.begin_as(archived.path, copies=False))
-        while not self._replica.shortage:  # beyond that it would end, and answer nobody
+        while not self._replica.shortage:  # a full disk would end the process and stop reads
             if not (blocks := await asyncio.to_thread(journal.next_blocks, archived, until_ns)):
                 break
             await take_over(self._replica, blocks)

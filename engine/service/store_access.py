@@ -1,4 +1,4 @@
-"""Readers of a store that is replaced now and then are let in while it is there, and waited for before it goes."""
+"""A gate between readers of the store and the code that replaces the store with a snapshot."""
 
 import threading
 from collections.abc import Iterator
@@ -6,21 +6,21 @@ from contextlib import contextmanager
 
 
 class StoreAccess:
-    """Closed at first. On any thread."""
+    """Admits readers while the store is open, and lets its owner wait for them before closing it. Thread-safe."""
 
     def __init__(self) -> None:
-        """Nobody reads yet."""
+        """Start closed, with no readers."""
         self._changed = threading.Condition()
         self._readers, self._is_open = 0, False
 
     def open(self) -> None:
-        """Let readers in."""
+        """Admit readers, and wake those that are waiting."""
         with self._changed:
             self._is_open = True
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Let nobody in any more, and return once those who read have ended: each is short."""
+        """Stop admitting readers, and wait for the current reads to finish. Each read is short."""
         with self._changed:
             self._is_open = False
             while self._readers:
@@ -28,7 +28,10 @@ class StoreAccess:
 
     @contextmanager
     def reading(self, within_s: float = 0.0) -> Iterator[bool]:
-        """Keep the store in its place within the block, if it is open within so long; say whether it is."""
+        """Keep the store open for the duration of the block.
+
+        Yields False if the store did not open within `timeout_s`.
+        """
         with self._changed:
             is_open = self._changed.wait_for(lambda: self._is_open, within_s)
             self._readers += is_open

@@ -109,7 +109,7 @@ async def hands_over(cluster: Cluster, replica: str) -> bool:
     assert await asyncio.to_thread(cluster.stop, replica) == [0], cluster.output(replica)
     took_s = time.monotonic() - begun_s
     _, _, life = cluster.output(replica).rpartition('"message":"recovered ')
-    before, stopping, ending = life.partition("stopping: once another replica leads")
+    before, stopping, ending = life.partition("stopping: new calls will be refused")
     assert stopping, life
     if roles_in(before)[-1:] != ["leader"]:
         return False

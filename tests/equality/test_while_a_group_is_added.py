@@ -260,7 +260,7 @@ def test_who_asks_for_another_cut_than_was_made_does_not_hear_that_it_was() -> N
         (cut,) = source.settings().cuts
         one.loop.run_until_complete(make_cut(source, CutSlots(cut), "its leader"))
         other = CutSlots(Cut(cut.source, cut.group, ((cut.slots[0][0], cut.slots[0][0]),)))
-        with pytest.raises(CallFailed, match="other accounts"):
+        with pytest.raises(CallFailed, match="a different set of accounts"):
             one.loop.run_until_complete(make_cut(source, other, "an earlier leader"))
 
 

@@ -186,11 +186,11 @@ class AdminServicer:
         return await list_open(self._replica, self._waits_for, request, deadline_s(context, self._default_s))
 
     async def Audit(self, request: AuditRequest, context: Context) -> AuditResponse:  # noqa: N802
-        """Audit the group."""
+        """Audit this group's books for consistency."""
         return await audit(self._replica, request, deadline_s(context, self._default_s))
 
     async def ReportHeat(self, request: ReportHeatRequest, context: Context) -> ReportHeatResponse:  # noqa: N802
-        """Report which accounts are hot."""
+        """Report the accounts with the most transfer traffic in this group."""
         return await report_heat(self._replica, request, deadline_s(context, self._default_s))
 
     async def TransferLeadership(  # noqa: N802
@@ -270,7 +270,7 @@ class AdminServicer:
         return await report_day(self._replica, self._statements, request, deadline_s(context, self._default_s))
 
     async def SumEntries(self, request: SumEntriesRequest, context: Context) -> SumEntriesResponse:  # noqa: N802
-        """Add up what was posted to this group's accounts of one code."""
+        """Sum the amounts posted to this group's accounts that have a given account code."""
         return await self._entry_sums.answer(request, deadline_s(context, self._default_s))
 
     async def ReadSettings(self, _: ReadSettingsRequest, context: Context) -> ReadSettingsResponse:  # noqa: N802
@@ -390,7 +390,7 @@ def why_not_leader(status: LogStatus, named: str, group: int) -> str:
     An unresponsive or lagging replica is not refused, because the transfer waits for it.
     """
     if named and status.voters and named not in status.voters:
-        remedy = f"make it a voter with `posting-engine replicas {' '.join([*status.voters, named])} --group {group}`"
+        remedy = f"it gets one by `posting-engine replicas {' '.join([*status.voters, named])} --group {group}`"
         return f"replica {named} of group {group} has no vote: {remedy}"
     responsive = {peer.replica: peer.trouble for peer in status.peers if peer.heard_s <= HEARD_S_MAX}
     problems = {name: responsive[name] for name in status.voters if name in responsive}

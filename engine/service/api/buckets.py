@@ -29,7 +29,7 @@ from engine.storage.journal.step_rows import steps_of_rows
 from postingengine.v1.types_pb2 import Consistency
 
 BUCKETS_PAGE_MAX: Final = 4096
-"""Buckets of one page of the directory."""
+"""Maximum number of buckets per page of a bucket listing."""
 LOOKED_AT: Final = 1 << 18
 """Number of accounts scanned per apply-thread job, which takes a few milliseconds."""
 _STATE_WORDS: Final = BUCKET_STATE.itemsize // 8
@@ -80,13 +80,13 @@ class Directory:
         return end == book.account_count
 
     def shares(self, book: Book) -> npt.NDArray[np.int64]:
-        """Return the rows of all share accounts, ascending, which is in the order of their epochs."""
+        """Return the table rows of all share accounts in ascending order, which is also their epoch order."""
         while not self.look_on(book):
             pass
         return self._shares
 
     def page(self, book: Book, from_epoch: int, size: int) -> Page:
-        """Return buckets from an epoch on."""
+        """Return a page of up to `size` buckets, starting at `from_epoch`."""
         rows, shares = book.account_rows(), self.shares(book)
         epochs = rows[shares, 15]
         first = int(np.searchsorted(epochs, np.uint64(from_epoch)))
@@ -124,7 +124,10 @@ async def make_buckets(
 async def read_buckets(
     replica: Replica, directory: Directory, request: ReadBucketsRequest, deadline_s: float
 ) -> ReadBucketsResponse:
-    """Read buckets, linearizable; raises `CallFailed`."""
+    """Read the states of the requested buckets, or list a page of all buckets, with linearizable consistency.
+
+    Raises `CallFailed`.
+    """
     if len(request.ids) % ID_BYTES:
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, "the ids are not n x 16 bytes", field="ids"))
     if not request.ids:
@@ -176,7 +179,7 @@ def states_of(book: Book, ids: Words) -> npt.NDArray[np.void]:
 
 
 def _states_at(book: Book, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.void]:
-    """Describe the accounts, split or not, at some rows."""
+    """Build a `BUCKET_STATE` for the account at each of these table rows, whether or not it is split."""
     accounts = book.account_rows()
     heads = accounts[rows]
     words = np.zeros((len(rows), _STATE_WORDS), np.uint64)

@@ -101,7 +101,10 @@ class JournalServicer:
         requested, own = (request.cluster_id, request.group), (identity.config.cluster_id, identity.group)
         if requested != own:
             own_description = "this is group {1} of cluster {0}".format(*own)
-            message = f"{own_description}, not group {requested[1]} of cluster {requested[0][:40]}; use the address of that group"
+            message = (
+                f"{own_description}, not group {requested[1]} of cluster {requested[0][:40]}; "
+                "use the address of that group"
+            )
             raise CallFailed(Fault(FAILED_PRECONDITION, Reason.CLUSTER_DIFFERS, message))
 
 

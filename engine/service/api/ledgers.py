@@ -106,7 +106,9 @@ def _begun_ns(replica: Replica) -> int:
 
 
 def not_in_use(settings: Settings, accounts: Words) -> list[Fault]:
-    """Return a fault for each account, shape (n, 16), of a ledger that other groups may not know yet."""
+    """Return a fault for each new account, shape (n, 16), whose ledger is still being added and may be unknown to other
+    groups.
+    """
     if not settings.announced:
         return []
     ledgers = accounts[:, 14] & _HALF

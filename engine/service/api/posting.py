@@ -98,7 +98,7 @@ async def post(
 async def _post_valid(
     replica: Replica, words: Words, found: list[Fault], caller: Caller, deadline_s: float, texts: Texts
 ) -> Answered:
-    """Post the rows that have no fault yet."""
+    """Post the rows that passed validation, and merge their results with the validation faults."""
     valid = np.ones(len(words), np.bool_)
     valid[[item_of(fault) for fault in found]] = False
     items = np.flatnonzero(valid)
@@ -130,12 +130,12 @@ def _answered(
 
 
 def item_of(fault: Fault) -> int:
-    """Return which item a fault is about."""
+    """Return the index of the batch item that a fault concerns."""
     return fault.item or 0
 
 
 def by_item(faults: list[Fault]) -> dict[int, Fault]:
-    """Return faults by their items."""
+    """Map each batch item's index to its fault."""
     return {item_of(fault): fault for fault in faults}
 
 
@@ -332,18 +332,18 @@ class PostingServicer:
         return await get_history(self._replica, self._statements, request, deadline_s(context, self._read_s))
 
     async def ListEntries(self, request: ListEntriesRequest, context: Context) -> ListEntriesResponse:  # noqa: N802
-        """Read a statement from the views."""
+        """List the entries of an account statement from the read models."""
         if request.packed and request.basis != Basis.BASIS_VALUE:
             return await list_packed(self._replica, self._statements, request, deadline_s(context, self._read_s))
         return await self._statements.list_entries(request, deadline_s(context, self._read_s))
 
     async def GetBalanceAt(self, request: GetBalanceAtRequest, context: Context) -> GetBalanceAtResponse:  # noqa: N802
-        """Read a balance of the past from the views."""
+        """Read an account's balance at a past time from the read models."""
         snapshot_ns = sender_of(context).moment_ns
         return await self._statements.balance_at(request, deadline_s(context, self._read_s), snapshot_ns)
 
     async def ListTransfers(self, request: ListTransfersRequest, context: Context) -> ListTransfersResponse:  # noqa: N802
-        """Find transfers in the views."""
+        """Search for transfers in the read models."""
         deadline, snapshot_ns = deadline_s(context, self._read_s), sender_of(context).moment_ns
         return await list_transfers(self._replica, self._statements, request, deadline, snapshot_ns)
 

@@ -189,7 +189,7 @@ def _digests(book: Book, opened: OpenAt) -> dict[bytes, bytes]:
 
 
 def _accepts(found: StepAnswers, steps: npt.NDArray[np.uint8]) -> npt.NDArray[np.bool_]:
-    """Whether each step would change the state that was found for it, shape (s,)."""
+    """Return a mask, shape (s,), of the steps that would change their transaction's stored state."""
     same = (found.answers["flags"] & OTHER_CHAIN) == 0
     accepted: npt.NDArray[np.bool_] = _ACCEPTED[found.answers["state"], steps] & same
     return accepted

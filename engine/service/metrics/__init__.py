@@ -1,1 +1,1 @@
-"""What one replica counts of itself for its operators, and how it is shown (docs/operating/monitor.md)."""
+"""Counts a replica's activity and exposes it as Prometheus metrics (docs/operating/monitor.md)."""

@@ -1,7 +1,7 @@
-"""The metrics of one replica: the log, the queues, the apply thread and the books.
+"""Collects one replica's Prometheus metrics: its log, queues, apply thread and ledger state.
 
-All of it since the process started, of this replica alone: followers apply what the leader does, and count it, too.
-What must see the book between two records runs as a job on the apply thread.
+Counters cover this replica since its process started. Followers apply the same records as the leader, so they count
+them too. Metrics that need a consistent ledger state are read in a job on the apply thread.
 """
 
 import asyncio
@@ -29,52 +29,52 @@ from engine.service.reading.statements import Statements
 from engine.service.replica import Replica
 from engine.service.store_size import StoreSizeWatch, is_store_limit
 
-# The log's disk, with a clock on its syncs.
+# Timing of the log's disk syncs.
 
 
 class TimedDisk(Disk):
-    """The real disk; `sync_times` counts how long each sync of a segment took."""
+    """The real disk, with a histogram (`sync_times`) of how long each sync of a log segment took."""
 
     def __init__(self) -> None:
         self.sync_times = Histogram()
 
     def sync(self, descriptor: int) -> None:
-        """As `Disk.sync`."""
+        """Sync a file to disk and record the duration."""
         started_s = time.perf_counter()
         super().sync(descriptor)
         self.sync_times.observe(time.perf_counter() - started_s)
 
 
-# Figures of tables that may have millions of rows, read part by part, as there are records to apply in between.
+# Tables with millions of rows are scanned in chunks, so that records can be applied in between.
 #
-# All of it runs on the apply thread, so that several who collect at once only bring each other on.
+# The scans run on the apply thread, so concurrent scrapes safely advance the same scan.
 
 PART_ROWS: Final = 1 << 17
-"""Looked at by one job: a millisecond or two."""
-# Words of an open reservation (`engine.core.ledger_state`).
+"""Number of table rows scanned per apply-thread job, which takes one or two milliseconds."""
+# Column indexes in the row of an open reservation (`engine.core.ledger_state`).
 _RESERVED_AT: Final = 11
 _OPEN: Final = 15
 _NEVER: Final = (1 << 64) - 1
 
 
 class ReservationAges:
-    """How old the open reservations were when they were last looked through."""
+    """Scans the open reservations incrementally, and keeps the age statistics of the last complete scan."""
 
     def __init__(self) -> None:
         self.oldest_ns = 0
-        """When the oldest one was made; 0: none was open."""
+        """The creation time of the oldest open reservation, or 0 if none was open."""
         self.stale = 0
-        """How many had been made by the moment asked for."""
+        """The number of open reservations created before the staleness cutoff."""
         self._row, self._oldest_ns, self._stale = 0, _NEVER, 0
 
     def look(self, book: Book, stale_ns: int) -> bool:
-        """Look at the next part; return whether that was the last one."""
+        """Scan the next chunk of reservations, and return whether the scan is complete."""
         table = book.tables.reservations[: int(book.tables.counters[RESERVATION_HIGH])]
-        part = table[self._row : self._row + PART_ROWS]
-        made = part[part[:, _OPEN] != 0, _RESERVED_AT]
+        chunk = table[self._row : self._row + PART_ROWS]
+        created_ns = chunk[chunk[:, _OPEN] != 0, _RESERVED_AT]
         self._row += PART_ROWS
-        self._oldest_ns = min(self._oldest_ns, int(made.min(initial=np.uint64(_NEVER))))
-        self._stale += int(np.count_nonzero(made < np.uint64(stale_ns)))
+        self._oldest_ns = min(self._oldest_ns, int(created_ns.min(initial=np.uint64(_NEVER))))
+        self._stale += int(np.count_nonzero(created_ns < np.uint64(stale_ns)))
         if self._row < len(table):
             return False
         self.oldest_ns, self.stale = 0 if self._oldest_ns == _NEVER else self._oldest_ns, self._stale
@@ -83,7 +83,7 @@ class ReservationAges:
 
 
 class TransitRows:
-    """Finds a book's transit accounts, and looks at each account but once."""
+    """An incremental index of the transit accounts in the ledger state, which examines each account only once."""
 
     def __init__(self) -> None:
         self._book: Book | None = None
@@ -91,7 +91,7 @@ class TransitRows:
         self._found: npt.NDArray[np.int64] = np.empty(0, np.int64)
 
     def look(self, book: Book) -> bool:
-        """Look at the next part of the accounts that are new; return whether that was the last one."""
+        """Scan the next chunk of new accounts, and return whether the index is complete."""
         rows = book.account_rows()
         if book is not self._book or len(rows) < self._seen:
             self._book, self._seen, self._found = book, 0, np.empty(0, np.int64)
@@ -101,26 +101,27 @@ class TransitRows:
         return self._seen == len(rows)
 
     def balances(self, book: Book) -> npt.NDArray[np.bool_]:
-        """Return, for each transit account found, whether what was posted leaves a balance."""
+        """Return, for each indexed transit account, whether its posted balance is nonzero."""
         self.look(book)
         own = book.account_rows()[self._found]
-        own = own[are_transit(own)]  # those made for a step that left no trace are taken back
+        # a transit account is removed again if the step that created it had no effect
+        own = own[are_transit(own)]
         differs: npt.NDArray[np.bool_] = (own[:, 2:4] != own[:, 4:6]).any(axis=1)
         return differs
 
 
 HOT_ACCOUNTS_MAX: Final = 5
-"""Labels are kept for ever by whoever collects them: no more accounts than that at a time."""
+"""Maximum number of hot accounts reported at a time, because a metrics server keeps every label value."""
 BOOK_S_MAX: Final = 4.0
 LOOK_S_MAX: Final = 1.0
-"""For each table of which every row is looked at."""
+"""Time limit, per scrape, for scanning each large table."""
 NS_PER_S: Final = 10**9
 STALE_RESERVATION_S: Final = 7 * 86_400
-"""As long as most card schemes let an authorisation stand."""
+"""Age at which an open reservation counts as stale. Most card schemes let an authorization stand for a week."""
 
 
 class BookFigures(NamedTuple):
-    """What was read of the book, all at one log index."""
+    """The metric values read from the ledger state, all at the same log index."""
 
     rows: dict[Sort, int]
     replays: int
@@ -130,19 +131,19 @@ class BookFigures(NamedTuple):
     reservations: int
     chains: int
     oldest_chain_ns: int
-    """When the oldest open chain was secured here; 0: none is open."""
+    """The time at which the oldest open cross-group transaction was prepared here, or 0 if none is open."""
     oldest_reservation_ns: int
-    """When the oldest open reservation was made; 0: none is open."""
+    """The creation time of the oldest open reservation, or 0 if none is open."""
     stale_reservations: int
-    """Made longer than `STALE_RESERVATION_S` ago."""
+    """The number of open reservations older than `STALE_RESERVATION_S`."""
     transit: int
     transit_not_zero: int
     window: Window | None
-    """Hot accounts of the last window; None: not measured here."""
+    """The hot-account statistics of the last window, or None if this replica does not measure them."""
 
 
 class NodeMetrics:
-    """Collects them."""
+    """Collects all Prometheus metrics of one replica."""
 
     def __init__(
         self,
@@ -158,8 +159,11 @@ class NodeMetrics:
         self._ages, self._transit = ReservationAges(), TransitRows()
 
     async def collect(self) -> Iterable[Metric]:
-        """Return every metric of this replica; of one that has too much to apply all but the book's, so that it is
-        seen to be behind. Raises TimeoutError where the apply thread stands still."""
+        """Return every metric of this replica.
+
+        If the apply thread is too busy, the ledger state's metrics are omitted so that the lag metrics still appear.
+        Raises TimeoutError if the apply thread makes no progress at all.
+        """
         applied_index = self._replica.machine.applied_index
         try:
             async with asyncio.timeout(BOOK_S_MAX):
@@ -168,24 +172,24 @@ class NodeMetrics:
                 stale_ns = time.time_ns() - STALE_RESERVATION_S * NS_PER_S
                 await self._look_through(lambda: self._ages.look(self._replica.machine.book, stale_ns))
                 book = await self._replica.applier.run(self._read_book)
-            of_book = [*self._of_books(book), *_of_heat(book.window)]
+            ledger_metrics = [*self._of_books(book), *_of_heat(book.window)]
         except TimeoutError:
             if self._replica.machine.applied_index == applied_index:
                 raise
-            of_book = []
-        own = (self._of_process(), self._of_log(), self._of_store(), self._of_clocks(), self._of_queues())
-        of_callers = (self._rules.metrics(), self._replica.place.caller_figures.metrics())
-        return list(chain(*own, of_book, *of_callers))
+            ledger_metrics = []
+        replica_metrics = (self._of_process(), self._of_log(), self._of_store(), self._of_clocks(), self._of_queues())
+        caller_metrics = (self._rules.metrics(), self._replica.place.caller_figures.metrics())
+        return list(chain(*replica_metrics, ledger_metrics, *caller_metrics))
 
     async def _look_through(self, look: Callable[[], bool]) -> None:
-        """Look at part after part, until that was the last one; on a busy machine whoever collects next goes on."""
+        """Run an incremental scan until it completes or times out. The next scrape continues an unfinished scan."""
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + LOOK_S_MAX
-        while not await self._replica.applier.run(look) and loop.time() < until_s:
+        deadline_s = loop.time() + LOOK_S_MAX
+        while not await self._replica.applier.run(look) and loop.time() < deadline_s:
             pass
 
     def _read_book(self) -> BookFigures:
-        """On the apply thread."""
+        """Read the ledger state's metric values. Runs on the apply thread."""
         machine, tally, hot_accounts = self._replica.machine, self._tally, self._replica.hot_accounts
         chains_ns, transit = machine.open_ages()[:, 1], self._transit.balances(machine.book)
         return BookFigures(
@@ -214,39 +218,41 @@ class NodeMetrics:
             "replica": place.replica.id,
             "version": VERSION,
         }
-        info = GaugeMetricFamily(PREFIX + "replica", "Which replica this is.", labels=tuple(labels))
+        info = GaugeMetricFamily(PREFIX + "replica", "Identity and version of this replica.", labels=tuple(labels))
         info.add_metric(tuple(labels.values()), 1)
         yield info
         uptime_s, backed_up_ns = self._replica.uptime_ms() / 1000, self._replica.backed_up_ns
-        yield gauge("uptime_seconds", "Since this replica began to serve.", uptime_s)
+        yield gauge("uptime_seconds", "Time since this replica started.", uptime_s)
         backup_s = _age_s(backed_up_ns) if backed_up_ns else uptime_s
         yield gauge(
-            "backup_age_seconds", "Since the last moment that a backup reaches, or this replica began.", backup_s
+            "backup_age_seconds", "Time since the latest backup's end, or since startup if none was reported.", backup_s
         )
 
     def _of_log(self) -> Iterator[Metric]:
         status = self._replica.log.status()
-        yield gauge("is_leader", "1 while this replica leads its group.", float(status.role is Role.LEADER))
-        yield gauge("leader_known", "1 while this replica knows who leads.", float(status.leader is not None))
-        yield gauge("term", "Raft's term: it grows with every election.", status.term)
-        yield counter("leader_changes", "How often this replica began or ceased to lead.", self._replica.leader_changes)
+        yield gauge("is_leader", "1 if this replica is the leader of its group.", float(status.role is Role.LEADER))
+        yield gauge("leader_known", "1 if this replica knows its group's leader.", float(status.leader is not None))
+        yield gauge("term", "Current Raft term, which grows with every election.", status.term)
+        yield counter("leader_changes", "Times this replica gained or lost leadership.", self._replica.leader_changes)
         yield gauge("last_index", "Last log index in this replica's log.", status.last_index)
-        yield gauge("durable_index", "Last log index that its disk has.", status.durable_index)
-        yield gauge("commit_index", "Last log index that a quorum has.", status.commit_index)
-        yield gauge("applied_index", "Last log index applied here.", self._replica.machine.applied_index)
-        yield gauge("log_bytes", "Bytes of log segments.", status.log_bytes)
+        yield gauge("durable_index", "Last log index synced to this replica's disk.", status.durable_index)
+        yield gauge("commit_index", "Last log index committed by a quorum.", status.commit_index)
+        yield gauge("applied_index", "Last log index applied by this replica.", self._replica.machine.applied_index)
+        yield gauge("log_bytes", "Total size of the log segments.", status.log_bytes)
         if (free := self._replica.disk_bytes_free) is not None:
-            yield gauge("disk_free_bytes", "What the disk of the data folder has left.", free)
-        is_short = float(bool(self._replica.shortage))
-        yield gauge("disk_nearly_full", "1 while the disk or the store has no room for writes.", is_short)
-        found = float(bool(self._replica.damage))
-        yield gauge("damage_found", "1 once old journal or log, read again, is not what was written.", found)
-        yield counter("reread_bytes", "Bytes of old journal and log read again.", self._replica.reread_bytes)
-        yield histogram_metric(
-            PREFIX + "sync_seconds", "How long the log's syncs of its disk took.", {"": self._disk.sync_times}
+            yield gauge("disk_free_bytes", "Free space on the data folder's disk.", free)
+        is_nearly_full = float(bool(self._replica.shortage))
+        yield gauge("disk_nearly_full", "1 while the disk or the store has no room for writes.", is_nearly_full)
+        has_damage = float(bool(self._replica.damage))
+        yield gauge("damage_found", "1 if the background scrub found damage in the journal or log.", has_damage)
+        yield counter(
+            "reread_bytes", "Bytes of journal and log verified by the background scrub.", self._replica.reread_bytes
         )
         yield histogram_metric(
-            PREFIX + "apply_seconds", "How long log records took to be applied.", {"": self._tally.apply_times}
+            PREFIX + "sync_seconds", "Duration of the log's disk syncs.", {"": self._disk.sync_times}
+        )
+        yield histogram_metric(
+            PREFIX + "apply_seconds", "Time taken to apply each log record.", {"": self._tally.apply_times}
         )
 
     def _of_store(self) -> Iterator[Metric]:
@@ -262,20 +268,22 @@ class NodeMetrics:
     def _of_clocks(self) -> Iterator[Metric]:
         clock = self._replica.clock
         ahead_s, time_ahead_s = clock.clock_ahead_ns / NS_PER_S, clock.time_ahead_ns / NS_PER_S
-        yield gauge("clock_ahead_seconds", "Of this machine's clock, compared with those of its group.", ahead_s)
-        yield gauge("time_ahead_seconds", "Of the time that the group's records get, likewise.", time_ahead_s)
+        yield gauge("clock_ahead_seconds", "Offset of this machine's clock from its group's clocks.", ahead_s)
+        yield gauge("time_ahead_seconds", "Offset of the group's record time from its replicas' clocks.", time_ahead_s)
         wrong = float(bool(self._replica.clock_watch.warning))
-        yield gauge("clock_wrong", "1 while one of the two is too far; `posting-engine describe` says more.", wrong)
+        yield gauge(
+            "clock_wrong", "1 if the clock or the group's time is too far off; see `posting-engine describe`.", wrong
+        )
 
     def _of_queues(self) -> Iterator[Metric]:
         batcher = self._replica.batcher
-        yield gauge("queue_rows", "Transfers that wait to be logged.", batcher.waiting_rows)
-        yield gauge("queue_age_seconds", "How long the oldest of them has waited.", batcher.queue_age_s)
+        yield gauge("queue_rows", "Transfers waiting to be logged.", batcher.waiting_rows)
+        yield gauge("queue_age_seconds", "Age of the oldest transfer waiting to be logged.", batcher.queue_age_s)
+        yield gauge("step_queue_bytes", "Bytes of cross-group steps waiting to be logged.", batcher.steps.waiting_bytes)
         yield gauge(
-            "step_queue_bytes", "Bytes of cross-group steps that wait to be logged.", batcher.steps.waiting_bytes
+            "step_queue_age_seconds", "Age of the oldest cross-group step waiting to be logged.", batcher.steps.age_s
         )
-        yield gauge("step_queue_age_seconds", "How long the oldest of them has waited.", batcher.steps.age_s)
-        yield gauge("records_in_flight", "Log records proposed and not yet answered.", batcher.in_flight)
+        yield gauge("records_in_flight", "Log records proposed but not yet applied.", batcher.in_flight)
         yield counter(
             "refused_by_admission", "Transfers refused for overload; nothing was logged.", batcher.refused_rows
         )
@@ -288,58 +296,68 @@ class NodeMetrics:
         rows = CounterMetricFamily(
             PREFIX + "journal_rows", "Journal rows by kind, cross-group step and outcome.", labels=Sort._fields
         )
-        for sort, count in book.rows.items():
-            rows.add_metric(sort, count)
+        for labels, count in book.rows.items():
+            rows.add_metric(labels, count)
         yield rows
-        yield counter("replays", "Items and steps that were replays.", book.replays)
-        yield counter("conflicts", "Items whose id is taken by another body.", book.conflicts)
-        yield gauge("accounts", "Account rows, the engine's own among them.", book.accounts)
-        yield gauge("open_reservations", "Reservations of callers that are open.", book.reservations)
+        yield counter("replays", "Retried items and steps that got their stored outcome.", book.replays)
+        yield counter("conflicts", "Items whose id was already used with different fields.", book.conflicts)
+        yield gauge("accounts", "Accounts in this group, including system accounts.", book.accounts)
+        yield gauge("open_reservations", "Open reservations made by callers.", book.reservations)
         age_s = _age_s(book.oldest_reservation_ns)
-        yield gauge("oldest_open_reservation_seconds", "Age of the oldest of them; 0 without any.", age_s)
-        words = "Of these, older than a week."
-        yield gauge("stale_reservations", words, book.stale_reservations)
-        yield gauge("open_chains", "Cross-group transactions that wait for their coordinator.", book.chains)
+        yield gauge("oldest_open_reservation_seconds", "Age of the oldest open reservation; 0 if there is none.", age_s)
+        help_text = "Open reservations older than a week."
+        yield gauge("stale_reservations", help_text, book.stale_reservations)
+        yield gauge("open_chains", "Cross-group transactions awaiting their coordinator's decision.", book.chains)
         age_s = _age_s(book.oldest_chain_ns)
-        yield gauge("oldest_open_chain_seconds", "Age of the oldest of them; 0 without any.", age_s)
+        yield gauge(
+            "oldest_open_chain_seconds", "Age of the oldest open cross-group transaction; 0 if there is none.", age_s
+        )
         yield gauge("transit_accounts", "Transit accounts: one for each other group and ledger.", book.transit)
-        yield gauge("transit_accounts_not_zero", "Of these, the ones with a balance.", book.transit_not_zero)
-        yield gauge("read_models_lag_rows", "Journal rows that statements lack.", self._statements.lag())
+        yield gauge("transit_accounts_not_zero", "Transit accounts with a nonzero balance.", book.transit_not_zero)
+        yield gauge("read_models_lag_rows", "Journal rows not yet included in the read models.", self._statements.lag())
         yield from self._of_reused_ids(book.next_position)
-        behind = GaugeMetricFamily(
+        subscription_lag = GaugeMetricFamily(
             PREFIX + "subscription_lag_rows",
-            "Journal rows that a named subscription has not worked on.",
+            "Journal rows that a named subscription has not processed yet.",
             labels=("subscription",),
         )
-        for one in self._replica.machine.book.places:
-            behind.add_metric((one.subscription,), max(0, book.next_position - one.position))
-        yield behind
+        for cursor in self._replica.machine.book.places:
+            subscription_lag.add_metric((cursor.subscription,), max(0, book.next_position - cursor.position))
+        yield subscription_lag
 
     def _of_reused_ids(self, next_position: int) -> Iterator[Metric]:
-        found = self._replica.reused_ids
+        findings = self._replica.reused_ids
         yield counter(
-            "reused_ids", "Ids that this group and another one posted different transfers under.", found.said.found
+            "reused_ids",
+            "Ids under which this group and another group posted different transfers.",
+            findings.said.found,
         )
-        yield gauge("reused_ids_open", "Of these, the pairs of which neither is reversed.", len(found.said.reused_ids))
-        oldest_ns = min((max(one.own.timestamp, one.other.timestamp) for one in found.said.reused_ids), default=0)
-        words = "Since the oldest of these pairs was posted: it waits for somebody; 0 without any."
-        yield gauge("oldest_exception_seconds", words, _age_s(oldest_ns))
-        lag = found.lag(next_position, self._replica.place.other_groups)
-        yield gauge("reused_ids_lag_rows", "Journal rows whose ids are not yet compared with other groups'.", lag)
+        yield gauge(
+            "reused_ids_open", "Reused ids of which neither transfer has been reversed.", len(findings.said.reused_ids)
+        )
+        oldest_ns = min((max(pair.own.timestamp, pair.other.timestamp) for pair in findings.said.reused_ids), default=0)
+        help_text = "Age of the oldest reused id that an operator has not resolved; 0 if there is none."
+        yield gauge("oldest_exception_seconds", help_text, _age_s(oldest_ns))
+        lag = findings.lag(next_position, self._replica.place.other_groups)
+        yield gauge("reused_ids_lag_rows", "Journal rows whose ids are not yet compared with other groups.", lag)
 
 
 def _age_s(timestamp_ns: int) -> float:
-    """Return how long ago a timestamp was, seconds; 0 for that of nothing."""
+    """Return the age of a timestamp in seconds, or 0 if the timestamp is 0."""
     return max(0.0, (time.time_ns() - timestamp_ns) / NS_PER_S) if timestamp_ns else 0.0
 
 
 def _of_heat(window: Window | None) -> Iterator[Metric]:
     share = GaugeMetricFamily(
-        PREFIX + "hot_account_share", "Part of this group's transfers that a hot account is in.", labels=("account",)
+        PREFIX + "hot_account_share",
+        "Fraction of this group's transfers that involve a hot account.",
+        labels=("account",),
     )
-    rate = GaugeMetricFamily(PREFIX + "hot_account_per_second", "Its transfers a second.", labels=("account",))
+    rate = GaugeMetricFamily(
+        PREFIX + "hot_account_per_second", "Transfers per second that involve a hot account.", labels=("account",)
+    )
     if window is not None:
-        for one in window.accounts:
-            share.add_metric((one.account.hex(),), window.share_percent(one) / 100)
-            rate.add_metric((one.account.hex(),), window.per_s(one.entries))
+        for hot_account in window.accounts:
+            share.add_metric((hot_account.account.hex(),), window.share_percent(hot_account) / 100)
+            rate.add_metric((hot_account.account.hex(),), window.per_s(hot_account.entries))
     yield from (share, rate)

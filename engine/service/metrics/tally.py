@@ -1,6 +1,7 @@
-"""What a replica has applied since it started, counted by kind, step and outcome. On the apply thread.
+"""Counts the journal rows that a replica has applied since startup, by kind, step and outcome. Runs on the apply
+thread.
 
-Nothing is counted row by row: what records leave is put aside as it is, and added up as arrays, many records at a time.
+To avoid per-row work, each record's arrays are buffered and many records are counted together.
 """
 
 from typing import Final, NamedTuple
@@ -18,31 +19,31 @@ from engine.service.writing.submission import Results, words_of_results
 ASIDE_ROWS_MAX: Final = 1 << 14
 ASIDE_RECORDS_MAX: Final = 512
 _KIND_AND_OUTCOME: Final = np.uint64(0xE000_FFFF_00FF_0000)
-"""Of word 15 of a journal row: step (3 bits), outcome, kind."""
+"""Mask for the step (3 bits), outcome and kind in word 15 of a journal row."""
 _OUTCOME_WORD: Final = 2
 _OUTCOME_AND_FLAGS: Final = np.uint64(0xFFFF_FFFF)
-"""Of that word of a `RESULT`."""
+"""Mask for the outcome and flags in word `_OUTCOME_WORD` of a `RESULT`."""
 
 
 class Sort(NamedTuple):
-    """Journal rows that are counted together."""
+    """The metric labels by which journal rows are counted. The field names are the label names."""
 
     kind: str
     step: str
-    """`local`: decided within one group; else the step of a cross-group transaction."""
+    """The step of a cross-group transaction, or `local` for a row decided within one group."""
     outcome: str
 
 
 class Tally:
-    """Counts since the process started."""
+    """Counters of the rows, replays and conflicts that this replica has applied since the process started."""
 
     def __init__(self) -> None:
         self.apply_times = Histogram()
-        """Of records of the log."""
+        """Histogram of the time taken to apply each log record."""
         self.replays = 0
-        """Items and steps that were answered from the record."""
+        """The number of retried items and steps that got their stored outcome."""
         self.conflicts = 0
-        """Items whose id is taken by another body."""
+        """The number of items whose id was already used with different fields."""
         self._rows: dict[int, int] = {}
         self._aside_meta: list[npt.NDArray[np.uint64]] = []
         self._aside_results: list[npt.NDArray[np.uint64]] = []
@@ -50,12 +51,12 @@ class Tally:
         self._aside_rows = self._aside_records = 0
 
     def note(self, rows: Words) -> None:
-        """Put the journal rows of one record aside."""
+        """Buffer the journal rows of one record for counting."""
         self._aside_meta.append(rows[:, 15].copy())
         self._aside_rows += len(rows)
 
     def applied(self, seconds: float, results: Results) -> None:
-        """Put one record's answers aside, and note how long it took."""
+        """Buffer one record's results for counting, and record how long it took to apply."""
         self.apply_times.observe(seconds)
         if isinstance(results, np.ndarray):
             self._aside_results.append(words_of_results(results)[:, _OUTCOME_WORD])
@@ -66,7 +67,7 @@ class Tally:
             self._add_up()
 
     def rows(self) -> dict[Sort, int]:
-        """Return how many journal rows there were of each sort."""
+        """Return the number of journal rows for each combination of labels."""
         self._add_up()
         return {_sort(meta): count for meta, count in sorted(self._rows.items())}
 
@@ -79,8 +80,8 @@ class Tally:
                 self.replays += count if word >> 16 & ResultFlag.REPLAYED else 0
                 self.conflicts += count if is_conflict(word & 0xFFFF) else 0
         if self._aside_answers:
-            answers = np.frombuffer(b"".join([one.tobytes() for one in self._aside_answers]), ANSWER)
-            self.replays += int(np.count_nonzero(answers["flags"] & ON_RECORD))
+            responses = np.frombuffer(b"".join([buffered.tobytes() for buffered in self._aside_answers]), ANSWER)
+            self.replays += int(np.count_nonzero(responses["flags"] & ON_RECORD))
         self._aside_meta, self._aside_results, self._aside_answers = [], [], []
         self._aside_rows = self._aside_records = 0
 

@@ -282,16 +282,17 @@ class RecoveryWorker:
         self._end_if_idle(drive)
 
     def _learned(self, drive: _Drive, errand: Errand, logged: ChainState | None, hindrance: Hindrance | None) -> None:
-        # The group has a dependent transaction on record instead, so it will never accept this one.
-        is_superseded = logged is not None and is_followed(logged.chain, errand.order.chain)
+        # The group returned the original transfer's transaction, which has a different plan. It will never accept this
+        # one.
+        has_plan_mismatch = logged is not None and is_followed(logged.chain, errand.order.chain)
         may_stay_blocked = hindrance is not None and (hindrance.short or self._lacks_cut())
         must_abort = may_stay_blocked and self._stays_short(errand.order.chain.chain_id, drive)
-        if must_abort or (is_superseded and drive.facts.overdue):
+        if must_abort or (has_plan_mismatch and drive.facts.overdue):
             drive.facts = drive.facts._replace(short=True)
         if hindrance is not None and hindrance.ahead is not None:
             self._circles.hear(errand.order.chain.digest, hindrance.ahead, self._clock_ns() - drive.begun_ns)
         drive.waits_for.discard(errand.order.group)
-        if logged is not None and not is_superseded:
+        if logged is not None and not has_plan_mismatch:
             drive.states[errand.order.group] = logged
         self._go_on(drive, errand)
 

@@ -1,1 +1,4 @@
-"""Ids under which two groups posted different transfers: no group can refuse those, so leaders look for them."""
+"""Detects ids under which two groups posted different transfers.
+
+Neither group can refuse such a transfer, so leaders search for them afterwards.
+"""

@@ -1,4 +1,4 @@
-"""What one replica knows of reused ids: found by itself while it leads, told by its leader while it follows."""
+"""A replica's record of reused ids. The leader finds them, and followers copy the leader's record."""
 
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
@@ -10,64 +10,74 @@ from postingengine.v1.admin_service_pb2 import ReusedId
 from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, TransferKind
 
 KEPT_MAX: Final = 256
-"""Pairs listed; the others are only counted."""
+"""Maximum number of reused-id pairs that are listed. Further pairs are only counted."""
 
 RELEASE: Final = TransferKind.TRANSFER_KIND_RELEASE
 _GIVEN_BACK: Final = (ReservationState.RESERVATION_STATE_RELEASED, ReservationState.RESERVATION_STATE_EXPIRED)
 
 
 class Reached(NamedTuple):
-    """How far a journal is compared; the same on all replicas of a group."""
+    """How far a group's journal has been compared with another group.
+
+    The cursor is valid on all of the group's replicas.
+    """
 
     position: int = 0
     log_index: int = 0
 
 
 class Findings:
-    """The pairs found, and how far the journal is compared with each other group."""
+    """The reused-id pairs found so far, and the progress of the comparison with each other group."""
 
     def __init__(self) -> None:
         self.said = ReadReusedIdsResponse()
-        """All of it, as followers are told and the data folder keeps it."""
+        """The findings as the protobuf message that is sent to followers and saved in the data folder."""
 
     def reached(self, other: int) -> Reached:
-        """Return how far the journal is compared with another group."""
+        """Return how far the journal has been compared with the group `other`."""
         return next(
-            (Reached(one.position, one.log_index) for one in self.said.compared if one.group == other), Reached()
+            (
+                Reached(progress.position, progress.log_index)
+                for progress in self.said.compared
+                if progress.group == other
+            ),
+            Reached(),
         )
 
     def advance(self, other: int, reached: Reached) -> None:
-        """Note how far it is now."""
-        kept = [one for one in self.said.compared if one.group != other]
-        now = ComparedIds(group=other, position=reached.position, log_index=reached.log_index)
+        """Record how far the journal has been compared with the group `other`."""
+        unchanged = [progress for progress in self.said.compared if progress.group != other]
+        updated = ComparedIds(group=other, position=reached.position, log_index=reached.log_index)
         del self.said.compared[:]
-        self.said.compared.extend(sorted((*kept, now), key=lambda one: one.group))
+        self.said.compared.extend(sorted((*unchanged, updated), key=lambda progress: progress.group))
 
     def note(self, pairs: Iterable[ReusedId]) -> list[ReusedId]:
-        """Count the pairs that were not known, and list as many as there is room for; return those."""
-        known = {_key(one) for one in self.said.reused_ids}
-        fresh = [one for one in pairs if _key(one) not in known]
-        listed = fresh[: max(0, KEPT_MAX - len(known))]
-        self.said.found += len(fresh)
+        """Count the pairs that are new, and list as many as fit. Return the newly listed pairs."""
+        known_keys = {_key(pair) for pair in self.said.reused_ids}
+        new_pairs = [pair for pair in pairs if _key(pair) not in known_keys]
+        listed = new_pairs[: max(0, KEPT_MAX - len(known_keys))]
+        self.said.found += len(new_pairs)
         self.said.reused_ids.extend(listed)
         return listed
 
     def replace(self, other: int, pairs: Collection[ReusedId]) -> None:
-        """Keep of the pairs with another group these, which were read again."""
-        fresh = {_key(one): one for one in pairs}
-        kept = [fresh.get(_key(one), one) for one in self.said.reused_ids]
-        kept = [one for one in kept if one.other.group != other or _key(one) in fresh]
+        """Refresh the listed pairs with the group `other` from `pairs`, and drop those that are no longer in it."""
+        refreshed = {_key(pair): pair for pair in pairs}
+        remaining = [refreshed.get(_key(pair), pair) for pair in self.said.reused_ids]
+        remaining = [pair for pair in remaining if pair.other.group != other or _key(pair) in refreshed]
         del self.said.reused_ids[:]
-        self.said.reused_ids.extend(kept)
+        self.said.reused_ids.extend(remaining)
 
     def lag(self, next_position: int, others: Collection[int]) -> int:
-        """Return how many journal positions are not yet compared with the group of `others` that is furthest behind."""
+        """Return the largest number of journal positions not yet compared with any one of the groups in `others`."""
         return max((max(0, next_position - self.reached(other).position) for other in others), default=0)
 
 
 def stands(one: StoredTransfer) -> bool:
-    """Whether a transfer took effect, as the group that decides it has it, and was not undone in whole. A RELEASE moves
-    nothing."""
+    """Return whether a transfer took effect in its coordinator's record and has not been fully undone.
+
+    A RELEASE never counts, because it moves no money.
+    """
     if one.group != one.coordinator or not took_effect(one.outcome) or one.transfer.kind == RELEASE:
         return False
     return one.reservation_state not in _GIVEN_BACK and unsigned(one.reversed) < unsigned(one.moved)

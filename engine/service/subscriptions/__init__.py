@@ -1,1 +1,1 @@
-"""Subscriptions: the events of a group, told as they happen to whoever follows them, off the apply thread."""
+"""Subscriptions: streams a group's events to subscribers as they happen, without using the apply thread."""

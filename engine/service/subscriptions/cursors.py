@@ -1,8 +1,9 @@
-"""KeepPlace, as a node serves it: how far named subscriptions are in the events of its group, kept in its log.
+"""Serves the KeepPlace RPC on a node: stores the cursors of named subscriptions in the group's log.
 
-One instance at a time has a subscription. The leader of the first group remembers which, in memory: another one may
-take it once that was silent for `HELD_S`. A new leader remembers nobody, and lets whoever has it come back first. Where
-two have it for a moment nonetheless, events are told twice, and none is missed."""
+One subscriber instance at a time holds a subscription's lease. The leader of the lowest-numbered group tracks the
+leases in memory, and a lease expires after `LEASE_S` without renewal. A new leader knows no leases, so it gives the
+previous holder time to return first. If two instances briefly overlap, events are delivered twice but none is missed.
+"""
 
 import asyncio
 import math
@@ -33,19 +34,21 @@ from postingengine.v1.types_pb2 import Consistency
 
 HELD_S: Final = 10.0
 LOGGED_S_MIN: Final = 1.0
-"""Between two records of one subscription."""
+"""Minimum interval between two log records for one subscription's cursor."""
 TAKE, KEEP = SubscriptionAction.SUBSCRIPTION_ACTION_TAKE, SubscriptionAction.SUBSCRIPTION_ACTION_KEEP
 LEAVE, FORGET = SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE, SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
 _ACTIONS: Final = (TAKE, KEEP, LEAVE, FORGET)
 
 
 class _Holder(NamedTuple):
+    """The subscriber instance that holds a subscription, and the event loop time at which its lease expires."""
+
     instance: bytes
     until_s: float
 
 
 class _Move:
-    """How one subscription moves on."""
+    """The newest cursor waiting to be logged for one subscription, and the state that rate-limits its logging."""
 
     def __init__(self) -> None:
         self.logging = asyncio.Lock()
@@ -54,29 +57,35 @@ class _Move:
 
 
 class Places:
-    """The places of subscriptions in one group. On the event loop's thread."""
+    """Manages the cursors and leases of a group's named subscriptions. Use it only on the event loop."""
 
     def __init__(self, replica: Replica) -> None:
-        """Nothing is remembered of earlier leaders but what they logged."""
+        """Start with no leases. Only the logged cursors survive a leader change."""
         self._replica = replica
         self._holders: dict[str, _Holder] = {}
         self._moves: dict[str, _Move] = {}
         self._leads_since_s = 0.0
 
     async def keep(self, request: KeepPlaceRequest, identity: str, deadline_s: float) -> KeepPlaceResponse:
-        """Do what is asked for; `identity` asks. Raises `CallFailed`."""
+        """Take, renew, release or delete a subscription on behalf of `identity`, and return its stored cursor.
+
+        Raises `CallFailed`.
+        """
         replica, name = self._replica, request.subscription
         fault = _fault_in(request, replica.place.group)
         if fault is not None:
             raise CallFailed(fault)
         if not replica.is_leader:
             raise CallFailed(replica.not_leading())
-        if request.action != FORGET and replica.place.group == min(one.group for one in replica.settings().slots):
+        if request.action != FORGET and replica.place.group == min(
+            slot_range.group for slot_range in replica.settings().slots
+        ):
             self._hold(request)
         try:
             async with asyncio.timeout_at(deadline_s):
                 if request.action == FORGET:
-                    await replica.read(Consistency(), deadline_s, lambda: None)  # an earlier leader may have logged it
+                    # an earlier leader may have logged a cursor
+                    await replica.read(Consistency(), deadline_s, lambda: None)
                     if self._kept(name) is not None:
                         await self._log(ForgetPlace(name), identity)
                 elif request.places:
@@ -85,17 +94,19 @@ class Places:
                 elif request.action == TAKE:
                     await replica.read(Consistency(), deadline_s, lambda: None)
         except TimeoutError:
-            raise CallFailed(deadline_passed("the place was not logged before the deadline; keep it again")) from None
-        kept = self._kept(name)
-        if kept is None:
+            raise CallFailed(
+                deadline_passed("the subscription's cursor was not logged before the deadline; retry")
+            ) from None
+        stored = self._kept(name)
+        if stored is None:
             return KeepPlaceResponse()
-        place = GroupPosition(group=replica.place.group, position=kept.position, time=kept.before_ns)
-        return KeepPlaceResponse(places=[place])
+        cursor = GroupPosition(group=replica.place.group, position=stored.position, time=stored.before_ns)
+        return KeepPlaceResponse(places=[cursor])
 
-    # -- within
+    # Internal helpers.
 
     def _hold(self, request: KeepPlaceRequest) -> None:
-        """Let an instance have the subscription; raises `CallFailed` while another one has it."""
+        """Grant, renew or release an instance's lease. Raises `CallFailed` while another instance holds it."""
         now_s = asyncio.get_running_loop().time()
         if self._leads_since_s != self._replica.role_since_s:
             self._leads_since_s = self._replica.role_since_s
@@ -103,23 +114,28 @@ class Places:
         name, holder = request.subscription, self._holders.get(request.subscription)
         if holder is not None and holder.until_s > now_s and holder.instance != request.instance:
             raise CallFailed(_taken(name, holder.until_s - now_s))
-        back_s = self._leads_since_s + HELD_S
-        if holder is None and request.action == TAKE and back_s > now_s and self._kept(name) is not None:
-            raise CallFailed(_taken(name, back_s - now_s))
+        reserved_until_s = self._leads_since_s + HELD_S
+        if holder is None and request.action == TAKE and reserved_until_s > now_s and self._kept(name) is not None:
+            raise CallFailed(_taken(name, reserved_until_s - now_s))
         if holder is None and self._kept(name) is None:
             if request.action == LEAVE:
                 return
-            if back_s <= now_s:
-                self._holders = {one: held for one, held in self._holders.items() if held.until_s > now_s}
+            if reserved_until_s <= now_s:
+                self._holders = {
+                    subscription: lease for subscription, lease in self._holders.items() if lease.until_s > now_s
+                }
             if len(self._holders.keys() | self._names()) >= SUBSCRIPTIONS_MAX:
                 raise CallFailed(_full())
-        left_s = 0.0 if request.action == LEAVE else HELD_S
-        self._holders[name] = _Holder(request.instance, now_s + left_s)
+        lease_s = 0.0 if request.action == LEAVE else HELD_S
+        self._holders[name] = _Holder(request.instance, now_s + lease_s)
 
     async def _require_reached(self, to: GroupPosition, deadline_s: float) -> None:
-        """Return once this leader has applied all before a place; raises `CallFailed` where that is nothing it has.
+        """Wait until this leader has applied everything before a cursor. Raises `CallFailed` if the cursor is past the
+        end.
 
-        Followers tell events too, and may be a little ahead: they apply what is committed when they hear of it."""
+        A subscriber can be slightly ahead of the leader, because followers also publish events as soon as they apply
+        them.
+        """
         machine = self._replica.machine
         if to.position <= machine.head.next_position:
             return
@@ -129,29 +145,36 @@ class Places:
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="places"))
 
     async def _move(self, name: str, to: GroupPosition, identity: str, *, at_once: bool) -> None:
-        """Log a place, with whatever newer one comes until that is due."""
-        move = self._move_of(name)
-        move.wanted = KeptPlace(name, to.position, to.time)
+        """Log a subscription's cursor after the rate limit allows it, using any newer cursor that arrives meanwhile."""
+        update = self._move_of(name)
+        update.wanted = KeptPlace(name, to.position, to.time)
         loop = asyncio.get_running_loop()
-        async with move.logging:
-            wait_s = move.logged_s + LOGGED_S_MIN - loop.time()
-            if wait_s > 0 and not at_once and self._kept(name) != move.wanted:
+        async with update.logging:
+            wait_s = update.logged_s + LOGGED_S_MIN - loop.time()
+            if wait_s > 0 and not at_once and self._kept(name) != update.wanted:
                 await asyncio.sleep(wait_s)
-            wanted = move.wanted
+            wanted = update.wanted
             if self._kept(name) == wanted:
                 return
             await self._log(KeepPlace(wanted), identity)
-            move.logged_s = loop.time()
+            update.logged_s = loop.time()
         if self._kept(name) is None:
             raise CallFailed(_full())
 
     def _move_of(self, name: str) -> _Move:
-        """Return how a subscription moves; raises `CallFailed` if there is no room for a new one."""
-        kept = self._names()
-        if name not in kept and len(kept) >= SUBSCRIPTIONS_MAX:
+        """Return the pending-update state of a subscription.
+
+        Raises `CallFailed` if there is no room for a new subscription.
+        """
+        stored_names = self._names()
+        if name not in stored_names and len(stored_names) >= SUBSCRIPTIONS_MAX:
             raise CallFailed(_full())
         if name not in self._moves:
-            self._moves = {one: move for one, move in self._moves.items() if one in kept or move.logging.locked()}
+            self._moves = {
+                subscription: update
+                for subscription, update in self._moves.items()
+                if subscription in stored_names or update.logging.locked()
+            }
             self._moves[name] = _Move()
         return self._moves[name]
 
@@ -159,11 +182,11 @@ class Places:
         await self._replica.batcher.change(encode_change(change), identity)
 
     def _names(self) -> set[str]:
-        return {one.subscription for one in self._replica.machine.book.places}
+        return {cursor.subscription for cursor in self._replica.machine.book.places}
 
     def _kept(self, name: str) -> KeptPlace | None:
-        places = self._replica.machine.book.places
-        return next((one for one in places if one.subscription == name), None)
+        cursors = self._replica.machine.book.places
+        return next((cursor for cursor in cursors if cursor.subscription == name), None)
 
 
 def _full() -> Fault:
@@ -184,6 +207,6 @@ def _fault_in(request: KeepPlaceRequest, group: int) -> Fault | None:
         return invalid(Reason.VALUE_OUT_OF_RANGE, f"action {request.action} is unknown", field="action")
     if len(request.instance) != ID_BYTES:
         return invalid(Reason.ID_LENGTH_INVALID, f"instance has {ID_BYTES} bytes of its own", field="instance")
-    if len(request.places) > 1 or any(one.group != group for one in request.places):
+    if len(request.places) > 1 or any(cursor.group != group for cursor in request.places):
         return invalid(Reason.GROUP_UNKNOWN, f"this node keeps places of group {group}; ask a router", field="places")
     return None

@@ -1,6 +1,4 @@
-"""The journal of one replica, for those who follow it: read on threads of its own, let go of while a snapshot takes the
-store's place.
-"""
+"""Reads a replica's journal for subscribers in a small thread pool, and pauses while a snapshot replaces the store."""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -21,31 +19,34 @@ from engine.storage.events import Events, Place, Reader, with_texts
 from engine.storage.journal.journal import Journal
 from engine.storage.sums.day_reservations import ended_in, reserved_by, with_holds
 
-# Tells those who wait on the event loop that another thread has something new.
+# Waking tasks on the event loop when another thread has new data.
 
 
 class News:
-    """Counted, so that nobody misses what comes between looking and waiting. On the loop's thread, but for `tell`."""
+    """A change counter that tasks can wait on without missing a change between their check and their wait.
+
+    Use it only on the event loop, except for `notify`.
+    """
 
     def __init__(self) -> None:
-        """Nothing is new yet."""
+        """Start with a count of zero."""
         self._loop = asyncio.get_running_loop()
         self._waiting: set[asyncio.Future[None]] = set()
         self.count = 0
-        """To be looked at before whatever may have changed."""
+        """The number of changes so far. Read it before reading the data that may change."""
 
     def tell(self) -> None:
-        """There is something new. Any thread, one at a time; returns at once."""
+        """Count a change and wake the waiters, without blocking. Any thread may call this, but only one at a time."""
         self.count += 1
         if self._waiting:
             self._loop.call_soon_threadsafe(self._wake)
 
     async def behind(self, count: int, within_s: float) -> None:
-        """Return once there is more than `count` says, or after so long."""
+        """Wait until the change count differs from `count`, for at most `timeout_s` seconds."""
         woken: asyncio.Future[None] = self._loop.create_future()
         self._waiting.add(woken)
         try:
-            if self.count == count:  # looked at once this one is waiting: none is missed
+            if self.count == count:  # checked after registering, so that no change is missed
                 await asyncio.wait((woken,), timeout=within_s)
         finally:
             self._waiting.discard(woken)
@@ -59,17 +60,20 @@ class News:
 T = TypeVar("T")
 
 THREADS: Final = 2
-"""However many follow: they share these, so that posting keeps its part of the processors."""
+"""Size of the thread pool that all subscribers share. It is small so that posting keeps its share of the CPUs."""
 HOLDS_S_MAX: Final = 5.0
-"""For looking up the reservations that ended."""
-_AWAY: Final = "this replica is taking over its group's state, or stopping; ask another one, or this one a little later"
+"""Timeout for looking up the reservations that a page of events has ended."""
+_AWAY: Final = "this replica is installing a snapshot or stopping; retry on another replica, or here later"
 
 
 class Feed:
-    """Reads events, and tells when there may be more. On the event loop's thread, but for `suspend` and `resume`."""
+    """Reads events from the journal and signals new ones.
+
+    Use it only on the event loop, except for `suspend` and `resume`.
+    """
 
     def __init__(self, replica: Replica) -> None:
-        """Follow the store that the replica has at any time, and hear of what it applies and saves."""
+        """Read from the replica's current store, and subscribe to its apply and save notifications."""
         self._replica = replica
         self._loop = asyncio.get_running_loop()
         self._access = StoreAccess()
@@ -80,26 +84,26 @@ class Feed:
         replica.applier.on_apply.append(lambda *_: self.applied.tell())
         replica.applier.on_save.append(self.saved.tell)
 
-    # -- for the owner of the store
+    # Methods for the owner of the store.
 
     def resume(self) -> None:
-        """Read the store as it is now. Any thread."""
+        """Allow reads of the current store. Any thread may call this."""
         self._access.open()
 
     def suspend(self) -> None:
-        """Let go of the store, once the reads that use it have ended: each is short. Any thread."""
+        """Block new reads, and wait for the short reads in progress to finish. Any thread may call this."""
         self._access.close()
 
     def close(self) -> None:
-        """End for good, before the store is closed."""
+        """Stop reading permanently. Call this before the store is closed."""
         self.suspend()
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    # -- for those who follow
+    # Methods for subscribers.
 
     @contextmanager
     def followed(self) -> Iterator[None]:
-        """Wrap the whole time for which somebody follows."""
+        """Count an active subscriber for the duration of the block, so that a follower applies records promptly."""
         self._followers += 1
         self._replica.applier.is_followed = True
         try:
@@ -109,25 +113,30 @@ class Feed:
             self._replica.applier.is_followed = self._followers > 0
 
     async def read(self, reader: Reader, place: Place) -> Events:
-        """Return what is applied from a place on; raises `CallFailed` while the store is being replaced."""
-        found, ended = await self._on_thread(self._read, reader, place)
+        """Return the applied events from a cursor onwards. Raises `CallFailed` while the store is being replaced."""
+        events, ended = await self._on_thread(self._read, reader, place)
         if not len(ended):
-            return found
-        replica, until_s = self._replica, self._loop.time() + HOLDS_S_MAX
-        holds = await replica.read(AS_IT_IS, until_s, lambda: reserved_by(replica.machine.loader, found, ended))
-        whole = with_holds(found, ended, holds, reader.codes)
-        return await self._on_thread(self._with_texts, whole)
+            return events
+        replica, deadline_s = self._replica, self._loop.time() + HOLDS_S_MAX
+        reservations = await replica.read(
+            AS_IT_IS, deadline_s, lambda: reserved_by(replica.machine.loader, events, ended)
+        )
+        completed = with_holds(events, ended, reservations, reader.codes)
+        return await self._on_thread(self._with_texts, completed)
 
     async def look(self, job: Callable[[Journal], T]) -> T:
-        """Run a short job on the journal; raises `CallFailed` as `read` does."""
+        """Run a short job on the journal in the thread pool. Raises `CallFailed` while the store is being replaced."""
         return await self._on_thread(self._look, job)
 
     async def place_at(self, time_ns: int) -> Place:
-        """Return the place of the first row booked at a time or later; raises `CallFailed` as `read` does."""
+        """Return the cursor of the first row booked at or after `time_ns`.
+
+        Raises `CallFailed` while the store is being replaced.
+        """
         return await self._on_thread(self._place_at, time_ns)
 
     async def place_of(self, position: int) -> Place:
-        """Return the place at a position that the replica has applied; raises `CallFailed` as `read` does."""
+        """Return the cursor for an applied journal position. Raises `CallFailed` while the store is being replaced."""
         return await self._on_thread(self._place_of, position)
 
     async def _on_thread(self, read: Callable[..., T], *asked: object) -> T:
@@ -136,14 +145,17 @@ class Feed:
         except JournalDamaged as damaged:
             raise self._replica.found_damaged(damaged) from damaged
 
-    # -- on the threads
+    # These methods run in the thread pool.
 
     def _read(self, reader: Reader, place: Place) -> tuple[Events, npt.NDArray[np.int64]]:
-        """Return events, and which of them still lack what their reservations say: these have no texts yet."""
+        """Return a page of events, and the indexes of those that still need their reservation's details.
+
+        If there are any, texts are added later.
+        """
         with self._journal() as journal:
-            found = reader.read(journal, place)
-            ended = ended_in(found)
-            return (found if len(ended) else self._worded(found, journal)), ended
+            events = reader.read(journal, place)
+            ended = ended_in(events)
+            return (events if len(ended) else self._worded(events, journal)), ended
 
     def _with_texts(self, found: Events) -> Events:
         with self._journal() as journal:
@@ -167,8 +179,8 @@ class Feed:
         if not position:
             return Place(0)
         with self._journal() as journal:
-            (before,) = journal.rows_at(np.array([position - 1], np.uint64))
-        return Place(position, before_ns=int(before[13]))
+            (previous_row,) = journal.rows_at(np.array([position - 1], np.uint64))
+        return Place(position, before_ns=int(previous_row[13]))
 
     @contextmanager
     def _journal(self) -> Iterator[Journal]:

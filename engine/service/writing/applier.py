@@ -453,7 +453,7 @@ class Applier:
         await self._loop.run_in_executor(None, self._thread.join)
 
     def put(self, log_index: int, term: int, record: bytes | memoryview) -> None:
-        """Take one committed record, in log order: the log's `apply` callback."""
+        """Accept the next committed record. The log calls this method in log order."""
         if self._machine.applied_index >= self._delivery.log_index:
             self._applied_before = log_index - 1
         self._queued_bytes += len(record)

@@ -277,7 +277,7 @@ class Batcher:
         self._flight.give_up_overdue(wait_s)
 
     async def drained(self, within_s: float) -> bool:
-        """Wait until nothing waits or is in flight; False if that takes longer than `within_s`."""
+        """Wait until no request is queued or in flight. Return False if that takes longer than `within_s` seconds."""
         deadline_s = self._loop.time() + within_s
         while self.steps.waits or self._transfers.waits or self._texts.goes_alone or self._held or self.in_flight:
             if self._loop.time() > deadline_s:
@@ -308,7 +308,10 @@ class Batcher:
         self._failed(EngineStopped(ExitCode.FAILED, f"the batcher failed, which is a bug: {error!r}; restart the node"))
 
     def _next_record(self) -> Ticket | None:
-        """Return the record that was held back, or fill one: steps before transfers, and texts before both."""
+        """Return the next record to propose: a held-back one, or else a new one.
+
+        Texts go first, then steps, then transfers.
+        """
         if not self._held:
             proposal = self.steps.next_record() or self._transfers.next_record()
             if self._texts.waits and (proposal is not None or self._texts.goes_alone):
@@ -321,7 +324,7 @@ class Batcher:
         return self.keeps_order(self.steps.are_in_flight)
 
     def _proposed(self, ticket: Ticket) -> bool:
-        """Propose a filled record; False if the log takes none now."""
+        """Propose a record, and return whether the log accepted it."""
         try:
             self._flight.propose(ticket)
         except NotProposed as error:

@@ -311,7 +311,7 @@ class StepQueue:
     def __init__(
         self, limits: LimitsConfig, *, clock_ns: StampNs, loop: asyncio.AbstractEventLoop, duplicates: DuplicateTally
     ) -> None:
-        """`clock_ns` gives the time to stamp a record with."""
+        """Start with an empty queue. `clock_ns` timestamps the records."""
         self._clock_ns, self._loop, self._duplicates = clock_ns, loop, duplicates
         self._bytes_max, self._age_s_max = limits.step_queue_bytes_max, limits.queue_age_ms_max / 1000
         steps_target = STEPS_TOGETHER * max(1, limits.log_record_bytes_target // RECORD_BYTES)
@@ -328,7 +328,7 @@ class StepQueue:
 
     @property
     def waits(self) -> bool:
-        """Whether anything waits to be logged."""
+        """Whether any submission is waiting to be logged."""
         return bool(self._queue)
 
     @property
@@ -546,7 +546,7 @@ def _ends_of(record: StepRecord) -> npt.NDArray[np.int64]:
 
 
 def _amounts_by_step(record: StepRecord) -> npt.NDArray[np.int64]:
-    """Return how many entries of the amounts each step has, shape (s,)."""
+    """Return the number of entries in `record.amounts` that belong to each step, shape (s,)."""
     of_step = np.searchsorted(record.steps["first_row"], record.amounts["row"], "right") - 1
     return np.bincount(of_step, minlength=len(record.steps))
 

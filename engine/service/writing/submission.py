@@ -53,7 +53,7 @@ class Caller(msgspec.Struct, frozen=True):
 
 
 class MissingRows(NamedTuple):
-    """Rows first..first+rows-1 that got a fault instead of an outcome."""
+    """A range of `rows` consecutive rows, starting at index `first`, that got a fault instead of an outcome."""
 
     first: int
     rows: int
@@ -146,7 +146,7 @@ class Submission:
         return int(split_points[np.searchsorted(split_points, self.next_row, "right")]) - self.next_row
 
     def rows_bytes(self, first: int, count: int) -> memoryview:
-        """Return the bytes of some rows, without copying."""
+        """Return the bytes of `count` rows starting at index `first`, without copying."""
         return self._words[first : first + count].data.cast("B")
 
     def give_up(self, fault: Fault) -> int:
@@ -159,7 +159,7 @@ class Submission:
         return rows
 
     def settle(self) -> None:
-        """Resolve `done` if nothing is outstanding."""
+        """Resolve `done` if no row is queued or in flight."""
         if not self.in_flight and self.next_row == self.count and not self.done.done():
             self.done.set_result(self)
 

@@ -28,7 +28,7 @@ class TextQueue:
     """The texts that are waiting to be logged, and the callers that are waiting for them."""
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
-        """`clock_ns` gives the time to stamp a record with."""
+        """Start with an empty queue. `clock_ns` timestamps the records."""
         self._clock_ns = clock_ns
         self._waiting = Texts()
         self._waiting_bytes = 0

@@ -46,7 +46,9 @@ from engine.service.writing.submission import (
 # not been logged.
 
 LIVE_RECORDS_PER_BULK_RECORD: Final = 3
-"""At most so many log records start with live posts while bulk waits, so that bulk is slow, not starved."""
+"""Maximum number of consecutive records that take live posts first while bulk is waiting, so that bulk is not
+starved.
+"""
 
 
 class AdmissionQueue:
@@ -64,7 +66,7 @@ class AdmissionQueue:
         """The total number of rows in submissions that were refused at admission."""
 
     def __bool__(self) -> bool:
-        """Whether anything waits."""
+        """Return whether either queue holds a submission."""
         return bool(self.live or self.bulk)
 
     def admit(self, submission: Submission, now_s: float) -> None:
@@ -83,7 +85,7 @@ class AdmissionQueue:
         self.waiting_rows += submission.count
 
     def priority_of(self, submission: Submission) -> Priority:
-        """Return the priority of a submission: its caller's, or by its size."""
+        """Return the priority that the caller set, or else derive it from the submission's size."""
         if submission.caller.priority is not None:
             return submission.caller.priority
         return Priority.LIVE if submission.count <= self._live_rows_max else Priority.BULK
@@ -102,7 +104,7 @@ class AdmissionQueue:
         return self.live, self.bulk
 
     def drain(self) -> list[Submission]:
-        """Remove and return everything that waits."""
+        """Remove and return all queued submissions."""
         drained = [*self.live, *self.bulk]
         self.live.clear()
         self.bulk.clear()
@@ -253,7 +255,7 @@ class TransferQueue:
 
     @property
     def waits(self) -> bool:
-        """Whether anything waits to be logged."""
+        """Whether any submission is waiting to be logged."""
         return bool(self._queue)
 
     def admit(self, words: Words, caller: Caller, deadline_s: float) -> Submission:
@@ -317,7 +319,7 @@ class TransferQueue:
         return self._backlog_rows_target if is_backlog else self._rows_target
 
     def _fill(self, submissions: "deque[Submission]", parts: list[Part], rows: int, target: int) -> int:
-        """Take rows off one queue until the record is full; returns the rows in it."""
+        """Move rows from one queue into `parts` until the record is full, and return the record's row count."""
         now_s = self._loop.time()
         while submissions and rows < target and len(parts) < LOG_RECORD_CALLERS_MAX:
             submission = submissions[0]

@@ -120,8 +120,8 @@ async def test_what_fails_beside_a_replica_is_told_and_keeps_it_from_no_clean_en
     task = begun(fail(), "looking around")
     await asyncio.wait((task,))
     await ended(task)
-    assert "looking around has ended" in caplog.text
+    assert '"looking around" failed' in caplog.text
     assert "what nobody thought of" in caplog.text
     await ended(begun(asyncio.sleep(60), "sleeping"))
     await ended(None)
-    assert caplog.text.count("has ended") == 1
+    assert caplog.text.count("failed and will not run") == 1

@@ -67,7 +67,7 @@ async def test_a_freeze_names_the_group_that_keeps_a_payment_open_until_it_is_as
         fault = fault_of((await freeze(groups, timeout=1)).fault)
         assert fault is not None
         assert (fault.logged, fault.item) == (Logged.UNKNOWN, 0)
-        assert "group 1 has not said how" in fault.message
+        assert "group 1 has not reported the outcome" in fault.message
         assert (await freeze(groups, timeout=1)).HasField("fault")
         decided = await decide(groups, chain)
         await groups.send(0, Order(Step.COMMIT, 0, chain, (5,)), record=told(chain, decided))

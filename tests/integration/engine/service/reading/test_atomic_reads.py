@@ -175,7 +175,7 @@ async def test_past_the_deadline_a_read_names_the_group_that_is_away_and_a_stale
             lambda: posting.ListEntries(ListEntriesRequest(account=groups.debit), timeout=1),
             lambda: posting.GetBalanceAt(GetBalanceAtRequest(account=groups.debit, time=time.time_ns()), timeout=1),
         ):
-            assert "group 1 has not said how it ended" in await failure(call)
+            assert "group 1 has not reported its outcome" in await failure(call)
         assert await balance_at(groups, 0, groups.debit, before - S) == 0, "that moment is final"
         assert await balance_at(groups, 0, groups.debit, time.time_ns(), consistency=STALE) == 0
         assert await lines(groups, 0, groups.debit, consistency=STALE) == []

@@ -60,7 +60,7 @@ async def test_a_file_that_says_otherwise_how_the_data_began_is_refused(tmp_path
         machine, _ = open_state_machine(folder, 1, source=0 if began_as_copy else None)
         machine.apply(1, 1, settings_record(initial_settings(config)))
         machine.close()
-    with pytest.raises(EngineStopped, match=r"splits.* write it as it was") as refused:
+    with pytest.raises(EngineStopped, match=r"splits.* restore the original setting") as refused:
         await serve_node(place, Lifetime())
     assert refused.value.code == ExitCode.CONFIG_INVALID
 
@@ -73,7 +73,7 @@ async def test_settings_wait_until_everybody_knows_of_a_new_group(tmp_path: Path
         made, elected = (ChainPause(machine, applier, two_groups(tmp_path)) for _ in range(2))
         made.end(1, is_cut=True)
         for pause, now_ns in ((made, made_ns + 11 * 10**9), (elected, made_ns + 9 * 10**9)):
-            with pytest.raises(CallFailed, match="ask again in 10 s"):
+            with pytest.raises(CallFailed, match="retry in 10 s"):
                 await pause.require_settled(now_ns)
         await elected.require_settled(made_ns + 11 * 10**9)
 
@@ -212,10 +212,10 @@ async def test_new_groups_get_their_accounts_one_after_another(tmp_path: Path) -
         request = ChangeLedgersRequest(change=encode_change(change))
         return (await change_ledgers(leader, request, "", 0.0, epoch)).as_of
 
-    with pytest.raises(CallFailed, match="not all groups know yet"):
+    with pytest.raises(CallFailed, match="not all groups know of the previously added group"):
         await told(AwaitCut(2), 1)
     assert await told(AwaitCut(2), 2) == 1, "the name of the attempt"
-    with pytest.raises(CallFailed, match="just moving to group 2"):
+    with pytest.raises(CallFailed, match="accounts are moving to group 2"):
         await told(AwaitCut(3), 2)
     await told(AwaitCut(3, is_over=True), None)
     assert idle.awaited == Awaited(2, 0, 1)

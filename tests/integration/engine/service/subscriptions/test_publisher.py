@@ -129,7 +129,7 @@ async def test_a_replica_that_may_know_nothing_new_does_not_begin_to_tell(
 ) -> None:
     monkeypatch.setattr(SingleLog, "staleness_s", lambda _: publisher.STALE_S_MAX + 1)
     told = Told(node, begin=[GroupPosition(group=0, position=1)])
-    with pytest.raises(grpc.aio.AioRpcError, match="has not heard from its group's leader"):
+    with pytest.raises(grpc.aio.AioRpcError, match="has lost contact with its group's leader"):
         await told.one()
     assert not told.answers, "who was told something would come back at once, again and again"
 
@@ -184,7 +184,7 @@ async def test_the_end_of_a_hold_by_itself_is_an_event(node: Node) -> None:
         ({"begin": [GroupPosition(group=0, position=1 << 63)]}, "position 9223372036854775808 is past the end of any"),
         ({"begin": [GroupPosition(group=0)] * 2}, "begin names group 0 twice"),
         ({"groups": [7]}, "no events of group 7"),
-        ({"accounts": [b"short"]}, "an account's id has 16 bytes"),
+        ({"accounts": [b"short"]}, "an account id must be 16 bytes"),
         ({"kinds": [77]}, "a kind is unknown"),
         ({"codes": [1 << 16]}, "a code may be 0 to 65535"),
         ({"ledgers": range(2000)}, "ledgers has more than 1024 items"),

@@ -221,7 +221,7 @@ def test_the_chain_of_what_is_followed_is_no_word_for_the_follower(caplog: pytes
         cluster.deadline_ns = 2
         await cluster.scan(0)
         assert cluster.states(chain)[0] is State.RELEASED
-        assert "cannot be driven" not in caplog.text
+        assert "recovery of cross-group transaction" not in caplog.text
 
     virtually(story())
 

@@ -66,7 +66,7 @@ async def test_a_cut_is_not_known_before_the_one_that_it_follows() -> None:
     leader: Any = Leader()
     leader.takes.set()
     following = CutSlots(Cut(1, 2, ((3072, 4095),), position=250))
-    with pytest.raises(CallFailed, match="ask again"):
+    with pytest.raises(CallFailed, match="added earlier; retry"):
         await make_cut(leader, following, "")
     await make_cut(leader, CutSlots(CUT), "")
     await make_cut(leader, CutSlots(CUT), "")
@@ -78,7 +78,7 @@ async def test_nothing_moves_once_the_other_groups_wait_for_it_no_more() -> None
     leader.takes.set()
     for awaited, attempt_ns in ((None, 0), (Awaited(2, 0, 7), 7), (Awaited(CUT.group, 0, 8), 7)):
         leader.book.awaited = awaited
-        with pytest.raises(CallFailed, match="ask them again"):
+        with pytest.raises(CallFailed, match="announce a new attempt"):
             await make_cut(leader, CutSlots(CUT), "", attempt_ns=attempt_ns)
     assert not leader.asked
     await make_cut(leader, CutSlots(CUT), "", attempt_ns=8)
@@ -89,7 +89,7 @@ async def test_another_cut_is_not_taken_for_the_one_that_is_under_way() -> None:
     leader: Any = Leader()
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(make_cut(leader, CutSlots(CUT), ""), 0.01)
-    with pytest.raises(CallFailed, match="ask again shortly"):
+    with pytest.raises(CallFailed, match="different new group; retry shortly"):
         await make_cut(leader, CutSlots(Cut(0, 2, ((1024, 2047),))), "")
     leader.takes.set()
     await make_cut(leader, CutSlots(CUT), "")

@@ -129,7 +129,7 @@ async def test_in_vain_the_group_that_is_waited_for_is_named_before_the_deadline
     with pytest.raises(CallFailed) as raised:
         await ended.ended(np.array([[0, 20, 3, 21], [2, 40, 5, 41]]), deadline_s)
     assert 0 < ended.until_s < deadline_s
-    assert "groups 3, 5 have not said how it ended" in raised.value.fault.message
+    assert "groups 3, 5 have not reported its outcome" in raised.value.fault.message
 
 
 def test_holds_of_other_groups_on_an_account_are_found_past_their_deadline() -> None:
